@@ -162,7 +162,12 @@ class Lease:
         while True:
             try:
                 done = await self._store(TIMEOUT_S)
-                break
+                self.token = decode_context(done.context.data).vector.number
+                if self.token:
+                    break
+                # An attempt without an answer had taken the lock, and it was lost since.
+                self._seen, self._ends_s = None, 0.0
+                continue
             except ConditionFailed as error:
                 self._seen = found = _found_by(error)
                 holder = _holder_in(found)
@@ -178,7 +183,6 @@ class Lease:
             await self._requests.pause(max(POLL_S, min(pause_s, left())))
             pause_s = min(2 * pause_s, POLL_S_MAX)
         self._sightings.forget(self._name)
-        self.token = decode_context(done.context.data).vector.number
         return self
 
     async def __aexit__(self, kind: object, error: object, traceback: object) -> None:

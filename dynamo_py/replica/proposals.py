@@ -31,6 +31,7 @@ from msgspec.structs import replace
 
 from dynamo_py.causality import (
     EMPTY,
+    Context,
     Dot,
     HybridClock,
     Minter,
@@ -41,6 +42,7 @@ from dynamo_py.causality import (
     decode_record,
     encode_record,
 )
+from dynamo_py.causality.attempts import attempt_of
 from dynamo_py.causality.version_vector import ORDERED
 from dynamo_py.errors import (
     Damaged,
@@ -320,14 +322,24 @@ class Proposals:
             written = self._unchanged(key, held, record, ballot)
             return replace(written, is_read=True, refusal=refusal)
         if record.has_write(write.write_id):
-            if write.data_type and record.sibling_of(write.write_id) is None:
-                raise DeadlineExceeded(
-                    "this change was made by an earlier attempt, and others have changed the key"
-                    " since: read it to see what it holds"
-                )
-            return self._unchanged(key, held, record, ballot)
+            return self._repeated(self._unchanged(key, held, record, ballot), write)
         write = replace(write, context=None, is_last_alone=True, if_unchanged=False)
         return self._records.after(partition, key, held, write, None)
+
+    def _repeated(self, unchanged: Written, write: Write) -> Written:
+        """The outcome of a write that an earlier attempt has made.
+
+        Its client has not seen what has replaced it since. So its context then names the write
+        alone, and has no number: no put succeeds with it.
+        """
+        if unchanged.record.sibling_of(write.write_id) is not None:
+            return unchanged
+        if write.data_type:
+            raise DeadlineExceeded(
+                "this change was made by an earlier attempt, and others have changed the key"
+                " since: read it to see what it holds"
+            )
+        return replace(unchanged, context=Context(seen=(attempt_of(0, write.write_id),)))
 
     def _unchanged(self, key: bytes, held: bytes | None, record: Record, ballot: int) -> Written:
         """What there is, as a proposal under ``ballot``: older ones cannot replace it any more."""

@@ -14,6 +14,7 @@ from dynamo_py.causality import (
     Record,
     VersionVector,
     decode_record,
+    encode_context,
     encode_record,
 )
 from dynamo_py.causality.version_vector import ORDERED
@@ -169,6 +170,22 @@ def test_a_repeated_write_is_not_made_again(disk):
     assert propose(proposals, b"alice", write_id=b"1" * 16).encoded == first.encoded
     later = propose(proposals, b"bob")
     assert propose(proposals, b"alice", write_id=b"1" * 16).encoded == later.encoded
+
+
+def test_a_repeated_write_gets_no_context_of_what_has_replaced_it(disk):
+    proposals = started(disk)
+    proposals.promise(P, Promise(1, ME), ignore)
+
+    def put_after(written: Written) -> Written:
+        ballot, context = proposals.promised(P).name, encode_context(written.context)
+        write = Write(context, b"eve", random.randbytes(16), False, 0, ballot=ballot)
+        return proposals.write([(P, KEY, write)], ignore)[0]
+
+    propose(proposals, b"alice", write_id=b"1" * 16)
+    assert not put_after(propose(proposals, b"alice", write_id=b"1" * 16)).refusal
+    assert put_after(propose(proposals, b"alice", write_id=b"1" * 16)).refusal
+    propose(proposals, None)
+    assert put_after(propose(proposals, b"alice", write_id=b"1" * 16)).refusal
 
 
 def test_a_node_starts_beside_a_damaged_copy(disk):

@@ -5,15 +5,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 
 import pytest
 import trio
 
-from dynamo_py.client.bucket import Bucket
+from dynamo_py.client.attempts import repeated
+from dynamo_py.client.bucket import Bucket, Store
 from dynamo_py.coordinator.strong import SETTLE_S
-from dynamo_py.errors import ConditionFailed, DynamoError, QuorumNotMet
+from dynamo_py.errors import ConditionFailed, DynamoError, Locked, QuorumNotMet
 from dynamo_py.node.node import Node
 from dynamo_py.storage.engine import Space
 from dynamo_py.testing import Simulation
@@ -68,6 +69,42 @@ def test_what_a_get_does_not_show_never_happens() -> None:
         seen = await seats.get(key)
         await seats.put(key, b"eve", context=seen)
         assert (await seats.get(key)).one() == b"eve"
+
+    Simulation(nodes=3).run(main)
+
+
+def lose_first_answer(store: Store, meanwhile: Callable[[], Awaitable[object]]) -> None:
+    """The next request of ``store`` is carried out, and repeated after ``meanwhile``."""
+    requests = store._requests
+
+    async def ask(message, *, timeout_s):
+        del requests.ask
+        await requests.ask(message, timeout_s=timeout_s)
+        await meanwhile()
+        return await requests.ask(repeated(message, 1, 0.1), timeout_s=timeout_s)
+
+    requests.ask = ask
+
+
+def test_a_repeated_put_does_not_let_its_client_replace_what_it_has_not_seen() -> None:
+    async def main(sim: Simulation) -> None:
+        async with sim.client("ann") as store:
+            seats = store.bucket(SEATS)
+            lose_first_answer(store, lambda: sim.store.bucket(SEATS).overwrite("12A", b"bob"))
+            stored = await seats.put("12A", b"ann")
+            with pytest.raises(ConditionFailed) as refused:
+                await seats.put("12A", b"eve", context=stored)
+            assert refused.value.found.one() == b"bob"
+
+    Simulation(nodes=3).run(main)
+
+
+def test_a_lock_that_was_lost_before_its_answer_came_is_not_held() -> None:
+    async def main(sim: Simulation) -> None:
+        async with sim.client("ann") as store:
+            lose_first_answer(store, sim.store.lock("nightly", ttl=30, wait=5).__aenter__)
+            with pytest.raises(Locked):
+                await store.lock("nightly", ttl=1, wait=0).__aenter__()
 
     Simulation(nodes=3).run(main)
 
