@@ -31,6 +31,7 @@ from dynamo_py.errors import (
 from dynamo_py.net.signal import AwaitedReply
 from dynamo_py.replica.commits import Commits
 from dynamo_py.replica.proposals import Promise, Proposals
+from dynamo_py.storage.pending import copied
 from dynamo_py.wire.peer.ballots import AskPromise, OtherBallot, Promised
 from dynamo_py.wire.peer.replicas import OtherPlacement
 
@@ -93,6 +94,7 @@ class Ballots:
             ballot is None
             or ballot.placement_digest != view.route(partition).placement_digest
             or not self._proposals.accepts(partition, ballot.name)
+            or self._may_complete(view, partition, ballot)
         ):
             return None
         return ballot
@@ -108,9 +110,8 @@ class Ballots:
         """
         lock = self._asking.setdefault(partition, trio.Lock())
         async with lock:
-            view = self._view()
-            ballot = self.held(view, partition)
-            if ballot not in (None, refused) and not self._may_complete(view, partition, ballot):
+            ballot = self.held(self._view(), partition)
+            if ballot not in (None, refused):
                 return ballot
             pause_s = PAUSE_S
             while True:
@@ -132,11 +133,14 @@ class Ballots:
             )
 
     def _may_complete(self, view: ClusterView, partition: int, ballot: Ballot) -> bool:
-        """Whether to ask again, since a primary has come back that had not promised."""
+        """Whether to ask again, since a primary that had not promised is up."""
         return (
             not ballot.is_complete
             and self._monotonic() - ballot.began_s > COMPLETE_S
-            and all(view.is_up(node) for node in view.route(partition).primaries)
+            and any(
+                view.is_up(node) and view.name_of(node) not in ballot.promised_by
+                for node in view.route(partition).primaries
+            )
         )
 
     async def _ask_all(self, view: ClusterView, partition: int, deadline: float) -> Ballot | None:
@@ -144,6 +148,9 @@ class Ballots:
         primaries = view.route(partition).primaries
         if view.me not in primaries:
             raise PlacementChanged
+        refusal = self._proposals.refusal
+        if refusal is not None and view.me != primaries[-1]:
+            raise copied(refusal, is_applied=False)  # Another one can do more than answer gets.
         asking = _Asking(self, view, partition, self._proposals.promised(partition).ballot + 1)
         # This node first. Should another one lose its disk, it is filled again from this one too.
         await asking.promise_here()

@@ -44,8 +44,7 @@ class Forwarding:
     ) -> Asked:
         """Ask the key's primaries that come before this node to carry out ``message``, in turn.
 
-        One that cannot use its disk is passed over, like one that does not answer. But a strong key
-        stays where its ballot is.
+        One that cannot use its disk is passed over, like one that does not answer.
         """
         began_s, first = self._monotonic(), message
         unreached: list[bytes] = []
@@ -61,8 +60,6 @@ class Forwarding:
             try:
                 reply = await self._links.ask(view.address_of(node), message, wait_s=wait_s)
             except (NodeUnavailable, DeadlineExceeded, StorageError) as error:
-                if isinstance(error, StorageError) and message.is_decided:
-                    raise
                 self._in_flight.note_answer(node, error)
                 (silent if error.outcome == "unknown" else unreached).append(node)
                 continue

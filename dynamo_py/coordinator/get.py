@@ -42,6 +42,7 @@ from dynamo_py.errors import (
     without_frames,
 )
 from dynamo_py.net.link import OnReply
+from dynamo_py.replica.proposals import is_behind
 from dynamo_py.runtime.environment import Clock
 from dynamo_py.runtime.process_limits import refusal_of
 from dynamo_py.wire.client.values import Fetched, Quorum
@@ -175,6 +176,8 @@ class GetGroup(Group):
         self._is_damaged = False
         """Whether a node has found a copy damaged."""
         self._placement_changed = False
+        self._lacks_promise = False
+        """Whether a node has not promised the ballot of these gets yet."""
 
     # --- the steps, in their order ----------------------------------------------------------------
 
@@ -228,7 +231,7 @@ class GetGroup(Group):
     def outcomes(self) -> list[Fetched | DynamoError]:
         """The merged record or the error of each get, in the order in which they were added."""
         tally = self._tally
-        if not tally.is_met and self._placement_changed:
+        if not tally.is_met and (self._placement_changed or self._lacks_promise):
             return [PlacementChanged() for _ in self._gets]
         if not tally.is_enough:
             sound = [node for node, records in self._records.items() if any(records)]
@@ -352,7 +355,12 @@ class GetGroup(Group):
         else:
             self._tally.failed(node)
             self.timeline.mark("failed", node)
-            self._placement_changed |= isinstance(reply, OtherPlacement | OtherBallot)
+            if isinstance(reply, OtherBallot):
+                if is_behind(reply.ballot, (get.ballot for get in self._gets)):
+                    self._lacks_promise = True
+                else:
+                    self._placement_changed = True
+            self._placement_changed |= isinstance(reply, OtherPlacement)
         if self._placement_changed:
             self.decide()
         else:

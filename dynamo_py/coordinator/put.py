@@ -20,6 +20,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from functools import partial
+from operator import methodcaller
 from typing import NamedTuple, Protocol
 
 from msgspec.structs import replace
@@ -47,6 +48,10 @@ from dynamo_py.wire.peer.replicas import (
 
 REPLICA_BYTES_PER_S = 10 * 1024 * 1024
 """A replica has a second more for so many bytes, before a fallback takes its place."""
+
+
+_REPLACE_SILENT = methodcaller("replace_silent")
+"""That of each kind of group."""
 
 
 class PutRequest(NamedTuple):
@@ -144,7 +149,7 @@ class PutCoordinator:
             group.send()
         size_bytes = max((group.size_bytes for group in groups), default=0)
         budget_s = self.config.replica_budget_s + size_bytes / REPLICA_BYTES_PER_S
-        batch.send((budget_s, PutGroup.replace_silent))
+        batch.send((budget_s, _REPLACE_SILENT))
 
     def _group(
         self, batch: Batch, timeline: Timeline, route: Route, needs: Needs, own_place: int

@@ -32,7 +32,7 @@ from dynamo_py.coordinator.put import PutCoordinator, PutGroup, PutRequest
 from dynamo_py.coordinator.quorum import Needs, majority
 from dynamo_py.errors import ConditionFailed, DynamoError, NodeUnavailable, StorageError
 from dynamo_py.net.signal import AwaitedReply
-from dynamo_py.replica.proposals import Proposals
+from dynamo_py.replica.proposals import Proposals, is_behind
 from dynamo_py.replica.replica import Place, Replica
 from dynamo_py.replica.writes import Write, Written
 from dynamo_py.wire.client.values import MAJORITY, Fetched, Quorum, Stored
@@ -40,7 +40,7 @@ from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.ballots import Chosen, ChosenRecord, OtherBallot
 from dynamo_py.wire.peer.replicas import OtherPlacement, ReplicaAcks, ReplicaPut
 
-CHOSEN_S = 0.01
+CHOSEN_S = 0.05
 """How long the other primaries of a key keep a record as a proposal that was chosen."""
 SETTLE_S = 2.0
 """How often undecided proposals are looked for."""
@@ -211,15 +211,27 @@ class _ProposalGroup(PutGroup):
         super().__init__(*args)
         self._coordinator = coordinator
         self._wall_ms = wall_ms
+        self._lacks_promise = False
+        """Whether a primary has not promised the ballot yet."""
 
     def _on_reply(self, place: int, node: bytes, reply: Message | DynamoError) -> None:
         if isinstance(reply, OtherBallot):
-            reply = OtherPlacement([])  # It is to be begun again, too.
+            if is_behind(reply.ballot, (put.ballot for put in self._puts)):
+                self._lacks_promise = True
+                reply = NodeUnavailable("it has not promised this ballot")
+            else:
+                reply = OtherPlacement([])  # It is to be begun again, too.
         elif isinstance(reply, ReplicaAcks) and reply.non_voting:
             reply = NodeUnavailable("its copy is not complete")
         super()._on_reply(place, node, reply)
 
+    def replace_silent(self) -> None:
+        """Nobody stands in for a primary, but one that has answered may still promise."""
+        self._placement_changed |= self._lacks_promise
+        self._decide_if_settled()
+
     def outcomes(self) -> list[Message | DynamoError]:
+        self._placement_changed |= self._lacks_promise
         outcomes = super().outcomes()
         if not self._tally.is_met:
             return outcomes

@@ -99,6 +99,15 @@ def ballot_of(number: int) -> int:
     return number >> SEQUENCE_BITS
 
 
+def is_behind(promised: int, names: Iterable[int]) -> bool:
+    """Whether a node that has ``promised`` a ballot lacks newer ones, given by `Promise.name`.
+
+    It could not be reached when these were asked for, or cannot write to its disk. Else another
+    node coordinates by now.
+    """
+    return all(promised < ballot_of(name) for name in names)
+
+
 class _Numbers(Minter):
     """Issues the numbers of records, as dots that all belong to one actor."""
 
@@ -232,6 +241,11 @@ class Proposals:
         if proposal is None or (copy is not None and _number_of(copy) >= proposal.number):
             return copy
         return proposal.record
+
+    @property
+    def refusal(self) -> StorageError | None:
+        """Why this node stores no values, if so: its disk is full or broken."""
+        return self._store.refusal
 
     # --- promises -------------------------------------------------------------------------------
 
@@ -406,7 +420,8 @@ class Proposals:
     def choose(self, chosen: Iterable[tuple[int, bytes, int]]) -> None:
         """These numbers were chosen, each given with its place: the proposals become copies.
 
-        Where the store refuses the copies they stay proposals, and are decided on again.
+        They are on disk as proposals: `tidy` commits the copies, if no later change does it. Where
+        the store refuses the copies they stay proposals, and are decided on again.
         """
         puts = []
         for partition, key, number in chosen:
@@ -417,7 +432,7 @@ class Proposals:
                 puts.append(ReplicaPut(partition, key, 0, proposal.record, base=base))
         if puts:
             with suppress(StorageError):
-                self._replica.merge(puts, _ignore)  # Which calls `note_copy`.
+                self._replica.merge(puts, None)  # Which calls `note_copy`.
 
     def note_copy(self, partition: int, key: bytes, record: Record | None) -> None:
         """A copy has changed: a proposal that is no newer has nothing more to say."""

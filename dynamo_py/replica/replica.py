@@ -233,15 +233,16 @@ class Replica:
         return [place for place in places if place[1] in stored[place[0]]]
 
     def merge(
-        self, records: Sequence[ReplicaPut], on_commit: OnCommit, *, durable: bool = False
+        self, records: Sequence[ReplicaPut], on_commit: OnCommit | None, *, durable: bool = False
     ) -> None:
         """Merge each record from elsewhere into its copy, or into the hint for ``hinted_for``.
 
         A record that was made from this very copy, its ``base``, replaces it without a merge.
 
         ``on_commit`` is called once, when all is committed, also if nothing had to change; with
-        ``durable`` after an fsync, whatever the durability. Raises `ProtocolError` for bytes that
-        are no record, and what the store raises; ``on_commit`` is not called then.
+        ``durable`` after an fsync, whatever the durability. None is as for `Store.submit`. Raises
+        `ProtocolError` for bytes that are no record, and what the store raises; ``on_commit`` is
+        not called then.
         """
         copies = [(put.partition, put.key) for put in records if put.hinted_for is None]
         held = self._copies(copies)
@@ -270,7 +271,7 @@ class Replica:
         return self._store.stored_among(Space.RECORDS, partition, keys)
 
     def _store_copies(
-        self, copies: Sequence[_Copy], on_commit: OnCommit, *, durable: bool = False
+        self, copies: Sequence[_Copy], on_commit: OnCommit | None, *, durable: bool = False
     ) -> None:
         """Replace copies as they were read by those after a change.
 
@@ -286,7 +287,7 @@ class Replica:
                 changes += self.derive(copy.key, copy.held, copy.encoded)
                 changed.append(copy)
         written = ((copy.partition, copy.key, copy.encoded) for copy in copies)
-        mirrored = self.mirror.mirrored(written, on_commit)
+        mirrored = self.mirror.mirrored(written, on_commit or _ignore)
         if mirrored:
             on_commit = mirrored.on_commit
         self._store.submit(changes, on_commit, durable=durable)

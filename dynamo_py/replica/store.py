@@ -25,6 +25,11 @@ class Store(Protocol):
         """How much the hints take that are committed."""
         ...
 
+    @property
+    def refusal(self) -> StorageError | None:
+        """Why values are refused, if they are."""
+        ...
+
     def get(self, space: Space, partition: int, key: bytes) -> bytes | None:
         """The value, pending changes included; raises `Damaged`."""
         ...
@@ -53,7 +58,10 @@ class Store(Protocol):
         ...
 
     def submit(
-        self, changes: Sequence[Change], on_commit: OnCommit, *, durable: bool = False
+        self, changes: Sequence[Change], on_commit: OnCommit | None, *, durable: bool = False
     ) -> None:
-        """Store ``changes``; ``on_commit`` is called when they are committed, or with the error."""
+        """Store ``changes``; ``on_commit`` is called when they are committed, or with the error.
+
+        With None they may wait until something else is committed.
+        """
         ...

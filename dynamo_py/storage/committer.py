@@ -134,17 +134,23 @@ class Committer(VisibleRows):
         self.durations = Histogram()
         """Of the commits since the start."""
 
+    @property
+    def refusal(self) -> StorageError | None:
+        """Why values are refused, if they are."""
+        return self.disk.refusal
+
     # --- the steps of a commit ------------------------------------------------------------
 
     def submit(
-        self, changes: Sequence[Change], on_commit: OnCommit, *, durable: bool = False
+        self, changes: Sequence[Change], on_commit: OnCommit | None, *, durable: bool = False
     ) -> None:
         """Make ``changes`` visible now, and commit them together, all or nothing.
 
         ``on_commit`` is called once, by the event loop, with None when they are committed, else
         with the error. It must not raise, and may submit again. With ``durable`` it waits for the
         fsync even if the engine's durability does not. Without any changes it waits for everything
-        that was submitted before.
+        that was submitted before. Changes without a callback wait for the next ones that have one,
+        so that they cost no commit of their own.
 
         Raises `Overloaded`, or the error of the last failure; then nothing was submitted.
         """
@@ -171,7 +177,7 @@ class Committer(VisibleRows):
             or not self._checkpoints.has_room
         ):
             self._wake_run()
-        elif self._pending:
+        elif self._pending.is_awaited:
             self._is_in_flight = self._phases().commit_later(self._commit)
             if not self._is_in_flight:
                 self._wake_run()

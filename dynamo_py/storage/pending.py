@@ -64,7 +64,7 @@ class PendingChanges:
     def __bool__(self) -> bool:
         return bool(self._batches)
 
-    def add(self, changes: Sequence[Change], on_commit: OnCommit, *, durable: bool) -> None:
+    def add(self, changes: Sequence[Change], on_commit: OnCommit | None, *, durable: bool) -> None:
         """Add one submission to the newest batch. O(len(changes))."""
         batches = self._batches
         if batches and batches[-1].is_open():
@@ -79,11 +79,18 @@ class PendingChanges:
             value = change.value
             kept[(change.space, change.partition, key)] = change
             size_bytes += len(key) + (0 if value is None else len(value))
-        batch.callbacks.append(on_commit)
+        if on_commit is not None:
+            batch.callbacks.append(on_commit)
         batch.size_bytes += size_bytes
         self.size_bytes += size_bytes
         if durable:
             batch.is_durable = True
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether anybody waits for them, or they are more than one batch."""
+        batches = self._batches
+        return len(batches) > 1 or (bool(batches) and bool(batches[0].callbacks))
 
     @property
     def oldest(self) -> Batch:

@@ -29,15 +29,23 @@ def break_sync(disk):
 def test_one_broken_disk_refuses_no_write(break_disk):
     async def main(sim):
         store = sim.store
-        plain = store.bucket("plain", codec="json")
-        for key in KEYS:
-            await plain.put(key, 1)
+        plain, strong = store.bucket("plain", codec="json"), store.bucket("strong/x", codec="json")
+        for bucket in (plain, strong):
+            for key in KEYS:
+                await bucket.put(key, 1)
         break_disk(sim.hosts[0].disk)
+
+        async def lock(key):
+            async with store.lock(key, ttl=5):
+                pass
 
         calls = {
             "overwrite": lambda key: plain.overwrite(key, 2),
             "update": lambda key: plain.update(key, lambda value: value + 1),
             "add": lambda key: store.bucket("counters").counter(key).add(1),
+            "strong update": lambda key: strong.update(key, lambda value: value + 1),
+            "strong get": lambda key: strong.get(key),
+            "lock": lock,
             "overwrite_many": lambda key: plain.overwrite_many(
                 {f"{key}-{number}": 1 for number in range(5)}
             ),

@@ -136,6 +136,22 @@ async def test_a_submission_is_read_at_once_and_called_back_when_committed():
         committer._check()
 
 
+async def test_what_nobody_waits_for_is_committed_with_what_comes_next():
+    engine, outcomes = RecordingEngine(), Outcomes()
+    committer = Committer(engine, Gate())
+    async with running(committer):
+        committer.submit([put(b"a")], None)
+        await trio.testing.wait_all_tasks_blocked()
+        assert committer.get(Space.RECORDS, 1, b"a") == b"v"
+        assert engine.calls == []
+        committer.submit([put(b"b")], outcomes.of("b"))
+        await committer.drain()
+        assert outcomes.all == [("b", None)]
+        assert engine.calls == ["apply 2"]
+        committer.submit([put(b"c")], None)
+    assert engine.calls == ["apply 2", "apply 1"]
+
+
 async def test_submissions_during_a_commit_make_the_next_batch():
     engine, outcomes, gate = RecordingEngine(), Outcomes(), Gate(is_open=False)
     committer = Committer(engine, gate)
