@@ -13,7 +13,7 @@ nothing older than the ballot may be read without proposing it again: `Ballot.is
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
 import trio
@@ -59,9 +59,26 @@ class Ballot:
     """The primaries, by name, that had complete copies when they promised it, and whose proposals
     are known here. Others may promise it later, and accept under it, but what they hold does not
     count for a read."""
-    is_complete: bool
-    """Whether these are all primaries."""
+    primaries_count: int
+    coordinator: str
+    """The name of this node."""
     began_s: float
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether all primaries have promised it."""
+        return len(self.promised_by) == self.primaries_count
+
+    def is_read_by(self, nodes: Collection[str]) -> bool:
+        """Whether the copies of ``nodes`` hold all that was chosen and is no proposal here.
+
+        Until the others hear that a record was chosen, only the coordinator has it as a copy. If
+        that is damaged, a new ballot has to fetch their proposals.
+        """
+        if self.coordinator in self.promised_by:
+            return self.coordinator in nodes and self.promised_by.issuperset(nodes)
+        others = set(nodes) - {self.coordinator}  # Its copy is being filled, and does not count.
+        return others <= self.promised_by and len(others) >= majority(self.primaries_count)
 
 
 class Ballots:
@@ -183,9 +200,8 @@ class Ballots:
                 outcome="not_applied",
             )
         digest = view.route(partition).placement_digest
-        is_complete = len(asking.voters) == len(primaries)
-        names = frozenset(map(view.name_of, asking.voters))
-        return Ballot(asking.promise.name, digest, names, is_complete, self._monotonic())
+        names, me = frozenset(map(view.name_of, asking.voters)), view.name_of(view.me)
+        return Ballot(asking.promise.name, digest, names, len(primaries), me, self._monotonic())
 
 
 class _Asking:

@@ -240,7 +240,7 @@ class GetGroup(Group):
         # What did not fit into one message is read by itself.
         unanswered = [PlacementChanged() for _ in self._gets[self._answered_count :]]
         nodes = self._records.keys()
-        if self._is_damaged or not (tally.is_met and self._view.hinted.isdisjoint(nodes)):
+        if self._is_damaged or not tally.is_met or self._lacks_hints(nodes):
             return [*(self._fetched_singly(at, now_ms) for at in answered), *unanswered]
         names = [self._view.name_of(node) for node in nodes]  # The usual case.
         fetched = (
@@ -258,10 +258,13 @@ class GetGroup(Group):
         if len(answered) < self._needs.answers or primaries < self._needs.primaries:
             return self._not_met(answered)  # Some copies of it are damaged.
         voters = [n for n in self._primaries if n in answered and answered[n].complete]
-        # A node for which others keep hints lacks what those hold.
-        is_degraded = len(voters) < self._needs.answers or not self._view.hinted.isdisjoint(voters)
+        is_degraded = len(voters) < self._needs.answers or self._lacks_hints(voters)
         names = [self._view.name_of(node) for node in answered]
         return Fetched(self._merge_and_repair(at), now_ms, names, is_degraded, primaries)
+
+    def _lacks_hints(self, nodes: Iterable[bytes]) -> bool:
+        """Whether others keep hints for one of ``nodes``. Strong keys are in none."""
+        return not (self._view.hinted.isdisjoint(nodes) or self._gets[0].ballot)
 
     def _not_met(self, answered: Collection[bytes]) -> QuorumNotMet:
         primaries = sum(node in self._primaries for node in answered)

@@ -77,9 +77,10 @@ class _Pages:
         self._wait_s = wait_s
         route = view.route(message.partition)
         self._to_ask = list(hedging.order(view, route, required, monotonic()))
-        if is_strong(message.prefix):  # What was decided becomes a copy there first.
-            decider = next(filter(view.is_up, route.primaries), None)
-            self._to_ask.sort(key=lambda node: node != decider)
+        if is_strong(message.prefix):
+            # What was decided is a copy first where it was coordinated: on the first primary that
+            # is up, or on the next one if that cannot use its disk.
+            self._to_ask = sorted(route.primaries, key=lambda node: not view.is_up(node))
         self._waiting = 0
         self._votes = 0
         self.by_node: dict[bytes, Page] = {}

@@ -107,7 +107,7 @@ class StrongCoordinator:
         def checked(outcome: Message | DynamoError) -> None:
             # Without a majority of votes a get elsewhere is degraded. Here it has to be repeated.
             if isinstance(outcome, Fetched) and (
-                outcome.degraded or not ballot.promised_by.issuperset(outcome.replied)
+                outcome.degraded or not ballot.is_read_by(outcome.replied)
             ):
                 outcome = PlacementChanged()
             answer(outcome)

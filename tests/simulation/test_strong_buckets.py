@@ -109,6 +109,65 @@ def test_a_lock_that_was_lost_before_its_answer_came_is_not_held() -> None:
     Simulation(nodes=3).run(main)
 
 
+def test_keys_are_served_while_their_first_primary_is_being_filled() -> None:
+    async def main(sim: Simulation) -> None:
+        seats = sim.store.bucket(SEATS)
+        (key,) = keys_of(sim, 1)
+        first = sim.nodes[1]
+        partition = first.view.partition_of(routing_key(SEATS, key))
+        await seats.put(key, b"ann")
+        first.background.bootstrap._reachable_sources = list  # Filling takes long.
+        first.voting_copies.begin(partition, [sim.nodes[2].view.me])
+        first.handlers.coordinator.forget_ballots()
+        assert (await seats.get(key)).one() == b"ann"
+        await seats.update(key, lambda name: name + b"a")
+        assert (await seats.get(key)).one() == b"anna"
+        assert not first.voting_copies.is_voting(partition)
+
+    Simulation(nodes=3).run(main)
+
+
+def test_keys_are_served_while_hints_wait_for_their_primaries() -> None:
+    async def never_deliver(target) -> None:
+        await trio.sleep_forever()
+
+    async def main(sim: Simulation) -> None:
+        seats = sim.store.bucket(SEATS)
+        (key,) = keys_of(sim, 1)
+        await seats.put(key, b"ann")
+        for node in sim.nodes.values():
+            node.background.hint_delivery._deliver = never_deliver
+        sim.crash(1)
+        for number in range(KEYS):
+            await sim.store.bucket("plain").put(f"{number}", b"value")
+        sim.restart(1)
+        while 1 not in sim.nodes or sim.nodes[1].view.me not in sim.nodes[1].view.hinted:  # noqa: ASYNC110
+            await trio.sleep(0.1)
+        await trio.sleep(5.0)  # Until it coordinates again.
+        assert (await seats.get(key)).one() == b"ann"
+
+    Simulation(nodes=4).run(main)
+
+
+def test_a_get_finds_what_only_a_damaged_copy_and_proposals_have() -> None:
+    async def main(sim: Simulation) -> None:
+        seats = sim.store.bucket(SEATS)
+        (key,) = keys_of(sim, 1)
+        first, stored_key = sim.nodes[1], routing_key(SEATS, key)
+        await seats.put(key, b"ann")
+        await trio.sleep(0.1)  # Until all have heard that it was chosen.
+        for number in (2, 3):  # They do not hear it of the next one.
+            sim.nodes[number].copies.proposals.choose = lambda chosen: None
+        await seats.overwrite(key, b"bob")
+        await first.committer.drain()
+        row = Space.RECORDS, first.view.partition_of(stored_key), stored_key
+        assert sim.host(1).disk.corrupt_row(sim.host(1).database, row)
+        first.committer.save_memory(is_short=True)  # Which empties its cache.
+        assert (await seats.get(key)).one() == b"bob"
+
+    Simulation(nodes=3).run(main)
+
+
 def test_a_single_copy_has_only_what_was_decided() -> None:
     async def main(sim: Simulation) -> None:
         seats = sim.store.bucket(SEATS)
