@@ -6,7 +6,8 @@ its range, so copies with the same keys have the same ranges, in whatever order 
 The digest of a range is the XOR of its records' digests, as that of a leaf is.
 
 A new key that ends a range splits the one in which it lies. What each part has is unknown then,
-until both are read again (`RangeDigests.next_unknown`). Memory: some 100 bytes a range.
+until both are read again (`RangeDigests.next_unknown`), unless no key so far was greater: keys that
+come in order, as into a new copy, are never read again. Memory: some 100 bytes a range.
 """
 
 from __future__ import annotations
@@ -53,15 +54,19 @@ def ends_range(key: bytes) -> bool:
 class RangeDigests:
     """The ranges of one copy."""
 
-    __slots__ = ("_digests", "_ends")
+    __slots__ = ("_digests", "_ends", "_greatest")
 
     def __init__(self) -> None:
         self._ends: list[bytes] = []
         """The last keys of all ranges but the last one."""
         self._digests: list[int | UnreadRange] = [0]
+        self._greatest = b""
+        """The greatest key that was ever added."""
 
     def add(self, key: bytes, change: int) -> None:
         """Add the digest of a record of ``key``, or remove it by adding it again."""
+        if key > self._greatest:
+            self._greatest = key
         at = bisect_left(self._ends, key)
         digest = self._digests[at]
         if isinstance(digest, int):
@@ -69,11 +74,13 @@ class RangeDigests:
         elif key <= digest.cursor:
             digest.digest ^= change
 
-    def split(self, key: bytes, *, is_last: bool) -> None:
-        """``key``, which ends a range, is new. ``is_last``: no key that was added is greater."""
+    def split(self, key: bytes) -> None:
+        """``key``, which ends a range, is new, and is added next."""
         at = bisect_left(self._ends, key)
         self._ends.insert(at, key)
-        if is_last:
+        if key > self._greatest:
+            if isinstance(unread := self._digests[at], UnreadRange):
+                unread.end = key
             self._digests.append(0)
         else:
             self._digests[at : at + 1] = [self._unread(at), self._unread(at + 1)]

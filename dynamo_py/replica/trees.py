@@ -86,7 +86,7 @@ class _Tree:
             if new is None:
                 self.ranges.join(key)
             else:
-                self.ranges.split(key, is_last=self.cursor is not None and key > self.cursor)
+                self.ranges.split(key)
             if is_sorted(key):
                 group = group_of(key)
                 self.groups[group] += sign

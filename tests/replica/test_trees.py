@@ -213,6 +213,16 @@ def test_a_built_tree_is_that_of_a_full_scan_after_any_changes(make_node, steps)
     home.trees._check()
 
 
+def test_keys_that_come_in_order_are_not_read_again(home):
+    home.trees.want(P)
+    home.build()
+    for number in range(3000):
+        home.merge(key_of(number), 1)
+    assert len(home.trees.ranges(P, b"", 99)) > 5
+    assert not read_range(home)
+    home.trees._check()
+
+
 def read_range(home: Home) -> bool:
     """Read a page of two rows."""
     with pytest.MonkeyPatch.context() as patch:

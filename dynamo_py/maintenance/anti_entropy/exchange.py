@@ -102,7 +102,7 @@ PUSHES_MAX = 32
 """Records in flight to the peer at once."""
 PAGE_ROWS = 500
 """Rows in one `GetPage`: half a millisecond of the peer's time."""
-MERGES_MAX = 64
+MERGES_MAX = 125
 MERGED_BYTES_MAX = 1024 * 1024
 """Records merged with one permit, and about how many bytes of them: a millisecond or two."""
 
@@ -131,8 +131,8 @@ class ExchangeOutcome(msgspec.Struct):
 
     differences: int = 0
     """Keys that differed."""
-    overdue: int = 0
-    """Those whose newest write is more than `SETTLED_MS` old."""
+    is_overdue: bool = False
+    """Whether the newest write of one of them is more than `SETTLED_MS` old."""
     fetched: int = 0
     pushed: int = 0
     failed: int = 0
@@ -143,7 +143,7 @@ class ExchangeOutcome(msgspec.Struct):
     @property
     def is_in_sync(self) -> bool:
         """Whether nothing differed except records that were written just now."""
-        return not self.overdue and not self.failed
+        return not self.is_overdue and not self.failed
 
 
 class AntiEntropy:
@@ -466,7 +466,7 @@ class _Exchange:
         if not self._view.is_primary(self._partition, self._peer):
             return  # A former primary, which this node bootstraps from: it needs no records.
         for first in range(0, len(plan.push), PUSHES_MAX):
-            await self._push(plan.push[first : first + PUSHES_MAX], already=set(fetch))
+            await self._push(plan.push[first : first + PUSHES_MAX])
 
     def _readable_copy(self, key: bytes) -> bytes | None:
         """This node's record; None also where it is damaged, so that the peer's replaces it."""
@@ -525,7 +525,7 @@ class _Exchange:
             for key, encoded in portion:
                 if key in held:
                     self._report_reused_dots(key, encoded)
-                self._count_overdue(encoded)
+                self._note_age(encoded)
             self._replica.merge([self._put(*row) for row in portion], commits.add())
             self.outcome.fetched += len(portion)
 
@@ -540,25 +540,21 @@ class _Exchange:
                     "one dot has two values", partition=self._partition, key=key.hex(), dots=dots
                 )
 
-    def _count_overdue(self, encoded: bytes) -> None:
-        age_ms = self._anti_entropy.clock.wall_ms() - newest_ms(decode_record(encoded))
-        # One that a clock dated in the future may be of any age.
-        if not -AHEAD_MS_MAX <= age_ms <= SETTLED_MS:
-            self.outcome.overdue += 1
+    def _note_age(self, encoded: bytes) -> None:
+        if not self.outcome.is_overdue:
+            age_ms = self._anti_entropy.clock.wall_ms() - newest_ms(decode_record(encoded))
+            # One that a clock dated in the future may be of any age.
+            self.outcome.is_overdue = not -AHEAD_MS_MAX <= age_ms <= SETTLED_MS
 
-    async def _push(self, keys: Sequence[bytes], *, already: set[bytes]) -> None:
-        """Send this node's records, and wait until each is committed there or refused.
-
-        Those in ``already`` were fetched before, and counted as overdue then if they were.
-        """
+    async def _push(self, keys: Sequence[bytes]) -> None:
+        """Send this node's records, and wait until each is committed there or refused."""
         await self._wait_permit()
         replies = []
         for key in keys:
             encoded = self._readable_copy(key)
             if encoded is None:
                 continue
-            if key not in already:
-                self._count_overdue(encoded)
+            self._note_age(encoded)
             replies.append(self._send(ReplicaPuts([self._put(key, encoded)]), ANSWER_S))
         for reply in replies:
             try:

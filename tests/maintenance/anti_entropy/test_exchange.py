@@ -321,7 +321,8 @@ def test_concurrent_records_go_both_ways_and_count_as_one_difference():
         apply(pair, ("blind", 1, 1, 2))
         await trio.sleep(6)
         found = await pair.exchange()
-        assert (found.differences, found.fetched, found.pushed, found.overdue) == (1, 1, 1, 1)
+        assert (found.differences, found.fetched, found.pushed) == (1, 1, 1)
+        assert found.is_overdue
         copy = pair.sides[1].copy(key_of(1))
         assert {s.value for s in copy.siblings} == {b"1", b"2"}
 
@@ -498,7 +499,7 @@ def test_a_difference_in_a_record_that_a_clock_dated_in_the_future_is_overdue():
         seen = Context(timestamp=timestamp_at(86_400_000))
         pair.sides[0].write(key_of(1), b"v", bytes(16), context=seen)
         found = await pair.exchange()
-        assert (found.differences, found.overdue, found.is_in_sync) == (1, 1, False)
+        assert (found.differences, found.is_overdue, found.is_in_sync) == (1, True, False)
 
     play(test)
 
@@ -508,11 +509,11 @@ def test_a_difference_in_a_new_record_is_repaired_and_not_overdue():
         await trio.sleep(100)
         apply(pair, ("write", 0, 1, 1))
         found = await pair.exchange()
-        assert (found.differences, found.overdue, found.is_in_sync) == (1, 0, True)
+        assert (found.differences, found.is_overdue, found.is_in_sync) == (1, False, True)
         apply(pair, ("write", 1, 2, 1))
         await trio.sleep(6)
         found = await pair.exchange()
-        assert (found.differences, found.overdue, found.is_in_sync) == (1, 1, False)
+        assert (found.differences, found.is_overdue, found.is_in_sync) == (1, True, False)
 
     play(test)
 

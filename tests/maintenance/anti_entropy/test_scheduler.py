@@ -64,8 +64,8 @@ class ScriptedAntiEntropy:
         return [at for at, whom, _ in self.compared if whom == node]
 
 
-def differences(partition, node, count, *, overdue=None) -> ExchangeOutcome:
-    return ExchangeOutcome(differences=count, overdue=count if overdue is None else overdue)
+def differences(partition, node, count, *, is_overdue=True) -> ExchangeOutcome:
+    return ExchangeOutcome(differences=count, is_overdue=is_overdue and count > 0)
 
 
 @pytest.fixture
@@ -184,7 +184,7 @@ async def test_copies_that_always_differ_are_compared_less_and_less_often(
 async def test_differences_by_writes_in_flight_count_as_in_sync(start, node_id, autojump_clock):
     found = start([0, 1, 0, 1])
     one = node_id(1)
-    found.anti_entropy.differing[2, one] = [differences(2, one, 5, overdue=0)]
+    found.anti_entropy.differing[2, one] = [differences(2, one, 5, is_overdue=False)]
     await trio.sleep(0.1)
     assert state_of(found, 2, one).problem == ""
     assert state_of(found, 2, one).differences == 5
