@@ -115,6 +115,8 @@ class Part(msgspec.Struct):
     file: File
     read: dict[int, bytes | None]
     """The last routing key of each range (`dynamo_py.backup.taking`); None: it is complete."""
+    degraded: bool = False
+    """As in `Manifest`."""
 
 
 class Unfinished(msgspec.Struct):
@@ -141,6 +143,8 @@ class Manifest(msgspec.Struct, omit_defaults=True):
     scope: Scope
     settings: File
     records: list[File]
+    degraded: bool = False
+    """Whether acknowledged writes may be missing, since too few replicas had all of them."""
 
     @property
     def keys(self) -> dict[str, int]:

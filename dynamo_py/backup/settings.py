@@ -15,19 +15,21 @@ from dynamo_py.wire.client.buckets import (
     BucketProperties,
     GetBuckets,
     SetBucket,
+    type_of,
 )
 
 
 async def saved_settings(requests: Requests, scope: Scope) -> tuple[SavedSettings, bool]:
-    """Properties of the buckets in ``scope``; with all buckets also users and rights.
+    """Properties of the buckets in ``scope``, and of their types; with all also users and rights.
 
     Also whether the user may not read those.
     """
     known = await _properties(requests)
+    named = {*scope.buckets, *map(type_of, scope.buckets)}
     wanted = [
         BucketSettings(name, {key: value for key, value in each._asdict().items() if value})
         for name, each in known.items()
-        if each != NO_PROPERTIES and (not scope.buckets or name in scope.buckets)
+        if each != NO_PROPERTIES and (not named or name in named)
     ]
     if scope.buckets:
         return SavedSettings(wanted), False
@@ -49,19 +51,23 @@ async def restore_settings(
     """Set properties of buckets that have none now, or of all with ``replaces``; add users.
 
     ``names`` has the buckets that are wanted, and what they are called now; then nothing else is
-    restored. Returns what is left as it was, and why.
+    restored but their types, and these only where they have no properties: other buckets may have
+    the same type. Returns what is left as it was, and why.
     """
+    if names is None and manifest.scope.buckets:
+        names = {bucket: bucket for bucket in manifest.scope.buckets}
+    types = {type_of(name) for name in (names or {}).values()}
     saved = settings_of(place, manifest)
     known = await _properties(requests)
     left = []
     try:
         for each in saved.buckets:
-            name = each.bucket if names is None else names.get(each.bucket)
+            name = each.bucket if names is None or each.bucket in types else names.get(each.bucket)
             if name is None:
                 continue
             now = known.get(name, NO_PROPERTIES)
             wanted = BucketProperties(**each.properties)  # type: ignore[arg-type]
-            if now != wanted and (replaces or now == NO_PROPERTIES):
+            if now != wanted and (now == NO_PROPERTIES or (replaces and name not in types)):
                 try:
                     await _set(requests, name, wanted)
                 except InvalidRequest as error:  # There are fewer replicas than there were.

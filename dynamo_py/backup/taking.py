@@ -35,7 +35,7 @@ from dynamo_py.backup.format import (
 )
 from dynamo_py.backup.places import Place, read_document, write
 from dynamo_py.client.requests import Requests, ask_for
-from dynamo_py.client.whole_buckets import page_of_records
+from dynamo_py.client.whole_buckets import RecordPages
 from dynamo_py.errors import DynamoError
 from dynamo_py.runtime.lifetimes import background, for_each
 from dynamo_py.wire.client.values import Quorum, Scan
@@ -105,8 +105,7 @@ class Backup:
         self._read: dict[int, bytes | None] = {}
         """As `Part.read`, of all complete files."""
         self._keys = 0
-        self._waits_until_s = requests.monotonic() + wait_s
-        """Until when partitions without enough replicas are waited for."""
+        self._pages = RecordPages(requests, wait_s=wait_s)
         self.unread: dict[int, DynamoError] = {}
         """The partitions that could not be read, and why."""
 
@@ -155,6 +154,7 @@ class Backup:
                 part = read_document(self._place, name, Part)
                 self._files.append(part.file)
                 self._read |= part.read
+                self._pages.is_degraded |= part.degraded
                 self._keys += sum(part.file.keys.values())
         known = {file.name for file in self._files}
         for name in names:  # A file of records without its part was not complete.
@@ -175,6 +175,7 @@ class Backup:
             begun.scope,
             File(SETTINGS, len(content), hashlib.sha256(content).hexdigest()),
             self._files,
+            self._pages.is_degraded,
         )
         write(self._place, MANIFEST, document(manifest))
         for name in self._place.names():
@@ -208,11 +209,8 @@ class Backup:
         start: bytes | None,
         pages: trio.MemorySendChannel[_Page],
     ) -> None:
-        monotonic = self._requests.monotonic
         while start is not None:
-            wait_s = max(0.0, self._waits_until_s - monotonic())
-            page = await page_of_records(self._requests, partition, prefix, start, wait_s=wait_s)
-            self._waits_until_s = monotonic() + self._wait_s
+            page = await self._pages.read(partition, prefix, start)
             start = page.next_start
             await pages.send(_Page(number, page.keys, page.records, start))
 
@@ -242,7 +240,8 @@ class Backup:
         with made.file:
             file = made.end(name)
             self._place.store(made.file, name)
-        write(self._place, f"records-{number:06}.part.json", document(Part(file, made.read)))
+        part = Part(file, made.read, self._pages.is_degraded)
+        write(self._place, f"records-{number:06}.part.json", document(part))
         self._files.append(file)
         self._read |= made.read
         self._keys += sum(file.keys.values())

@@ -83,34 +83,49 @@ async def count_buckets(
     return found
 
 
-async def page_of_records(
-    requests: Requests, partition: int, prefix: bytes, start: bytes, *, wait_s: float
-) -> wire.ScanPage:
-    """The next page of whole records, with the keys that begin with ``prefix``.
+class RecordPages:
+    """Reads pages of whole records as background work, for a backup or an export."""
 
-    Where too few replicas can be reached it waits for them, for ``wait_s`` seconds.
-    """
-    ends_s = requests.monotonic() + wait_s
-    while True:
-        scan = wire.Scan(
-            partition,
-            prefix,
-            start,
-            RECORDS_PAGE_KEYS,
-            MAJORITY,
-            requests.ring_digest,
-            with_records=True,
-            patient=True,
-        )
-        try:
-            page = await ask_for(requests, scan, timeout_s=RECORDS_PAGE_S)
-        except DynamoError as error:
-            if not error.retryable or requests.monotonic() >= ends_s:
-                raise
+    def __init__(self, requests: Requests, *, wait_s: float) -> None:
+        """Replicas that are down or behind are waited for, until ``wait_s`` seconds have passed
+        without a page."""
+        self._requests = requests
+        self._wait_s = wait_s
+        self._waits_until_s = requests.monotonic() + wait_s
+        self.is_degraded = False
+        """Whether a page may lack acknowledged writes. Replicas that are behind are not waited for
+        again then: what they lack may be on a node that does not come back."""
+
+    async def read(self, partition: int, prefix: bytes, start: bytes) -> wire.ScanPage:
+        """The next page of the keys that begin with ``prefix``; raises what ends the waiting."""
+        requests = self._requests
+        while True:
+            scan = wire.Scan(
+                partition,
+                prefix,
+                start,
+                RECORDS_PAGE_KEYS,
+                MAJORITY,
+                requests.ring_digest,
+                with_records=True,
+                patient=True,
+            )
+            try:
+                page = await ask_for(requests, scan, timeout_s=RECORDS_PAGE_S)
+            except DynamoError as error:
+                if not error.retryable or self._is_over:
+                    raise
+            else:
+                if not page.degraded or self.is_degraded or self._is_over:
+                    records_in(page)
+                    self.is_degraded |= page.degraded
+                    self._waits_until_s = requests.monotonic() + self._wait_s
+                    return page
             await requests.pause(1.0)
-            continue
-        records_in(page)
-        return page
+
+    @property
+    def _is_over(self) -> bool:
+        return self._requests.monotonic() >= self._waits_until_s
 
 
 def records_in(page: wire.ScanPage) -> list[bytes]:

@@ -38,6 +38,8 @@ LIMIT_MAX = 200
 """Keys of one page: a node reads and merges so many in some two milliseconds."""
 EMPTY_PAGES_MAX = 32
 """How many further pages are read for one answer, while no key has a value."""
+VOTE_S = 0.25
+"""How long one more vote is waited for, where there are enough answers for a degraded page."""
 READ_AHEAD_ROWS = 500
 """Records of each such page: tombstones are small, and fewer round trips take less time."""
 
@@ -75,14 +77,10 @@ class _Pages:
         self._message = message
         self._required = required
         self._wait_s = wait_s
-        route = view.route(message.partition)
-        self._to_ask = list(hedging.order(view, route, required, monotonic()))
-        if is_strong(message.prefix):
-            # What was decided is a copy first where it was coordinated: on the first primary that
-            # is up, or on the next one if that cannot use its disk.
-            self._to_ask = sorted(route.primaries, key=lambda node: not view.is_up(node))
+        self._to_ask = _in_order(view, message, required, hedging, monotonic())
         self._waiting = 0
-        self._votes = 0
+        self.votes = 0
+        """Answers of copies that lack no acknowledged write."""
         self.by_node: dict[bytes, Page] = {}
         self.placement_changed = False
         self.decided = trio.Event()
@@ -91,9 +89,9 @@ class _Pages:
         """Ask as many replicas as votes are missing, and decide if no more can be gained."""
         if self.decided.is_set():
             return
-        while self._to_ask and self._votes + self._waiting < self._required:
+        while self._to_ask and self.votes + self._waiting < self._required:
             self._ask_next()
-        if self._votes >= self._required or not self._waiting or self.placement_changed:
+        if self.votes >= self._required or not self._waiting or self.placement_changed:
             self.decided.set()
 
     def ask_all(self) -> None:
@@ -115,7 +113,8 @@ class _Pages:
         self.placement_changed |= isinstance(reply, OtherPlacement)
         if isinstance(reply, Page):
             self.by_node[node] = reply
-            self._votes += reply.complete
+            # A node for which others keep hints lacks what those hold.
+            self.votes += reply.complete and node not in self._view.hinted
         self.ask_lacking()
 
 
@@ -166,9 +165,8 @@ class ScanCoordinator:
         required = needs_of_get(apply_read_defaults(bucket, scan.quorum), len(primaries)).answers
         if scan.patient:
             await self._permit()
-        by_node = await self._pages(view, scan, rows, required, deadline)
-        pages = list(by_node.values())
-        voters = [node for node, page in by_node.items() if page.complete]
+        answers = await self._pages(view, scan, rows, required, deadline)
+        pages = list(answers.by_node.values())
         ends = [page.next_start for page in pages if page.next_start is not None]
         cut = (max if scan.reverse else min)(ends, default=None)
         # Who deletes keys by their contexts also deletes values that a younger tombstone hides.
@@ -206,7 +204,7 @@ class ScanCoordinator:
             fields,
             records=records,
             now_ms=self._wall_ms(),
-            degraded=len(voters) < required or not view.hinted.isdisjoint(voters),
+            degraded=answers.votes < required,
         )
 
     def _seen_by_readers(self, view: ClusterView, found: Iterable[Row]) -> Iterator[Row]:
@@ -226,8 +224,8 @@ class ScanCoordinator:
         rows: int,
         required: int,
         deadline: float,
-    ) -> dict[bytes, Page]:
-        """Pages of ``required`` voting copies, by node; of others where those do not suffice."""
+    ) -> _Pages:
+        """Pages of ``required`` voting copies; of others where those do not suffice."""
         wait_s = max(0.0, deadline - self._monotonic())
         message = GetPage(
             scan.partition,
@@ -248,9 +246,13 @@ class ScanCoordinator:
             await pages.decided.wait()
         pages.ask_all()
         with trio.move_on_after(max(0.0, deadline - self._monotonic())):
-            await pages.decided.wait()
+            while not pages.decided.is_set():
+                with trio.move_on_after(VOTE_S):
+                    await pages.decided.wait()
+                if len(pages.by_node) >= required:
+                    break
         if len(pages.by_node) >= required:
-            return pages.by_node
+            return pages
         if pages.placement_changed:
             raise PlacementChanged
         down = missing_nodes(view, scan.partition, Needs(required, required))
@@ -273,6 +275,23 @@ class ScanCoordinator:
             record = reduce(Record.merge, map(decode_record, others), decode_record(first))
             if _is_live(record, now_ms, has_one_winner):
                 yield Row(key, record, b"" if others else first)
+
+
+def _in_order(
+    view: ClusterView, message: GetPage, required: int, hedging: Hedging, now: float
+) -> list[bytes]:
+    """The primaries in the order to ask them.
+
+    A change of a strong key is a copy first where it was coordinated: on the first primary that is
+    up, or on the next one if that cannot use its disk.
+    """
+    route = view.route(message.partition)
+    deciders_first = sorted(route.primaries, key=lambda node: node not in view.up)
+    if is_strong(message.prefix):
+        return deciders_first
+    if SEPARATOR not in message.prefix:  # Of all buckets: no backup is to wait for a slow one.
+        route = msgspec.structs.replace(route, nearest_first=tuple(deciders_first))
+    return list(hedging.order(view, route, required, now))
 
 
 def _copies(pages: Sequence[Page], seen: KeyRange) -> Iterator[tuple[bytes, Iterable[bytes]]]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import gc
 from types import SimpleNamespace
 from typing import Any, cast
@@ -15,7 +16,13 @@ from hypothesis import strategies as st
 from dynamo_py.causality import Dot, Record, Sibling, encode_record, vector_of, with_fields
 from dynamo_py.cluster.buckets import NO_BUCKETS
 from dynamo_py.config import CoordinatorConfig
-from dynamo_py.coordinator.scan import EMPTY_PAGES_MAX, LIMIT_MAX, READ_AHEAD_ROWS, ScanCoordinator
+from dynamo_py.coordinator.scan import (
+    EMPTY_PAGES_MAX,
+    LIMIT_MAX,
+    READ_AHEAD_ROWS,
+    VOTE_S,
+    ScanCoordinator,
+)
 from dynamo_py.errors import InvalidRequest, NodeUnavailable, QuorumNotMet
 from dynamo_py.wire.client.values import ALL, Quorum, Scan
 from dynamo_py.wire.peer.replicas import GetPage, OtherPlacement, Page
@@ -74,9 +81,26 @@ async def test_a_non_voting_copy_adds_keys_but_no_vote_to_a_scan(world, autojump
     world[0].page = msgspec.structs.replace(rows(world, [b"a"]), complete=False)
     world[1].page = rows(world, [b"a", b"b"])
     world[2].page = rows(world, [b"c"])
-    world[2].delay_s = 1.0
+    world[2].delay_s = VOTE_S
     page = await scan(world)
     assert (page.keys, page.degraded) == ([b"a", b"b", b"c"], False)
+
+
+async def test_a_copy_that_hints_wait_for_adds_no_vote_to_a_scan(world, autojump_clock):
+    world.view = dataclasses.replace(world.view, hinted=frozenset({b"\2" * 16}))
+    world[0].page = world[1].page = rows(world, [b"a"])
+    world[2].page = rows(world, [b"a", b"b"])
+    page = await scan(world)
+    assert (page.keys, page.degraded) == ([b"a", b"b"], False)
+
+
+async def test_a_silent_replica_does_not_hold_up_a_degraded_page(world, autojump_clock):
+    world.view = dataclasses.replace(world.view, hinted=frozenset({b"\2" * 16}))
+    world[0].page = world[1].page = world[2].page = rows(world, [b"a"])
+    world[2].delay_s = 4.0
+    began_s = trio.current_time()
+    assert (await scan(world)).degraded
+    assert trio.current_time() - began_s < 2 * VOTE_S
 
 
 async def test_non_voting_copies_answer_a_scan_if_no_others_can_and_it_says_so(
@@ -88,11 +112,14 @@ async def test_non_voting_copies_answer_a_scan_if_no_others_can_and_it_says_so(
     assert (page.keys, page.degraded) == ([b"a"], True)
 
 
-async def test_a_scan_of_a_strong_bucket_asks_the_primary_that_decides(make_world, autojump_clock):
+@pytest.mark.parametrize("prefix", [b"strong/seats\0", b""])
+async def test_a_scan_of_strong_keys_asks_the_primary_that_decides(
+    make_world, autojump_clock, prefix
+):
     world = make_world(me=2)
     key = b"strong/seats\0a"
     world[0].page, world[1].page, world[2].page = (rows(world, keys) for keys in ([key], [], []))
-    asked = Scan(0, b"strong/seats\0", b"", 9, Quorum(1), 0)
+    asked = Scan(0, prefix, b"", 9, Quorum(1), 0)
     page = await world.coordinator.carry_out(asked, deadline=trio.current_time() + 5)
     assert page.keys == [key]
 
@@ -194,6 +221,7 @@ class TwoReplicas:
         """Keys of which the second replica has a tombstone."""
         self.limits = limits
         self.route = lambda partition: SimpleNamespace(primaries=(0, 1), nearest_first=(0, 1))
+        self.up = {0, 1}
         self.placement = SimpleNamespace(digest=lambda partition: 1)
         self.ring = SimpleNamespace(partitions=1)
         self.buckets = NO_BUCKETS
@@ -225,7 +253,7 @@ def test_however_pages_are_cut_every_live_key_of_any_replica_comes_once(held, li
         found: list[bytes] = []
         start: bytes | None = b""
         while start is not None:
-            message = Scan(0, b"", start, limit, Quorum(ALL), 0)
+            message = Scan(0, b"b\0", start, limit, Quorum(ALL), 0)
             page = await scanner.scan(replicas, message, deadline=1.0)
             assert len(page.keys) <= limit
             found += page.keys

@@ -155,6 +155,24 @@ async def test_what_is_there_decides_what_a_restoration_does(
         assert [key async for key in store.bucket("copy").scan()]
 
 
+@pytest.mark.parametrize("scope", [Scope(), Scope(("carts/shop",))], ids=["all", "one"])
+async def test_a_bucket_comes_back_with_its_type(make_cluster, tmp_path, scope):
+    cluster, other = make_cluster(), make_cluster(cluster="other")
+    place, names = Folder(tmp_path / "backup"), {"carts/shop": "carts/shop"}
+    await cluster.start("n1")
+    async with cluster.store_at("n1") as store:
+        await store.admin.set_bucket("carts/", codec="json")
+        await store.bucket("carts/shop").put("ann", ["apples"])
+        manifest = await back_up(place, store, scope)
+    await other.start("m1", data_dir=str(tmp_path / "other"))
+    async with other.store_at("m1") as store:
+        await restore_settings(store._requests, place, manifest, names, replaces=True)
+        assert (await store.admin.buckets())["carts/"].codec == "json"
+        await store.admin.set_bucket("carts/", codec="cbor")
+        await restore_settings(store._requests, place, manifest, names, replaces=True)
+        assert (await store.admin.buckets())["carts/"].codec == "cbor", "others may have this type"
+
+
 async def test_strong_buckets_are_restored_key_by_key(cluster, tmp_path):
     place = Folder(tmp_path / "backup")
     await cluster.start_many(2)

@@ -26,6 +26,10 @@ BUCKETS_MAX = 16
 """With more buckets all keys of the cluster are looked at: it takes as long."""
 WAIT_S = 60.0
 """How long nodes that are down are waited for, where the user gave no ``--timeout``."""
+DEGRADED = (
+    "writes from before it began may be missing, since too few replicas had caught up: make another"
+    " one after `dyn-cli cluster wait --for hints,sync`"
+)
 
 
 def _checked_buckets(
@@ -150,8 +154,10 @@ def _answer(manifest: Manifest, done: str) -> Answer:
     """How many keys each bucket has in the backup."""
     keys = manifest.keys
     total = sum(keys.values())
+    if manifest.degraded:
+        note(DEGRADED)
     return Answer(
-        {"buckets": keys, "keys": total, "began": manifest.began},
+        {"buckets": keys, "keys": total, "began": manifest.began, "degraded": manifest.degraded},
         (
             *([Table(("bucket", "keys"), list(keys.items()))] if keys else ()),
             f"{counted(total, 'key')} {done}, as of {manifest.began} or later",

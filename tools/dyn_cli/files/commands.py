@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from dyn_cli.backup import DEGRADED, WAIT_S
 from dyn_cli.command import Settings, command, usage_error
 from dyn_cli.connection import with_store
 from dyn_cli.failures import AnswerIsNo, Refused, Status
@@ -22,8 +23,6 @@ if TYPE_CHECKING:
     from dyn_cli.files.ledger import Ledger
     from dyn_cli.files.plans import Wishes
 
-WAIT_S = 60.0
-"""How long nodes that are down are waited for, where the user gave no ``--timeout``."""
 FORMATS = ("jsonl", "csv", "parquet")
 
 _format = click.option(
@@ -99,8 +98,11 @@ def export(
     if not done.keys:
         begin = f" that begin with {prefix}" if prefix else ""
         raise AnswerIsNo(f"bucket {bucket} has no keys{begin}: there is no file")
+    if done.degraded:
+        note(DEGRADED)
     text = f"{counted(done.keys, 'key')} of bucket {bucket} written to {file}"
-    return Answer({"file": str(file), "bucket": bucket, "keys": done.keys}, (text,))
+    document = {"file": str(file), "bucket": bucket, "keys": done.keys, "degraded": done.degraded}
+    return Answer(document, (text,))
 
 
 @command("import")

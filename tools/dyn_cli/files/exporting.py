@@ -23,7 +23,7 @@ from dyn_cli.files.progress import ProgressFile
 from dyn_cli.files.saved import from_line, saved_key, to_line
 from dyn_cli.output import counted, note
 from dynamo_py.client.bucket import Store
-from dynamo_py.client.whole_buckets import page_of_records
+from dynamo_py.client.whole_buckets import RecordPages
 from dynamo_py.wire.client.values import ScanPage
 from dynamo_py.wire.keys import bucket_prefix
 
@@ -49,6 +49,8 @@ class Exported(msgspec.Struct):
     read: dict[int, bytes | None] = {}
     """The last routing key of each partition that is in the file; None: the partition is complete.
     """
+    degraded: bool = False
+    """Whether acknowledged writes may be missing."""
 
 
 class Exporter:
@@ -93,6 +95,7 @@ class Exporter:
         elif done.keys:
             note(f"going on after {counted(done.keys, 'key')}, as of {done.began} or later")
         self._done = done
+        pages = RecordPages(requests, wait_s=self._wait_s)
         codec = requests.properties_of(self._bucket).codec or None
         left = iter([n for n in range(done.partitions) if done.read.get(n, b"") is not None])
 
@@ -100,9 +103,8 @@ class Exporter:
             for partition in left:
                 start: bytes | None = done.read.get(partition) or b""
                 while start is not None:
-                    page = await page_of_records(
-                        requests, partition, self._prefix, start, wait_s=self._wait_s
-                    )
+                    page = await pages.read(partition, self._prefix, start)
+                    done.degraded |= page.degraded
                     start = page.next_start
                     self._add(partition, page, codec)
                     if requests.monotonic() >= self._note_at_s:
