@@ -11,11 +11,9 @@ Knows nothing of what the requests mean: `put` and `get` do.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import NamedTuple, TypeAlias, TypeVar
-
-import trio
+from typing import NamedTuple, Protocol, TypeAlias, TypeVar
 
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.peers import Peers
@@ -40,6 +38,19 @@ Answer: TypeAlias = Callable[[Message | DynamoError], None]
 _Waiting = list[tuple[ReplicaGets | ReplicaPuts, OnReply]]
 
 
+class Pace(Protocol):
+    """How fast background work may go (`dynamo_py.maintenance.throttle.Throttle`)."""
+
+    async def permit(self) -> None:
+        """Wait until a piece of it may be done."""
+        ...
+
+    @property
+    def rate(self) -> float:
+        """Permits a second: few while clients feel such work, infinite without clients."""
+        ...
+
+
 class Surroundings(NamedTuple):
     """What a coordinator uses of its node, whatever is asked."""
 
@@ -48,8 +59,7 @@ class Surroundings(NamedTuple):
     timers: Timers
     slow: SlowRequests
     on_unexpected: OnUnexpected
-    permit: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
-    """Waits until a piece of background work may be done."""
+    pace: Pace | None = None
     phases: Callable[[], Phases] = NoPhases
     """Those of the event loop."""
 

@@ -134,10 +134,7 @@ class Coordinator:
                 around.clock.monotonic,
             )
         self._scans = ScanCoordinator(
-            around.peers,
-            around.clock,
-            hedge_s=config.coordinator.hedge_s,
-            permit=around.permit,
+            around.peers, around.clock, hedge_s=config.coordinator.hedge_s, pace=around.pace
         )
 
     @property

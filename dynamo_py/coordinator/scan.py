@@ -6,7 +6,7 @@ key before the cut is missing. Keys whose merged record has no value are left ou
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial, reduce
 from typing import NamedTuple
 
@@ -22,6 +22,7 @@ from dynamo_py.causality import (
 )
 from dynamo_py.cluster.buckets import apply_read_defaults, is_last_write_wins
 from dynamo_py.cluster.view import ClusterView
+from dynamo_py.coordinator.batch import Pace
 from dynamo_py.coordinator.hedging import Hedging
 from dynamo_py.coordinator.peers import Peers, PlacementChanged
 from dynamo_py.coordinator.quorum import Needs, because_of, missing_nodes, needs_of_get
@@ -36,6 +37,10 @@ from dynamo_py.wire.peer.replicas import GetPage, OtherPlacement, Page
 
 LIMIT_MAX = 200
 """Keys of one page: a node reads and merges so many in some two milliseconds."""
+PATIENT_ROWS_MIN = 32
+ROWS_BY_RATE = 0.5
+"""A page that is read as background work has so many records for each permit a second. Gets and
+puts wait behind it on two nodes: where they feel it, it has to be shorter as well as rarer."""
 EMPTY_PAGES_MAX = 32
 """How many further pages are read for one answer, while no key has a value."""
 VOTE_S = 0.25
@@ -122,18 +127,13 @@ class ScanCoordinator:
     """Coordinates the scans that reach one node."""
 
     def __init__(
-        self,
-        peers: Peers,
-        clock: Clock,
-        *,
-        hedge_s: float,
-        permit: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint,
+        self, peers: Peers, clock: Clock, *, hedge_s: float, pace: Pace | None = None
     ) -> None:
         """After ``hedge_s`` seconds without enough answers all primaries are asked.
 
-        ``permit`` waits until a page may be read as background work.
+        ``pace`` is for pages that are read as background work.
         """
-        self._permit = permit
+        self._pace = pace
         self._peers = peers
         self.hedging = Hedging(hedge_s)
         self._monotonic = clock.monotonic
@@ -163,8 +163,9 @@ class ScanCoordinator:
         primaries = view.route(scan.partition).primaries
         bucket = view.buckets.properties_of_key(scan.prefix)
         required = needs_of_get(apply_read_defaults(bucket, scan.quorum), len(primaries)).answers
-        if scan.patient:
-            await self._permit()
+        if scan.patient and self._pace is not None:
+            await self._pace.permit()
+            rows = int(min(rows, max(PATIENT_ROWS_MIN, self._pace.rate * ROWS_BY_RATE)))
         answers = await self._pages(view, scan, rows, required, deadline)
         pages = list(answers.by_node.values())
         ends = [page.next_start for page in pages if page.next_start is not None]

@@ -53,7 +53,7 @@ from dynamo_py.errors import (
     WrongState,
     without_frames,
 )
-from dynamo_py.net.transit_delay import TransitDelay, moment_ms
+from dynamo_py.net.transit_delay import SHORT_MS, TransitDelay, moment_ms
 from dynamo_py.observability.log import get_logger
 from dynamo_py.runtime.large_values import Segments
 from dynamo_py.runtime.process_limits import explanation, refusal_of
@@ -465,7 +465,7 @@ class LinkCore:
             self._timestamps.observe(frame.timestamp)
         if not frame.flags & REPLY:
             delay_ms = self._delay_ms(frame)
-            if delay_ms:
+            if delay_ms >= SHORT_MS:
                 if delay_ms >= frame.wait_ms:
                     self.reply_batched(frame, _TOO_LATE)
                     return
@@ -475,6 +475,8 @@ class LinkCore:
                     return
                 # What the handler asks of other nodes must end when the asking side gives up.
                 frame = replace(frame, wait_ms=frame.wait_ms - delay_ms, delay_ms=delay_ms)
+            elif delay_ms:
+                frame = replace(frame, delay_ms=delay_ms)
             self._handle(self, frame)
             return
         if frame.flags != REPLY and self.on_stale_ring is not None:

@@ -20,8 +20,9 @@ WINDOW_S = 10.0
 """The smallest difference is taken over this window and the one before it."""
 DRIFT = 0.1
 """How far two clocks may drift apart, as a share of the time that passes."""
-UNNOTICED_MS = 20.0
-"""A delay below this counts as none within a window: a busy event loop causes it."""
+SHORT_MS = 20.0
+"""A busy event loop causes shorter delays. They are measured without regard to drift, so they may
+seem longer than they are, and no request is refused for them."""
 _CYCLE_MS = 1 << 32
 """Moments of sending start again from 0 after this long."""
 
@@ -64,19 +65,16 @@ class TransitDelay:
         return self._first is not None
 
     def delay_ms(self, sent_ms: int, now_s: float) -> float:
-        """By how many milliseconds a frame that arrives now was delayed, at least.
+        """By how many milliseconds a frame that arrives now was delayed.
 
         ``sent_ms`` is its moment of sending: by the sender's clock, modulo 2^32.
         """
         behind = now_s * 1000 - sent_ms
-        if (
-            self._first is not None
-            and 0.0 <= behind - self._first - self._least_ms < UNNOTICED_MS
-            and now_s - self._began_s <= WINDOW_S
-        ):
-            return 0.0  # As for nearly every frame: no window would change.
         if self._first is None:
             self._first = behind
+        delay_ms = behind - self._first - self._least_ms
+        if 0.0 <= delay_ms < SHORT_MS and now_s - self._began_s <= WINDOW_S:
+            return delay_ms  # As for nearly every frame: no window would change.
         # Into half a cycle around the first frame, whatever moment either clock counts from.
         behind = (behind - self._first + _CYCLE_MS / 2) % _CYCLE_MS - _CYCLE_MS / 2
         leasts = [least.at(now_s) for least in self._windows]

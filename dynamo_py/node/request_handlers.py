@@ -81,13 +81,13 @@ class RequestHandlers:
     def _coordinator(self) -> Coordinator:
         clock = self._node.clock
         timers, slow = recorder().timers(self._node.timers), self._activity.slow
-        permit = self._node.background.throttle.permit
+        pace = self._node.background.throttle
         phases = self._node.environment.phases
         return Coordinator(
             self._node.config,
             self._node.copies.replica,
             self._replicas.read,
-            Surroundings(self._peers, clock, timers, slow, self._on_unexpected, permit, phases),
+            Surroundings(self._peers, clock, timers, slow, self._on_unexpected, pace, phases),
             recorder().links(self._node.connections.links),
             self._view,
             is_voting=self._node.voting_copies.is_voting,

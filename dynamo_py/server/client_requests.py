@@ -284,7 +284,7 @@ class ClientRequests:
                 self._refuse(link, frame, error)
                 return
         if isinstance(message, GetCopy):
-            self._read_copy(message, on_reply)
+            self._read_copy(message, frame.delay_ms, on_reply)
         else:
             self._take(link, frame, message, on_reply, user=user)
 
@@ -310,7 +310,7 @@ class ClientRequests:
             _Job(on_reply, message, wait_s, False, is_forwarded, delay_ms, quota_bytes, user)
         )
 
-    def _read_copy(self, asked: GetCopy, on_reply: OnReply) -> None:
+    def _read_copy(self, asked: GetCopy, delay_ms: int, on_reply: OnReply) -> None:
         """Answer at once: no other node is asked. Of two copies one counts as a get."""
         began_s = self._monotonic()
         reply: Message | DynamoError
@@ -323,7 +323,7 @@ class ClientRequests:
             reply = refusal_of(without_frames(error))
         on_reply(reply)
         if asked.with_record and isinstance(reply, Copy) and reply.placement_digest:
-            self._measure(Get(asked.key, Quorum(), asked.ring), reply, self._monotonic() - began_s)
+            self._measure(Get(asked.key, Quorum(), asked.ring), reply, began_s, delay_ms)
 
     def _is_one_of_many(self) -> bool:
         """Whether a copy is not all that is asked for in this iteration of the event loop."""
@@ -577,13 +577,15 @@ class ClientRequests:
         self._finished(job)  # First: an error below must not leave it in flight for ever.
         job.reply(outcome)
         if isinstance(job.message, _MEASURED):
-            self._measure(job.message, outcome, self._monotonic() - job.began_s)
+            self._measure(job.message, outcome, job.began_s, job.delay_ms)
 
     def _measure(
-        self, message: Get | Put, outcome: Message | DynamoError, latency_s: float
+        self, message: Get | Put, outcome: Message | DynamoError, began_s: float, delay_ms: int
     ) -> None:
+        latency_s = self._monotonic() - began_s
         self.latencies[type(message)].count(latency_s)
-        self._on_latency(latency_s)
+        # Behind background work a request waits before it is read.
+        self._on_latency(latency_s + delay_ms / 1000)
         if self._activity.is_watched:
             self._activity.note(message, outcome, latency_s)
 

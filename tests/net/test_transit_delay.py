@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dynamo_py.net.transit_delay import DRIFT, UNNOTICED_MS, WINDOW_S, TransitDelay
+from dynamo_py.net.transit_delay import DRIFT, SHORT_MS, WINDOW_S, TransitDelay
 
 CYCLE_MS = 1 << 32
 
@@ -28,10 +28,10 @@ def test_a_delay_is_measured_whatever_the_difference_between_the_clocks(ahead_ms
     assert transit_delay.delay_ms(sent(19.1), 19.101) < 2, "only that frame was delayed"
 
 
-def test_a_delay_as_short_as_a_busy_event_loop_causes_counts_as_none():
+def test_a_delay_as_short_as_a_busy_event_loop_causes_is_measured():
     transit_delay, sent = TransitDelay(), moments()
     assert transit_delay.delay_ms(sent(0.0), 0.001) == 0.0
-    assert transit_delay.delay_ms(sent(1.0), 1.0 + (UNNOTICED_MS - 1) / 1000) == 0.0
+    assert transit_delay.delay_ms(sent(1.0), 1.0 + (SHORT_MS - 1) / 1000) == pytest.approx(18)
     assert transit_delay.delay_ms(sent(1.0), 1.5) > 0.0
 
 

@@ -36,6 +36,8 @@ from dyn_cli.dev.temporary import temporary_cluster, until_signal
 
 RATE_PER_S = 200.0
 """Gets and puts of others, while backups are taken."""
+SAMPLE = 2000
+"""The records that they choose from. Each is read before a turn."""
 IDLE_CORES = 0.1
 """What all nodes together use at most while they have nothing to do."""
 
@@ -50,12 +52,11 @@ class Taken(NamedTuple):
 
 def run(arguments: Sequence[str], cluster: DevCluster, kill_after_s: Sequence[float]) -> Taken:
     """Run a command of `dyn-cli` to its end; before that kill it after each of these times."""
-    environment = os.environ | {"DYN_NODES": ",".join(cluster.addresses)}
-    command = [sys.executable, "-m", "dyn_cli", *arguments]
+    command = _command(arguments, cluster)
     began_s, memory_mb, runs = time.monotonic(), 0.0, 0
     for kill_s in (*kill_after_s, None):
         runs += 1
-        process = subprocess.Popen(command, env=environment, stdout=subprocess.DEVNULL)
+        process = subprocess.Popen(command, stdout=subprocess.DEVNULL)
         if kill_s is not None:
             try:
                 process.wait(kill_s)
@@ -71,6 +72,11 @@ def run(arguments: Sequence[str], cluster: DevCluster, kill_after_s: Sequence[fl
         if kill_s is None:
             raise SystemExit(f"dyn-cli {' '.join(arguments)} has failed")
     return Taken(time.monotonic() - began_s, memory_mb, runs)
+
+
+def _command(arguments: Sequence[str], cluster: DevCluster) -> list[str]:
+    nodes = (f"--node={address}" for address in cluster.addresses)
+    return [sys.executable, "-m", "dyn_cli", *arguments, *nodes]
 
 
 async def until_idle(cluster: DevCluster) -> None:
@@ -97,8 +103,8 @@ async def measure_others(cluster: DevCluster, plan: Plan, turns: int) -> None:
             async def back_up() -> None:
                 while True:
                     with TemporaryDirectory() as directory:
-                        command = ("backup", f"{directory}/backup")
-                        await trio.to_thread.run_sync(run, command, cluster, ())
+                        command = _command(("backup", f"{directory}/backup"), cluster)
+                        await trio.run_process(command, capture_stdout=True, capture_stderr=True)
 
             nursery.start_soon(back_up)
             beside = await measure(asked, cluster.addresses, servers_of(cluster))
@@ -124,13 +130,18 @@ async def compare(records: int, value_bytes: int, nodes: int, kills: int, turns:
     with TemporaryDirectory(prefix="backup-") as directory:
         folder, file = f"{directory}/backup", f"{directory}/rows.jsonl"
         plan = Plan(
-            workload=WORKLOADS["a"], records=records, value_bytes=value_bytes, rate_per_s=RATE_PER_S
+            workload=WORKLOADS["a"],
+            records=records,
+            sample=min(records, SAMPLE),
+            value_bytes=value_bytes,
+            rate_per_s=RATE_PER_S,
         )
         size = (f"--records={records}", f"--value-bytes={value_bytes}")
         async with temporary_cluster() as cluster:
             loaded = await trio.to_thread.run_sync(run, ("bench", "load", *size), cluster, ())
             _show("load", loaded, loaded)
             if turns:
+                await until_idle(cluster)
                 await measure_others(cluster, plan, turns)
             await run_killed(("backup", folder), cluster, loaded.seconds / 3)
             export = ("export", file, "--bucket", plan.bucket_name)
