@@ -34,7 +34,7 @@ from dynamo_py.http.exchange import (
     Response,
 )
 from dynamo_py.http.failures import response_to
-from dynamo_py.http.routes import Route
+from dynamo_py.http.routes import HttpRoute
 from dynamo_py.net.link import OnReply
 from dynamo_py.observability import tracing
 from dynamo_py.wire.client.values import Copy, Get, GetCopy, Put, Scan
@@ -300,7 +300,7 @@ def _end(span: Span, answer: Message | DynamoError) -> None:
 class _Routes(_Observing):
     """Continues the trace that a request names in its headers."""
 
-    def find(self, method: str, segments: Sequence[str]) -> tuple[Route, dict[str, str]]:
+    def find(self, method: str, segments: Sequence[str]) -> tuple[HttpRoute, dict[str, str]]:
         route, parameters = self._observed.find(method, segments)
         handler, plain = route.handler, route.plain
         observed = route._replace(
@@ -309,7 +309,7 @@ class _Routes(_Observing):
         )
         return observed, parameters
 
-    async def _handle(self, route: Route, handler: Handler, request: Request) -> Response:
+    async def _handle(self, route: HttpRoute, handler: Handler, request: Request) -> Response:
         span = self._span(route, request)
         if span is None:
             return await handler(request)
@@ -325,7 +325,7 @@ class _Routes(_Observing):
             _end_http(span, answer)
 
     def _handle_plain(
-        self, route: Route, handler: PlainHandler, request: Request, respond: Respond
+        self, route: HttpRoute, handler: PlainHandler, request: Request, respond: Respond
     ) -> None:
         span = self._span(route, request)
         if span is None:
@@ -339,7 +339,7 @@ class _Routes(_Observing):
         with trace.use_span(span):
             handler(request, responded)
 
-    def _span(self, route: Route, request: Request) -> Span | None:
+    def _span(self, route: HttpRoute, request: Request) -> Span | None:
         if "traceparent" not in request.headers:
             return None
         return self._tracer.start_span(

@@ -5,7 +5,7 @@
     records-000001.jsonl.zst    a key and its values in each line
 
 A folder without a manifest holds a backup that is unfinished: `unfinished.json` says which, and
-each file of records has a `Part` beside it once it is complete.
+each file of records has a `Receipt` beside it once it is complete.
 """
 
 from __future__ import annotations
@@ -99,7 +99,7 @@ class Scope(msgspec.Struct, frozen=True, omit_defaults=True):
         )
 
 
-class File(msgspec.Struct, omit_defaults=True):
+class BackupFile(msgspec.Struct, omit_defaults=True):
     """A file that is complete."""
 
     name: str
@@ -109,10 +109,10 @@ class File(msgspec.Struct, omit_defaults=True):
     """How many keys of each bucket are in it."""
 
 
-class Part(msgspec.Struct):
+class Receipt(msgspec.Struct):
     """A file of records while the backup is unfinished, and how far it has come with it."""
 
-    file: File
+    file: BackupFile
     read: dict[int, bytes | None]
     """The last routing key of each range (`dynamo_py.backup.taking`); None: it is complete."""
     degraded: bool = False
@@ -141,8 +141,8 @@ class Manifest(msgspec.Struct, omit_defaults=True):
     began: str
     ended: str
     scope: Scope
-    settings: File
-    records: list[File]
+    settings: BackupFile
+    records: list[BackupFile]
     degraded: bool = False
     """Whether acknowledged writes may be missing, since too few replicas had all of them."""
 

@@ -31,7 +31,7 @@ def _as_os_errors(what: str) -> Iterator[None]:
 
 
 class ObjectStore:
-    """A place (`dynamo_py.backup.places.Place`) below a URL, such as ``s3://backups/monday``."""
+    """A place (`dynamo_py.backup.places.BackupPlace`) below a URL, such as ``s3://backups/monday``."""
 
     def __init__(self, url: str) -> None:
         try:

@@ -21,7 +21,7 @@ MADE = ".made-"
 T = TypeVar("T")
 
 
-class Place(Protocol):
+class BackupPlace(Protocol):
     """Files that are stored whole or not at all, each under a name of its own."""
 
     def names(self) -> list[str]:
@@ -49,13 +49,13 @@ class Place(Protocol):
         ...
 
 
-def read(place: Place, name: str) -> bytes:
+def read(place: BackupPlace, name: str) -> bytes:
     """The content of a small file."""
     with place.open(name) as file:
         return file.read()
 
 
-def read_document(place: Place, name: str, kind: type[T]) -> T:
+def read_document(place: BackupPlace, name: str, kind: type[T]) -> T:
     """What `document` was given for this file; raises `BackupError` if a byte has changed."""
     first, _, lines = read(place, name).partition(b"\n")
     if first != b'{"sha256": "%s",' % sha256(lines).hexdigest().encode():
@@ -63,14 +63,14 @@ def read_document(place: Place, name: str, kind: type[T]) -> T:
     return msgspec.json.decode(b"{" + lines, type=kind)
 
 
-def write(place: Place, name: str, content: bytes) -> None:
+def write(place: BackupPlace, name: str, content: bytes) -> None:
     """Store a small file."""
     with place.new_file() as file:
         file.write(content)
         place.store(file, name)
 
 
-def place_of(where: str) -> Place:
+def place_of(where: str) -> BackupPlace:
     """The place that a user has named."""
     if "://" in where:
         from dynamo_py.backup.object_store import ObjectStore
@@ -98,27 +98,27 @@ class Folder:
             return []
 
     def open(self, name: str) -> IO[bytes]:
-        """As `Place.open`."""
+        """As `BackupPlace.open`."""
         return (self._path / name).open("rb")
 
     def new_file(self) -> IO[bytes]:
-        """As `Place.new_file`."""
+        """As `BackupPlace.new_file`."""
         return tempfile.NamedTemporaryFile(dir=self._path, prefix=MADE, delete=False)
 
     def store(self, made: IO[bytes], name: str) -> None:
-        """As `Place.store`."""
+        """As `BackupPlace.store`."""
         made.flush()
         os.fsync(made.fileno())
         os.rename(made.name, self._path / name)
         self._sync()
 
     def remove(self, name: str) -> None:
-        """As `Place.remove`."""
+        """As `BackupPlace.remove`."""
         (self._path / name).unlink(missing_ok=True)
 
     @contextmanager
     def writing(self) -> Iterator[None]:
-        """As `Place.writing`. Makes the folder."""
+        """As `BackupPlace.writing`. Makes the folder."""
         self._path.mkdir(mode=0o700, parents=True, exist_ok=True)
         folder = os.open(self._path, os.O_RDONLY)
         try:

@@ -15,18 +15,18 @@ from dynamo_py.backup.format import (
     MANIFEST,
     UNFINISHED,
     BackupError,
-    File,
+    BackupFile,
     Manifest,
     Row,
     SavedSettings,
     row_from,
 )
-from dynamo_py.backup.places import Place, read_document
+from dynamo_py.backup.places import BackupPlace, read_document
 
 CHUNK_BYTES = 1024 * 1024
 
 
-class Fault(NamedTuple):
+class FileFault(NamedTuple):
     """A file that is damaged or missing."""
 
     file: str
@@ -42,7 +42,7 @@ class _Format(msgspec.Struct):
     release: str
 
 
-def read_manifest(place: Place) -> Manifest:
+def read_manifest(place: BackupPlace) -> Manifest:
     """The manifest of a finished backup; raises `BackupError`."""
     try:
         written = read_document(place, MANIFEST, _Format)
@@ -62,16 +62,16 @@ def read_manifest(place: Place) -> Manifest:
         raise BackupError(f"manifest.json is damaged: {error}") from None
 
 
-def faults_in(place: Place, manifest: Manifest) -> Iterator[Fault | None]:
+def faults_in(place: BackupPlace, manifest: Manifest) -> Iterator[FileFault | None]:
     """Read every byte; yields for each file what is wrong with it, None if nothing is."""
     for file in (manifest.settings, *manifest.records):
         try:
             with place.open(file.name) as opened:
                 is_sound = _digest(opened) == file.sha256
         except FileNotFoundError:
-            yield Fault(file.name, "missing", file.keys)
+            yield FileFault(file.name, "missing", file.keys)
         else:
-            yield None if is_sound else Fault(file.name, "damaged", file.keys)
+            yield None if is_sound else FileFault(file.name, "damaged", file.keys)
 
 
 def _digest(opened: IO[bytes]) -> str:
@@ -81,13 +81,13 @@ def _digest(opened: IO[bytes]) -> str:
     return found.hexdigest()
 
 
-def rows_of(place: Place, file: File) -> Iterator[Row]:
+def rows_of(place: BackupPlace, file: BackupFile) -> Iterator[Row]:
     """The keys in a file of records, one after the other."""
     with place.open(file.name) as opened:
         lines = zstandard.ZstdDecompressor().stream_reader(opened, read_across_frames=True)
         yield from map(row_from, io.BufferedReader(lines, CHUNK_BYTES))
 
 
-def settings_of(place: Place, manifest: Manifest) -> SavedSettings:
+def settings_of(place: BackupPlace, manifest: Manifest) -> SavedSettings:
     """The properties of buckets, users and rights."""
     return read_document(place, manifest.settings.name, SavedSettings)

@@ -16,14 +16,14 @@ import msgspec
 
 from dynamo_py.backup.format import (
     BackupError,
-    File,
+    BackupFile,
     Manifest,
     Row,
     Scope,
     bytes_of,
     document,
 )
-from dynamo_py.backup.places import Place, read_document, write
+from dynamo_py.backup.places import BackupPlace, read_document, write
 from dynamo_py.backup.reading import rows_of
 from dynamo_py.client.bulk import by_node
 from dynamo_py.client.requests import Requests, ask_for
@@ -42,7 +42,7 @@ PAUSE_S = 0.5
 """Before keys are sent again that a node could not restore."""
 
 
-class Progress(msgspec.Struct):
+class RestoreProgress(msgspec.Struct):
     """How far a restoration has come."""
 
     run: bytes
@@ -61,7 +61,7 @@ class Restoration:
         self,
         requests: Requests,
         cluster_id: str,
-        place: Place,
+        place: BackupPlace,
         manifest: Manifest,
         scope: Scope,
         *,
@@ -98,7 +98,7 @@ class Restoration:
         """How many keys would have each outcome of `RestoredMany`."""
         self._outcomes.clear()
         for file in self._files():
-            await self._send(file, Progress(b"", 0), is_trial=True)
+            await self._send(file, RestoreProgress(b"", 0), is_trial=True)
         return self._outcomes
 
     async def restore(self) -> Counter[int]:
@@ -106,7 +106,7 @@ class Restoration:
 
         With ``replaces`` also delete those that are not in the backup.
         """
-        progress = self._earlier() or Progress(
+        progress = self._earlier() or RestoreProgress(
             self._requests.write_id(), await self._now() if self._replaces else 0
         )
         self._outcomes = Counter(progress.outcomes)
@@ -133,19 +133,19 @@ class Restoration:
 
     # --- progress ---------------------------------------------------------------------------------
 
-    def _earlier(self) -> Progress | None:
+    def _earlier(self) -> RestoreProgress | None:
         """How far an interrupted run has come."""
         with suppress(FileNotFoundError, BackupError):
-            return read_document(self._place, self._progress_name, Progress)
+            return read_document(self._place, self._progress_name, RestoreProgress)
         return None
 
-    def _note(self, progress: Progress) -> None:
+    def _note(self, progress: RestoreProgress) -> None:
         with suppress(OSError):  # The backup may be read-only: then a later run begins again.
             write(self._place, self._progress_name, document(progress))
 
     # --- reading the backup -----------------------------------------------------------------------
 
-    def _files(self) -> list[File]:
+    def _files(self) -> list[BackupFile]:
         buckets = set(self._scope.buckets)
         return [
             file
@@ -153,7 +153,7 @@ class Restoration:
             if file.name not in self._skipped and (not buckets or buckets & file.keys.keys())
         ]
 
-    def _saved(self, file: File, run: bytes) -> Iterator[SavedKey]:
+    def _saved(self, file: BackupFile, run: bytes) -> Iterator[SavedKey]:
         for row in rows_of(self._place, file):
             if self._scope.has(row):
                 saved = _saved_key(self._renamed(row), run)
@@ -171,7 +171,9 @@ class Restoration:
         message = RestoreMany([], self._requests.ring_digest, is_trial=True)
         return (await ask_for(self._requests, message, timeout_s=BATCH_S)).now
 
-    async def _send(self, file: File, progress: Progress, *, is_trial: bool = False) -> None:
+    async def _send(
+        self, file: BackupFile, progress: RestoreProgress, *, is_trial: bool = False
+    ) -> None:
         requests = self._requests
         batches = by_node(requests, self._saved(file, progress.run), self._place_of)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from dynamo_py.backup.format import BucketSettings, Manifest, SavedSettings, Scope
-from dynamo_py.backup.places import Place
+from dynamo_py.backup.places import BackupPlace
 from dynamo_py.backup.reading import settings_of
 from dynamo_py.client.requests import TIMEOUT_S, Requests, ask_for
 from dynamo_py.errors import InvalidRequest, PermissionDenied
@@ -42,7 +42,7 @@ async def saved_settings(requests: Requests, scope: Scope) -> tuple[SavedSetting
 
 async def restore_settings(
     requests: Requests,
-    place: Place,
+    place: BackupPlace,
     manifest: Manifest,
     names: Mapping[str, str] | None = None,
     *,

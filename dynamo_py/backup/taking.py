@@ -2,8 +2,8 @@
 
 The keys of one partition that begin with one prefix are a *range*. `READERS` of them are read at
 once, a page at a time. One task writes the pages to a file in the order in which they come. Each
-complete file has a `Part` beside it, with the last key of each range until there: a command that is
-given again goes on after it.
+complete file has a `Receipt` beside it, with the last key of each range until there: a command
+that is given again goes on after it.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from dynamo_py.backup.format import (
     SETTINGS,
     UNFINISHED,
     BackupError,
-    File,
+    BackupFile,
     Manifest,
-    Part,
+    Receipt,
     SavedSettings,
     Scope,
     Unfinished,
@@ -33,7 +33,7 @@ from dynamo_py.backup.format import (
     lines_of,
     row_of,
 )
-from dynamo_py.backup.places import Place, read_document, write
+from dynamo_py.backup.places import BackupPlace, read_document, write
 from dynamo_py.client.requests import Requests, ask_for
 from dynamo_py.client.whole_buckets import RecordPages
 from dynamo_py.errors import DynamoError
@@ -83,7 +83,7 @@ class Backup:
     def __init__(
         self,
         requests: Requests,
-        place: Place,
+        place: BackupPlace,
         scope: Scope,
         source: Source,
         *,
@@ -101,9 +101,9 @@ class Backup:
         self._now = now
         self._wait_s = wait_s
         self._on_progress = on_progress
-        self._files: list[File] = []
+        self._files: list[BackupFile] = []
         self._read: dict[int, bytes | None] = {}
-        """As `Part.read`, of all complete files."""
+        """As `Receipt.read`, of all complete files."""
         self._keys = 0
         self._pages = RecordPages(requests, wait_s=wait_s)
         self.unread: dict[int, DynamoError] = {}
@@ -151,7 +151,7 @@ class Backup:
             )
         for name in names:
             if name.endswith(".part.json"):
-                part = read_document(self._place, name, Part)
+                part = read_document(self._place, name, Receipt)
                 self._files.append(part.file)
                 self._read |= part.read
                 self._pages.is_degraded |= part.degraded
@@ -173,7 +173,7 @@ class Backup:
             begun.began,
             self._now(),
             begun.scope,
-            File(SETTINGS, len(content), hashlib.sha256(content).hexdigest()),
+            BackupFile(SETTINGS, len(content), hashlib.sha256(content).hexdigest()),
             self._files,
             self._pages.is_degraded,
         )
@@ -240,7 +240,7 @@ class Backup:
         with made.file:
             file = made.end(name)
             self._place.store(made.file, name)
-        part = Part(file, made.read, self._pages.is_degraded)
+        part = Receipt(file, made.read, self._pages.is_degraded)
         write(self._place, f"records-{number:06}.part.json", document(part))
         self._files.append(file)
         self._read |= made.read
@@ -274,10 +274,10 @@ class _RecordFile:
                 self._write(self._compressor.compress(line))
         self.read[page.range] = page.last
 
-    def end(self, name: str) -> File:
+    def end(self, name: str) -> BackupFile:
         """Write the rest; returns what the file has."""
         self._write(self._compressor.flush())
-        return File(name, self._written_bytes, self._hash.hexdigest(), dict(self._keys))
+        return BackupFile(name, self._written_bytes, self._hash.hexdigest(), dict(self._keys))
 
     def _write(self, data: bytes) -> None:
         if data:

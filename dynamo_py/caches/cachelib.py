@@ -12,7 +12,7 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import Any
 
-from dynamo_py.caches.entries import Entries, Nodes, missing_extra
+from dynamo_py.caches.entries import CacheEntries, Nodes, missing_extra
 from dynamo_py.errors import SomeFailed
 
 try:
@@ -55,7 +55,7 @@ class DynamoPyCache(BaseCache):
             return
         super().__init__(default_timeout)  # type: ignore[arg-type, unused-ignore]
         self.ignore_delete_many_errors = ignore_delete_many_errors
-        self._entries = Entries(
+        self._entries = CacheEntries(
             nodes,
             bucket,
             dumps=lambda value: self.serializer.dumps(value),

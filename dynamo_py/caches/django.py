@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from dynamo_py.caches.entries import ACCESS, Entries, Nodes, check_options, missing_extra
+from dynamo_py.caches.entries import ACCESS, CacheEntries, Nodes, check_options, missing_extra
 from dynamo_py.errors import SomeFailed
 
 try:
@@ -54,7 +54,7 @@ class DynamoPyCache(BaseCache):
             # Django's own serializer leaves numbers to the client of Redis.
             return data if isinstance(data, bytes) else str(data).encode()
 
-        self._entries = Entries(
+        self._entries = CacheEntries(
             location,
             options.get("bucket", "cache"),
             dumps=dumps,

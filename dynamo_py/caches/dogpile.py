@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from dynamo_py.caches.entries import ACCESS, Entries, check_options, missing_extra
+from dynamo_py.caches.entries import ACCESS, CacheEntries, check_options, missing_extra
 
 try:
     from dogpile.cache.api import NO_VALUE, BytesBackend
@@ -34,7 +34,7 @@ class DynamoPyBackend(BytesBackend):
         if "nodes" not in arguments:  # Else others are ignored, as dogpile's own tests want it.
             check_options(arguments, ("nodes", "bucket", "ttl", *ACCESS))
         self._ttl = arguments.get("ttl")
-        self._entries = Entries(
+        self._entries = CacheEntries(
             arguments.get("nodes", "127.0.0.1:7700"),
             arguments.get("bucket", "cache"),
             dumps=bytes,

@@ -2,8 +2,8 @@
 
 Of several values that were written at once readers get the youngest. Whole numbers are counters of
 the store (`dynamo_py.caches.numbers`), to which many clients may add at once. Those that
-`Entries.set_many` or an earlier release has stored as plain values become counters when somebody
-adds to them.
+`CacheEntries.set_many` or an earlier release has stored as plain values become counters when
+somebody adds to them.
 
 A value is replaced by one write, so that no reader misses it in between. A node refuses to replace
 a counter to which others have added since the call has read it: the call begins again then.
@@ -18,10 +18,10 @@ from itertools import islice
 from types import MappingProxyType
 from typing import Any, TypeVar
 
-from dynamo_py.caches.numbers import COUNTER, Held, is_number
+from dynamo_py.caches.numbers import COUNTER, HeldValue, is_number
 from dynamo_py.causality import Sibling as RecordSibling
 from dynamo_py.causality import decode_context
-from dynamo_py.causality.data_types import END, TYPE_FIELD, State, data_type_of, encode_state
+from dynamo_py.causality.data_types import END, TYPE_FIELD, TypeState, data_type_of, encode_state
 from dynamo_py.client.properties import ttl_ms
 from dynamo_py.client.requests import TIMEOUT_S, expected
 from dynamo_py.client.results import Fetched, Sibling, Stored, stored
@@ -35,7 +35,7 @@ Nodes = str | Iterable[str] | Store
 """Where a cache is kept: addresses, as ``"host:port,host:port"`` or a list, or an open store."""
 
 CLEARED_AT_ONCE = 1_000
-"""Keys that `Entries.clear` holds in memory."""
+"""Keys that `CacheEntries.clear` holds in memory."""
 UNCHANGED_MAX = 3
 """How often a write may be refused although nobody has changed the key: a read may miss what only
 the node that refuses it has. Then there is another reason."""
@@ -87,7 +87,7 @@ def store_at(nodes: Nodes, access: Mapping[str, Any] = MappingProxyType({})) -> 
     return _stores[key]
 
 
-class Entries:
+class CacheEntries:
     """The keys of a bucket. Connects when it is first used.
 
     ``dumps`` and ``loads`` turn values into bytes and back; ``access`` may have those of `ACCESS`.
@@ -155,7 +155,7 @@ class Entries:
         second one does if it writes through another node, which has not heard of the first.
         """
 
-        def add(held: Held) -> bool:
+        def add(held: HeldValue) -> bool:
             if held.winner is not None:
                 return False
             done = self._put(key, held, value, ttl, if_absent=True)
@@ -175,7 +175,7 @@ class Entries:
         again if others were faster.
         """
 
-        def add(held: Held) -> int:
+        def add(held: HeldValue) -> int:
             winner, left = held.winner, ttl
             if winner is None and must_exist:
                 raise KeyError(key)
@@ -196,7 +196,7 @@ class Entries:
     def touch(self, key: str, ttl: float | None) -> bool:
         """Have a value expire ``ttl`` seconds from now. Returns whether there is one."""
 
-        def copy(held: Held) -> bool:
+        def copy(held: HeldValue) -> bool:
             if held.winner is None:
                 return False
             if held.is_counter:
@@ -229,7 +229,7 @@ class Entries:
     def _delete_rest(self, key: str) -> None:
         """Delete what a counter had before others added to it while it was deleted."""
 
-        def reset(held: Held) -> None:
+        def reset(held: HeldValue) -> None:
             if held.is_counter:
                 self._write(key, held, held.given(0), held.ttl_of(held.record.siblings[-1]))
                 self._bucket.delete(key)
@@ -247,7 +247,7 @@ class Entries:
 
     # --- what is there, and what replaces it ------------------------------------------------------
 
-    def _replace(self, key: str, write: Callable[[Held], T]) -> T:
+    def _replace(self, key: str, write: Callable[[HeldValue], T]) -> T:
         """Call ``write`` with what ``key`` holds, again if others have changed that meanwhile."""
         held, unchanged = self._held(key), 0
         while True:
@@ -259,17 +259,17 @@ class Entries:
                 if unchanged > UNCHANGED_MAX:
                     raise
 
-    def _held(self, key: str) -> Held:
+    def _held(self, key: str) -> HeldValue:
         calls = self._bucket._calls
         message = wire.Get(calls._key(key), wire.Quorum(), calls._requests.ring_digest)
-        return Held.of(self._ask(message, wire.Fetched))
+        return HeldValue.of(self._ask(message, wire.Fetched))
 
-    def _value_in(self, held: Held, sibling: RecordSibling) -> Any:
+    def _value_in(self, held: HeldValue, sibling: RecordSibling) -> Any:
         is_counter = data_type_of(sibling) == COUNTER
         return held.counter.amount() if is_counter else self._loads(sibling.value or b"")
 
     def _put(
-        self, key: str, held: Held, value: Any, ttl: float | None, **conditions: bool
+        self, key: str, held: HeldValue, value: Any, ttl: float | None, **conditions: bool
     ) -> Stored:
         """Store ``value`` in place of what was ``held``; ``conditions`` are those of `wire.Put`."""
         if is_number(value):
@@ -278,7 +278,7 @@ class Entries:
         return self._send(put)
 
     def _write(
-        self, key: str, held: Held, new: State, ttl: float | None, **conditions: bool
+        self, key: str, held: HeldValue, new: TypeState, ttl: float | None, **conditions: bool
     ) -> Stored:
         """Store a counter in place of what was ``held``."""
         fields = {TYPE_FIELD: COUNTER.encode()}
@@ -297,7 +297,7 @@ class Entries:
 
 
 def _put_message(
-    bucket: Bucket, key: str, value: bytes, ttl: float | None, held: Held | None, **others: Any
+    bucket: Bucket, key: str, value: bytes, ttl: float | None, held: HeldValue | None, **others: Any
 ) -> wire.Put:
     """A put in place of what was ``held``; ``others`` are further fields of the message."""
     calls = bucket._calls

@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 
 from dynamo_py.causality import EMPTY, Record, Sibling, decode_record, encode_context, later
-from dynamo_py.causality.data_types import Part, State, data_type_of, merged_state
+from dynamo_py.causality.data_types import ActorEntries, TypeState, data_type_of, merged_state
 from dynamo_py.causality.hlc import timestamp_at
 from dynamo_py.wire.client.values import Fetched
 
@@ -33,14 +33,16 @@ def is_number(value: Any) -> bool:
     return type(value) is int and abs(value) <= NUMBER_MAX
 
 
-def with_value(state: State, value: int, at: int) -> State:
+def with_value(state: TypeState, value: int, at: int) -> TypeState:
     """``state`` after a client has given it ``value`` at the timestamp ``at``."""
     parts = {actor: part for actor, part in state.parts.items() if actor != GIVEN}
     at = later(at, state.seen(GIVEN))
-    return State({**parts, GIVEN: Part(at, {"": (at, value - State(parts).amount())})})
+    return TypeState(
+        {**parts, GIVEN: ActorEntries(at, {"": (at, value - TypeState(parts).amount())})}
+    )
 
 
-class Held(msgspec.Struct, frozen=True):
+class HeldValue(msgspec.Struct, frozen=True):
     """What a key holds, as it was read to be replaced."""
 
     record: Record
@@ -48,7 +50,7 @@ class Held(msgspec.Struct, frozen=True):
     """The time of the node that has answered."""
 
     @classmethod
-    def of(cls, reply: Fetched) -> Held:
+    def of(cls, reply: Fetched) -> HeldValue:
         """What a node has answered to a get."""
         return cls(EMPTY if reply.record is None else decode_record(reply.record), reply.now_ms)
 
@@ -72,17 +74,17 @@ class Held(msgspec.Struct, frozen=True):
         return bool(alive) and all(map(data_type_of, alive))
 
     @property
-    def counter(self) -> State:
+    def counter(self) -> TypeState:
         """The counter that readers get, else one without additions."""
         state = merged_state(self.record.siblings, COUNTER)
         winner = self.winner
         return state if winner and data_type_of(winner) else state.emptied()
 
-    def given(self, value: int) -> State:
+    def given(self, value: int) -> TypeState:
         """The counter after a client has given it ``value`` now."""
         return with_value(self.counter, value, timestamp_at(self.now_ms))
 
-    def as_counter(self, value: int) -> State:
+    def as_counter(self, value: int) -> TypeState:
         """A counter that has ``value``, which is what readers get.
 
         It is as old as that, and so replaces none that is given later.

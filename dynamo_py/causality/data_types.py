@@ -46,7 +46,7 @@ AMOUNT_MAX = 2**63 - 1
 WITHIN = "\0"
 """Separates the name of a map from that of a field in it: ``address`` NUL ``street``."""
 PARTS_MAX = 8
-"""Parts of a state that `State.folded` leaves as they are."""
+"""Parts of a state that `TypeState.folded` leaves as they are."""
 DEPTH_MAX = 16
 """How many names a field's path may have: those of the maps around it, and its own."""
 
@@ -57,7 +57,7 @@ Entry = TypeVar("Entry")
 TimedEntry = TypeVar("TimedEntry", bound=tuple[int, Any])
 
 
-class Change(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class Operation(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """What a client changes at once, in the order of these attributes.
 
     Each attribute is a set or mapping of names of a map's fields; a counter or a set by itself has
@@ -77,8 +77,8 @@ class Change(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
     flags: dict[str, bool] = {}
     """Flags that are set, and those that are unset."""
     seen: dict[int, int] | None = None
-    """What the client has seen (`State.seen_times`). Only that is removed, dropped or unset; with
-    None, everything that the replica has."""
+    """What the client has seen (`TypeState.seen_times`). Only that is removed, dropped or unset;
+    with None, everything that the replica has."""
 
     @property
     def names(self) -> set[str]:
@@ -86,7 +86,7 @@ class Change(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
         return {*self.amounts, *self.added, *self.values, *self.flags}
 
 
-class Part(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class ActorEntries(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """The entries of one actor, by the name of a field. In each pair the time comes first."""
 
     seen: int = 0
@@ -106,7 +106,7 @@ class Part(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
             ("flag", self.flags),
         )
 
-    def merge(self, other: Part) -> Part:
+    def merge(self, other: ActorEntries) -> ActorEntries:
         """The merge of the same actor's parts in two states."""
         if self == other:
             return self
@@ -115,7 +115,7 @@ class Part(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
             name: _joined(self.members.get(name, {}), other.members.get(name, {}), int, seen)
             for name in self.members | other.members
         }
-        return Part(
+        return ActorEntries(
             max(seen),
             _joined(self.amounts, other.amounts, _time, seen),
             _not_empty(members),
@@ -123,7 +123,7 @@ class Part(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
             _joined(self.flags, other.flags, _time, seen),
         )
 
-    def without(self, change: Change, until: int) -> Part:
+    def without(self, change: Operation, until: int) -> ActorEntries:
         """This part after ``change`` has removed entries up to the time ``until``.
 
         Entries that the change replaces go, however new they are.
@@ -143,7 +143,7 @@ class Part(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
                     if member not in added and (member not in removed or time > until)
                 }
         unset = [name for name, is_set in change.flags.items() if not is_set]
-        return Part(
+        return ActorEntries(
             self.seen,
             _kept(self.amounts, change, until),
             _not_empty(members),
@@ -157,7 +157,7 @@ class Part(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
             ),
         )
 
-    def with_change(self, change: Change, now: int) -> Part:
+    def with_change(self, change: Operation, now: int) -> ActorEntries:
         """This part after its own actor has made ``change`` at ``now``."""
         amounts = {}
         for name, amount in change.amounts.items():
@@ -177,7 +177,7 @@ class Part(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
             for name, is_set in change.flags.items()
             if is_set or name not in self.flags
         }
-        return Part(
+        return ActorEntries(
             now,
             self.amounts | amounts,
             self.members | added,
@@ -186,23 +186,23 @@ class Part(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
         )
 
 
-class State(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class TypeState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """A counter, a set or a map, as one replica knows it or merged over several."""
 
-    parts: dict[int, Part] = {}
+    parts: dict[int, ActorEntries] = {}
     """By actor, a number of 64 bits."""
 
-    def merge(self, other: State) -> State:
+    def merge(self, other: TypeState) -> TypeState:
         """Both states in one. The operation is commutative, associative and idempotent."""
-        nothing = Part()
-        return State(
+        nothing = ActorEntries()
+        return TypeState(
             {
                 actor: self.parts.get(actor, nothing).merge(other.parts.get(actor, nothing))
                 for actor in self.parts | other.parts
             }
         )
 
-    def changed(self, change: Change, actor: int, now: int) -> State:
+    def changed(self, change: Operation, actor: int, now: int) -> TypeState:
         """The state after ``change`` by ``actor``. ``now`` must be later than its last change.
 
         Raises `InvalidRequest` for maps that are nested too deeply, and `WrongState` for a counter
@@ -215,8 +215,8 @@ class State(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
             each: part.without(change, self._seen_until(each, change.seen))
             for each, part in self.parts.items()
         }
-        parts[actor] = parts.get(actor, Part()).with_change(change, now)
-        changed = State(parts)
+        parts[actor] = parts.get(actor, ActorEntries()).with_change(change, now)
+        changed = TypeState(parts)
         changed._check_types(change.names)
         return changed
 
@@ -229,7 +229,7 @@ class State(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
             return max((time for each, time in seen.items() if each not in self.parts), default=0)
         return seen.get(actor, 0)
 
-    def folded(self, actor: int) -> State:
+    def folded(self, actor: int) -> TypeState:
         """The state with one part in place of all, if there are more than `PARTS_MAX`.
 
         Only for a process that has the one copy there is: a merge with a copy that still has the
@@ -259,7 +259,7 @@ class State(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
         if any(abs(amount) > AMOUNT_MAX for _, amount in amounts.values()):
             return self
         seen = max(part.seen for part in self.parts.values())
-        return State({-(actor >> 1) - 1: Part(seen, amounts, members, values, flags)})
+        return TypeState({-(actor >> 1) - 1: ActorEntries(seen, amounts, members, values, flags)})
 
     def _check_types(self, names: set[str]) -> None:
         if names <= {""}:
@@ -273,9 +273,9 @@ class State(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
                     shown = each.replace(WITHIN, ".")
                     raise WrongState(f"the field {shown!r} is of another type: remove it first")
 
-    def emptied(self) -> State:
+    def emptied(self) -> TypeState:
         """A state that has seen the same changes and holds nothing: merging it removes this one."""
-        return State({actor: Part(part.seen) for actor, part in self.parts.items()})
+        return TypeState({actor: ActorEntries(part.seen) for actor, part in self.parts.items()})
 
     def seen(self, actor: int) -> int:
         """The time of the latest change by ``actor`` that is included; 0 if there is none."""
@@ -283,7 +283,7 @@ class State(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
 
     @property
     def seen_times(self) -> dict[int, int]:
-        """The time up to which this includes the changes of each actor, for `Change.seen`."""
+        """The time up to which this includes the changes of each actor, for `Operation.seen`."""
         return {actor: part.seen for actor, part in self.parts.items()}
 
     @property
@@ -343,7 +343,7 @@ def _joined(
 
 def _kept(
     fields: Mapping[str, TimedEntry],
-    change: Change,
+    change: Operation,
     until: int,
     *,
     replaced: Collection[str] = (),
@@ -360,7 +360,7 @@ def _kept(
     }
 
 
-def _is_dropped(name: str, change: Change) -> bool:
+def _is_dropped(name: str, change: Operation) -> bool:
     """Whether ``change`` drops a field, or a map around it."""
     if name in change.dropped:
         return True
@@ -389,16 +389,16 @@ def _not_empty(fields: Mapping[str, dict[bytes, int]]) -> dict[str, dict[bytes, 
 # --- as bytes ---------------------------------------------------------------------------------
 
 _encode = msgspec.msgpack.Encoder().encode
-_states = msgspec.msgpack.Decoder(State)
-_changes = msgspec.msgpack.Decoder(Change)
+_states = msgspec.msgpack.Decoder(TypeState)
+_changes = msgspec.msgpack.Decoder(Operation)
 
 
-def encode_state(state: State) -> bytes:
+def encode_state(state: TypeState) -> bytes:
     """``state`` as the value of a sibling."""
     return _encode(state)
 
 
-def decode_state(data: bytes) -> State:
+def decode_state(data: bytes) -> TypeState:
     """The state in ``data``; raises `ProtocolError`."""
     try:
         return _states.decode(data)
@@ -406,13 +406,13 @@ def decode_state(data: bytes) -> State:
         raise ProtocolError(f"not a counter, set or map: {error}") from None
 
 
-def encode_change(change: Change) -> bytes:
+def encode_change(change: Operation) -> bytes:
     """``change`` as a client sends it."""
     dropped, *others = msgspec.structs.astuple(change)
     return _encode((sorted(dropped), *others))
 
 
-def decode_change(data: bytes) -> Change:
+def decode_change(data: bytes) -> Operation:
     """The change in ``data``, which comes from a client; raises `InvalidRequest`."""
     try:
         return _changes.decode(data)
@@ -430,11 +430,11 @@ def data_type_of(sibling: Sibling) -> str:
     return dict(sibling.fields).get(TYPE_FIELD, b"").decode(errors="replace")
 
 
-def merged_state(siblings: Iterable[Sibling], data_type: str) -> State:
+def merged_state(siblings: Iterable[Sibling], data_type: str) -> TypeState:
     """The merge of those siblings that have this data type."""
     states = [
         decode_state(sibling.value)
         for sibling in siblings
         if sibling.value is not None and data_type_of(sibling) == data_type
     ]
-    return reduce(State.merge, states) if states else State()
+    return reduce(TypeState.merge, states) if states else TypeState()

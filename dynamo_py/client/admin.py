@@ -78,12 +78,17 @@ class Admin:
         self._requests = requests
 
     async def status(self, *, timeout: float = TIMEOUT_S) -> wire.Status:
-        """The members with their figures, whether they agree, and what the cluster waits for."""
+        """The members with their stats, whether they agree, and what the cluster waits for."""
         return await ask_for(self._requests, wire.GetStatus(), timeout_s=timeout)
 
-    async def sync(self, *, hurry: bool = False, timeout: float = TIMEOUT_S) -> Sync:
-        """Whether the copies of each pair of nodes agree; ``hurry`` has them compared again now."""
-        return await ask_for(self._requests, GetSync(hurry), timeout_s=timeout)
+    async def sync(
+        self, *, compare: bool = False, hurry: bool = False, timeout: float = TIMEOUT_S
+    ) -> Sync:
+        """Whether the copies of each pair of nodes agree; ``compare`` has them compared again now.
+
+        ``hurry`` is an earlier name of ``compare``.
+        """
+        return await ask_for(self._requests, GetSync(compare or hurry), timeout_s=timeout)
 
     async def ring(self, *, timeout: float = TIMEOUT_S) -> wire.Ring:
         """The ring by which clients route: which node owns which token."""

@@ -21,7 +21,7 @@ _OFF = ("false", "0", "no")
 _ON = ("true", "1", "yes")
 
 
-class Access(NamedTuple):
+class ClientSecurity(NamedTuple):
     """How a client connects and logs in: what ``tls`` and ``credential`` of `connect` mean."""
 
     tls: ClientTls | None = None
@@ -41,10 +41,10 @@ class Access(NamedTuple):
 
     def __repr__(self) -> str:
         """Without the credential."""
-        return f"Access(tls={self.tls is not None})"
+        return f"ClientSecurity(tls={self.tls is not None})"
 
 
-OPEN = Access()
+OPEN = ClientSecurity()
 """Without TLS and credential."""
 
 
@@ -78,7 +78,7 @@ def checked_access(
     credential: object,
     tls: object,
     environment: Mapping[str, str] = os.environ,
-) -> tuple[tuple[str, ...], Access]:
+) -> tuple[tuple[str, ...], ClientSecurity]:
     """Read the arguments of `connect`; raises `InvalidRequest` for what it cannot use.
 
     What is not given comes from ``DYN_NODES``, ``DYN_TLS`` and ``DYN_CREDENTIAL``.
@@ -122,7 +122,7 @@ def credential_in(file: str) -> str:
     return text if ":" in text else f"token:{text}"
 
 
-def access_of(credential: object, tls: object) -> Access:
+def access_of(credential: object, tls: object) -> ClientSecurity:
     """What the two arguments mean; a credential alone means ``tls=True``."""
     if credential in (None, "") and tls in (None, False, ""):
         return OPEN
@@ -146,5 +146,5 @@ def access_of(credential: object, tls: object) -> Access:
         raise InvalidRequest("tls: True, a PEM file with authorities, or an ssl.SSLContext")
     kind, _, rest = text.partition(":")
     if kind == "cert":
-        return Access(ClientTls(trusted, rest))
-    return Access(ClientTls(trusted), text, file)
+        return ClientSecurity(ClientTls(trusted, rest))
+    return ClientSecurity(ClientTls(trusted), text, file)

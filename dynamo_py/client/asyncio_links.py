@@ -17,7 +17,7 @@ from dynamo_py.net.sockets import (
     CLIENT_READ_BYTES,
     CONNECT_S,
     LOOK_UP_S,
-    Place,
+    Endpoint,
     find_silence,
     not_found_in_time,
     places,
@@ -39,8 +39,8 @@ Connect = Callable[[str], Awaitable[socket.socket]]
 
 
 async def connect_tcp(address: str) -> socket.socket:
-    """A TCP connection to a `Place`."""
-    assert isinstance(address, Place)
+    """A TCP connection to a `Endpoint`."""
+    assert isinstance(address, Endpoint)
     host, (_, port) = address.numeric_host, split_address(address)
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     connecting = socket.socket(family, socket.SOCK_STREAM)

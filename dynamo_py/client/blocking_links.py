@@ -29,7 +29,7 @@ from dynamo_py.net.dialing import Dialer
 from dynamo_py.net.handshake import Handshake, Incoming, no_handshake
 from dynamo_py.net.link import SILENCE_STEP_S, LinkCore, NoTimestamps, OnReply
 from dynamo_py.net.outgoing_links import PROBED_S, no_connection
-from dynamo_py.net.sockets import CONNECT_S, LOOK_UP_S, Place
+from dynamo_py.net.sockets import CONNECT_S, LOOK_UP_S, Endpoint
 from dynamo_py.runtime.environment import ClockAndRandom
 from dynamo_py.wire.client.cluster import GetRing
 from dynamo_py.wire.handshake import HANDSHAKE_S
@@ -380,10 +380,10 @@ class Pool:
         destination.made(place)
         return link
 
-    def _reach(self, places: Sequence[Place], ends_s: float) -> tuple[Place, _Link]:
+    def _reach(self, places: Sequence[Endpoint], ends_s: float) -> tuple[Endpoint, _Link]:
         """A link to whichever place answers first; raises the `DynamoError` if none does."""
 
-        def dial(place: Place) -> tuple[Place, _Link]:
+        def dial(place: Endpoint) -> tuple[Endpoint, _Link]:
             return place, self._dial_place(place, ends_s)
 
         if len(places) == 1:
@@ -398,7 +398,7 @@ class Pool:
         except TimeoutError:
             raise no_handshake(places[0]) from None
 
-    def _dial_place(self, place: Place, ends_s: float) -> _Link:
+    def _dial_place(self, place: Endpoint, ends_s: float) -> _Link:
         left_s = max(ends_s - self.monotonic(), 0.001)  # 0 would mean not to wait at all.
         connected = self._connect(place, min(left_s, CONNECT_S))
         with ExitStack() as on_failure:

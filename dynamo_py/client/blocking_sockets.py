@@ -15,7 +15,7 @@ from dynamo_py.errors import NodeUnavailable
 from dynamo_py.net.handshake import Handshake, Incoming
 from dynamo_py.net.sockets import (
     CLIENT_READ_BYTES,
-    Place,
+    Endpoint,
     find_silence,
     not_found_in_time,
     places,
@@ -32,18 +32,18 @@ RECEIVE_S = 0.05
 """How long a thread waits for a reply at a time, before it looks at what else is due."""
 _RECEIVE_TIME = struct.pack("@ll", 0, int(RECEIVE_S * 1e6))
 
-LookUp = Callable[[str, float, Callable[[], float]], Sequence[Place]]
+LookUp = Callable[[str, float, Callable[[], float]], Sequence[Endpoint]]
 """Returns the places for which an address stands, at least one, within some seconds by a clock.
 Raises `NodeUnavailable`."""
-Connect = Callable[[Place, float], socket.socket]
+Connect = Callable[[Endpoint, float], socket.socket]
 """Makes a blocking socket to a place within some seconds; raises `NodeUnavailable`."""
 
 
-def look_up(address: str, timeout_s: float, monotonic: Callable[[], float]) -> Sequence[Place]:
+def look_up(address: str, timeout_s: float, monotonic: Callable[[], float]) -> Sequence[Endpoint]:
     """The places of ``host:port``. Only a name may take time, and a thread."""
     host, port = split_address(address)
 
-    def find(flags: int = 0) -> Sequence[Place]:
+    def find(flags: int = 0) -> Sequence[Endpoint]:
         with translated_errors(host):
             found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=flags)
         return places(address, found)
@@ -56,7 +56,7 @@ def look_up(address: str, timeout_s: float, monotonic: Callable[[], float]) -> S
         raise not_found_in_time(host, timeout_s) from None
 
 
-def connect_tcp(place: Place, timeout_s: float) -> socket.socket:
+def connect_tcp(place: Endpoint, timeout_s: float) -> socket.socket:
     """A blocking TCP connection."""
     port = split_address(place)[1]
     with translated_errors(place.numeric_host):

@@ -18,8 +18,8 @@ from dynamo_py.causality.data_types import DataType
 from dynamo_py.client import strong
 from dynamo_py.client.admin import Admin
 from dynamo_py.client.bulk import VALUE_BYTES_MAX as BULK_VALUE_BYTES_MAX
-from dynamo_py.client.bulk import Write, overwrite_in_bulk
-from dynamo_py.client.data_types import Counter, MapOf, Place, SetOf
+from dynamo_py.client.bulk import NumberedValue, overwrite_in_bulk
+from dynamo_py.client.data_types import Counter, MapOf, SetOf, TypedKey
 from dynamo_py.client.finding import ANY, Finding, find_message
 from dynamo_py.client.foreign_names import (
     OF_A_BUCKET,
@@ -43,7 +43,7 @@ from dynamo_py.client.results import (
 )
 from dynamo_py.client.scan_ranges import scan_range
 from dynamo_py.client.scanned import Found, Scanned, key_of, keys_left
-from dynamo_py.client.scanning import Scan
+from dynamo_py.client.scanning import BucketScan
 from dynamo_py.client.values import RAW, Codec, codec_named, refuse_coroutine
 from dynamo_py.config import LAST_WRITE_WINS, STRONG_VALUE_BYTES_MAX, VALUE_BYTES_MAX
 from dynamo_py.errors import (
@@ -472,8 +472,8 @@ class Bucket:
         """The map at ``key``."""
         return MapOf(self._place(key, "map"))
 
-    def _place(self, key: Key, data_type: DataType) -> Place:
-        return Place(self._requests, self._key(key), data_type, partial(self.get, key))
+    def _place(self, key: Key, data_type: DataType) -> TypedKey:
+        return TypedKey(self._requests, self._key(key), data_type, partial(self.get, key))
 
     @answers_to(SCANNING)
     def scan(
@@ -503,7 +503,9 @@ class Bucket:
         """
         asked = scan_range(self._prefix, prefix, start, stop, reverse=reverse)
         show = self._scanned if values else None
-        return Scan(self._requests, asked, show=show, limit=limit, cursor=cursor, timeout_s=timeout)
+        return BucketScan(
+            self._requests, asked, show=show, limit=limit, cursor=cursor, timeout_s=timeout
+        )
 
     @answers_to(SCANNING)
     def find(
@@ -593,14 +595,16 @@ class Bucket:
             placed.append((requests.partition_of(routing), routing, key))
         placed.sort(key=itemgetter(0, 1))
 
-        def writes() -> Iterator[Write]:
+        def writes() -> Iterator[NumberedValue]:
             for number, (partition, routing, key) in enumerate(placed):
                 try:
                     data = encode(values[key])
                 except InvalidRequest:
                     continue
                 if len(data) <= BULK_VALUE_BYTES_MAX:
-                    yield Write(number, partition, NewValue(routing, data, requests.write_id()))
+                    yield NumberedValue(
+                        number, partition, NewValue(routing, data, requests.write_id())
+                    )
 
         outcomes = await overwrite_in_bulk(requests, writes(), ttl_ms=ttl_ms(ttl), left=left)
         return {

@@ -22,7 +22,7 @@ IN_FLIGHT_MAX = 8
 T = TypeVar("T")
 
 
-class Write(NamedTuple):
+class NumberedValue(NamedTuple):
     """A value to store, and the number by which the caller knows it."""
 
     number: int
@@ -31,7 +31,7 @@ class Write(NamedTuple):
 
 
 async def overwrite_in_bulk(
-    requests: Requests, writes: Iterable[Write], *, ttl_ms: int, left: Countdown
+    requests: Requests, writes: Iterable[NumberedValue], *, ttl_ms: int, left: Countdown
 ) -> dict[int, Stored | DynamoError]:
     """Store each value in place of all that its key has; returns the outcomes, by number.
 
@@ -88,5 +88,5 @@ def by_node(
     yield from filter(None, waiting.values())
 
 
-def _place_of(write: Write) -> tuple[int, int]:
+def _place_of(write: NumberedValue) -> tuple[int, int]:
     return write.partition, len(write.new.key) + len(write.new.value)

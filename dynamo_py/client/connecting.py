@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
-from dynamo_py.client.arguments import OPEN, Access, checked_access
+from dynamo_py.client.arguments import OPEN, ClientSecurity, checked_access
 from dynamo_py.client.bucket import Store
 from dynamo_py.client.foreign_names import OPENING, answers_to
 from dynamo_py.client.node_stats import NodeStats, of_this_event_loop
@@ -64,7 +64,7 @@ async def connect_in(
     *,
     cluster: str | None = None,
     codec: str | None = None,
-    access: Access = OPEN,
+    access: ClientSecurity = OPEN,
     stats: NodeStats | None = None,
 ) -> AsyncIterator[Store]:
     """As `connect`, in the given environment."""

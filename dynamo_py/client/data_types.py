@@ -16,8 +16,8 @@ import msgspec
 from dynamo_py.causality.data_types import (
     AMOUNT_MAX,
     WITHIN,
-    Change,
     DataType,
+    Operation,
     encode_change,
 )
 from dynamo_py.client.foreign_names import needs_async
@@ -34,7 +34,7 @@ Member = str | bytes | int
 _encode = msgspec.msgpack.Encoder().encode
 
 
-class Place:
+class TypedKey:
     """A key that holds a value of one data type."""
 
     def __init__(
@@ -46,7 +46,7 @@ class Place:
         self._data_type = data_type
         self._get = get
 
-    async def change(self, change: Change, ttl: TtlLike, timeout_s: float) -> wire.Stored:
+    async def change(self, change: Operation, ttl: TtlLike, timeout_s: float) -> wire.Stored:
         """Have a node make ``change``."""
         message = wire.Put(
             self._key,
@@ -76,7 +76,7 @@ class Place:
 class Counter:
     """A number to which any number of clients may add at once."""
 
-    def __init__(self, place: Place) -> None:
+    def __init__(self, place: TypedKey) -> None:
         self._place = place
 
     async def add(self, amount: int = 1, *, ttl: TtlLike = None, timeout: float = TIMEOUT_S) -> int:
@@ -87,7 +87,7 @@ class Counter:
         once however often it had to be sent; on a `DynamoError` whose ``outcome`` is ``"unknown"``
         it may count or not.
         """
-        change = Change(amounts={"": _amount(amount)})
+        change = Operation(amounts={"": _amount(amount)})
         return (await self._place.change(change, ttl, timeout)).amount
 
     async def value(self, *, timeout: float = TIMEOUT_S) -> int:
@@ -102,18 +102,18 @@ class SetOf:
     numbers.
     """
 
-    def __init__(self, place: Place) -> None:
+    def __init__(self, place: TypedKey) -> None:
         self._place = place
 
     async def add(self, *members: Member, ttl: TtlLike = None, timeout: float = TIMEOUT_S) -> None:
         """Add members. With ``ttl`` the whole set expires so many seconds from now."""
-        await self._place.change(Change(added={"": _members(members)}), ttl, timeout)
+        await self._place.change(Operation(added={"": _members(members)}), ttl, timeout)
 
     async def remove(
         self, *members: Member, ttl: TtlLike = None, timeout: float = TIMEOUT_S
     ) -> None:
         """Remove members; those that are not there make no difference."""
-        await self._place.change(Change(removed={"": _members(members)}), ttl, timeout)
+        await self._place.change(Operation(removed={"": _members(members)}), ttl, timeout)
 
     async def value(self, *, timeout: float = TIMEOUT_S) -> frozenset[Member]:
         """The members; none if there is no such set."""
@@ -124,7 +124,7 @@ class SetOf:
 class MapOf:
     """A map of counters, sets, registers, flags and further maps, which merge one by one."""
 
-    def __init__(self, place: Place) -> None:
+    def __init__(self, place: TypedKey) -> None:
         self._place = place
 
     def change(self, *, ttl: TtlLike = None, timeout: float = TIMEOUT_S) -> MapChange:
@@ -144,7 +144,7 @@ class MapOf:
 class MapChange:
     """What the body of ``async with`` changes in a map."""
 
-    def __init__(self, place: Place, ttl: TtlLike, timeout_s: float) -> None:
+    def __init__(self, place: TypedKey, ttl: TtlLike, timeout_s: float) -> None:
         self._place = place
         self._ttl = ttl
         self._timeout_s = timeout_s
@@ -163,7 +163,7 @@ class MapChange:
         """Send it, unless the body has raised or has changed nothing."""
         self._changes.is_open = False
         change = self._changes.made()
-        if kind is None and change != Change():
+        if kind is None and change != Operation():
             # A block that is cancelled has raised.
             await self._place.change(change, self._ttl, self._timeout_s)  # noqa: ASYNC102
 
@@ -211,7 +211,7 @@ class _Changes:
             for each in [each for each in fields if f"{each}{WITHIN}".startswith(name + WITHIN)]:
                 del fields[each]
 
-    def made(self) -> Change:
+    def made(self) -> Operation:
         """The change as it is sent."""
 
         def members(is_added: bool) -> dict[str, tuple[bytes, ...]]:
@@ -221,7 +221,7 @@ class _Changes:
             }
             return {name: found for name, found in chosen.items() if found}
 
-        return Change(
+        return Operation(
             frozenset(self.dropped),
             self.amounts,
             members(False),

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 
-from dynamo_py.client.arguments import OPEN, Access
+from dynamo_py.client.arguments import OPEN, ClientSecurity
 from dynamo_py.client.asyncio_links import AsyncioLinks, Connect, cancel, connect_tcp, look_up
 from dynamo_py.client.node_stats import of_this_event_loop
 from dynamo_py.client.requests import (
@@ -62,7 +62,7 @@ class AsyncioRequests(RemoteRequests):
         addresses: tuple[str, ...],
         *,
         cluster: str | None,
-        access: Access = OPEN,
+        access: ClientSecurity = OPEN,
         look_up: LookUp = look_up,
         connect: Connect = connect_tcp,
     ) -> None:

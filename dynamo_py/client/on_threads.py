@@ -27,7 +27,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
 
-from dynamo_py.client.arguments import OPEN, Access
+from dynamo_py.client.arguments import OPEN, ClientSecurity
 from dynamo_py.client.blocking_links import Call, Pool, current_call
 from dynamo_py.client.blocking_sockets import Connect, LookUp, connect_tcp, look_up
 from dynamo_py.client.in_threads import in_background
@@ -40,7 +40,7 @@ from dynamo_py.client.requests import (
     RemoteRequests,
     Task,
 )
-from dynamo_py.client.waits import Answer, Moment, Wait, run_all, run_until, wait_for
+from dynamo_py.client.waits import Moment, ReplyWait, Wait, run_all, run_until, wait_for
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.net.latencies import Latencies
 from dynamo_py.observability.tracing import recorder
@@ -70,7 +70,7 @@ class ThreadedRequests(RemoteRequests):
         addresses: tuple[str, ...],
         *,
         cluster: str | None,
-        access: Access = OPEN,
+        access: ClientSecurity = OPEN,
         look_up: LookUp = look_up,
         connect: Connect = connect_tcp,
     ) -> None:
@@ -86,7 +86,9 @@ class ThreadedRequests(RemoteRequests):
         self._process = process_id()
         """Whose connections, random numbers and locks these are."""
 
-    def _begin(self, addresses: tuple[str, ...], cluster: str | None, access: Access) -> None:
+    def _begin(
+        self, addresses: tuple[str, ...], cluster: str | None, access: ClientSecurity
+    ) -> None:
         environment = self._new_environment()
         self._stats = of_all_threads(environment.random)
         super().__init__(
@@ -202,8 +204,8 @@ class ThreadedRequests(RemoteRequests):
 
     _hedges = False  # A connection that still owes an answer would have to be closed.
 
-    def _answer(self) -> Answer:
-        return Answer(current_call.get().receive)
+    def _answer(self) -> ReplyWait:
+        return ReplyWait(current_call.get().receive)
 
     async def _sleep(self, seconds: float) -> None:
         until = self.monotonic() + seconds

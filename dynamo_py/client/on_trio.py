@@ -8,7 +8,7 @@ from threading import get_ident
 import trio
 from msgspec.structs import replace
 
-from dynamo_py.client.arguments import OPEN, Access
+from dynamo_py.client.arguments import OPEN, ClientSecurity
 from dynamo_py.client.node_stats import NodeStats
 from dynamo_py.client.requests import (
     REFRESH_DOWN_S,
@@ -43,7 +43,7 @@ class TrioRequests(RemoteRequests):
         addresses: tuple[str, ...],
         *,
         cluster: str | None,
-        access: Access = OPEN,
+        access: ClientSecurity = OPEN,
         stats: NodeStats | None = None,
     ) -> None:
         """``cluster``, ``access`` and ``stats`` as in `RemoteRequests`."""

@@ -13,7 +13,7 @@ from functools import partial
 from random import Random
 from typing import Any, NoReturn, Protocol, TypeVar, cast
 
-from dynamo_py.client.arguments import OPEN, Access
+from dynamo_py.client.arguments import OPEN, ClientSecurity
 from dynamo_py.client.attempts import (
     CHANGING,
     are_final,
@@ -178,7 +178,7 @@ def expected(kind: type[M], reply: Message, message: Message) -> M:
     return reply
 
 
-class Answer(Protocol):
+class PendingReply(Protocol):
     """What a caller waits for: passed as ``on_reply``, then awaited by `wait`."""
 
     def __call__(self, reply: Message | DynamoError, /) -> None:
@@ -190,7 +190,7 @@ class Answer(Protocol):
         ...
 
 
-class Links(Protocol):
+class ClientLinks(Protocol):
     """The links to the nodes of a cluster (`dynamo_py.net.links.Links`)."""
 
     def request(self, address: str, message: Message, *, wait_s: float, on_reply: OnReply) -> None:
@@ -230,7 +230,7 @@ class ClosedLinks:
         self._why = why
 
     def request(self, address: str, message: Message, *, wait_s: float, on_reply: OnReply) -> None:
-        """As `Links.request`."""
+        """As `ClientLinks.request`."""
         on_reply(self._why())
 
     def keep(self, addresses: Iterable[str]) -> None:
@@ -248,8 +248,8 @@ class RemoteRequests:
     `on_asyncio`.
     """
 
-    _links: Links
-    _answer: Callable[[], Answer]
+    _links: ClientLinks
+    _answer: Callable[[], PendingReply]
     """Makes what a caller waits for."""
     _hedges = True
     """Whether it can go on while a request that it has sent is not answered yet."""
@@ -261,7 +261,7 @@ class RemoteRequests:
         addresses: tuple[str, ...],
         *,
         cluster: str | None,
-        access: Access = OPEN,
+        access: ClientSecurity = OPEN,
         stats: NodeStats | None = None,
     ) -> None:
         """``cluster`` is the name that the cluster must have, None for any.

@@ -33,7 +33,7 @@ class _Page(NamedTuple):
     """Where the next page of the partition begins; None at its end."""
 
 
-class Scan(Scanned):
+class BucketScan(Scanned):
     """The keys of a range."""
 
     def __init__(

@@ -12,7 +12,7 @@ from typing import Any
 import cbor2
 import msgspec
 
-from dynamo_py.causality.data_types import WITHIN, State
+from dynamo_py.causality.data_types import WITHIN, TypeState
 from dynamo_py.client.refused_values import reason_and_advice
 from dynamo_py.config import CBOR_DEPTH_MAX
 from dynamo_py.errors import InvalidRequest
@@ -155,7 +155,7 @@ def codec_named(name: object) -> Codec:
 _decode = msgspec.msgpack.Decoder().decode
 
 
-def value_of(data_type: str, state: State) -> Any:
+def value_of(data_type: str, state: TypeState) -> Any:
     """A counter as an int, a set as a frozenset, a map as a dict.
 
     A field that two clients made at once as different types is a tuple of its values.
@@ -182,13 +182,13 @@ def _map_in(value: Any) -> dict[str, Any]:
     return next(each for each in value if isinstance(each, dict))
 
 
-def _members_of(state: State, name: str) -> frozenset[Any]:
+def _members_of(state: TypeState, name: str) -> frozenset[Any]:
     return frozenset(map(_decode, state.members(name)))
 
 
-_READ: dict[str, Callable[[State, str], Any]] = {
-    "counter": State.amount,
-    "flag": State.is_set,
+_READ: dict[str, Callable[[TypeState, str], Any]] = {
+    "counter": TypeState.amount,
+    "flag": TypeState.is_set,
     "map": lambda state, name: {},
     "register": lambda state, name: _decode(state.value(name)),
     "set": _members_of,

@@ -31,7 +31,7 @@ class Wait:
         return math.inf
 
 
-class Answer(Wait):
+class ReplyWait(Wait):
     """The reply to a request."""
 
     __slots__ = ("_receive", "_reply")

@@ -13,8 +13,8 @@ from contextlib import suppress
 import msgspec
 
 from dynamo_py.errors import Damaged, DynamoError
-from dynamo_py.replica.store import Store
-from dynamo_py.storage.engine import Change, Space
+from dynamo_py.replica.store import RowStore
+from dynamo_py.storage.engine import RowChange, Space
 
 _KEY = b"addresses"
 _encode = msgspec.msgpack.Encoder().encode
@@ -24,20 +24,20 @@ _decoder = msgspec.msgpack.Decoder(dict[bytes, str])
 class AddressBook:
     """Peer addresses by node id, on this node's disk."""
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: RowStore) -> None:
         self._store = store
         self.addresses = _stored(store)
 
     def keep(self, addresses: Mapping[bytes, str]) -> None:
         """Replace the stored addresses with these, unless there are none."""
         if addresses and addresses != self.addresses:
-            change = Change(Space.META, 0, _KEY, _encode(addresses))
+            change = RowChange(Space.META, 0, _KEY, _encode(addresses))
             with suppress(DynamoError):  # If the store refuses, the next call tries again.
                 self._store.submit((change,), _ignore)
                 self.addresses = dict(addresses)
 
 
-def _stored(store: Store) -> dict[bytes, str]:
+def _stored(store: RowStore) -> dict[bytes, str]:
     """The addresses on disk; empty if there are none, or if they cannot be read."""
     try:
         row = store.get(Space.META, 0, _KEY)

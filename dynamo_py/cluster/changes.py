@@ -27,7 +27,7 @@ _PRESENT_STATE = {MEMBER: "is a member", LEAVING: "is leaving", REMOVED: "is rem
 _STAGED_STATE = {MEMBER: "join", LEAVING: "leave", REMOVED: "be removed"}
 
 
-class Change(NamedTuple):
+class StateRequest(NamedTuple):
     """An operator's request to bring the member called ``node`` to ``state``."""
 
     state: str
@@ -84,7 +84,7 @@ def _last_successor(node: bytes, members: MemberMap) -> bytes:
 # --- staging and committing ----------------------------------------------------------------------
 
 
-def stage(members: MemberMap, change: Change) -> list[MemberEntry]:
+def stage(members: MemberMap, change: StateRequest) -> list[MemberEntry]:
     """The entries that stage ``change``.
 
     Raises `WrongState` if there is no such node, or if it is in that state already.
@@ -131,7 +131,7 @@ def after_commit(members: MemberMap) -> MemberMap:
     return members.merged(commit(members.present))
 
 
-def is_done(members: MemberMap, change: Change, *, is_staged: bool) -> bool:
+def is_done(members: MemberMap, change: StateRequest, *, is_staged: bool) -> bool:
     """Whether ``change`` was made already (or, with ``is_staged``, staged): it may be repeated."""
     entries = [
         entry

@@ -30,7 +30,7 @@ from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.net.links import Links
 from dynamo_py.net.trio_link import Link
 from dynamo_py.observability.log import get_logger
-from dynamo_py.replica.store import Store
+from dynamo_py.replica.store import RowStore
 from dynamo_py.storage.engine import Space
 from dynamo_py.wire.codec import decode_body
 from dynamo_py.wire.frames import Frame
@@ -51,7 +51,7 @@ log = get_logger(__name__)
 class Voter:
     """This node's vote, and its answers to other nodes while it has no cluster."""
 
-    def __init__(self, store: Store, node: bytes, name: str) -> None:
+    def __init__(self, store: RowStore, node: bytes, name: str) -> None:
         self.node = node
         self._store = store
         self._name = name

@@ -30,7 +30,7 @@ from dynamo_py.config import ZONE_CHARACTERS_MAX, NodeConfig
 from dynamo_py.errors import Damaged, InvalidRequest, StorageError, WrongState
 from dynamo_py.net.links import Links
 from dynamo_py.observability.log import get_logger
-from dynamo_py.replica.store import Store
+from dynamo_py.replica.store import RowStore
 from dynamo_py.replica.voting import VotingCopies
 from dynamo_py.runtime.environment import as_given
 from dynamo_py.storage.engine import Space
@@ -43,7 +43,7 @@ _SEEDS = b"seeds"
 log = get_logger(__name__)
 
 
-class Peers(msgspec.Struct, frozen=True):
+class FoundingContext(msgspec.Struct, frozen=True):
     """What a node without a cluster needs in order to deal with other nodes."""
 
     links: Links
@@ -58,7 +58,11 @@ class Peers(msgspec.Struct, frozen=True):
 
 
 async def initial_cluster_state(
-    config: NodeConfig, storage: NodeStorage, store: Store, peers: Peers, random_: random.Random
+    config: NodeConfig,
+    storage: NodeStorage,
+    store: RowStore,
+    peers: FoundingContext,
+    random_: random.Random,
 ) -> ClusterState:
     """The state to start with.
 
@@ -95,7 +99,7 @@ async def initial_cluster_state(
     return ClusterState(store, table)
 
 
-def _stored(store: Store, config: NodeConfig) -> Table | None:
+def _stored(store: RowStore, config: NodeConfig) -> Table | None:
     """The state on this node's disk; None if there is none, or if a seed can replace it."""
     try:
         return load(store)
@@ -110,7 +114,7 @@ def _stored(store: Store, config: NodeConfig) -> Table | None:
         return None
 
 
-def _seeds_before(store: Store, config: NodeConfig) -> tuple[str, ...]:
+def _seeds_before(store: RowStore, config: NodeConfig) -> tuple[str, ...]:
     """The seeds with which an earlier process began to join; empty if none did."""
     row = store.get(Space.META, 0, _SEEDS)
     if row is None:
@@ -129,7 +133,9 @@ def _seeds_before(store: Store, config: NodeConfig) -> tuple[str, ...]:
     return seeds
 
 
-def _found(config: NodeConfig, storage: NodeStorage, store: Store, random_: random.Random) -> Table:
+def _found(
+    config: NodeConfig, storage: NodeStorage, store: RowStore, random_: random.Random
+) -> Table:
     """Found a cluster, of which this node owns everything."""
     voting_copies = VotingCopies(store, config.partitions)
     for partition in range(config.partitions):
@@ -159,7 +165,7 @@ def _found(config: NodeConfig, storage: NodeStorage, store: Store, random_: rand
 async def _join(
     config: NodeConfig,
     storage: NodeStorage,
-    peers: Peers,
+    peers: FoundingContext,
     random_: random.Random,
 ) -> Table | None:
     """Wait until a seed lets this node into its cluster; return the state of that cluster.

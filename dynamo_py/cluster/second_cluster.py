@@ -21,7 +21,7 @@ from dynamo_py.cluster.view import ClusterView
 from dynamo_py.config import NodeConfig
 from dynamo_py.errors import WrongState
 from dynamo_py.observability.log import get_logger
-from dynamo_py.replica.store import Store
+from dynamo_py.replica.store import RowStore
 from dynamo_py.storage.engine import Space
 from dynamo_py.wire.levels import decode_terms
 from dynamo_py.wire.messages import Hello
@@ -39,7 +39,9 @@ log = get_logger(__name__)
 class SecondCluster:
     """Watches handshakes for a node of the first cluster."""
 
-    def __init__(self, config: NodeConfig, store: Store, view: Callable[[], ClusterView]) -> None:
+    def __init__(
+        self, config: NodeConfig, store: RowStore, view: Callable[[], ClusterView]
+    ) -> None:
         self._config = config
         self._store = store
         self._view = view
@@ -84,7 +86,7 @@ class SecondCluster:
         raise error
 
 
-def refuse_second_cluster(config: NodeConfig, store: Store) -> None:
+def refuse_second_cluster(config: NodeConfig, store: RowStore) -> None:
     """Raise `WrongState` if the store was found to hold a second cluster, and peers can connect."""
     row = store.get(Space.META, 0, _KEY)
     if row is not None and config.peer_listen is not None:

@@ -20,8 +20,8 @@ from dynamo_py.cluster.ownership import OwnershipTable
 from dynamo_py.cluster.view import Placement
 from dynamo_py.errors import DynamoError, ProtocolError, StorageError
 from dynamo_py.replica.commits import commit
-from dynamo_py.replica.store import Store
-from dynamo_py.storage.engine import Change, Space
+from dynamo_py.replica.store import RowStore
+from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.wire.client.buckets import BucketEntry
 from dynamo_py.wire.peer.membership import AccessEntry, MemberEntry, Table, TableEntry
 
@@ -35,7 +35,7 @@ _decoder = msgspec.msgpack.Decoder(Table)
 class ClusterState:
     """The state as this node knows it."""
 
-    def __init__(self, store: Store, stored: Table) -> None:
+    def __init__(self, store: RowStore, stored: Table) -> None:
         """``stored`` is the state to start with, as `load` returns it."""
         self._store = store
         self.cluster = stored.cluster
@@ -177,13 +177,13 @@ class ClusterState:
         return self.placement.after(table, members.ring(table.owners, self.replicas))
 
     @staticmethod
-    def _row(table: Table) -> Change:
+    def _row(table: Table) -> RowChange:
         stored = msgspec.structs.replace(
             table, members=stored_entries(table.members), buckets=stored_buckets(table.buckets)
         )
         # Release 0.1 can read the state of a cluster without users.
         row = stored if table.access else msgspec.structs.astuple(stored)[:-1]
-        return Change(Space.META, 0, KEY, _FORMAT + _encode(row))
+        return RowChange(Space.META, 0, KEY, _FORMAT + _encode(row))
 
     def _check(self) -> None:
         self.table._check()
@@ -191,7 +191,7 @@ class ClusterState:
         self.access._check()
 
 
-def load(store: Store) -> Table | None:
+def load(store: RowStore) -> Table | None:
     """The state on this node's disk; None on a new disk. Raises `StorageError`."""
     row = store.get(Space.META, 0, KEY)
     return None if row is None else decode_row(row)
@@ -207,14 +207,14 @@ def decode_row(row: bytes) -> Table:
     raise StorageError("the stored state of the cluster cannot be read by this version")
 
 
-async def save(store: Store, table: Table) -> None:
+async def save(store: RowStore, table: Table) -> None:
     """Write ``table`` to disk, and wait until it is there; raises `StorageError`."""
     await save_row(store, KEY, ClusterState._row(table).value)
 
 
-async def save_row(store: Store, key: bytes, value: bytes | None) -> None:
+async def save_row(store: RowStore, key: bytes, value: bytes | None) -> None:
     """Write a row of `Space.META` to disk, and wait until it is there; raises `StorageError`."""
-    await commit(store, (Change(Space.META, 0, key, value),), durable=True)
+    await commit(store, (RowChange(Space.META, 0, key, value),), durable=True)
 
 
 def founding_table(

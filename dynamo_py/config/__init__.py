@@ -15,7 +15,7 @@ from typing import Annotated, Any, Literal, Self
 import msgspec
 from msgspec.structs import FieldInfo
 
-from dynamo_py.config.values import Change, Range, Setting, converted
+from dynamo_py.config.values import Bounds, Changeable, Setting, converted
 from dynamo_py.errors import InvalidRequest
 from dynamo_py.observability.log import Format, Level
 
@@ -24,9 +24,9 @@ VALUE_BYTES_MAX = 16 * 1024 * 1024
 LARGE_VALUE_BYTES = 256 * 1024
 """A client asks a node for room before it sends a value of this size or more."""
 STRONG_VALUE_BYTES_MAX = 1024 * 1024
+"""The largest value in a strong bucket."""
 CBOR_DEPTH_MAX = 100
 """How deep a value in CBOR may be nested."""
-"""The largest value in a strong bucket."""
 BUCKET_BYTES_MAX = 256
 NAME_CHARACTERS_MAX = 64
 ZONE_CHARACTERS_MAX = 256
@@ -51,16 +51,16 @@ BUCKET_CODECS = ("json", "cbor")
 """The codecs that a bucket can name. Clients apply them (`dynamo_py.client.values`)."""
 
 
-ADDRESS = Range(0, words="HOST:PORT")
-COUNT = Range(1, words="{} or more")
-LABEL = Range(0, ZONE_CHARACTERS_MAX, "at most {1} characters")
-SECONDS = Range(0, words="{} or more seconds")
+ADDRESS = Bounds(0, words="HOST:PORT")
+COUNT = Bounds(1, words="{} or more")
+LABEL = Bounds(0, ZONE_CHARACTERS_MAX, "at most {1} characters")
+SECONDS = Bounds(0, words="{} or more seconds")
 
-AT_ONCE = Change("now")
-AT_START = Change("restart")
+AT_ONCE = Changeable("now")
+AT_START = Changeable("restart")
 """For all settings that do not say otherwise."""
-SINCE_FOUNDING = Change("never", "the cluster was founded: it stays")
-SINCE_JOINING = Change(
+SINCE_FOUNDING = Changeable("never", "the cluster was founded: it stays")
+SINCE_JOINING = Changeable(
     "never", "the node became a member: to change it, let the node leave, and join again"
 )
 
@@ -143,7 +143,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     name: Annotated[
-        str, Range(1, NAME_CHARACTERS_MAX, "{} to {} printable characters"), SINCE_JOINING
+        str, Bounds(1, NAME_CHARACTERS_MAX, "{} to {} printable characters"), SINCE_JOINING
     ]
     """The node's name in commands, results and logs, unique in its cluster. With `open_node`: the
     name of the directory."""
@@ -151,7 +151,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The node's data directory, used by no other node, and made if it is missing. A new one has
     mode 0700, one that is there keeps its mode; the files in it are for the node's user. ``~`` is
     your home. In a file, a relative path counts from that file."""
-    processes: Annotated[int, Range(1, 100)] = 1
+    processes: Annotated[int, Bounds(1, 100)] = 1
     """How many nodes to run, to use more cores than one; the second is called NAME-2, has its data
     in DATA-2 and its ports 10 above those of the first, and so on. Typically one for each core that
     the store may use. Not for `open_node`."""
@@ -173,7 +173,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The ``peer_listen`` address of one node or more of the cluster to join; without any, the node
     founds a new one. Needed for the first start of all nodes but the founder; later the node knows
     the others' addresses."""
-    expect: Annotated[int, Range(0, words="{}, or more than half of the nodes at the seeds")] = 0
+    expect: Annotated[int, Bounds(0, words="{}, or more than half of the nodes at the seeds")] = 0
     """With the same seeds on every node, its own address among them: found a cluster once this many
     of these nodes see each other, if there is none. Best all: more than there are seeds, if one
     name stands for several nodes. 0: the node only joins."""
@@ -181,7 +181,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     """With seeds: do not join at once, but wait without data for ``dyn-cli cluster join`` or
     ``commit``. To add several nodes at once, or one in place of a dead one."""
     cluster: Annotated[
-        str, Range(1, NAME_CHARACTERS_MAX, "{} to {} characters"), SINCE_FOUNDING
+        str, Bounds(1, NAME_CHARACTERS_MAX, "{} to {} characters"), SINCE_FOUNDING
     ] = "dynamo"
     """The cluster's name, the same on all its nodes. A node of another one is refused: give each
     cluster its own."""
@@ -192,26 +192,30 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     """A name for the node's machine, the same for all nodes that run on it: replicas are placed on
     different machines, or evenly on too few. Empty: a machine of its own. ``processes`` sets it;
     say it where you start several nodes on a machine one by one."""
-    weight: Annotated[int, Range(0, 1000), SINCE_JOINING] = 1
+    weight: Annotated[int, Bounds(0, 1000), SINCE_JOINING] = 1
     """The node's share of the data, relative to the other nodes' weights: 2 for a machine twice as
     large, 0 for a node that holds none."""
-    partitions: Annotated[int, Range(1, 4096, "a power of two from {} to {}"), SINCE_FOUNDING] = 256
+    partitions: Annotated[int, Bounds(1, 4096, "a power of two from {} to {}"), SINCE_FOUNDING] = (
+        256
+    )
     """For a new cluster: how many parts the ring has (Q). About ten for each node that there will
     ever be."""
-    replicas: Annotated[int, Range(1, REPLICAS_MAX), SINCE_FOUNDING] = 3
+    replicas: Annotated[int, Bounds(1, REPLICAS_MAX), SINCE_FOUNDING] = 3
     """For a new cluster: how many nodes hold each key (N). 5 to bear the loss of two nodes at once;
     1 only for data that may be lost."""
     durability: Literal["commit", "interval", "none"] = "commit"
     """When a write is on disk: before it is acknowledged, within a second, or when the system
     writes it. ``interval`` where a second of writes may be lost if the power fails everywhere at
     once."""
-    hint_bytes: Annotated[int, Range(1024**2, words="at least {}"), AT_ONCE] = HINT_BYTES_MAX
+    hint_bytes: Annotated[int, Bounds(1024**2, words="at least {}"), AT_ONCE] = HINT_BYTES_MAX
     """How many bytes of writes the node holds at most for nodes that are down. When it is full,
     other nodes have to take such writes. More where nodes are away for long under many writes."""
-    exchange_interval_s: Annotated[float, Range(0.1, 86_400), AT_ONCE, "--exchange-interval"] = 10.0
+    exchange_interval_s: Annotated[float, Bounds(0.1, 86_400), AT_ONCE, "--exchange-interval"] = (
+        10.0
+    )
     """Seconds until two equal replicas are compared again. Longer for many idle nodes on one
     machine."""
-    forget_after_s: Annotated[float, Range(0, 31_536_000), AT_ONCE, "--forget-after"] = 60.0
+    forget_after_s: Annotated[float, Bounds(0, 31_536_000), AT_ONCE, "--forget-after"] = 60.0
     """Keep the record of a deleted key, its tombstone, for at least this many seconds. Longer than
     any client retries one request: nodes prove that no older write is left on any of them, but
     cannot ask clients."""
@@ -321,8 +325,8 @@ def _settings() -> Iterator[tuple[str, Setting]]:
 
 def _setting(field: FieldInfo, option: str) -> Setting:
     said = {type(each): each for each in getattr(field.type, "__metadata__", ())}
-    change = said.get(Change, AT_START)
-    return Setting(field.type, field.default, said.get(Range), change, said.get(str, option))
+    change = said.get(Changeable, AT_START)
+    return Setting(field.type, field.default, said.get(Bounds), change, said.get(str, option))
 
 
 SETTINGS = dict(_settings())

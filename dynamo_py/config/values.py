@@ -16,7 +16,7 @@ from msgspec import inspect
 from dynamo_py.errors import InvalidRequest
 
 
-class Range(msgspec.Struct, frozen=True):
+class Bounds(msgspec.Struct, frozen=True):
     """Numbers from ``lowest`` to ``highest``, or texts with so many characters."""
 
     lowest: float
@@ -35,7 +35,7 @@ class Range(msgspec.Struct, frozen=True):
         return f"{self}, not {value}" if is_number else str(self)
 
 
-class Change(msgspec.Struct, frozen=True):
+class Changeable(msgspec.Struct, frozen=True):
     """When a setting takes another value."""
 
     when: Literal["now", "restart", "never"]
@@ -49,8 +49,8 @@ class Setting(msgspec.Struct, frozen=True):
     type: Any
     default: Any
     """`msgspec.NODEFAULT` if the setting is needed."""
-    range: Range | None
-    change: Change
+    range: Bounds | None
+    change: Changeable
     option: str
     """The option of ``dyn-cli node run``; empty if there is none."""
 

@@ -81,7 +81,7 @@ class Ballot:
         return others <= self.promised_by and len(others) >= majority(self.primaries_count)
 
 
-class Ballots:
+class HeldBallots:
     """The ballots of one node."""
 
     def __init__(
@@ -207,7 +207,9 @@ class Ballots:
 class _Asking:
     """One round of questions for promises."""
 
-    def __init__(self, ballots: Ballots, view: ClusterView, partition: int, ballot: int) -> None:
+    def __init__(
+        self, ballots: HeldBallots, view: ClusterView, partition: int, ballot: int
+    ) -> None:
         self._proposals = ballots._proposals
         self._peers = ballots._peers
         self._view = view

@@ -32,7 +32,7 @@ from dynamo_py.wire.peer.replicas import (
     ReplicaRecords,
 )
 
-Answer: TypeAlias = Callable[[Message | DynamoError], None]
+OnOutcome: TypeAlias = Callable[[Message | DynamoError], None]
 """Called once with a request's outcome. After `PlacementChanged` it has to be begun again."""
 
 _Waiting = list[tuple[ReplicaGets | ReplicaPuts, OnReply]]
@@ -73,7 +73,7 @@ class Group(ABC):
         self._view = batch.view
         self.timeline = timeline
         self.keys: list[bytes] = []
-        self.answers: list[Answer] = []
+        self.answers: list[OnOutcome] = []
         self.is_decided = False
 
     def decide(self) -> None:

@@ -20,9 +20,9 @@ from dynamo_py.causality import NOTHING_SEEN, Context, decode_record, encode_con
 from dynamo_py.cluster.buckets import apply_read_defaults
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.config import VALUE_BYTES_MAX
-from dynamo_py.coordinator.batch import Answer
+from dynamo_py.coordinator.batch import OnOutcome
 from dynamo_py.coordinator.bucket_kinds import check_sorted
-from dynamo_py.coordinator.coordinator import Coordinator, Request
+from dynamo_py.coordinator.coordinator import Coordinator, KeyRequest
 from dynamo_py.coordinator.peers import PlacementChanged
 from dynamo_py.coordinator.put import PutRequest
 from dynamo_py.coordinator.quorum import needs_of_get
@@ -79,7 +79,7 @@ class Outcomes(dict[int, Outcome]):
         self._awaited = awaited
         self._are_complete = Latch()
 
-    def answers(self, numbers: Iterable[int]) -> list[Answer]:
+    def answers(self, numbers: Iterable[int]) -> list[OnOutcome]:
         """For each of these requests the call that takes its outcome."""
         return list(map(partial, repeat(self._take), numbers))
 
@@ -187,7 +187,7 @@ class BulkWriter:
         put: Put,
         values: Iterable[tuple[bytes, bytes | None, bytes]],
         contexts: Iterable[Context | bytes | None],
-        answers: Sequence[Answer],
+        answers: Sequence[OnOutcome],
     ) -> list[PutRequest]:
         """Requests that differ from one for ``put`` in their `NewValue` and context alone.
 
@@ -236,7 +236,7 @@ class BulkWriter:
         found = Outcomes(len(asked))
         answers = found.answers(number for _, number in asked)
         gets = [
-            Request(partition, Get(message.values[number].key, Quorum(), message.ring), answer)
+            KeyRequest(partition, Get(message.values[number].key, Quorum(), message.ring), answer)
             for (partition, number), answer in zip(asked, answers, strict=True)
         ]
         if gets:

@@ -27,8 +27,8 @@ from dynamo_py.config import (
     CoordinatorConfig,
     NodeConfig,
 )
-from dynamo_py.coordinator.ballots import Ballots
-from dynamo_py.coordinator.batch import Answer, Surroundings
+from dynamo_py.coordinator.ballots import HeldBallots
+from dynamo_py.coordinator.batch import OnOutcome, Surroundings
 from dynamo_py.coordinator.bucket_kinds import (
     check_scan,
     check_sorted,
@@ -70,12 +70,12 @@ GetOrPut: TypeAlias = Get | Put
 """Made once: `isinstance` would have it made for each request."""
 
 
-class Request(NamedTuple):
+class KeyRequest(NamedTuple):
     """A client's get or put, the partition of its key, and the call that takes its outcome."""
 
     partition: int
     message: Message
-    answer: Answer
+    answer: OnOutcome
 
 
 class Coordinator:
@@ -117,7 +117,7 @@ class Coordinator:
         self.strong = None
         if proposals is not None:
             self.strong = StrongCoordinator(
-                Ballots(
+                HeldBallots(
                     proposals,
                     around.peers,
                     view,
@@ -167,7 +167,7 @@ class Coordinator:
             return None
         return partition
 
-    def begin(self, requests: Sequence[Request], *, wait_s: float) -> None:
+    def begin(self, requests: Sequence[KeyRequest], *, wait_s: float) -> None:
         """Begin gets and puts, each with the partition that `batch_partition` gave.
 
         Each is answered within ``wait_s`` seconds, perhaps before this returns. One that ends with
@@ -202,7 +202,7 @@ class Coordinator:
             self.strong.begin(view, strong, wait_s=wait_s)
 
     def _strong_request(
-        self, view: ClusterView, partition: int, message: GetOrPut, answer: Answer
+        self, view: ClusterView, partition: int, message: GetOrPut, answer: OnOutcome
     ) -> PutRequest:
         """A get or put of a strong bucket."""
         try:
@@ -218,7 +218,7 @@ class Coordinator:
         return PutRequest(partition, message.key, READ, message.quorum, answer)
 
     def put_request(
-        self, view: ClusterView, partition: int, put: Put, answer: Answer
+        self, view: ClusterView, partition: int, put: Put, answer: OnOutcome
     ) -> PutRequest:
         """``put`` with its bucket's defaults."""
         bucket = view.buckets.properties_of_key(put.key)
@@ -287,7 +287,7 @@ class Coordinator:
         assert partition is not None, "a get"
         reply = AwaitedReply()
         wait_s = max(0.0, deadline - self._monotonic())
-        self.begin([Request(partition, get, reply)], wait_s=wait_s)
+        self.begin([KeyRequest(partition, get, reply)], wait_s=wait_s)
         return await reply.wait()
 
     async def _decide(
@@ -450,7 +450,7 @@ class Coordinator:
         if self.strong is not None:
             self.strong.ballots.forget()
 
-    # --- settings and figures ---------------------------------------------------------------------
+    # --- settings and metrics ---------------------------------------------------------------------
 
     def configure(self, config: CoordinatorConfig) -> None:
         """Use other settings from the next request on."""
@@ -458,14 +458,14 @@ class Coordinator:
         self.gets.hedging.hedge_s = self._scans.hedging.hedge_s = config.hedge_s
 
     def metrics(self) -> dict[str, float]:
-        """Figures by metric name."""
+        """The metrics by name."""
         return self.gets.hedging.metrics()
 
     def _check(self) -> None:
         self.gets.hedging._check()
 
 
-def _get_request(view: ClusterView, partition: int, get: Get, answer: Answer) -> GetRequest:
+def _get_request(view: ClusterView, partition: int, get: Get, answer: OnOutcome) -> GetRequest:
     """``get`` with its bucket's defaults."""
     split_routing_key(get.key)
     check_sorted(get.key, view)

@@ -18,7 +18,7 @@ import trio
 from dynamo_py.causality import decode_record
 from dynamo_py.cluster.buckets import apply_read_defaults, is_last_write_wins
 from dynamo_py.cluster.view import ClusterView
-from dynamo_py.coordinator.coordinator import Coordinator, Request
+from dynamo_py.coordinator.coordinator import Coordinator, KeyRequest
 from dynamo_py.coordinator.peers import Peers, PlacementChanged
 from dynamo_py.coordinator.quorum import needs_of_get
 from dynamo_py.errors import DynamoError, InvalidRequest
@@ -177,7 +177,7 @@ class FindCoordinator:
         """The merged records of some keys, read together where that is possible."""
         coordinator, replies = self._coordinator, [AwaitedReply() for _ in gets]
         begun = {
-            number: Request(partition, get, replies[number])
+            number: KeyRequest(partition, get, replies[number])
             for number, get in enumerate(gets)
             if (partition := coordinator.batch_partition(get)) is not None
         }

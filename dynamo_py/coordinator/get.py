@@ -22,7 +22,7 @@ from typing import NamedTuple
 from dynamo_py.causality import decode_record, encode_record, merge_all
 from dynamo_py.cluster.view import ClusterView, Route
 from dynamo_py.config import CoordinatorConfig
-from dynamo_py.coordinator.batch import Answer, Batch, Group, Surroundings
+from dynamo_py.coordinator.batch import Batch, Group, OnOutcome, Surroundings
 from dynamo_py.coordinator.hedging import Hedging
 from dynamo_py.coordinator.peers import PlacementChanged
 from dynamo_py.coordinator.quorum import (
@@ -71,7 +71,7 @@ class GetRequest(NamedTuple):
     partition: int
     key: bytes
     quorum: Quorum
-    answer: Answer
+    answer: OnOutcome
     ballot: int = 0
     """In a strong bucket the one under which this node coordinates."""
 

@@ -115,7 +115,7 @@ class Hedging:
         self._followed += 1
 
     def metrics(self) -> dict[str, float]:
-        """Figures by metric name."""
+        """The metrics by name."""
         return {
             "reads_hedged_total": self._hedged,
             "reads_not_hedged_total": self._refused,

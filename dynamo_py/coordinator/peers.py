@@ -33,7 +33,7 @@ class Tables(Protocol):
         ...
 
 
-class Asking(Protocol):
+class PeerAsking(Protocol):
     """What maintenance needs of `Peers`."""
 
     in_flight: InFlight

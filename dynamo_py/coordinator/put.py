@@ -28,7 +28,7 @@ from msgspec.structs import replace
 from dynamo_py.causality import encode_context
 from dynamo_py.cluster.view import ClusterView, Route
 from dynamo_py.config import CoordinatorConfig
-from dynamo_py.coordinator.batch import Answer, Batch, Group, Surroundings
+from dynamo_py.coordinator.batch import Batch, Group, OnOutcome, Surroundings
 from dynamo_py.coordinator.peers import PlacementChanged
 from dynamo_py.coordinator.quorum import Needs, PutTally, because_of, missing_nodes, needs_of_put
 from dynamo_py.coordinator.slow_requests import Timeline
@@ -61,7 +61,7 @@ class PutRequest(NamedTuple):
     key: bytes
     write: Write
     quorum: Quorum
-    answer: Answer
+    answer: OnOutcome
 
 
 class Writer(Protocol):

@@ -30,7 +30,7 @@ from dynamo_py.causality import (
 )
 from dynamo_py.cluster.buckets import apply_write_defaults
 from dynamo_py.coordinator.bulk import ALONE_AT_ONCE, Outcome, Outcomes, raise_if_refused
-from dynamo_py.coordinator.coordinator import Coordinator, Request
+from dynamo_py.coordinator.coordinator import Coordinator, KeyRequest
 from dynamo_py.coordinator.put import PutRequest
 from dynamo_py.errors import (
     ConditionFailed,
@@ -193,7 +193,7 @@ class Restorer:
         """What a quorum has of these keys."""
         found = Outcomes(len(saved))
         gets = [
-            Request(partitions[number], Get(each.key, Quorum(), message.ring), answer)
+            KeyRequest(partitions[number], Get(each.key, Quorum(), message.ring), answer)
             for (number, each), answer in zip(saved.items(), found.answers(saved), strict=True)
         ]
         self._coordinator.begin(gets, wait_s=max(0.0, deadline - self._monotonic()))

@@ -49,7 +49,7 @@ READ_AHEAD_ROWS = 500
 """Records of each such page: tombstones are small, and fewer round trips take less time."""
 
 
-class Row(NamedTuple):
+class MergedRow(NamedTuple):
     """A key and its record."""
 
     key: bytes
@@ -178,7 +178,7 @@ class ScanCoordinator:
             found = self._seen_by_readers(view, found)
         if scan.until:
             found = (row for row in found if row.record.timestamp() <= scan.until)
-        live: list[Row] = []
+        live: list[MergedRow] = []
         fields: list[list[bytes]] = []
         for row in found:
             contents = (
@@ -208,7 +208,9 @@ class ScanCoordinator:
             degraded=answers.votes < required,
         )
 
-    def _seen_by_readers(self, view: ClusterView, found: Iterable[Row]) -> Iterator[Row]:
+    def _seen_by_readers(
+        self, view: ClusterView, found: Iterable[MergedRow]
+    ) -> Iterator[MergedRow]:
         """Without keys whose last write is a delete, in buckets where that wins."""
         properties_of, now_ms = view.buckets.properties_of_key, self._wall_ms()
         for row in found:
@@ -268,14 +270,14 @@ class ScanCoordinator:
 
     def _live_records(
         self, pages: Sequence[Page], seen: KeyRange, has_one_winner: bool
-    ) -> Iterator[Row]:
+    ) -> Iterator[MergedRow]:
         """The merged records that have a value, in the order of the pages."""
         now_ms = self._wall_ms()
         for key, copies in _copies(pages, seen):
             first, *others = copies
             record = reduce(Record.merge, map(decode_record, others), decode_record(first))
             if _is_live(record, now_ms, has_one_winner):
-                yield Row(key, record, b"" if others else first)
+                yield MergedRow(key, record, b"" if others else first)
 
 
 def _in_order(

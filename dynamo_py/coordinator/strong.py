@@ -25,7 +25,7 @@ import trio
 from msgspec.structs import replace
 
 from dynamo_py.cluster.view import ClusterView, Route
-from dynamo_py.coordinator.ballots import Ballot, Ballots
+from dynamo_py.coordinator.ballots import Ballot, HeldBallots
 from dynamo_py.coordinator.get import GetCoordinator, GetRequest
 from dynamo_py.coordinator.peers import PlacementChanged
 from dynamo_py.coordinator.put import PutCoordinator, PutGroup, PutRequest
@@ -54,7 +54,7 @@ class StrongCoordinator:
 
     def __init__(
         self,
-        ballots: Ballots,
+        ballots: HeldBallots,
         proposals: Proposals,
         replica: Replica,
         gets: GetCoordinator,

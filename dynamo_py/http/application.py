@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dynamo_py.http.console.browsing import Browser
 from dynamo_py.http.console.cluster import ClusterPage
-from dynamo_py.http.console.files import Files
+from dynamo_py.http.console.files import StaticFiles
 from dynamo_py.http.console.members import Members
 from dynamo_py.http.console.objects import ObjectPage
 from dynamo_py.http.console.requests import RequestsPage
@@ -15,8 +15,8 @@ from dynamo_py.http.node_api import NodeApi
 from dynamo_py.http.openapi import OpenApi
 from dynamo_py.http.resource import Resource
 from dynamo_py.http.riak.bucket_types import BucketTypes
-from dynamo_py.http.riak.counters import Counters
-from dynamo_py.http.riak.data_types import DataTypes
+from dynamo_py.http.riak.counters import CounterRoutes
+from dynamo_py.http.riak.data_types import DataTypeRoutes
 from dynamo_py.http.riak.indexes import Indexes
 from dynamo_py.http.riak.lists import Lists
 from dynamo_py.http.riak.objects import Objects
@@ -29,8 +29,8 @@ from dynamo_py.observability.tracing import recorder
 
 RESOURCES: tuple[type[Resource], ...] = (
     *(Root, Health, OpenApi),
-    *(Objects, Lists, Indexes, Properties, BucketTypes, DataTypes, Counters),
-    *(Files, ClusterPage, RequestsPage, Browser, ObjectPage, Members),
+    *(Objects, Lists, Indexes, Properties, BucketTypes, DataTypeRoutes, CounterRoutes),
+    *(StaticFiles, ClusterPage, RequestsPage, Browser, ObjectPage, Members),
 )
 """All that have routes (`dynamo_py.http.resource`)."""
 

@@ -25,7 +25,7 @@ from dynamo_py.config import LARGE_VALUE_BYTES
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.http.exchange import TEXT, HttpError, Request, Response
 from dynamo_py.http.identification import log_request
-from dynamo_py.http.parser import Received, RequestParser, Stage
+from dynamo_py.http.parser import ParsedRequest, RequestParser, Stage
 from dynamo_py.http.responses import CONTINUE, LAST_CHUNK, chunk, encoded_head, http_date
 from dynamo_py.net.signal import Signal
 from dynamo_py.runtime.environment import Clock, Connection
@@ -98,8 +98,8 @@ class HttpConnection:
         self._on_close = on_close
         self._token = trio.lowlevel.current_trio_token()
         self._parser = RequestParser(connection.remote)
-        self._waiting: deque[Received | HttpError] = deque()
-        self._current: Received | None = None
+        self._waiting: deque[ParsedRequest | HttpError] = deque()
+        self._current: ParsedRequest | None = None
         """The request that is being answered."""
         self._is_serving = False
         """Whether `_serve_waiting` runs."""
@@ -237,7 +237,7 @@ class HttpConnection:
         self._is_ending = self._has_client_ended
         body = f"{error.text}\n".encode()
         response = Response(error.status, body, {"Content-Type": TEXT})
-        last = Received(Request("", ()), is_last=True, takes_chunks=True)
+        last = ParsedRequest(Request("", ()), is_last=True, takes_chunks=True)
         self._send(self._head(last, response, len(body)) + body)
 
     # --- responses --------------------------------------------------------------------------------
@@ -281,7 +281,7 @@ class HttpConnection:
         current.is_last |= not takes_chunks
         self._finish(current)
 
-    def _head(self, current: Received, response: Response, length: int | None) -> bytes:
+    def _head(self, current: ParsedRequest, response: Response, length: int | None) -> bytes:
         request_id = current.request.id
         further = f"X-Request-Id: {request_id}\r\n" if request_id else ""
         if length is None and current.takes_chunks:
@@ -293,7 +293,7 @@ class HttpConnection:
         date = http_date(self._wall_ms() // 1000)
         return encoded_head(response, date, length=length, further=further)
 
-    def _finish(self, current: Received) -> None:
+    def _finish(self, current: ParsedRequest) -> None:
         self._current = None
         if self._room_bytes and (room := self._room()) is not None:
             room.free(self._room_bytes)

@@ -67,15 +67,15 @@ class Health(Resource):
 
     @route("GET", "/metrics", {200: PAGE})
     async def get_metrics(self, request: Request) -> Response:
-        """Figures for Prometheus."""
+        """Metrics for Prometheus."""
         node = self.node
         if not node.has_cluster:
             return self._readiness()
         # In a thread, since its library takes long to load.
         exposition = await node.environment.offload(_exposition)
-        figures = node.metrics() | self.server.metrics()
-        figures |= process_limits.metrics() | output.metrics()
-        return exposition(figures, node.histograms())
+        metrics = node.metrics() | self.server.metrics()
+        metrics |= process_limits.metrics() | output.metrics()
+        return exposition(metrics, node.histograms())
 
 
 def _exposition() -> Callable[[dict[str, float], Histograms], Response]:

@@ -1,4 +1,4 @@
-"""A node's figures in the format of Prometheus. Imported late: its library takes long to load."""
+"""A node's metrics in the format of Prometheus. Imported late: its library takes long to load."""
 
 from __future__ import annotations
 
@@ -23,24 +23,24 @@ PREFIX = "dynamo_"
 
 
 def exposition(
-    figures: Mapping[str, float], histograms: Mapping[str, Mapping[str, Histogram]]
+    metrics: Mapping[str, float], histograms: Mapping[str, Mapping[str, Histogram]]
 ) -> Response:
-    """The response with these figures, and with the histograms of each operation."""
+    """The response with these metrics, and with the histograms of each operation."""
     registry = CollectorRegistry()
-    registry.register(_Figures(figures))
+    registry.register(_Metrics(metrics))
     registry.register(_Histograms(histograms))
     return Response(200, generate_latest(registry), {"Content-Type": CONTENT_TYPE_LATEST})
 
 
-class _Figures(Collector):
-    """Gives Prometheus a node's figures; a name that ends in ``_total`` is a counter."""
+class _Metrics(Collector):
+    """Gives Prometheus a node's metrics; a name that ends in ``_total`` is a counter."""
 
-    def __init__(self, figures: Mapping[str, float]) -> None:
-        self._figures = figures
+    def __init__(self, metrics: Mapping[str, float]) -> None:
+        self._metrics = metrics
 
     def collect(self) -> Iterator[Metric]:
-        """One metric for each figure."""
-        for name, value in sorted(self._figures.items()):
+        """One for each name."""
+        for name, value in sorted(self._metrics.items()):
             documentation = METRIC_TEXTS.get(name, name)
             if name.endswith("_total"):
                 yield CounterMetricFamily(PREFIX + name, documentation, value=value)

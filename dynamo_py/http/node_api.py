@@ -47,7 +47,7 @@ class NodeApi(Protocol):
 
     @property
     def has_cluster(self) -> bool:
-        """Whether it knows its cluster: if not, it has neither a status nor figures."""
+        """Whether it knows its cluster: if not, it has neither a status nor metrics."""
         ...
 
     def why_not_serving(self) -> str:
@@ -70,7 +70,7 @@ class NodeApi(Protocol):
         ...
 
     def metrics(self) -> dict[str, float]:
-        """Its figures now, by metric name without the prefix."""
+        """Its metrics now, by name without the prefix."""
         ...
 
     def histograms(self) -> dict[str, dict[str, Histogram]]:
@@ -78,7 +78,7 @@ class NodeApi(Protocol):
         ...
 
     async def status(self) -> Status:
-        """The cluster as this node sees it, with the figures that each member reports."""
+        """The cluster as this node sees it, with the stats that each member reports."""
         ...
 
     def begin(

@@ -19,7 +19,7 @@ from dynamo_py.http.descriptions import (
     schema_named,
 )
 from dynamo_py.http.exchange import Request, Response, json_response
-from dynamo_py.http.resource import Declaration, Resource, route
+from dynamo_py.http.resource import Resource, RouteDeclaration, route
 from dynamo_py.http.routes import Routes
 from dynamo_py.wire.client.cluster import NodeStatus, Status
 from dynamo_py.wire.levels import RELEASES
@@ -72,7 +72,7 @@ def document_of(routes: Routes, replicas: int) -> dict[str, Any]:
 
 def _described(path: str, method: str, handler: Any) -> dict[str, Any]:
     """One operation. Its name is that of the method, which may answer at several paths."""
-    declaration: Declaration = handler.declaration
+    declaration: RouteDeclaration = handler.declaration
     name, summary = handler.__name__, handler.__doc__.partition("\n")[0].removesuffix(".")
     if method != declaration.methods[0]:
         name = f"{method.lower()}_{name.partition('_')[2]}"

@@ -50,7 +50,7 @@ class Stage(Enum):
     BODY = "a body"
 
 
-class Received(msgspec.Struct, eq=False):
+class ParsedRequest(msgspec.Struct, eq=False):
     """A whole request, and what the connection needs to know for its answer."""
 
     request: Request
@@ -72,7 +72,7 @@ class RequestParser:
         self._remote = remote
         self._body_bytes_max = body_bytes_max
         self._parser = HttpRequestParser(self)
-        self._found: list[Received | HttpError] = []
+        self._found: list[ParsedRequest | HttpError] = []
         self._refusal: HttpError | None = None
         self._target = b""
         self._headers: dict[str, str] = {}
@@ -85,7 +85,7 @@ class RequestParser:
         self._unfinished_bytes = 0
         """How many bytes were read of a head that is not whole."""
 
-    def feed(self, data: bytes | memoryview) -> list[Received | HttpError]:
+    def feed(self, data: bytes | memoryview) -> list[ParsedRequest | HttpError]:
         """The requests that end in ``data``. After an `HttpError`, the last one, nothing follows.
 
         The error is the answer to a request that cannot be read, or is too large.
@@ -99,7 +99,7 @@ class RequestParser:
         if data[line.end() :] == self._usual_head:
             segments, query = _parts_of(line[1])
             request = Request("GET", segments, query, self._usual_headers, b"", None, self._remote)
-            return [Received(request, False, True)]
+            return [ParsedRequest(request, False, True)]
         found = self._parsed(data)
         if len(found) == 1 and len(data) < USUAL_BYTES_MAX:
             self._note_head(data[line.end() :])
@@ -111,7 +111,7 @@ class RequestParser:
         if is_whole and headers.keys().isdisjoint(_WITH_MORE) and not _has_body(headers):
             self._usual_head, self._usual_headers = bytes(head), headers
 
-    def _parsed(self, data: bytes | memoryview) -> list[Received | HttpError]:
+    def _parsed(self, data: bytes | memoryview) -> list[ParsedRequest | HttpError]:
         """As `feed`, by httptools."""
         found = self._found = []
         while not self.is_ended:
@@ -254,7 +254,7 @@ class RequestParser:
         )
         is_last = not parser.should_keep_alive()
         takes_chunks = parser.get_http_version() == "1.1"
-        self._found.append(Received(request, is_last, takes_chunks))
+        self._found.append(ParsedRequest(request, is_last, takes_chunks))
         self.stage = Stage.BETWEEN
         self.is_continue_awaited = False
         self.is_ended = is_last

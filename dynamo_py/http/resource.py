@@ -41,7 +41,7 @@ Needs = Callable[[NodeApi, Request], None]
 """Raises `PermissionDenied` for a request whose user may not send it (`dynamo_py.http.rights`)."""
 
 
-class Declaration(NamedTuple):
+class RouteDeclaration(NamedTuple):
     """What is declared of a method that answers requests."""
 
     methods: tuple[str, ...]
@@ -72,7 +72,7 @@ def route(
     each request would cost too much is a plain function, and also takes what it responds with.
     """
 
-    declaration = Declaration(
+    declaration = RouteDeclaration(
         tuple(methods.split()), tuple(paths.split()), answers, query, headers, body
     )
 

@@ -49,10 +49,10 @@ class Root(Resource):
     @route(
         "GET",
         "/stats",
-        {200: DOCUMENT | {"description": "Figures by name."}},
+        {200: DOCUMENT | {"description": "Metrics by name."}},
         needs=to_see_the_status,
     )
     async def get_stats(self, request: Request) -> Response:
-        """The node's figures."""
-        figures = self.node.metrics() if self.node.has_cluster else {}
-        return json_response({"riak_kv_version": RIAK_VERSION, **figures})
+        """The node's metrics."""
+        metrics = self.node.metrics() if self.node.has_cluster else {}
+        return json_response({"riak_kv_version": RIAK_VERSION, **metrics})

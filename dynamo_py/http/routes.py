@@ -21,11 +21,11 @@ class _Branch:
         """Segments that routes spell out."""
         self.other: _Branch | None = None
         """Any other segment, for routes with a parameter there."""
-        self.handlers: dict[str, Route] = {}
+        self.handlers: dict[str, HttpRoute] = {}
         """The routes that end here, by method."""
 
 
-class Route(NamedTuple):
+class HttpRoute(NamedTuple):
     """Where requests of one method and of paths of one form go: to one of two kinds of handlers."""
 
     pattern: str
@@ -68,14 +68,14 @@ class Routes:
                 branch = branch.by_name.setdefault(segment, _Branch())
         assert method not in branch.handlers, f"{method} {pattern} has two handlers"
         is_waiting = iscoroutinefunction(handler)
-        branch.handlers[method] = Route(
+        branch.handlers[method] = HttpRoute(
             pattern,
             tuple(parameters),
             cast(Handler, handler) if is_waiting else None,
             None if is_waiting else cast(PlainHandler, handler),
         )
 
-    def find(self, method: str, segments: Sequence[str]) -> tuple[Route, dict[str, str]]:
+    def find(self, method: str, segments: Sequence[str]) -> tuple[HttpRoute, dict[str, str]]:
         """The route, and the segments that it names.
 
         Raises `HttpError` 404 where no route has this path, and 405 where it is for other methods.
@@ -101,11 +101,11 @@ class Routes:
         return sorted(found, key=lambda route: route[:2])  # type: ignore[arg-type]
 
 
-def _options(branch: _Branch, allowed: str) -> Route:
+def _options(branch: _Branch, allowed: str) -> HttpRoute:
     """The route for OPTIONS where others end."""
     pattern = next(iter(branch.handlers.values())).pattern
     answer = Response(204, headers={"Allow": allowed})
-    return Route(pattern, (), None, lambda _, respond: respond(answer))
+    return HttpRoute(pattern, (), None, lambda _, respond: respond(answer))
 
 
 def _allowed(methods: Iterable[str]) -> list[str]:
@@ -114,7 +114,7 @@ def _allowed(methods: Iterable[str]) -> list[str]:
     return sorted(found | {"HEAD"} if "GET" in found else found)
 
 
-def _routes_of(branch: _Branch) -> Iterator[tuple[str, Route]]:
+def _routes_of(branch: _Branch) -> Iterator[tuple[str, HttpRoute]]:
     yield from branch.handlers.items()
     for further in (*branch.by_name.values(), branch.other):
         if further is not None:

@@ -16,13 +16,13 @@ import msgspec
 from dynamo_py.client.requests import Task
 from dynamo_py.client.scan_ranges import scan_range
 from dynamo_py.client.scanned import Found, Scanned
-from dynamo_py.client.scanning import Scan
+from dynamo_py.client.scanning import BucketScan
 from dynamo_py.client.values import codec_named
 from dynamo_py.errors import UNREADABLE, DynamoError, InvalidRequest
 from dynamo_py.http.exchange import JSON, HttpError, Request, Response
 from dynamo_py.http.node_api import NodeApi
 from dynamo_py.http.parameters import timeout_s_of, whole_number
-from dynamo_py.http.riak.found import Value, found_in
+from dynamo_py.http.riak.found import RiakValue, found_in
 from dynamo_py.http.riak.names import key_of, text_of, view_of
 from dynamo_py.net.signal import AwaitedReply
 from dynamo_py.runtime.lifetimes import in_parallel
@@ -67,7 +67,7 @@ async def scan_response(node: NodeApi, request: Request, bucket: bytes) -> Respo
     if "limit" in query and (limit := whole_number(query["limit"])) is None:
         raise HttpError(400, f"limit={query['limit'][:40]}: a whole number")
     properties = view_of(node).buckets.properties_of_key(bucket)
-    scan = Scan(
+    scan = BucketScan(
         _Asking(node, request),
         scan_range(bucket, prefix, start, stop, reverse=reverse),
         show=partial(_item, properties) if values else None,
@@ -125,7 +125,7 @@ def _item(properties: BucketProperties, found: Found) -> dict[str, Any]:
     return {"key": key, "value": values[0]} if len(values) == 1 else {"key": key, "values": values}
 
 
-def _as_json(value: Value) -> Any:
+def _as_json(value: RiakValue) -> Any:
     """A value within a JSON document: what it is in JSON or CBOR, else a text, else base64."""
     body, kind = value.body, value.content_type.partition(";")[0].strip().lower()
     with suppress(InvalidRequest, TypeError, ValueError, OverflowError, *UNREADABLE):

@@ -96,7 +96,7 @@ class HttpServer:
         """Connections closed because of a bound."""
 
     def metrics(self) -> dict[str, float]:
-        """Figures by metric name."""
+        """The metrics by name."""
         return {
             "http_connections": len(self._open),
             "http_connection_bytes": sum(each.held_bytes for each in self._open),

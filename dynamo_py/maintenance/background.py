@@ -197,7 +197,7 @@ class Background:
         self.hint_delivery.on_placement()
 
     def metrics(self) -> dict[str, float]:
-        """Figures by metric name."""
+        """The metrics by name."""
         return {
             **self.throttle.metrics(),
             **self.anti_entropy.metrics(),

@@ -19,7 +19,7 @@ from dynamo_py.replica.commits import commit
 from dynamo_py.replica.index import ENTRIES, split_row
 from dynamo_py.replica.index_parts import COMPLETE, IndexParts
 from dynamo_py.replica.stored_copies import StoredCopies
-from dynamo_py.storage.engine import ALL_KEYS, Change, KeyRange, Space, with_prefix
+from dynamo_py.storage.engine import ALL_KEYS, KeyRange, RowChange, Space, with_prefix
 from dynamo_py.wire.keys import SEPARATOR
 
 ROWS_AT_ONCE = 100
@@ -95,7 +95,7 @@ class IndexBuilder:
                 key = bucket + SEPARATOR + own_key
                 record = copies.replica.copy_or_nothing(self._view().partition_of(key), key)
                 if row not in index.entries(key, record):
-                    left.append(Change(Space.META, ENTRIES, row, None))
+                    left.append(RowChange(Space.META, ENTRIES, row, None))
             if left:
                 await commit(copies.store, left)
         if not self._changed.is_set():

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from typing import Generic, Protocol, TypeVar
 
 
-class Page(Protocol):
+class Paged(Protocol):
     """Some rows of a partition."""
 
     @property
@@ -15,7 +15,7 @@ class Page(Protocol):
         ...
 
 
-P = TypeVar("P", bound=Page)
+P = TypeVar("P", bound=Paged)
 
 
 class Pages(Generic[P]):

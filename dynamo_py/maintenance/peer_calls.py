@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TypeVar, cast
 
 from dynamo_py.cluster.view import ClusterView
-from dynamo_py.coordinator.peers import Asking
+from dynamo_py.coordinator.peers import PeerAsking
 from dynamo_py.errors import NodeUnavailable
 from dynamo_py.net.signal import AwaitedReply
 from dynamo_py.wire.messages import DECLARED, Message, Request
@@ -18,7 +18,7 @@ M = TypeVar("M", bound=Message)
 
 
 async def ask(
-    peers: Asking,
+    peers: PeerAsking,
     view: ClusterView,
     node: bytes,
     message: Request[M],
@@ -31,7 +31,7 @@ async def ask(
 
 
 def send(
-    peers: Asking, view: ClusterView, node: bytes, message: Message, *, wait_s: float
+    peers: PeerAsking, view: ClusterView, node: bytes, message: Message, *, wait_s: float
 ) -> AwaitedReply:
     """Ask ``node``; returns what `wait_reply` waits for."""
     reply = AwaitedReply()

@@ -46,7 +46,7 @@ class Supervisor:
             await trio.sleep(pause_s * self._random.uniform(0.5, 1.0))
 
     def metrics(self) -> dict[str, float]:
-        """Figures by metric name."""
+        """The metrics by name."""
         return {"background_failures_total": self._failures}
 
 

@@ -199,14 +199,14 @@ class Throttle:
         return math.inf if self._control.is_unlimited else self._control.rate
 
     def metrics(self) -> dict[str, float]:
-        """Figures by metric name; latencies that are not known yet are left out."""
+        """The metrics by name; latencies that are not known yet are left out."""
         seconds = {
             "foreground_p99_seconds": self._control.p99_s,
             "foreground_baseline_seconds": self._control.baseline_s,
         }
         return {
-            "background_slices_total": self.permits,
-            "background_slices_per_second": self.rate,
+            "background_permits_total": self.permits,
+            "background_permits_per_second": self.rate,
             **{name: value for name, value in seconds.items() if value is not None},
         }
 

@@ -103,17 +103,17 @@ class Listener:
         """Connections closed without a link for any other reason."""
 
     def metrics(self) -> dict[str, float]:
-        """Figures by metric name."""
-        figures: dict[str, float] = {
+        """The metrics by name."""
+        metrics: dict[str, float] = {
             f"{self._role}_connections": len(self._admitted),
             f"{self._role}_connection_bytes": self._held_bytes(),
             f"{self._role}_connections_refused_total": self._refused,
-            f"{self._role}_greetings_failed_total": self._failed,
+            f"{self._role}_handshakes_failed_total": self._failed,
         }
         if self._role == CLIENT:
             held_up = self._shed + sum(link.shed for link in self._links)
-            figures["client_requests_held_up_total"] = held_up
-        return figures
+            metrics["client_requests_held_up_total"] = held_up
+        return metrics
 
     def bound_bytes(self, bytes_max: int) -> None:
         """Close the links that hold most, until all together hold at most ``bytes_max``."""

@@ -295,7 +295,7 @@ class NodeSecurity:
         ]
 
     def metrics(self) -> dict[str, float]:
-        """Figures by metric name: when the first certificate of each file expires, for instance."""
+        """The metrics by name: when the first certificate of each file expires, for instance."""
         if self._keys is None:
             return {}
         outdated = self._keys.lists.warnings(self._wall_ms() / 1000)

@@ -22,7 +22,7 @@ from dynamo_py.net.real_clock import clock_and_random
 from dynamo_py.net.sockets import (
     CONNECT_S,
     LOOK_UP_S,
-    Place,
+    Endpoint,
     find_silence,
     not_found_in_time,
     places,
@@ -364,7 +364,7 @@ class TcpTransport:
     async def connect(self, address: str) -> Connection:
         """A connection to ``host:port``."""
         host, port = split_address(address)
-        if isinstance(address, Place):
+        if isinstance(address, Endpoint):
             host = address.numeric_host
         try:
             with trio.fail_after(random.uniform(CONNECT_S_MIN, CONNECT_S)), translated_errors(host):

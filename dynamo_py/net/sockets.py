@@ -51,12 +51,12 @@ def split_address(address: str) -> tuple[str, int]:
     return host, int(port)
 
 
-class Place(str):
+class Endpoint(str):
     """``host:port`` as it was given, and the one of the host's addresses to connect to."""
 
     numeric_host: str
 
-    def __new__(cls, address: str, numeric_host: str) -> Place:
+    def __new__(cls, address: str, numeric_host: str) -> Endpoint:
         """``numeric_host`` is an address of IPv4 or IPv6."""
         made = super().__new__(cls, address)
         made.numeric_host = numeric_host
@@ -70,11 +70,11 @@ class Place(str):
 
 
 def numeric_address(place: str) -> str:
-    """That of a `Place`; any other address as it is."""
-    return place.numeric_address if isinstance(place, Place) else place
+    """That of a `Endpoint`; any other address as it is."""
+    return place.numeric_address if isinstance(place, Endpoint) else place
 
 
-def places(address: str, found: Iterable[tuple[Any, ...]]) -> list[Place]:
+def places(address: str, found: Iterable[tuple[Any, ...]]) -> list[Endpoint]:
     """Where to connect for ``address``, from what ``getaddrinfo`` has found; at least one.
 
     Addresses of IPv4 and IPv6 take turns, since one of them may lead nowhere (RFC 8305, 4). Raises
@@ -90,7 +90,7 @@ def places(address: str, found: Iterable[tuple[Any, ...]]) -> list[Place]:
             seen[family] += 1
     if not turns:
         raise NodeUnavailable("the host has no address")
-    return [Place(address, host) for host in sorted(turns, key=turns.__getitem__)]
+    return [Endpoint(address, host) for host in sorted(turns, key=turns.__getitem__)]
 
 
 @contextmanager

@@ -227,7 +227,7 @@ class Connections:
         return hosts_of_cluster(self._config, [each.peer_address for each in members])
 
     def metrics(self) -> dict[str, float]:
-        """Figures by metric name."""
+        """The metrics by name."""
         control = self.access_control
         return {
             **{n: f for each in self._listeners.values() for n, f in each.metrics().items()},

@@ -18,7 +18,7 @@ from dynamo_py.causality import HybridClock
 from dynamo_py.cluster.address_book import AddressBook
 from dynamo_py.cluster.discovery import Discovery
 from dynamo_py.cluster.founder_election import Voter
-from dynamo_py.cluster.founding import Peers as JoiningPeers
+from dynamo_py.cluster.founding import FoundingContext as JoiningPeers
 from dynamo_py.cluster.founding import initial_cluster_state
 from dynamo_py.cluster.lasting_settings import ignored_settings
 from dynamo_py.cluster.membership import Membership
@@ -47,6 +47,7 @@ from dynamo_py.replica.stored_copies import StoredCopies
 from dynamo_py.replica.voting import VotingCopies
 from dynamo_py.runtime.environment import Environment, Listening
 from dynamo_py.runtime.lifetimes import background
+from dynamo_py.server.metrics import with_earlier_names
 from dynamo_py.server.replica_requests import not_serving_yet
 from dynamo_py.storage.node_storage import NodeStorage
 from dynamo_py.wire.client.cluster import Status
@@ -327,7 +328,7 @@ class Node:
         return built >= COMPLETE and not self.view.names_below(LEVEL_WITH_INDEX)
 
     async def status(self) -> Status:
-        """The cluster as this node sees it, with the figures that each member reports."""
+        """The cluster as this node sees it, with the stats that each member reports."""
         return await self.handlers.administration.status()
 
     def begin(
@@ -354,13 +355,13 @@ class Node:
         """That anybody may use this node, and what to do about it; empty if that is not so."""
         return self.connections.security.exposure(self.addresses.values())
 
-    def facts(self) -> NodeFacts:
-        """This node's own figures."""
-        return self.handlers.facts()
+    def stats(self) -> NodeFacts:
+        """This node's own stats."""
+        return self.handlers.stats()
 
     def metrics(self) -> dict[str, float]:
-        """This node's figures, by metric name."""
-        return {
+        """This node's metrics, by name."""
+        metrics = {
             **self.handlers.metrics(),
             **self.background.metrics(),
             **self.supervisor.metrics(),
@@ -368,6 +369,7 @@ class Node:
             **self.connections.metrics(),
             "event_loop_lag_seconds": self.timers.lag.largest_s(self.environment.clock.monotonic()),
         }
+        return with_earlier_names(metrics)
 
     def histograms(self) -> dict[str, dict[str, Histogram]]:
         """Durations since the start: by metric name, then by operation, which may be empty."""

@@ -138,7 +138,7 @@ class RequestHandlers:
             recorder().replicas(self._replicas),
             self._node.membership,
             reports={
-                GetNodeFacts: lambda asked: self.facts(),
+                GetNodeFacts: lambda asked: self.stats(),
                 GetHints: lambda asked: background.hint_delivery.report(),
                 GetSync: lambda asked: background.exchange_scheduler.report(asked.hurry),
                 GetActivity: lambda asked: self._report_activity(),
@@ -251,7 +251,7 @@ class RequestHandlers:
             **settings_in_force(self._node.membership.state, view.me),
         }
 
-    def facts(self) -> NodeFacts:
+    def stats(self) -> NodeFacts:
         """This node's own stats."""
         view, store, connections = self._view(), self._node.copies.store, self._node.connections
         stored = store.stats()
@@ -278,11 +278,11 @@ class RequestHandlers:
         )
 
     def metrics(self) -> dict[str, float]:
-        """Figures by metric name."""
+        """The metrics by name."""
         commits, nodes_up = self._node.copies.store.statistics(), len(self._view().up)
         alarms = self._node.connections.timestamps.refused
         return {
-            **metrics_of(self.facts(), commits, nodes_up=nodes_up, clock_alarms=alarms),
+            **metrics_of(self.stats(), commits, nodes_up=nodes_up, clock_alarms=alarms),
             **self.clients.metrics(),
             **self._activity.metrics(),
             **self._node.copies.replica.records.sibling_warnings.metrics(),

@@ -16,7 +16,7 @@ from typing import Literal, TextIO
 
 from dynamo_py.observability.output import output_of, write_in_threads
 from dynamo_py.observability.printable import printable_lines
-from dynamo_py.observability.repeated_lines import Counted, RepeatedLines
+from dynamo_py.observability.repeated_lines import HeldBackLines, RepeatedLines
 
 Level = Literal["debug", "info", "warning", "error"]
 Format = Literal["text", "json"]
@@ -99,7 +99,7 @@ class _Handler(logging.StreamHandler[TextIO]):
         record.event, record.facts = _LOST, {"lines": lines}
         return f"{self.format(record)}\n"
 
-    def _write(self, repeated: list[Counted[logging.LogRecord]]) -> None:
+    def _write(self, repeated: list[HeldBackLines[logging.LogRecord]]) -> None:
         for counted in repeated:
             record = copy.copy(counted.last)
             record.repeated = {"repeated": counted.count, "seconds": round(counted.seconds)}

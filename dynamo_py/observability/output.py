@@ -209,7 +209,7 @@ def finish_output() -> None:
 
 
 def metrics() -> dict[str, float]:
-    """Figures by metric name."""
+    """The metrics by name."""
     outputs = filter(None, map(output_of, (sys.stdout, sys.stderr)))
     return {"output_lines_lost_total": sum(output.lost_lines for output in outputs)}
 

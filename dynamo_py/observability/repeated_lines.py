@@ -26,7 +26,7 @@ MESSAGES_MAX = 100
 Line = TypeVar("Line")
 
 
-class Counted(msgspec.Struct, Generic[Line], frozen=True):
+class HeldBackLines(msgspec.Struct, Generic[Line], frozen=True):
     """Lines of one kind that were held back."""
 
     last: Line
@@ -66,7 +66,7 @@ class RepeatedLines(msgspec.Struct, Generic[Line]):
         kind.count += 1
         return True
 
-    def due(self, now_s: float, *, is_end: bool = False) -> list[Counted[Line]]:
+    def due(self, now_s: float, *, is_end: bool = False) -> list[HeldBackLines[Line]]:
         """Take out what is to be written by now, in the order of the lines; at the end, all."""
         found = [
             kind
@@ -80,16 +80,16 @@ class RepeatedLines(msgspec.Struct, Generic[Line]):
         self._forget(now_s)
         return counted
 
-    def earlier(self, facts: Hashable, now_s: float) -> list[Counted[Line]]:
+    def earlier(self, facts: Hashable, now_s: float) -> list[HeldBackLines[Line]]:
         """Take out other messages with these facts, before a new line with them is written.
 
         So the last line on a member that went up and down says how it is.
         """
         return self._take([kinds[facts] for kinds in self._kinds.values() if facts in kinds], now_s)
 
-    def _take(self, kinds: list[_Kind[Line]], now_s: float) -> list[Counted[Line]]:
+    def _take(self, kinds: list[_Kind[Line]], now_s: float) -> list[HeldBackLines[Line]]:
         held = sorted((kind for kind in kinds if kind.count), key=lambda kind: kind.last_s)
-        counted = [Counted(kind.last, kind.count, now_s - kind.written_s) for kind in held]
+        counted = [HeldBackLines(kind.last, kind.count, now_s - kind.written_s) for kind in held]
         for kind in held:
             kind.count, kind.written_s = 0, now_s
         return counted

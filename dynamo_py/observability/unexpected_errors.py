@@ -59,5 +59,5 @@ class UnexpectedErrors:
         without_frames(error)
 
     def metrics(self) -> dict[str, float]:
-        """Figures by metric name."""
+        """The metrics by name."""
         return {"unexpected_errors_total": self._count}

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 import trio
 
 from dynamo_py.errors import StorageError
-from dynamo_py.replica.store import OnCommit, Store
-from dynamo_py.storage.engine import Change
+from dynamo_py.replica.store import OnCommit, RowStore
+from dynamo_py.storage.engine import RowChange
 
 
 class Commits:
@@ -42,7 +42,7 @@ class Commits:
                 del error  # As in `dynamo_py.net.signal.AwaitedReply`.
 
 
-async def commit(store: Store, changes: Sequence[Change], *, durable: bool = False) -> None:
+async def commit(store: RowStore, changes: Sequence[RowChange], *, durable: bool = False) -> None:
     """Store ``changes`` and wait until they are committed. Raises what the store raises."""
     commits = Commits()
     store.submit(changes, commits.add(), durable=durable)

@@ -87,7 +87,7 @@ class SiblingWarnings:
         self._warned_ms = {key: ms for key, ms in self._warned_ms.items() if ms > before_ms}
 
     def metrics(self) -> dict[str, float]:
-        """Figures by metric name."""
+        """The metrics by name."""
         return {
             "puts_with_many_siblings_total": self.warned,
             "puts_with_too_many_siblings_total": self.refused,

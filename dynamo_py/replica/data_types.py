@@ -21,7 +21,7 @@ STATE_BYTES_MAX = 2 * 1024 * 1024
 """How large a set or map may become. A node reads and writes the whole of it for each change."""
 
 
-class Changed(NamedTuple):
+class ChangedValue(NamedTuple):
     """The value of a key after a change."""
 
     value: bytes
@@ -38,7 +38,7 @@ def changed(
     now_ms: int,
     expires_ms: int,
     is_alone: bool = False,
-) -> Changed:
+) -> ChangedValue:
     """The value of a key with the record ``held`` after ``change``.
 
     A value keeps the time when it expires, unless ``expires_ms`` gives another one; that of a
@@ -72,7 +72,7 @@ def changed(
     until_ms = max((sibling.expires_ms for sibling in alive), default=0)
     if not expires_ms or (until_ms and data_type == COUNTER):
         expires_ms = until_ms
-    return Changed(value, expires_ms)
+    return ChangedValue(value, expires_ms)
 
 
 def kept(held: Record, now_ms: int) -> Sibling:

@@ -26,9 +26,9 @@ import msgspec
 from dynamo_py.causality import Record, decode_record, encode_record
 from dynamo_py.config import HINT_BYTES_MAX
 from dynamo_py.errors import Damaged, DynamoError, Overloaded, ProtocolError, StorageError
-from dynamo_py.replica.store import OnCommit, Store
+from dynamo_py.replica.store import OnCommit, RowStore
 from dynamo_py.runtime.process_limits import msgpack_encode
-from dynamo_py.storage.engine import Change, Space
+from dynamo_py.storage.engine import RowChange, Space
 
 AGE_STEP_MS = 10_000
 """Precision of the oldest hint's age: hints are counted by steps of this length."""
@@ -119,7 +119,7 @@ class Hints:
     """All hints of one node. Belongs to the event loop's thread."""
 
     def __init__(
-        self, store: Store, *, wall_ms: Callable[[], int], bytes_max: int = HINT_BYTES_MAX
+        self, store: RowStore, *, wall_ms: Callable[[], int], bytes_max: int = HINT_BYTES_MAX
     ) -> None:
         self._store = store
         self._wall_ms = wall_ms
@@ -268,7 +268,7 @@ class Hints:
         for partition, key in list(self._damaged):
             if self._is_damaged(partition, key):
                 try:
-                    self._store.submit((Change(Space.HINTS, partition, key, None),), _ignore)
+                    self._store.submit((RowChange(Space.HINTS, partition, key, None),), _ignore)
                 except DynamoError:
                     continue
                 dropped += 1
@@ -295,7 +295,7 @@ class Hints:
         data: bytes | None,
         on_commit: OnCommit,
     ) -> None:
-        self._store.submit((Change(Space.HINTS, partition, key, data),), on_commit)
+        self._store.submit((RowChange(Space.HINTS, partition, key, data),), on_commit)
         if self._counted_to is not None and (partition, key) > self._counted_to:
             return  # The count will find it.
         targets = len(self._backlogs)

@@ -32,8 +32,8 @@ from dynamo_py.causality.siblings import Sibling
 from dynamo_py.config import CBOR_DEPTH_MAX
 from dynamo_py.errors import UNREADABLE
 from dynamo_py.replica.index_parts import IndexParts
-from dynamo_py.replica.store import Store
-from dynamo_py.storage.engine import Change, KeyRange, Scanned, Space, with_prefix
+from dynamo_py.replica.store import RowStore
+from dynamo_py.storage.engine import KeyRange, RowChange, RowPage, Space, with_prefix
 from dynamo_py.wire.client.buckets import NO_PROPERTIES, BucketProperties
 from dynamo_py.wire.keys import SEPARATOR
 from dynamo_py.wire.peer.index import GetEntries
@@ -136,29 +136,29 @@ def header_terms(name: str, content: bytes) -> Iterator[bytes]:
 class Index:
     """Derives entries, and reads them. Belongs to the event loop's thread."""
 
-    def __init__(self, store: Store, parts: IndexParts) -> None:
+    def __init__(self, store: RowStore, parts: IndexParts) -> None:
         self._store = store
         self.parts = parts
         self.properties_of_key: Callable[[bytes], BucketProperties] = lambda key: NO_PROPERTIES
         """The properties of the bucket of a routing key."""
 
-    def changes(self, key: bytes, before: bytes | None, after: bytes | None) -> list[Change]:
+    def changes(self, key: bytes, before: bytes | None, after: bytes | None) -> list[RowChange]:
         """What to store with a record that replaces another one; None: there is none."""
         properties = self.properties_of_key(key)
         if not (properties.indexed or _have_header_fields(before, after)):
             return []
         old, new = self.entries(key, before), self.entries(key, after)
-        changes = [Change(Space.META, ENTRIES, entry, None) for entry in old - new]
-        changes += [Change(Space.META, ENTRIES, entry, b"") for entry in new - old]
+        changes = [RowChange(Space.META, ENTRIES, entry, None) for entry in old - new]
+        changes += [RowChange(Space.META, ENTRIES, entry, b"") for entry in new - old]
         if changes and not self.parts.is_stored:
             changes.append(self.parts.row())
         return changes
 
-    def lacking(self, key: bytes, record: bytes) -> list[Change]:
+    def lacking(self, key: bytes, record: bytes) -> list[RowChange]:
         """The entries of a stored record that there are not."""
         wanted = self.entries(key, record)
         held = self._store.stored_among(Space.META, ENTRIES, list(wanted))
-        return [Change(Space.META, ENTRIES, entry, b"") for entry in wanted - held]
+        return [RowChange(Space.META, ENTRIES, entry, b"") for entry in wanted - held]
 
     def entries(self, key: bytes, record: bytes | None) -> set[bytes]:
         """All entries of a record."""
@@ -171,7 +171,7 @@ class Index:
             for name, term in terms_in(fields, decode_record(record).siblings)
         }
 
-    def page(self, asked: GetEntries) -> Scanned:
+    def page(self, asked: GetEntries) -> RowPage:
         """The next entries between two terms, as rows without values.
 
         Their keys begin with the term, as `split_entry` reads it.
@@ -187,7 +187,7 @@ class Index:
         # A damaged entry still says all that there is to know: its key.
         keys = sorted((*(key for key, _ in page.rows), *page.damaged_keys), reverse=asked.reverse)
         rows = tuple((key[len(prefix) :], b"") for key in keys)
-        return Scanned(rows, (), page.next_start and page.next_start[len(prefix) :])
+        return RowPage(rows, (), page.next_start and page.next_start[len(prefix) :])
 
 
 def _have_header_fields(*records: bytes | None) -> bool:

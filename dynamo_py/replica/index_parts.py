@@ -17,8 +17,8 @@ from typing import Final, TypeAlias, TypeVar
 import msgspec
 
 from dynamo_py.errors import Damaged, DynamoError
-from dynamo_py.replica.store import Store
-from dynamo_py.storage.engine import Change, Space
+from dynamo_py.replica.store import RowStore
+from dynamo_py.storage.engine import RowChange, Space
 
 _ROW = b"index"
 _BATCH = b"index-batch"
@@ -61,10 +61,10 @@ class IndexParts:
 
     def __init__(
         self,
-        store: Store,
+        store: RowStore,
         *,
         has_fields: bool,
-        number_batches: Callable[[Callable[[int], Change]], None],
+        number_batches: Callable[[Callable[[int], RowChange]], None],
     ) -> None:
         """``has_fields`` says whether the store may hold values with named fields already.
 
@@ -153,13 +153,13 @@ class IndexParts:
             with suppress(DynamoError):  # The next start finds less built, which is no harm.
                 self._store.submit((self.row(),), _ignore)
 
-    def row(self) -> Change:
+    def row(self) -> RowChange:
         """The parts as they are to be stored, from now on with each batch's number."""
         if not self.is_stored:
             self.is_stored = True
             self._number_batches(_number)
         parts = {"\0".join(place): part for place, part in self.parts.items()}
-        return Change(Space.META, 0, _ROW, _encode(_Row(parts, self.is_swept)))
+        return RowChange(Space.META, 0, _ROW, _encode(_Row(parts, self.is_swept)))
 
 
 def _place(name: str) -> Place:
@@ -167,11 +167,11 @@ def _place(name: str) -> Place:
     return bucket, field
 
 
-def _number(batch: int) -> Change:
-    return Change(Space.META, 0, _BATCH, _encode(batch))
+def _number(batch: int) -> RowChange:
+    return RowChange(Space.META, 0, _BATCH, _encode(batch))
 
 
-def _stored(store: Store, key: bytes, decoder: msgspec.msgpack.Decoder[T]) -> T | None:
+def _stored(store: RowStore, key: bytes, decoder: msgspec.msgpack.Decoder[T]) -> T | None:
     """What a row says; None if there is none, or a damaged one."""
     try:
         row = store.get(Space.META, 0, key)

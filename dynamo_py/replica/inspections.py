@@ -20,7 +20,7 @@ from dynamo_py.replica.collection_candidates import is_gone_at
 from dynamo_py.replica.hash_tree import digest_of
 from dynamo_py.replica.hints import Hints
 from dynamo_py.replica.proposals import PROPOSAL
-from dynamo_py.replica.store import Store
+from dynamo_py.replica.store import RowStore
 from dynamo_py.ring import is_sorted
 from dynamo_py.storage.engine import Space
 from dynamo_py.wire.client.buckets import is_strong
@@ -52,7 +52,7 @@ class Inspections:
 
     def __init__(
         self,
-        store: Store,
+        store: RowStore,
         hints: Hints,
         read_committed: ReadCommitted,
         *,

@@ -14,7 +14,7 @@ import msgspec
 from dynamo_py.causality import decode_record, encode_record
 from dynamo_py.causality.siblings import Record
 from dynamo_py.replica.replica import Replica
-from dynamo_py.storage.engine import ABOVE_ALL, KeyRange, Scanned, with_prefix
+from dynamo_py.storage.engine import ABOVE_ALL, KeyRange, RowPage, with_prefix
 from dynamo_py.wire.client.buckets import BucketKeys, CountKeys, KeyCounts
 from dynamo_py.wire.keys import SEPARATOR
 from dynamo_py.wire.peer.replicas import GetPage
@@ -34,7 +34,7 @@ AFTER_BUCKET = b"\x01"
 """Behind a bucket's name it makes a key after all of the bucket's."""
 
 
-def read_page(replica: Replica, asked: GetPage) -> Scanned:
+def read_page(replica: Replica, asked: GetPage) -> RowPage:
     """Read the next records of a partition.
 
     If they are asked for *bare*, large ones have empty values; tombstones can still be told from
@@ -55,7 +55,7 @@ def read_page(replica: Replica, asked: GetPage) -> Scanned:
         (key, record if len(record) < BARE_FROM_BYTES else _without_values(record))
         for key, record in page.rows
     )
-    return Scanned(tuple(rows), page.damaged_keys, page.next_start)
+    return RowPage(tuple(rows), page.damaged_keys, page.next_start)
 
 
 def _without_values(encoded: bytes) -> bytes:

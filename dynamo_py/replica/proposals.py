@@ -54,10 +54,10 @@ from dynamo_py.errors import (
 from dynamo_py.replica.data_types import amount_of
 from dynamo_py.replica.hash_tree import digest_of
 from dynamo_py.replica.replica import Place, Replica
-from dynamo_py.replica.store import OnCommit, Store
+from dynamo_py.replica.store import OnCommit, RowStore
 from dynamo_py.replica.writes import RecordMaker, Write, Written
 from dynamo_py.runtime.process_limits import refusal_of
-from dynamo_py.storage.engine import Change, Space
+from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.wire.peer.replicas import BATCH_BYTES_MAX, ReplicaPut
 
 SEQUENCE_BITS = 40
@@ -131,7 +131,7 @@ class Proposals:
 
     def __init__(
         self,
-        store: Store,
+        store: RowStore,
         replica: Replica,
         clock: HybridClock,
         *,
@@ -151,7 +151,7 @@ class Proposals:
         self._proposals: dict[Place, Proposal] = {}
         self.on_accepted: Callable[[int, bytes], None] = lambda partition, key: None
         """Called with partition and key of each proposal."""
-        self._unneeded: list[Change] = []
+        self._unneeded: list[RowChange] = []
         """Removes the rows of proposals that have become copies."""
 
     def open(self, partitions: int) -> None:
@@ -186,7 +186,7 @@ class Proposals:
                 if number > self._number(*place):
                     self._proposals[place] = Proposal(number, record)
                 else:  # It had become a copy, and its row was still to be removed.
-                    self._unneeded.append(Change(Space.META, partition, key, None))
+                    self._unneeded.append(RowChange(Space.META, partition, key, None))
             if page.damaged_keys:
                 self._replica.report_damage(partition)
             start = page.next_start
@@ -256,7 +256,7 @@ class Proposals:
         """
         if promise.ballot <= self.promised(partition).ballot:
             return False
-        row = Change(Space.META, partition, _BALLOT, _encode(promise))
+        row = RowChange(Space.META, partition, _BALLOT, _encode(promise))
         self._store.submit((row,), on_commit, durable=True)
         self._promises[partition] = promise
         return True
@@ -272,7 +272,7 @@ class Proposals:
         # To nobody: its coordinator has to ask again, since this node has heard of no proposal.
         promise = Promise(ballot)
         is_higher = ballot > self.promised(partition).ballot
-        row = Change(Space.META, partition, _BALLOT, _encode(promise))
+        row = RowChange(Space.META, partition, _BALLOT, _encode(promise))
         accepted = {
             (partition, key): Proposal(number, record)
             for key, record in proposals
@@ -397,7 +397,7 @@ class Proposals:
         return is_newest
 
     def _accept(
-        self, accepted: dict[Place, Proposal], on_commit: OnCommit, more: Iterable[Change] = ()
+        self, accepted: dict[Place, Proposal], on_commit: OnCommit, more: Iterable[RowChange] = ()
     ) -> None:
         """Store proposals, and ``more`` with them; none is here if the store refuses that.
 
@@ -439,14 +439,14 @@ class Proposals:
         proposal = self._proposals.get((partition, key))
         if proposal is not None and record and record.vector.number >= proposal.number:
             del self._proposals[partition, key]
-            self._unneeded.append(Change(Space.META, partition, PROPOSAL + key, None))
+            self._unneeded.append(RowChange(Space.META, partition, PROPOSAL + key, None))
 
     def tidy(self) -> None:
         """Remove the rows of proposals that have become copies, unless later ones have done it."""
         if self._unneeded:
             self._submit([], _ignore)
 
-    def _submit(self, changes: Sequence[Change], on_commit: OnCommit) -> None:
+    def _submit(self, changes: Sequence[RowChange], on_commit: OnCommit) -> None:
         self._store.submit([*self._unneeded, *changes], on_commit, durable=True)
         self._unneeded.clear()
 
@@ -454,7 +454,7 @@ class Proposals:
         """Drop the proposals of a partition that others hold now; returns their number."""
         gone = [place for place in self._proposals if place[0] == partition]
         if gone:
-            rows = [Change(Space.META, partition, PROPOSAL + key, None) for _, key in gone]
+            rows = [RowChange(Space.META, partition, PROPOSAL + key, None) for _, key in gone]
             self._store.submit(rows, _ignore)
             for place in gone:
                 del self._proposals[place]
@@ -483,8 +483,8 @@ def _number_of(record: bytes) -> int:
     return _numbered.decode(memoryview(record)[1:]).vector.number
 
 
-def _row(partition: int, key: bytes, proposal: Proposal) -> Change:
-    return Change(Space.META, partition, PROPOSAL + key, proposal.record)
+def _row(partition: int, key: bytes, proposal: Proposal) -> RowChange:
+    return RowChange(Space.META, partition, PROPOSAL + key, proposal.record)
 
 
 def _ignore(error: StorageError | None) -> None:

@@ -37,11 +37,11 @@ from dynamo_py.replica.collection_candidates import is_gone_at, trimmed
 from dynamo_py.replica.conflicts import Conflicts
 from dynamo_py.replica.hash_tree import digest_of
 from dynamo_py.replica.hints import Hints
-from dynamo_py.replica.store import OnCommit, Store
+from dynamo_py.replica.store import OnCommit, RowStore
 from dynamo_py.replica.write_mirror import WriteMirror
 from dynamo_py.replica.writes import RecordMaker, Write, Written
 from dynamo_py.runtime.process_limits import refusal_of
-from dynamo_py.storage.engine import ALL_KEYS, Change, KeyRange, Scanned, Space
+from dynamo_py.storage.engine import ALL_KEYS, KeyRange, RowChange, RowPage, Space
 from dynamo_py.wire.peer.replicas import ReplicaPut
 
 LOOKED_UP_TOGETHER = 8
@@ -76,7 +76,7 @@ class Replica:
 
     def __init__(
         self,
-        store: Store,
+        store: RowStore,
         minter: Minter,
         clock: HybridClock,
         *,
@@ -100,7 +100,7 @@ class Replica:
         self._before_fields = before_fields
         self._on_change = on_change or _ignore_change
         self._on_record = on_record or _ignore_record
-        self.derive: Callable[[bytes, bytes | None, bytes | None], Sequence[Change]] = _nothing
+        self.derive: Callable[[bytes, bytes | None, bytes | None], Sequence[RowChange]] = _nothing
         """Returns what else to store with a key's record that replaces another one."""
         self.mirror = WriteMirror()
         self.hints = Hints(store, wall_ms=wall_ms, bytes_max=hint_bytes_max)
@@ -141,7 +141,7 @@ class Replica:
 
     def scan(
         self, partition: int, start: bytes, limit: int, within: KeyRange = ALL_KEYS
-    ) -> Scanned:
+    ) -> RowPage:
         """A page of copies in key order."""
         page = self._store.scan(Space.RECORDS, partition, start, limit, within)
         if page.damaged_keys:
@@ -240,9 +240,9 @@ class Replica:
         A record that was made from this very copy, its ``base``, replaces it without a merge.
 
         ``on_commit`` is called once, when all is committed, also if nothing had to change; with
-        ``durable`` after an fsync, whatever the durability. None is as for `Store.submit`. Raises
-        `ProtocolError` for bytes that are no record, and what the store raises; ``on_commit`` is
-        not called then.
+        ``durable`` after an fsync, whatever the durability. None is as for `RowStore.submit`.
+        Raises `ProtocolError` for bytes that are no record, and what the store raises;
+        ``on_commit`` is not called then.
         """
         copies = [(put.partition, put.key) for put in records if put.hinted_for is None]
         held = self._copies(copies)
@@ -283,7 +283,7 @@ class Replica:
             if copy.held == copy.encoded:
                 durable = True  # The copy may not be committed yet: `on_commit` waits for that.
             else:
-                changes.append(Change(Space.RECORDS, copy.partition, copy.key, copy.encoded))
+                changes.append(RowChange(Space.RECORDS, copy.partition, copy.key, copy.encoded))
                 changes += self.derive(copy.key, copy.held, copy.encoded)
                 changed.append(copy)
         written = ((copy.partition, copy.key, copy.encoded) for copy in copies)
@@ -316,7 +316,7 @@ class Replica:
         if after is record:
             return False
         encoded = None if after is None else encode_record(after)
-        change = Change(Space.RECORDS, partition, key, encoded)
+        change = RowChange(Space.RECORDS, partition, key, encoded)
         self._store.submit((change, *self.derive(key, held, encoded)), _ignore)
         if after is None:
             self._minter.forget(key)
@@ -324,7 +324,7 @@ class Replica:
         self._on_record(partition, key, after)
         return True
 
-    def drop(self, partition: int, page: Scanned) -> int:
+    def drop(self, partition: int, page: RowPage) -> int:
         """Drop the records of a page that was just read, damaged ones too; returns their number.
 
         For a node that is no primary any more, once the primaries have the records. The caller must
@@ -334,7 +334,7 @@ class Replica:
         keys = [*(key for key, _ in page.rows), *page.damaged_keys]
         if keys:
             self.records.note_loss(partition)
-            gone = [Change(Space.RECORDS, partition, key, None) for key in keys]
+            gone = [RowChange(Space.RECORDS, partition, key, None) for key in keys]
             gone += [each for key, held in page.rows for each in self.derive(key, held, None)]
             self._store.submit(gone, _ignore)
         for key, held in page.rows:
@@ -391,7 +391,7 @@ def _ignore_change(
     """For a replica without hash trees."""
 
 
-def _nothing(key: bytes, before: bytes | None, after: bytes | None) -> Sequence[Change]:
+def _nothing(key: bytes, before: bytes | None, after: bytes | None) -> Sequence[RowChange]:
     """For a replica without an index."""
     return ()
 

@@ -6,13 +6,13 @@ from collections.abc import Callable, Sequence
 from typing import Protocol, TypeAlias
 
 from dynamo_py.errors import StorageError
-from dynamo_py.storage.engine import ALL_KEYS, Change, EngineStats, KeyRange, Scanned, Space
+from dynamo_py.storage.engine import ALL_KEYS, EngineStats, KeyRange, RowChange, RowPage, Space
 
 OnCommit: TypeAlias = Callable[[StorageError | None], None]
 """Told once: None when a change is committed, else why it is not."""
 
 
-class Store(Protocol):
+class RowStore(Protocol):
     """Rows, pending ones included; changes are shown at once and committed later."""
 
     @property
@@ -45,7 +45,7 @@ class Store(Protocol):
         start: bytes,
         limit: int,
         within: KeyRange = ALL_KEYS,
-    ) -> Scanned:
+    ) -> RowPage:
         """A page of rows in key order, after ``start``."""
         ...
 
@@ -58,7 +58,7 @@ class Store(Protocol):
         ...
 
     def submit(
-        self, changes: Sequence[Change], on_commit: OnCommit | None, *, durable: bool = False
+        self, changes: Sequence[RowChange], on_commit: OnCommit | None, *, durable: bool = False
     ) -> None:
         """Store ``changes``; ``on_commit`` is called when they are committed, or with the error.
 

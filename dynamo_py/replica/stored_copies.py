@@ -18,7 +18,7 @@ from dynamo_py.replica.trees import Trees
 from dynamo_py.ring import is_sorted
 from dynamo_py.runtime.environment import Environment
 from dynamo_py.storage.committer import Committer
-from dynamo_py.storage.engine import Change, Space
+from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.storage.node_storage import NodeStorage
 
 
@@ -110,7 +110,7 @@ class StoredCopies:
         self.trees.damage_found(partition)
         self.on_damage(partition)
 
-    def _is_delete(self, change: Change) -> bool:
+    def _is_delete(self, change: RowChange) -> bool:
         """Whether a change leaves no value, and so needs less room than what it replaces.
 
         Also the few small rows that a node needs to go on.

@@ -35,7 +35,7 @@ from dynamo_py.replica.range_digests import (
     RangeDigests,
     ends_range,
 )
-from dynamo_py.replica.store import Store
+from dynamo_py.replica.store import RowStore
 from dynamo_py.ring import group_of, is_sorted
 from dynamo_py.storage.engine import ALL_KEYS, Space
 
@@ -97,7 +97,7 @@ class _Tree:
 class Trees:
     """One tree for each partition that was asked for. For the event loop's thread only."""
 
-    def __init__(self, store: Store, *, on_damage: Callable[[int], None]) -> None:
+    def __init__(self, store: RowStore, *, on_damage: Callable[[int], None]) -> None:
         """``on_damage`` is called with the partition when a scan finds a damaged record."""
         self._store = store
         self._on_damage = on_damage

@@ -20,8 +20,8 @@ from contextlib import suppress
 import msgspec
 
 from dynamo_py.errors import Damaged, DynamoError, StorageError
-from dynamo_py.replica.store import OnCommit, Store
-from dynamo_py.storage.engine import Change, Space
+from dynamo_py.replica.store import OnCommit, RowStore
+from dynamo_py.storage.engine import RowChange, Space
 
 _KEY = b"complete"
 _encode = msgspec.msgpack.Encoder().encode
@@ -31,7 +31,7 @@ _decoder = msgspec.msgpack.Decoder(tuple[bytes, ...])
 class VotingCopies:
     """For each partition held here, the sources that its copy has still to be exchanged with."""
 
-    def __init__(self, store: Store, partitions: int) -> None:
+    def __init__(self, store: RowStore, partitions: int) -> None:
         self._store = store
         self._missing: dict[int, tuple[bytes, ...]] = {}
         self.is_suspended = False
@@ -97,9 +97,9 @@ class VotingCopies:
     def drop(self, partition: int) -> None:
         """Note that this node has no copy of ``partition`` any more."""
         if self._missing.pop(partition, None) is not None:
-            self._store_or_skip(Change(Space.META, partition, _KEY, None))
+            self._store_or_skip(RowChange(Space.META, partition, _KEY, None))
 
-    def _store_or_skip(self, change: Change) -> None:
+    def _store_or_skip(self, change: RowChange) -> None:
         """Store a row, unless the store refuses: the change holds in memory all the same.
 
         The old row does no harm after a restart. The ownership table, which the store refused as
@@ -112,11 +112,11 @@ class VotingCopies:
 _UNKNOWN = (b"",)
 
 
-def _row(partition: int, sources: tuple[bytes, ...]) -> Change:
-    return Change(Space.META, partition, _KEY, _encode(sources))
+def _row(partition: int, sources: tuple[bytes, ...]) -> RowChange:
+    return RowChange(Space.META, partition, _KEY, _encode(sources))
 
 
-def _stored_sources(store: Store, partition: int) -> tuple[bytes, ...] | None:
+def _stored_sources(store: RowStore, partition: int) -> tuple[bytes, ...] | None:
     """What the partition's row says; None if there is none, or a damaged one."""
     try:
         row = store.get(Space.META, partition, _KEY)

@@ -15,8 +15,8 @@ from collections.abc import Callable, Iterable
 import msgspec
 
 from dynamo_py.errors import Damaged, StorageError
-from dynamo_py.replica.store import OnCommit, Store
-from dynamo_py.storage.engine import Change, Space
+from dynamo_py.replica.store import OnCommit, RowStore
+from dynamo_py.storage.engine import RowChange, Space
 
 _KEY = b"promises"  # A name on disk: it does not change.
 _encode = msgspec.msgpack.Encoder().encode
@@ -26,7 +26,7 @@ _decoder = msgspec.msgpack.Decoder(dict[bytes, int])
 class Watermarks:
     """The watermarks that this node has stored. A damaged row counts as none."""
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: RowStore) -> None:
         self._store = store
         self._sequences = _stored(store)
         self._is_stored = True
@@ -64,11 +64,11 @@ class Watermarks:
             on_commit(error)
 
         row = _encode(dict(sorted(known.items())))
-        self._store.submit((Change(Space.META, 0, _KEY, row),), note, durable=True)
+        self._store.submit((RowChange(Space.META, 0, _KEY, row),), note, durable=True)
         self._is_stored = True
 
 
-def _stored(store: Store) -> dict[bytes, int]:
+def _stored(store: RowStore) -> dict[bytes, int]:
     try:
         row = store.get(Space.META, 0, _KEY)
         return {} if row is None else _decoder.decode(row)

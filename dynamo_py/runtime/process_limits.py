@@ -65,7 +65,7 @@ def files_open() -> int:
 
 
 def metrics() -> dict[str, float]:
-    """Figures by metric name."""
+    """The metrics by name."""
     return {"open_files": files_open(), "open_files_max": files_max()}
 
 

@@ -119,7 +119,7 @@ class ActivityMeter:
         self._groups.look(self._largest_groups(SHOWN_MAX), rates, requests / seconds)
 
     def metrics(self) -> dict[str, float]:
-        """Figures by metric name."""
+        """The metrics by name."""
         return self._groups.metrics()
 
     def note_error(self, error: DynamoError, times: int = 1) -> None:

@@ -13,7 +13,7 @@ from typing import TypeVar, cast
 import trio
 
 from dynamo_py.cluster.view import ClusterView, NodeView
-from dynamo_py.coordinator.peers import Asking
+from dynamo_py.coordinator.peers import PeerAsking
 from dynamo_py.errors import DynamoError, InvalidRequest
 from dynamo_py.maintenance.peer_calls import ask
 from dynamo_py.wire.messages import DECLARED, Message, Request
@@ -26,7 +26,7 @@ M = TypeVar("M", bound=Message)
 
 
 async def ask_members(
-    peers: Asking, view: ClusterView, nodes: Iterable[bytes], message: Request[M]
+    peers: PeerAsking, view: ClusterView, nodes: Iterable[bytes], message: Request[M]
 ) -> dict[bytes, M]:
     """The answers of ``nodes``, by node id, without those that give none."""
     found: dict[bytes, M] = {}
@@ -41,13 +41,13 @@ async def ask_members(
     return found
 
 
-async def stats_of_all(peers: Asking, view: ClusterView) -> dict[bytes, NodeFacts | None]:
+async def stats_of_all(peers: PeerAsking, view: ClusterView) -> dict[bytes, NodeFacts | None]:
     """The stats of each member; None for one that is down or did not answer."""
     found = await ask_members(peers, view, view.up, GetNodeFacts())
     return {node: found.get(node) for node in view.nodes}
 
 
-async def report_of_all(peers: Asking, view: ClusterView, asked: Request[M]) -> M:
+async def report_of_all(peers: PeerAsking, view: ClusterView, asked: Request[M]) -> M:
     """What all members answer to ``asked``, as one; ``silent`` names those that do not."""
     kind = cast(type[M], DECLARED[type(asked)].answer)
     found = await ask_members(peers, view, view.up, asked)

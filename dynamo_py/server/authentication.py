@@ -244,7 +244,7 @@ class Authentication:
             return await self._offload(partial(is_password, password, held.secret))
 
     def metrics(self) -> dict[str, float]:
-        """Figures by metric name."""
+        """The metrics by name."""
         return dict(self._counts)
 
     def _refuse_if_many(self, host: str, user: str, credential: str) -> None:

@@ -21,7 +21,7 @@ import trio
 
 from dynamo_py.config import LARGE_VALUE_BYTES
 from dynamo_py.coordinator.bulk import BulkWriter
-from dynamo_py.coordinator.coordinator import Coordinator, Request
+from dynamo_py.coordinator.coordinator import Coordinator, KeyRequest
 from dynamo_py.coordinator.find import FindCoordinator
 from dynamo_py.coordinator.in_flight import InFlight
 from dynamo_py.coordinator.peers import PlacementChanged
@@ -112,7 +112,7 @@ asks for room waits in a queue of its own."""
 _WITH_VALUES = frozenset(NUMBERS[kind] for kind in (Put, OverwriteMany, RestoreMany))
 """The numbers of the messages that may be long."""
 
-Answer = Callable[[Message, float, str | None], Awaitable[Message]]
+Administer = Callable[[Message, float, str | None], Awaitable[Message]]
 
 
 class _Job(msgspec.Struct, gc=False):
@@ -158,7 +158,7 @@ class ClientRequests:
         *,
         monotonic: Callable[[], float],
         ring_digest: Callable[[], int],
-        administration: Answer,
+        administration: Administer,
         requests_max: int,
         timers: Timers,
         on_latency: Callable[[float], object] = lambda latency_s: None,
@@ -460,7 +460,7 @@ class ClientRequests:
             elif now_s - job.began_s > job.deadline - now_s and not job.is_local:
                 self._refuse_late(job)
             elif job.partition is not None:
-                requests.append(Request(job.partition, job.message, partial(self._answer, job)))
+                requests.append(KeyRequest(job.partition, job.message, partial(self._answer, job)))
                 wait_s = max(wait_s, job.deadline - now_s)
         if requests:
             try:
@@ -616,9 +616,9 @@ class ClientRequests:
         link.reply(frame, reply, flags=STALE_RING if is_stale else 0)
 
     def metrics(self) -> dict[str, float]:
-        """Figures by metric name."""
+        """The metrics by name."""
         return {
-            "requests_under_way": self._count,
+            "requests_in_flight": self._count,
             "requests_shed_total": self.shed + self.upload_quota.refused,
             "requests_answered_total": self._answered,
             "requests_failed_total": self._activity.errors,

@@ -9,7 +9,7 @@ from dynamo_py.cluster.changes import staged_waits
 from dynamo_py.cluster.members import LEAVING, MEMBER
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.view import DRAINED, ClusterView, NodeView
-from dynamo_py.coordinator.peers import Asking
+from dynamo_py.coordinator.peers import PeerAsking
 from dynamo_py.server.all_members import stats_of_all
 from dynamo_py.wire.client.cluster import NodeStatus, Status
 from dynamo_py.wire.levels import release_of
@@ -24,7 +24,7 @@ class ClusterStatus:
     """The cluster as one node sees it."""
 
     def __init__(
-        self, membership: Membership, peers: Asking, *, monotonic: Callable[[], float]
+        self, membership: Membership, peers: PeerAsking, *, monotonic: Callable[[], float]
     ) -> None:
         self._membership = membership
         self._peers = peers

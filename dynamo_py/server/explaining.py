@@ -8,7 +8,7 @@ import trio
 
 from dynamo_py.causality import Record, decode_record
 from dynamo_py.cluster.view import ClusterView
-from dynamo_py.coordinator.peers import Asking
+from dynamo_py.coordinator.peers import PeerAsking
 from dynamo_py.errors import DynamoError
 from dynamo_py.maintenance.peer_calls import ask
 from dynamo_py.ring import position_of
@@ -21,7 +21,7 @@ from dynamo_py.wire.peer.replicas import ReplicaGet, ReplicaGets, ReplicaRecord
 
 
 async def explain(
-    peers: Asking, view: ClusterView, key: bytes, slow: list[str], now_ms: int
+    peers: PeerAsking, view: ClusterView, key: bytes, slow: list[str], now_ms: int
 ) -> Explanation:
     """The nodes that a key belongs to, and what each member holds of it.
 
@@ -65,7 +65,7 @@ async def explain(
 
 
 async def _has_proposal(
-    peers: Asking, view: ClusterView, node: bytes, partition: int, key: bytes
+    peers: PeerAsking, view: ClusterView, node: bytes, partition: int, key: bytes
 ) -> bool:
     """Whether ``node`` has accepted a record of the key that may or may not have been chosen."""
     start: bytes | None = key[:-1]

@@ -60,7 +60,7 @@ class GroupWarnings:
         log.warning(what, **places, **figures, advice=ADVICE)
 
     def metrics(self) -> dict[str, float]:
-        """Figures by metric name."""
+        """The metrics by name."""
         return {
             "largest_group_keys": self._largest_keys,
             "busiest_group_requests_per_second": round(self._busiest_per_s, 1),

@@ -19,7 +19,7 @@ import trio
 
 from dynamo_py import ring
 from dynamo_py.cluster import changes
-from dynamo_py.cluster.changes import Change, MemberStatus
+from dynamo_py.cluster.changes import MemberStatus, StateRequest
 from dynamo_py.cluster.loss import loss_without
 from dynamo_py.cluster.members import LEAVING, MEMBER, REMOVED, MemberMap
 from dynamo_py.cluster.membership import Membership
@@ -264,11 +264,11 @@ def _is_forced_removal(message: ChangeMember | CommitChanges | ClearChanges) -> 
     return isinstance(message, CommitChanges) and message.force
 
 
-def _change_of(asked: ChangeMember) -> Change:
+def _change_of(asked: ChangeMember) -> StateRequest:
     if asked.kind not in _STATE_OF:
         raise InvalidRequest(f"{asked.kind!r} is no change of a member: use {', '.join(_STATE_OF)}")
     if bool(asked.other) != (asked.kind == REPLACE):
         raise InvalidRequest(
             "to replace a node, and for nothing else, name one that takes its place"
         )
-    return Change(_STATE_OF[asked.kind], asked.node, asked.other)
+    return StateRequest(_STATE_OF[asked.kind], asked.node, asked.other)

@@ -9,6 +9,24 @@ from __future__ import annotations
 from dynamo_py.storage.committer import CommitterStatistics
 from dynamo_py.wire.peer.membership import NodeFacts
 
+EARLIER_NAMES = {
+    "background_slices_per_second": "background_permits_per_second",
+    "background_slices_total": "background_permits_total",
+    "client_greetings_failed_total": "client_handshakes_failed_total",
+    "forgettable": "tombstones_pending",
+    "forgotten_total": "tombstones_collected_total",
+    "hint_hand_back_failures_total": "hint_delivery_failures_total",
+    "hints_handed_back_total": "hints_delivered_total",
+    "peer_greetings_failed_total": "peer_handshakes_failed_total",
+    "requests_under_way": "requests_in_flight",
+}
+"""The names of release 0.2, each with that of today. Dashboards and alerts still have them."""
+
+
+def with_earlier_names(metrics: dict[str, float]) -> dict[str, float]:
+    """``metrics``, and those that were renamed once more under their earlier names."""
+    return metrics | {old: metrics[new] for old, new in EARLIER_NAMES.items() if new in metrics}
+
 
 def metrics_of(
     stats: NodeFacts, commits: CommitterStatistics, *, nodes_up: int, clock_alarms: int

@@ -45,7 +45,7 @@ from dynamo_py.runtime.large_values import encode_in_segments
 from dynamo_py.runtime.process_limits import explanation, msgpack_encode
 from dynamo_py.storage.durable_files import rewrite, sync_directory
 from dynamo_py.storage.durable_files import sync_file as sync_whole_file
-from dynamo_py.storage.engine import Change, DamagedStore
+from dynamo_py.storage.engine import DamagedStore, RowChange
 
 AHEAD_BYTES = 256 * 1024
 """How far zeros are written ahead, in a new segment and in one that has become too short."""
@@ -81,7 +81,7 @@ _LOST_BATCHES_MAX = 1 << 24
 """How far ahead the number behind a damaged place may be: more batches than a segment can hold."""
 
 _encode = msgpack_encode()
-_decode = msgspec.msgpack.Decoder(list[Change]).decode
+_decode = msgspec.msgpack.Decoder(list[RowChange]).decode
 
 log = get_logger(__name__)
 
@@ -90,7 +90,7 @@ class LoggedBatch(NamedTuple):
     """A batch that recovery has read."""
 
     sequence: int
-    changes: list[Change]
+    changes: list[RowChange]
     is_behind_damage: bool
     """Whether what is in front of it in its file is not sound."""
 
@@ -354,7 +354,7 @@ class CommitLog:
         """Size of the part that the current checkpoint moves into the tables."""
         return sum(segment.size_bytes for segment in self._full_segments())
 
-    def append(self, sequence: int, changes: Sequence[Change]) -> int | None:
+    def append(self, sequence: int, changes: Sequence[RowChange]) -> int | None:
         """Append a batch. Returns the file to be synced, if the log is synced with each batch.
 
         If this raises, the batch is not in the log.
@@ -443,7 +443,7 @@ class CommitLog:
         return StorageError(f"{log} could not be read or written ({error.strerror})")
 
 
-def _encode_in_parts(changes: Sequence[Change]) -> list[bytes]:
+def _encode_in_parts(changes: Sequence[RowChange]) -> list[bytes]:
     """The encoded changes. Large values are parts of their own, and not copied.
 
     A copy would hold up the event loop, also when a thread makes it.
@@ -462,11 +462,11 @@ def _encode_in_parts(changes: Sequence[Change]) -> list[bytes]:
     return [*parts, b"".join(between)]
 
 
-def _is_large(change: Change) -> bool:
+def _is_large(change: RowChange) -> bool:
     return change.value is not None and len(change.value) >= LARGE_VALUE_BYTES
 
 
-def _with_value(change: Change, value: Any) -> Change:
+def _with_value(change: RowChange, value: Any) -> RowChange:
     return msgspec.structs.replace(change, value=value)
 
 

@@ -40,9 +40,9 @@ from dynamo_py.runtime.environment import NoPhases, Offload, Phases, SyncFile
 from dynamo_py.runtime.lifetimes import background
 from dynamo_py.storage.checkpoints import Checkpoints
 from dynamo_py.storage.disk_health import DiskHealth
-from dynamo_py.storage.engine import Change, Engine, Space
+from dynamo_py.storage.engine import Engine, RowChange, Space
 from dynamo_py.storage.logged import LoggedEngine
-from dynamo_py.storage.pending import Batch, OnCommit, call_back, copied
+from dynamo_py.storage.pending import OnCommit, PendingBatch, call_back, copied
 from dynamo_py.storage.row_cache import RowCache
 from dynamo_py.storage.visible_rows import VisibleRows
 
@@ -75,7 +75,7 @@ def _ignore(error: StorageError | None) -> None:
     """For callers who have nothing to do then."""
 
 
-def _is_removal(change: Change) -> bool:
+def _is_removal(change: RowChange) -> bool:
     return change.value is None or change.space is Space.META
 
 
@@ -97,7 +97,7 @@ class Committer(VisibleRows):
         sync_file: SyncFile | None = None,
         phases: Callable[[], Phases] = NoPhases,
         on_failure: Callable[[StorageError], None] = _ignore,
-        is_delete: Callable[[Change], bool] = _is_removal,
+        is_delete: Callable[[RowChange], bool] = _is_removal,
         sync_interval_s: float = SYNC_INTERVAL_S,
     ) -> None:
         super().__init__(engine)
@@ -106,7 +106,7 @@ class Committer(VisibleRows):
         self._phases = phases
         self._on_failure = on_failure
         self._sync_interval_s = sync_interval_s if engine.durability == "interval" else math.inf
-        self._number_row: Callable[[int], Change] | None = None
+        self._number_row: Callable[[int], RowChange] | None = None
         self._bytes_max = PENDING_BYTES_MAX
         self._checkpoints = Checkpoints(engine, offload, on_failure=self._on_failed_checkpoint)
         self._failed_checkpoint: StorageError | None = None
@@ -142,7 +142,7 @@ class Committer(VisibleRows):
     # --- the steps of a commit ------------------------------------------------------------
 
     def submit(
-        self, changes: Sequence[Change], on_commit: OnCommit | None, *, durable: bool = False
+        self, changes: Sequence[RowChange], on_commit: OnCommit | None, *, durable: bool = False
     ) -> None:
         """Make ``changes`` visible now, and commit them together, all or nothing.
 
@@ -194,7 +194,7 @@ class Committer(VisibleRows):
             end(error)
 
     def _write(
-        self, batch: Batch, is_synced: bool, end: Callable[[Exception | None], None]
+        self, batch: PendingBatch, is_synced: bool, end: Callable[[Exception | None], None]
     ) -> None:
         if self._number_row is not None and batch.changes:
             row = self._number_row(self.engine.sequence + 1)
@@ -213,14 +213,16 @@ class Committer(VisibleRows):
         else:  # A thread would have to wait for the interpreter, which the event loop holds.
             engine.begin(changes, sync_file, end)
 
-    def _is_sync_needed(self, batch: Batch) -> bool:
+    def _is_sync_needed(self, batch: PendingBatch) -> bool:
         """Whether the engine is to sync the batch, which it does by itself with `commit`."""
         if self.engine.durability == "commit":
             return False
         is_due = trio.current_time() >= self._synced_at + self._sync_interval_s
         return (self._is_unsynced or bool(batch.changes)) and (batch.is_durable or is_due)
 
-    def _end(self, batch: Batch, began: float, is_synced: bool, error: Exception | None) -> None:
+    def _end(
+        self, batch: PendingBatch, began: float, is_synced: bool, error: Exception | None
+    ) -> None:
         """Call the callbacks of the batch, and schedule the next one."""
         was_unsynced = self._is_unsynced
         try:
@@ -238,7 +240,7 @@ class Committer(VisibleRows):
         else:
             self._schedule()
 
-    def _succeed(self, batch: Batch, now: float, began: float, *, is_synced: bool) -> None:
+    def _succeed(self, batch: PendingBatch, now: float, began: float, *, is_synced: bool) -> None:
         if is_synced:
             self._synced_at = now
         if batch.changes or is_synced:
@@ -275,7 +277,7 @@ class Committer(VisibleRows):
         assert not self._ended.is_set(), "one loop"
         self._is_running = True
         self._synced_at = trio.current_time()
-        self.disk.measure_room()
+        self.disk.measure_space()
         try:
             async with background() as nursery:
                 nursery.start_soon(self._checkpoints.run)
@@ -369,7 +371,7 @@ class Committer(VisibleRows):
             self._cache = RowCache()
             self._checkpoints.begin()
 
-    def number_batches(self, row_of: Callable[[int], Change]) -> None:
+    def number_batches(self, row_of: Callable[[int], RowChange]) -> None:
         """Store with each further batch what ``row_of`` returns for the batch's number."""
         self._number_row = row_of
 
@@ -427,7 +429,7 @@ class Committer(VisibleRows):
         assert not self.disk.why_broken or not self._pending, "refused, yet pending"
 
 
-def _apply(engine: Engine, changes: list[Change], is_synced: bool) -> None:
+def _apply(engine: Engine, changes: list[RowChange], is_synced: bool) -> None:
     """One commit, in a thread."""
     if changes:
         engine.apply(changes)

@@ -16,7 +16,7 @@ from functools import partial
 from dynamo_py.errors import DiskFull, StorageError, SyncFailed, without_frames
 from dynamo_py.observability.log import get_logger
 from dynamo_py.runtime.environment import Offload
-from dynamo_py.storage.engine import Change, Engine, Room, Space
+from dynamo_py.storage.engine import DiskSpace, Engine, RowChange, Space
 from dynamo_py.storage.pending import copied
 
 PROBE_INTERVAL_S = 1.0
@@ -44,7 +44,7 @@ class DiskHealth:
         self,
         engine: Engine,
         *,
-        is_delete: Callable[[Change], bool],
+        is_delete: Callable[[RowChange], bool],
         begin_checkpoint: Callable[[], None],
         now: Callable[[], float],
     ) -> None:
@@ -70,7 +70,7 @@ class DiskHealth:
         """Why all writes are refused, though there may be room; empty if they are not."""
         return "" if self.refusal is None or self.is_full else self.refusal.message
 
-    def check(self, changes: Sequence[Change]) -> None:
+    def check(self, changes: Sequence[RowChange]) -> None:
         """Raise the error of the last failure if ``changes`` are refused.
 
         Those are accepted that make room, and the few small ones that a node needs to go on.
@@ -84,12 +84,12 @@ class DiskHealth:
         """Note that so much was written, which may have filled the disk."""
         self._unmeasured_bytes += size_bytes
         if self._unmeasured_bytes >= MEASURED_BYTES:
-            self.measure_room()
+            self.measure_space()
 
-    def measure_room(self) -> None:
+    def measure_space(self) -> None:
         """Accept only what makes room, if there is little of it."""
         self._unmeasured_bytes = 0
-        if self.refusal is None and self._engine.room() is not Room.ALL:
+        if self.refusal is None and self._engine.disk_space() is not DiskSpace.ALL:
             log.error("disk nearly full: writes are refused but for deletes; free some space on it")
             self.refuse(DiskFull("the disk is nearly full, so only deletes are taken"))
 
@@ -98,7 +98,7 @@ class DiskHealth:
         # A failed fsync is final, even if a checkpoint fails for another reason after it.
         if not isinstance(self.refusal, SyncFailed):
             self.refusal = without_frames(error)
-        self._takes_deletes = self.is_full and self._engine.room() is not Room.NOTHING
+        self._takes_deletes = self.is_full and self._engine.disk_space() is not DiskSpace.NOTHING
         self._refused_at = self._now()
 
     @property
@@ -112,7 +112,7 @@ class DiskHealth:
         """Try whether the disk takes writes again. Nothing else may write meanwhile."""
         if (
             isinstance(self.refusal, DiskFull)
-            and self._engine.room(4 * PROBE_BYTES) is not Room.ALL
+            and self._engine.disk_space(4 * PROBE_BYTES) is not DiskSpace.ALL
         ):
             self._begin_checkpoint()
             self.refuse(self.refusal)
@@ -129,7 +129,7 @@ class DiskHealth:
 def _write_and_remove(engine: Engine) -> None:
     """Write something into the log and the tables, and remove it. Raises as `Engine.apply` does."""
     key = b"probe"
-    engine.apply([Change(Space.META, _PROBE_PARTITION, key, bytes(PROBE_BYTES))])
+    engine.apply([RowChange(Space.META, _PROBE_PARTITION, key, bytes(PROBE_BYTES))])
     while engine.checkpoint() and engine.log_bytes:  # What follows may take long.
         pass
-    engine.apply([Change(Space.META, _PROBE_PARTITION, key, None)])
+    engine.apply([RowChange(Space.META, _PROBE_PARTITION, key, None)])

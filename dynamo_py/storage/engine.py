@@ -49,7 +49,7 @@ class Space(IntEnum):
     META = 3
 
 
-class Room(IntEnum):
+class DiskSpace(IntEnum):
     """What the disk has room for."""
 
     NOTHING = 0
@@ -58,7 +58,7 @@ class Room(IntEnum):
     ALL = 2
 
 
-class Change(msgspec.Struct, frozen=True, gc=False):
+class RowChange(msgspec.Struct, frozen=True, gc=False):
     """One row to store, or to remove if ``value`` is None.
 
     A msgspec Struct and not a dataclass: a node makes one for every write, and this kind is cheaper
@@ -116,7 +116,7 @@ def with_prefix(prefix: bytes) -> KeyRange:
     return KeyRange(prefix, stem[:-1] + bytes([stem[-1] + 1]) if stem else ABOVE_ALL)
 
 
-class Scanned(msgspec.Struct, frozen=True):
+class RowPage(msgspec.Struct, frozen=True):
     """One page of a scan, in the order in which the range is read.
 
     ``next_start`` is the ``start`` of the next page, and None at the end of the range. Only it
@@ -154,7 +154,7 @@ class Engine(Protocol):
         """How much waits in a write-ahead log for a checkpoint."""
         ...
 
-    def room(self, more_bytes: int = 0) -> Room:
+    def disk_space(self, more_bytes: int = 0) -> DiskSpace:
         """What the disk has room for, if ``more_bytes`` are left free. Takes some microseconds."""
         ...
 
@@ -189,10 +189,10 @@ class Engine(Protocol):
         start: bytes,
         limit: int,
         within: KeyRange = ALL_KEYS,
-    ) -> Scanned:
+    ) -> RowPage:
         """Rows of one partition that follow ``start``; ``b""`` begins with the first.
 
-        Damaged rows are named in `Scanned.damaged_keys`, and count towards ``limit``.
+        Damaged rows are named in `RowPage.damaged_keys`, and count towards ``limit``.
         """
         ...
 
@@ -204,7 +204,7 @@ class Engine(Protocol):
         """How much is stored; takes a millisecond or two at most."""
         ...
 
-    def apply(self, batch: Sequence[Change]) -> None:
+    def apply(self, batch: Sequence[RowChange]) -> None:
         """Store and remove, all or nothing; of two changes of one row the later one counts.
 
         On return the batch is readable, and as durable as `durability` says. Raises `DiskFull`,
@@ -233,6 +233,6 @@ class Engine(Protocol):
         ...
 
 
-def last_changes(batch: Iterable[Change]) -> dict[Address, Change]:
+def last_changes(batch: Iterable[RowChange]) -> dict[Address, RowChange]:
     """The last change of each row, which is the one that counts. O(n)."""
     return {(change.space, change.partition, change.key): change for change in batch}

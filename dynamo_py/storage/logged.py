@@ -30,12 +30,12 @@ from dynamo_py.storage.commit_log import CommitLog, sync_file
 from dynamo_py.storage.engine import (
     ALL_KEYS,
     STEP_ROWS,
-    Change,
+    DiskSpace,
     Durability,
     EngineStats,
     KeyRange,
-    Room,
-    Scanned,
+    RowChange,
+    RowPage,
     Space,
     last_changes,
 )
@@ -78,9 +78,9 @@ class LoggedEngine:
         # Held by each step of a checkpoint.
         self._checkpointing = threading.Lock()
         self._recent, self._full = Memtable(), Memtable()
-        self._to_move: Iterator[Change] = iter(())
+        self._to_move: Iterator[RowChange] = iter(())
         """What of `_full` no step has taken yet."""
-        self._step: list[Change] = []
+        self._step: list[RowChange] = []
         """What a step has taken, until it is in the tables."""
         self._full_sequence = 0
         """The number of the last batch in `_full`."""
@@ -125,17 +125,17 @@ class LoggedEngine:
     def durability(self) -> Durability:
         return self._durability
 
-    def room(self, more_bytes: int = 0) -> Room:
+    def disk_space(self, more_bytes: int = 0) -> DiskSpace:
         try:
             disk = os.statvfs(self._directory)
         except OSError:
-            return Room.ALL  # The next commit meets the error, and reports it.
+            return DiskSpace.ALL  # The next commit meets the error, and reports it.
         free_bytes = disk.f_bavail * disk.f_frsize
         reserve_bytes = min(RESERVE_BYTES_MAX, disk.f_blocks * disk.f_frsize // 16)
         # What is in the log needs as much once more in the tables, and so does the next segment.
         if free_bytes >= reserve_bytes + 2 * self._log.size_bytes + more_bytes:
-            return Room.ALL
-        return Room.DELETES if free_bytes >= reserve_bytes // 4 else Room.NOTHING
+            return DiskSpace.ALL
+        return DiskSpace.DELETES if free_bytes >= reserve_bytes // 4 else DiskSpace.NOTHING
 
     @property
     def sequence(self) -> int:
@@ -177,7 +177,7 @@ class LoggedEngine:
         start: bytes,
         limit: int,
         within: KeyRange = ALL_KEYS,
-    ) -> Scanned:
+    ) -> RowPage:
         left = within.after(start)
         with self._showing:
             page = self._tables.scan(space, partition, start, limit, within)
@@ -198,12 +198,12 @@ class LoggedEngine:
         newer, weights = self._newer_changes()
         return replace(self._tables.stats_after(newer, weights), hints=self._hints)
 
-    def _newer_changes(self) -> tuple[list[Change], dict[Space, float]]:
+    def _newer_changes(self) -> tuple[list[RowChange], dict[Space, float]]:
         """A sample of the changes that the tables may lack, and by space how many each stands for.
 
         Each space has a sample of its own: one put is one key more, whatever else is in the log.
         """
-        sampled: list[Change] = []
+        sampled: list[RowChange] = []
         weights = {}
         with self._showing:
             for space, counted in COUNTED_ROWS.items():
@@ -222,7 +222,7 @@ class LoggedEngine:
 
     # --- writing: one thread at a time ----------------------------------------------------
 
-    def apply(self, batch: Sequence[Change]) -> None:
+    def apply(self, batch: Sequence[RowChange]) -> None:
         if batch:
             outcomes: list[StorageError | None] = []
             self.begin(batch, _sync_here, outcomes.append)
@@ -230,7 +230,10 @@ class LoggedEngine:
                 raise outcomes[0]
 
     def begin(
-        self, batch: Sequence[Change], sync: SyncFile, on_end: Callable[[StorageError | None], None]
+        self,
+        batch: Sequence[RowChange],
+        sync: SyncFile,
+        on_end: Callable[[StorageError | None], None],
     ) -> None:
         """As `apply`, without waiting: ``sync`` syncs the log, then ``on_end`` gets the outcome.
 
@@ -258,14 +261,14 @@ class LoggedEngine:
         if unsynced is None:
             end(None)
 
-    def _append(self, batch: Sequence[Change]) -> tuple[int | None, tuple[int, int]]:
+    def _append(self, batch: Sequence[RowChange]) -> tuple[int | None, tuple[int, int]]:
         """Append to the log. Returns the file to be synced, and the growth in hints."""
         assert all(change.key for change in batch), "keys are not empty"
         # Counted first, as that can fail: a batch that is in the log has to be shown.
         hint_growth = self._hint_growth(batch)
         return self._log.append(self._sequence + 1, batch), hint_growth
 
-    def _show(self, batch: Sequence[Change], hint_growth: tuple[int, int]) -> None:
+    def _show(self, batch: Sequence[RowChange], hint_growth: tuple[int, int]) -> None:
         hints, hint_bytes = hint_growth
         with self._showing:
             self._recent.put(batch)
@@ -273,7 +276,7 @@ class LoggedEngine:
             self._hints += hints
             self._hint_bytes += hint_bytes
 
-    def _hint_growth(self, batch: Sequence[Change]) -> tuple[int, int]:
+    def _hint_growth(self, batch: Sequence[RowChange]) -> tuple[int, int]:
         """How many hints the batch adds, and how many bytes of them."""
         # Each is looked up: there are few of them, as a rule.
         if not any(change.space is Space.HINTS for change in batch):
@@ -311,7 +314,7 @@ class LoggedEngine:
             if not self._full.batches:
                 if not self._recent.batches:
                     return False
-                if self.room() is Room.ALL:
+                if self.disk_space() is DiskSpace.ALL:
                     self._log.prepare_segment()
                 with self._writing:
                     self._log.begin_segment()
@@ -341,7 +344,7 @@ class LoggedEngine:
     @property
     def _has_large_to_move(self) -> bool:
         # Until its old place is free again, a value takes room twice.
-        return self._tables.has_large_to_move and self.room() is Room.ALL
+        return self._tables.has_large_to_move and self.disk_space() is DiskSpace.ALL
 
     def _tidy(self, rows: int) -> None:
         """Move large values of an earlier release, then give space back to the file system."""
@@ -389,7 +392,7 @@ def _sync_here(file: int, on_end: Callable[[OSError | None], None], /) -> None:
     on_end(failure)
 
 
-def _next_step(changes: Iterator[Change], rows: int) -> list[Change]:
+def _next_step(changes: Iterator[RowChange], rows: int) -> list[RowChange]:
     """Changes that take as long as ``rows`` small ones; none once there are no more."""
     step = []
     for change in changes:

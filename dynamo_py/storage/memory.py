@@ -12,12 +12,12 @@ from dynamo_py.storage.engine import (
     ALL_KEYS,
     SCAN_BYTES_MAX,
     STEP_ROWS,
-    Change,
+    DiskSpace,
     Durability,
     EngineStats,
     KeyRange,
-    Room,
-    Scanned,
+    RowChange,
+    RowPage,
     Space,
     last_changes,
 )
@@ -43,8 +43,8 @@ class MemoryEngine:
     def durability(self) -> Durability:
         return "none"
 
-    def room(self, more_bytes: int = 0) -> Room:
-        return Room.ALL
+    def disk_space(self, more_bytes: int = 0) -> DiskSpace:
+        return DiskSpace.ALL
 
     @property
     def sequence(self) -> int:
@@ -70,7 +70,7 @@ class MemoryEngine:
         start: bytes,
         limit: int,
         within: KeyRange = ALL_KEYS,
-    ) -> Scanned:
+    ) -> RowPage:
         found: list[tuple[bytes, bytes]] = []
         size_bytes = 0
         with self._lock:
@@ -85,7 +85,7 @@ class MemoryEngine:
                 if size_bytes >= SCAN_BYTES_MAX:
                     break
         is_cut = len(found) == limit or size_bytes >= SCAN_BYTES_MAX
-        return Scanned(tuple(found), next_start=found[-1][0] if found and is_cut else None)
+        return RowPage(tuple(found), next_start=found[-1][0] if found and is_cut else None)
 
     def is_empty(self, space: Space) -> bool:
         return not self._rows[space]
@@ -97,7 +97,7 @@ class MemoryEngine:
             bytes=sum(self._bytes.values()),
         )
 
-    def apply(self, batch: Sequence[Change]) -> None:
+    def apply(self, batch: Sequence[RowChange]) -> None:
         if not batch:
             return
         with self._lock:
@@ -106,7 +106,7 @@ class MemoryEngine:
                 self._replace(change)
             self._sequence += 1
 
-    def _replace(self, change: Change) -> None:
+    def _replace(self, change: RowChange) -> None:
         rows = self._rows[change.space]
         address = (change.partition, change.key)
         former = rows.pop(address, None)

@@ -13,7 +13,7 @@ from typing import Final
 
 from sortedcontainers import SortedList
 
-from dynamo_py.storage.engine import Change, KeyRange, Space
+from dynamo_py.storage.engine import KeyRange, RowChange, Space
 from dynamo_py.storage.overlay import NOTHING_NEWER, Newer
 
 
@@ -49,7 +49,7 @@ class Memtable:
         """The number of rows of one space. O(partitions)."""
         return sum(len(rows) for (its_space, _), rows in self._rows.items() if its_space is space)
 
-    def put(self, batch: Sequence[Change]) -> None:
+    def put(self, batch: Sequence[RowChange]) -> None:
         """Add a batch. O(its changes)."""
         rows = self._rows
         for change in batch:
@@ -94,13 +94,13 @@ class Memtable:
             if value is not None
         )
 
-    def sample(self, space: Space, step: int) -> list[Change]:
+    def sample(self, space: Space, step: int) -> list[RowChange]:
         """One in ``step`` rows: from each partition its share, of its first and its last rows.
 
         Many rows of one partition, as after a load in order, are not all visited: a sparse sample
         leaves out the middle. O(partitions + sample).
         """
-        taken: list[Change] = []
+        taken: list[RowChange] = []
         seen = 0
         among = min(step, SAMPLED_AMONG)
         for place, rows in self._rows.items():
@@ -110,10 +110,10 @@ class Memtable:
             seen += len(rows)
             first = islice(rows, 0, (count - count // 2) * among, among)
             last = islice(reversed(rows), 0, count // 2 * among, among)
-            taken += [Change(*place, key, rows[key]) for key in chain(first, last)]
+            taken += [RowChange(*place, key, rows[key]) for key in chain(first, last)]
         return taken
 
-    def changes(self) -> Iterator[Change]:
+    def changes(self) -> Iterator[RowChange]:
         """One change for each row, in the order of the tables: space, partition, key.
 
         Nothing may be put in before the last one was taken.
@@ -123,9 +123,9 @@ class Memtable:
             keys = sorted(rows, reverse=True)
             while keys:  # Each is dropped with its row.
                 key = keys.pop()
-                yield Change(*place, key, rows[key])
+                yield RowChange(*place, key, rows[key])
 
-    def drop_moved(self, moved: Sequence[Change]) -> None:
+    def drop_moved(self, moved: Sequence[RowChange]) -> None:
         """Drop the next rows of `changes`, which are in the tables now. O(their number).
 
         A partition's rows may be a million: none of them is kept until the last one was moved.

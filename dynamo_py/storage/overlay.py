@@ -7,7 +7,7 @@ from itertools import accumulate
 from operator import itemgetter
 from typing import Final, NamedTuple
 
-from dynamo_py.storage.engine import ALL_KEYS, SCAN_BYTES_MAX, KeyRange, Scanned
+from dynamo_py.storage.engine import ALL_KEYS, SCAN_BYTES_MAX, KeyRange, RowPage
 
 
 class Newer(NamedTuple):
@@ -22,7 +22,7 @@ class Newer(NamedTuple):
 NOTHING_NEWER: Final = Newer({})
 
 
-def overlaid(page: Scanned, newer: Newer, left: KeyRange) -> Scanned:
+def overlaid(page: RowPage, newer: Newer, left: KeyRange) -> RowPage:
     """``page``, the first one of ``left``, with the newer rows.
 
     It ends where the first of both does, and may have more rows than the page had.
@@ -36,10 +36,10 @@ def overlaid(page: Scanned, newer: Newer, left: KeyRange) -> Scanned:
     rows += [(key, value) for key, value in news.items() if value is not None and key in seen]
     rows.sort(reverse=left.is_reversed)
     damaged = tuple(key for key in page.damaged_keys if key not in news and key in seen)
-    return Scanned(tuple(rows), damaged, end)
+    return RowPage(tuple(rows), damaged, end)
 
 
-def cut(page: Scanned, limit: int, within: KeyRange = ALL_KEYS) -> Scanned:
+def cut(page: RowPage, limit: int, within: KeyRange = ALL_KEYS) -> RowPage:
     """``page`` with at most ``limit`` rows and damaged keys, and about `SCAN_BYTES_MAX` bytes.
 
     ``next_start`` moves accordingly.
@@ -56,4 +56,4 @@ def cut(page: Scanned, limit: int, within: KeyRange = ALL_KEYS) -> Scanned:
     last = sizes[number - 1][0]
     seen = within.until(last)
     rows = tuple(row for row in page.rows if row[0] in seen)
-    return Scanned(rows, tuple(key for key in page.damaged_keys if key in seen), last)
+    return RowPage(rows, tuple(key for key in page.damaged_keys if key in seen), last)

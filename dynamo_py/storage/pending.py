@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 from typing import TypeAlias
 
 from dynamo_py.errors import StorageError
-from dynamo_py.storage.engine import Address, Change, KeyRange, Space
+from dynamo_py.storage.engine import Address, KeyRange, RowChange, Space
 from dynamo_py.storage.overlay import Newer
 
 BATCH_CHANGES_MAX = 4096
@@ -31,13 +31,13 @@ OnCommit: TypeAlias = Callable[[StorageError | None], None]
 """Called once: with None when the changes are committed, else with the error."""
 
 
-class Batch:
+class PendingBatch:
     """Submissions that are committed together. Only the last change of each row is kept."""
 
     __slots__ = ("callbacks", "changes", "is_durable", "is_in_flight", "size_bytes")
 
     def __init__(self) -> None:
-        self.changes: dict[Address, Change] = {}
+        self.changes: dict[Address, RowChange] = {}
         self.callbacks: list[OnCommit] = []
         self.size_bytes = 0
         self.is_durable = False
@@ -57,20 +57,22 @@ class PendingChanges:
     """Batches from the oldest to the newest, and reads that see through them."""
 
     def __init__(self) -> None:
-        self._batches: deque[Batch] = deque()
+        self._batches: deque[PendingBatch] = deque()
         self.size_bytes = 0
         """An upper bound: a row that changed twice in one batch counts twice."""
 
     def __bool__(self) -> bool:
         return bool(self._batches)
 
-    def add(self, changes: Sequence[Change], on_commit: OnCommit | None, *, durable: bool) -> None:
+    def add(
+        self, changes: Sequence[RowChange], on_commit: OnCommit | None, *, durable: bool
+    ) -> None:
         """Add one submission to the newest batch. O(len(changes))."""
         batches = self._batches
         if batches and batches[-1].is_open():
             batch = batches[-1]
         else:
-            batch = Batch()
+            batch = PendingBatch()
             batches.append(batch)
         size_bytes = len(changes) * CHANGE_OVERHEAD_BYTES
         kept = batch.changes
@@ -93,32 +95,32 @@ class PendingChanges:
         return len(batches) > 1 or (bool(batches) and bool(batches[0].callbacks))
 
     @property
-    def oldest(self) -> Batch:
+    def oldest(self) -> PendingBatch:
         """The batch that is committed next, or is in flight. There must be one."""
         return self._batches[0]
 
-    def take(self) -> Batch:
+    def take(self) -> PendingBatch:
         """The oldest batch, now in flight. Reads see it until it is dropped."""
         batch = self._batches[0]
         assert not batch.is_in_flight, "one batch is in flight at a time"
         batch.is_in_flight = True
         return batch
 
-    def drop(self, batch: Batch) -> None:
+    def drop(self, batch: PendingBatch) -> None:
         """Remove the batch in flight, which is committed."""
         assert batch is self._batches[0]
         assert batch.is_in_flight
         self._batches.popleft()
         self.size_bytes -= batch.size_bytes
 
-    def drop_all(self) -> list[Batch]:
+    def drop_all(self) -> list[PendingBatch]:
         """Remove all batches, and return them, the oldest first."""
         dropped = list(self._batches)
         self._batches.clear()
         self.size_bytes = 0
         return dropped
 
-    def find(self, address: Address) -> Change | None:
+    def find(self, address: Address) -> RowChange | None:
         """The newest pending change of a row, if any. O(batches), of which there are few."""
         for batch in reversed(self._batches):
             change = batch.changes.get(address)
@@ -166,7 +168,7 @@ class PendingChanges:
                 assert address == (change.space, change.partition, change.key)
 
 
-def call_back(batches: Sequence[Batch], error: StorageError | None) -> None:
+def call_back(batches: Sequence[PendingBatch], error: StorageError | None) -> None:
     """Call every callback, then raise the first exception, which is a bug of a callback."""
     bugs: list[Exception] = []
     for batch in batches:

@@ -38,11 +38,11 @@ from dynamo_py.storage.durable_files import sync_directory
 from dynamo_py.storage.engine import (
     ALL_KEYS,
     SCAN_BYTES_MAX,
-    Change,
     DamagedStore,
     EngineStats,
     KeyRange,
-    Scanned,
+    RowChange,
+    RowPage,
     Space,
 )
 from dynamo_py.storage.sqlite_file import (
@@ -253,7 +253,7 @@ class SqliteTables:
         start: bytes,
         limit: int,
         within: KeyRange = ALL_KEYS,
-    ) -> Scanned:
+    ) -> RowPage:
         """As `Engine.scan`."""
         assert limit >= 1
         left = within.after(start)
@@ -270,7 +270,7 @@ class SqliteTables:
             else:
                 damaged.append(key)
         is_cut = len(stored) == limit or sum(row[-1] for row in stored) >= SCAN_BYTES_MAX
-        return Scanned(tuple(rows), tuple(damaged), stored[-1][0] if is_cut else None)
+        return RowPage(tuple(rows), tuple(damaged), stored[-1][0] if is_cut else None)
 
     def value_bytes(self, space: Space, partition: int, key: bytes) -> int | None:
         """The length of a row's value, damaged or not; None if there is no such row."""
@@ -297,7 +297,9 @@ class SqliteTables:
         """How much is stored."""
         return self.stats_after((), {})
 
-    def stats_after(self, changes: Sequence[Change], weights: Mapping[Space, float]) -> EngineStats:
+    def stats_after(
+        self, changes: Sequence[RowChange], weights: Mapping[Space, float]
+    ) -> EngineStats:
         """What `stats` would be after these changes, each of which stands for several of its space.
 
         ``weights`` says for how many.
@@ -341,7 +343,7 @@ class SqliteTables:
 
     # --- writing: the writer thread -------------------------------------------------------
 
-    def apply(self, changes: Sequence[Change]) -> None:
+    def apply(self, changes: Sequence[RowChange]) -> None:
         """Store and remove, all or nothing; of two changes of one row the later one counts.
 
         Takes 1 to `CHANGES_PER_STATEMENT_MAX` changes. They are on disk once `sync` returns.
@@ -364,7 +366,7 @@ class SqliteTables:
                 self._store(changes)
         self._outdate()
 
-    def _are_new(self, changes: Sequence[Change], longest: int) -> bool:
+    def _are_new(self, changes: Sequence[RowChange], longest: int) -> bool:
         """Whether all are records for keys among which the table has none, as after a load.
 
         Such rows take half the time: there is nothing to be looked up or replaced. Only many of
@@ -387,7 +389,7 @@ class SqliteTables:
         with self._translating():
             return self._writer.execute(query, ranges).fetchone() is None
 
-    def _insert(self, changes: Sequence[Change]) -> None:
+    def _insert(self, changes: Sequence[RowChange]) -> None:
         """Store new records, in the order of the table."""
         parameters: list[object] = []
         size_bytes = 0
@@ -404,7 +406,7 @@ class SqliteTables:
             (len(changes), size_bytes, Space.RECORDS),
         )
 
-    def _store(self, changes: Sequence[Change]) -> None:
+    def _store(self, changes: Sequence[RowChange]) -> None:
         parameters: list[object] = []
         apart_bytes = APART_BYTES if self._has_large_table else math.inf
         for change in changes:

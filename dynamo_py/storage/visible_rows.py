@@ -11,7 +11,15 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from dynamo_py.errors import Overloaded, StorageError
-from dynamo_py.storage.engine import ALL_KEYS, Change, Engine, EngineStats, KeyRange, Scanned, Space
+from dynamo_py.storage.engine import (
+    ALL_KEYS,
+    Engine,
+    EngineStats,
+    KeyRange,
+    RowChange,
+    RowPage,
+    Space,
+)
 from dynamo_py.storage.overlay import cut, overlaid
 from dynamo_py.storage.pending import OnCommit, PendingChanges
 from dynamo_py.storage.row_cache import RowCache
@@ -28,7 +36,7 @@ class VisibleRows(ABC):
 
     @abstractmethod
     def submit(
-        self, changes: Sequence[Change], on_commit: OnCommit, *, durable: bool = False
+        self, changes: Sequence[RowChange], on_commit: OnCommit, *, durable: bool = False
     ) -> None:
         """Make ``changes`` visible now, and commit them."""
 
@@ -60,7 +68,7 @@ class VisibleRows(ABC):
         start: bytes,
         limit: int,
         within: KeyRange = ALL_KEYS,
-    ) -> Scanned:
+    ) -> RowPage:
         """As `Engine.scan`, with pending changes seen.
 
         A row that is damaged on disk and still in the cache is written again, and is not damaged.
@@ -78,7 +86,7 @@ class VisibleRows(ABC):
     def _rewrite_cached(self, partition: int, damaged_keys: Sequence[bytes]) -> None:
         """Write damaged rows again, except those that a pending change replaces anyway."""
         changes = [
-            Change(Space.RECORDS, partition, key, value)
+            RowChange(Space.RECORDS, partition, key, value)
             for key in damaged_keys
             if self._pending.find((Space.RECORDS, partition, key)) is None
             and (value := self._cache.get(partition, key)) is not None

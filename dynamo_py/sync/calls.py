@@ -57,12 +57,17 @@ class Admin:
         self._runner = runner
 
     def status(self, *, timeout: float = TIMEOUT_S) -> wire.Status:
-        """The members with their figures, whether they agree, and what the cluster waits for."""
+        """The members with their stats, whether they agree, and what the cluster waits for."""
         return self._runner.run(self._calls.status(timeout=timeout))
 
-    def sync(self, *, hurry: bool = False, timeout: float = TIMEOUT_S) -> Sync:
-        """Whether the copies of each pair of nodes agree; ``hurry`` has them compared again now."""
-        return self._runner.run(self._calls.sync(hurry=hurry, timeout=timeout))
+    def sync(
+        self, *, compare: bool = False, hurry: bool = False, timeout: float = TIMEOUT_S
+    ) -> Sync:
+        """Whether the copies of each pair of nodes agree; ``compare`` has them compared again now.
+
+        ``hurry`` is an earlier name of ``compare``.
+        """
+        return self._runner.run(self._calls.sync(compare=compare, hurry=hurry, timeout=timeout))
 
     def ring(self, *, timeout: float = TIMEOUT_S) -> wire.Ring:
         """The ring by which clients route: which node owns which token."""

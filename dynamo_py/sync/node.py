@@ -13,7 +13,7 @@ from dynamo_py.client.requests import ClosedLinks
 from dynamo_py.embedded import NodeThread, of_one_node
 from dynamo_py.errors import WrongState
 from dynamo_py.net.real_clock import clock_and_random
-from dynamo_py.net.sockets import Place
+from dynamo_py.net.sockets import Endpoint
 from dynamo_py.sync import Store, connected
 from dynamo_py.wire.client.cluster import Ring
 
@@ -90,7 +90,7 @@ def open_node(
             clock_and_random,
             ("this process",),
             cluster=None,
-            look_up=lambda address, *_: [Place(address, "")],
+            look_up=lambda address, *_: [Endpoint(address, "")],
             connect=node.connect,
         )
         store = AsyncStore(requests, codec=codec)

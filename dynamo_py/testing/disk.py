@@ -33,11 +33,11 @@ from pathlib import Path
 from typing import Generic, Literal, TypeAlias, TypeVar
 
 from dynamo_py.storage.durable_files import WritableFile
-from dynamo_py.storage.engine import Address, Change, Room, Space
+from dynamo_py.storage.engine import Address, DiskSpace, RowChange, Space
 from dynamo_py.storage.memory import MemoryEngine
 from dynamo_py.testing.trace_hash import TraceHash
 
-Batch: TypeAlias = Sequence[Change]
+Batch: TypeAlias = Sequence[RowChange]
 S = TypeVar("S")
 C = TypeVar("C")
 
@@ -176,7 +176,9 @@ class RowFile(Contents[dict[Address, bytes], Batch]):
     def open(self) -> MemoryEngine:
         """Loads the rows for a new process. O(rows log rows)."""
         self.in_memory = MemoryEngine()
-        self.in_memory.apply([Change(*address, value) for address, value in self.current().items()])
+        self.in_memory.apply(
+            [RowChange(*address, value) for address, value in self.current().items()]
+        )
         return self.in_memory
 
     def corrupt(self, address: Address) -> bool:
@@ -191,7 +193,7 @@ class RowFile(Contents[dict[Address, bytes], Batch]):
         ]
         value = None if self.in_memory is None else self.in_memory.get(*address)
         if self.in_memory is not None and value is not None:
-            self.in_memory.apply([Change(*address, Corrupt(value))])
+            self.in_memory.apply([RowChange(*address, Corrupt(value))])
         return True
 
 
@@ -238,10 +240,10 @@ def synced_copy(directory: Directory) -> Directory:
     return Directory(copies)
 
 
-def _corrupted_at(address: Address, change: Change) -> Change:
+def _corrupted_at(address: Address, change: RowChange) -> RowChange:
     if change.value is None or (change.space, change.partition, change.key) != address:
         return change
-    return Change(*address, Corrupt(change.value))
+    return RowChange(*address, Corrupt(change.value))
 
 
 # --- the disk -----------------------------------------------------------------------------------
@@ -534,11 +536,13 @@ class DiskFiles:
             raise _failure(errno.EINVAL, path)
         return file
 
-    def room(self) -> Room:
+    def disk_space(self) -> DiskSpace:
         """What the disk has room for."""
         if self.has_ended or not self._disk.full:
-            return Room.ALL
-        return Room.DELETES if self._disk.reserve_bytes > RESERVE_BYTES_MIN else Room.NOTHING
+            return DiskSpace.ALL
+        return (
+            DiskSpace.DELETES if self._disk.reserve_bytes > RESERVE_BYTES_MIN else DiskSpace.NOTHING
+        )
 
     def write_rows(self, file: RowFile, batch: Batch) -> None:
         """Writes a batch, unsynced. Raises `OSError` with ENOSPC on a full disk."""

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from dynamo_py.client.arguments import Access, access_of
+from dynamo_py.client.arguments import ClientSecurity, access_of
 from dynamo_py.net.authority import AUTHORITY_DAYS, Authority
 from dynamo_py.net.node_names import NODE_NAMES
 from dynamo_py.net.private_files import write_private
@@ -56,6 +56,6 @@ def directory() -> Path:
 
 
 @cache
-def admins_access() -> Access:
+def admins_access() -> ClientSecurity:
     """How the first admin connects to these nodes."""
     return access_of(f"cert:{directory() / 'admin.pem'}", str(directory() / "ca.crt"))

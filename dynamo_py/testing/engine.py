@@ -19,13 +19,13 @@ from dynamo_py.storage.durable_files import sync_directory
 from dynamo_py.storage.engine import (
     ALL_KEYS,
     STEP_ROWS,
-    Change,
     DamagedStore,
+    DiskSpace,
     Durability,
     EngineStats,
     KeyRange,
-    Room,
-    Scanned,
+    RowChange,
+    RowPage,
     Space,
 )
 from dynamo_py.testing.disk import Corrupt, DiskFiles
@@ -61,8 +61,8 @@ class SimulatedEngine:
     def durability(self) -> Durability:
         return self._durability
 
-    def room(self, more_bytes: int = 0) -> Room:
-        return self._files.room()
+    def disk_space(self, more_bytes: int = 0) -> DiskSpace:
+        return self._files.disk_space()
 
     @property
     def sequence(self) -> int:
@@ -90,13 +90,13 @@ class SimulatedEngine:
         start: bytes,
         limit: int,
         within: KeyRange = ALL_KEYS,
-    ) -> Scanned:
+    ) -> RowPage:
         page = self._rows.scan(space, partition, start, limit, within)
         damaged = tuple(key for key, value in page.rows if type(value) is Corrupt)
         if not damaged:
             return page
         sound = tuple(row for row in page.rows if type(row[1]) is not Corrupt)
-        return Scanned(sound, damaged, page.next_start)
+        return RowPage(sound, damaged, page.next_start)
 
     def is_empty(self, space: Space) -> bool:
         return self._rows.is_empty(space)
@@ -106,7 +106,7 @@ class SimulatedEngine:
 
     # --- writing --------------------------------------------------------------------------
 
-    def apply(self, batch: Sequence[Change]) -> None:
+    def apply(self, batch: Sequence[RowChange]) -> None:
         if not batch or self._files.has_ended:
             return
         self._write(tuple(batch), is_synced=self._durability == "commit")
@@ -117,7 +117,7 @@ class SimulatedEngine:
         if self._durability != "commit" and not self._files.has_ended:
             self._write((), is_synced=True)
 
-    def _write(self, batch: Sequence[Change], *, is_synced: bool) -> None:
+    def _write(self, batch: Sequence[RowChange], *, is_synced: bool) -> None:
         try:
             self._files.write_rows(self._file, batch)
             if is_synced:

@@ -75,7 +75,7 @@ def replicas_of(sim: Simulation) -> list[Replicas]:
 
 def hints_of(sim: Simulation) -> dict[str, int]:
     """The number of hints that each running node keeps."""
-    return {node.config.name: node.facts().hints for node in sim.nodes.values()}
+    return {node.config.name: node.stats().hints for node in sim.nodes.values()}
 
 
 def ownership_of(sim: Simulation) -> dict[str, NodeOwnership]:

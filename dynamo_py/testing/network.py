@@ -1,7 +1,7 @@
 """The simulated network: machines, the routes between them, connections, and faults.
 
 Each boot of a machine gets a `SimulatedTransport`. What one end of a connection sends goes through
-its `Pipe`, along the `Route` to the other machine:
+its `Pipe`, along the `NetworkPath` to the other machine:
 
     put --> in flight --(due, route open)--> delivered
               |  ^
@@ -44,7 +44,7 @@ import trio
 
 from dynamo_py.errors import NodeUnavailable, WrongState
 from dynamo_py.net.signal import Latch, Signal
-from dynamo_py.net.sockets import CONNECT_S, UNACKED_S, Place, numeric_address, split_address
+from dynamo_py.net.sockets import CONNECT_S, UNACKED_S, Endpoint, numeric_address, split_address
 from dynamo_py.runtime.environment import Certificate, Connection, Listening, Transport
 from dynamo_py.testing.alarms import Alarm
 
@@ -114,7 +114,7 @@ class Network:
         self.addresses_of: Callable[[str], Sequence[str]] = lambda address: (address,)
         """Where ``host:port`` leads now; nowhere if its host is a name that is not known."""
         self._machines: dict[str, Machine] = {}
-        self._routes: dict[Pair, Route] = {}
+        self._routes: dict[Pair, NetworkPath] = {}
         self._faults: list[_Fault] = []
 
     def transport(self, host: str) -> Transport:
@@ -138,11 +138,11 @@ class Network:
         """The machine of this name, which may never have booted."""
         return self._machines.setdefault(name, Machine(name))
 
-    def route(self, source: str, target: str) -> Route:
+    def route(self, source: str, target: str) -> NetworkPath:
         """The route from ``source`` to ``target``."""
         found = self._routes.get((source, target))
         if found is None:
-            found = Route(self, self.machine(source), self.machine(target))
+            found = NetworkPath(self, self.machine(source), self.machine(target))
             self._routes[source, target] = found
         return found
 
@@ -241,7 +241,7 @@ class Network:
                     connection._check()
 
 
-class _Place(Place):
+class _Place(Endpoint):
     """An address of a name. It may have another port than the name was given with."""
 
     @property
@@ -320,7 +320,7 @@ class Boot:
 # --- segments -----------------------------------------------------------------------------------
 
 
-class Route:
+class NetworkPath:
     """The way from one machine to another."""
 
     def __init__(self, network: Network, source: Machine, target: Machine) -> None:
@@ -376,7 +376,7 @@ class Pipe:
 
     def __init__(
         self,
-        route: Route,
+        route: NetworkPath,
         events: Events,
         *,
         deliver: Callable[[bytes | Control], None],
@@ -803,7 +803,7 @@ class _Attempt:
             self._send(self._there, self._reach_target)
             self._network.events.add(trio.current_time() + pause_s, self._send_syn, 2 * pause_s)
 
-    def _send(self, route: Route, on_arrival: Callable[[], None]) -> None:
+    def _send(self, route: NetworkPath, on_arrival: Callable[[], None]) -> None:
         """Calls ``on_arrival`` after the time that a segment takes, if the route is open then."""
 
         def arrive(_: None) -> None:

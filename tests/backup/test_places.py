@@ -7,7 +7,7 @@ import stat
 
 import pytest
 
-from dynamo_py.backup.format import FORMAT, File, Manifest, SavedSettings, Scope, document
+from dynamo_py.backup.format import FORMAT, BackupFile, Manifest, SavedSettings, Scope, document
 from dynamo_py.backup.places import Folder, place_of, write
 from dynamo_py.backup.reading import faults_in, read_manifest
 from dynamo_py.errors import WrongState
@@ -24,7 +24,7 @@ def place(tmp_path):
         files = []
         for name, content in contents.items():
             write(place, name, content)
-            files.append(File(name, len(content), sha256(content).hexdigest(), {"carts": 3}))
+            files.append(BackupFile(name, len(content), sha256(content).hexdigest(), {"carts": 3}))
         manifest = Manifest(FORMAT, "0", "c", "id", "now", "now", Scope(), files[0], files[1:])
         write(place, "manifest.json", document(manifest))
     return place

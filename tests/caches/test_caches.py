@@ -11,7 +11,7 @@ from dogpile.cache import make_region
 from dogpile.cache.api import NO_VALUE
 
 from dynamo_py.caches import cachelib, django, entries
-from dynamo_py.caches.entries import Entries
+from dynamo_py.caches.entries import CacheEntries
 from dynamo_py.errors import InvalidRequest, NodeUnavailable
 
 CLIENTS = 4
@@ -104,7 +104,7 @@ def test_any_other_number_can_be_changed_too_and_keeps_its_end(flask_cache, buck
 def test_who_adds_a_value_beside_another_client_is_told_that_readers_get_that(
     flask_cache, bucket, monkeypatch, is_first
 ):
-    send = Entries._send
+    send = CacheEntries._send
 
     def send_beside_another(self, put):
         if is_first:
@@ -114,7 +114,7 @@ def test_who_adds_a_value_beside_another_client_is_told_that_readers_get_that(
         return stored
 
     with monkeypatch.context() as patched:
-        patched.setattr(Entries, "_send", send_beside_another)
+        patched.setattr(CacheEntries, "_send", send_beside_another)
         assert not flask_cache.add("lock", b"mine")
     assert not flask_cache.add("lock", b"late")
     assert flask_cache.get("lock") == b"the other's"

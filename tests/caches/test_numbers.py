@@ -7,7 +7,7 @@ import random
 import pytest
 
 from dynamo_py.caches.numbers import with_value
-from dynamo_py.causality.data_types import Change, State
+from dynamo_py.causality.data_types import Operation, TypeState
 
 NODES = 3
 
@@ -15,16 +15,16 @@ NODES = 3
 @pytest.mark.parametrize("seed", range(50))
 def test_what_others_add_comes_on_top_of_the_latest_value_that_was_given(seed):
     chance = random.Random(seed)
-    states = [State()] * NODES
+    states = [TypeState()] * NODES
     additions: list[tuple[int, int, int]] = []
-    given, included = 0, State()
+    given, included = 0, TypeState()
     for now in range(1, 60):
         node = chance.randrange(NODES)
         match chance.randrange(3):
             case 0:
                 amount = chance.randint(-5, 9)
                 additions.append((1 + node, now, amount))
-                states[node] = states[node].changed(Change(amounts={"": amount}), 1 + node, now)
+                states[node] = states[node].changed(Operation(amounts={"": amount}), 1 + node, now)
             case 1:
                 given, included = chance.randint(-100, 100), states[node]
                 states[node] = with_value(states[node], given, now)

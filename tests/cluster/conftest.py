@@ -9,7 +9,7 @@ import trio
 
 from dynamo_py.errors import Damaged, DynamoError, StorageError
 from dynamo_py.replica.store import OnCommit
-from dynamo_py.storage.engine import ALL_KEYS, Address, Change, KeyRange, Scanned, Space
+from dynamo_py.storage.engine import ALL_KEYS, Address, KeyRange, RowChange, RowPage, Space
 
 
 class HeldStore:
@@ -22,7 +22,7 @@ class HeldStore:
         self.refusal: DynamoError | None = None
         self.damaged: set[Address] = set()
         self.submitted = trio.Event()
-        self._waiting: list[tuple[Sequence[Change], OnCommit]] = []
+        self._waiting: list[tuple[Sequence[RowChange], OnCommit]] = []
 
     def get(self, space: Space, partition: int, key: bytes) -> bytes | None:
         if (space, partition, key) in self.damaged:
@@ -36,14 +36,14 @@ class HeldStore:
         start: bytes,
         limit: int,
         within: KeyRange = ALL_KEYS,
-    ) -> Scanned:
+    ) -> RowPage:
         raise NotImplementedError
 
     def is_empty(self, space: Space) -> bool:
         return not any(a[0] == space and v is not None for a, v in self.visible.items())
 
     def submit(
-        self, changes: Sequence[Change], on_commit: OnCommit, *, durable: bool = False
+        self, changes: Sequence[RowChange], on_commit: OnCommit, *, durable: bool = False
     ) -> None:
         if self.refusal is not None:
             raise self.refusal

@@ -13,7 +13,7 @@ import trio
 
 from dynamo_py.cluster.address_book import AddressBook
 from dynamo_py.cluster.founder_election import Voter
-from dynamo_py.cluster.founding import Peers, initial_cluster_state
+from dynamo_py.cluster.founding import FoundingContext, initial_cluster_state
 from dynamo_py.cluster.lasting_settings import ignored_settings
 from dynamo_py.cluster.members import MEMBER, REMOVED
 from dynamo_py.cluster.removal import ANNOUNCE_S
@@ -72,7 +72,7 @@ def start(directory, store, config=CONFIG, links=None):
     ports = SimpleNamespace(
         published=SimpleNamespace(peer="host:1"), is_own_peer_address=lambda address: False
     )
-    peers = Peers(cast(Any, links), Voter(store, ME, "n1"), cast(Any, ports))
+    peers = FoundingContext(cast(Any, links), Voter(store, ME, "n1"), cast(Any, ports))
     return initial_cluster_state(config, directory, store, peers, random.Random(1))
 
 

@@ -16,10 +16,10 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_stat
 from dynamo_py.storage.engine import (
     ABOVE_ALL,
     SCAN_BYTES_MAX,
-    Change,
     Durability,
     Engine,
     KeyRange,
+    RowChange,
     Space,
 )
 from dynamo_py.storage.logged import LoggedEngine
@@ -75,12 +75,12 @@ def is_near(engine: Engine, records: int) -> bool:
     return abs(engine.stats().records - records) <= records / 5
 
 
-def put(partition: int, key: bytes, value: bytes, space: Space = Space.RECORDS) -> Change:
-    return Change(space, partition, key, value)
+def put(partition: int, key: bytes, value: bytes, space: Space = Space.RECORDS) -> RowChange:
+    return RowChange(space, partition, key, value)
 
 
-def remove(partition: int, key: bytes, space: Space = Space.RECORDS) -> Change:
-    return Change(space, partition, key, None)
+def remove(partition: int, key: bytes, space: Space = Space.RECORDS) -> RowChange:
+    return RowChange(space, partition, key, None)
 
 
 def test_a_new_engine_is_empty(engine: Engine):
@@ -102,7 +102,7 @@ def test_applied_rows_are_read(engine: Engine):
 def test_of_many_keys_those_with_a_row_are_found(engine: Engine):
     keys = [b"%d" % number for number in range(40)]
     for step in range(3):  # In the tables, in the full log, in the recent one.
-        engine.apply([Change(Space.RECORDS, 7, key, b"v") for key in keys[step:30:3]])
+        engine.apply([RowChange(Space.RECORDS, 7, key, b"v") for key in keys[step:30:3]])
         if step < 2:
             engine.checkpoint(4)
     assert engine.stored_among(Space.RECORDS, 7, keys) == set(keys[:30])
@@ -249,7 +249,7 @@ keys = st.sampled_from([b"\x00", b"a", b"a\x00", b"b", b"\xff", b"\xff\x00"])
 ranges = st.builds(KeyRange, st.just(b"") | keys, st.just(ABOVE_ALL) | keys, st.booleans())
 starts = st.just(b"") | keys
 values = st.binary(max_size=8) | st.binary(max_size=1).map(lambda value: value + bytes(APART_BYTES))
-changes = st.builds(Change, spaces, partitions, keys, st.none() | values)
+changes = st.builds(RowChange, spaces, partitions, keys, st.none() | values)
 
 
 def machine_for(factory: Factory) -> type[RuleBasedStateMachine]:
@@ -265,7 +265,7 @@ def machine_for(factory: Factory) -> type[RuleBasedStateMachine]:
             self.directory.cleanup()
 
         @rule(batch=st.lists(changes, max_size=12))
-        def apply(self, batch: list[Change]) -> None:
+        def apply(self, batch: list[RowChange]) -> None:
             self.engine.apply(batch)
             for change in batch:
                 address = (change.space, change.partition, change.key)

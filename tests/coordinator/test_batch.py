@@ -12,7 +12,7 @@ import trio
 
 from dynamo_py.config import VALUE_BYTES_MAX
 from dynamo_py.coordinator.batch import Batch
-from dynamo_py.coordinator.coordinator import Request
+from dynamo_py.coordinator.coordinator import KeyRequest
 from dynamo_py.coordinator.peers import PlacementChanged
 from dynamo_py.errors import InvalidRequest, NodeUnavailable, ProtocolError, QuorumNotMet
 from dynamo_py.runtime.environment import NoPhases
@@ -51,7 +51,7 @@ def begin(world, requests):
     for place, request in enumerate(requests):
         partition = world.coordinator.batch_partition(request)
         assert partition is not None
-        asked.append(Request(partition, request, answered(place)))
+        asked.append(KeyRequest(partition, request, answered(place)))
     world.coordinator.begin(asked, wait_s=WAIT_S)
     return told
 

@@ -10,7 +10,7 @@ import trio
 
 from dynamo_py.causality import Dot, Sibling, decode_record, encode_record, timestamp_at
 from dynamo_py.causality.attempts import ATTEMPTS_MAX
-from dynamo_py.causality.data_types import Change, encode_change
+from dynamo_py.causality.data_types import Operation, encode_change
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.config import VALUE_BYTES_MAX
 from dynamo_py.coordinator.forwarding import FORWARD_S
@@ -463,6 +463,6 @@ async def test_a_change_whose_ring_changes_while_it_reads_is_not_made(
     world.view = dataclasses.replace(world.view, nodes=nodes)
     change_primaries_during_a_read(world, world.view.partition_of(key), nursery)
     with pytest.raises(NodeUnavailable, match="the ring is changing") as caught:
-        await world.put(encode_change(Change(amounts={"": 1})), data_type="counter")
+        await world.put(encode_change(Operation(amounts={"": 1})), data_type="counter")
     assert caught.value.outcome == "not_applied"
     assert world.replica.get(0, key) is None

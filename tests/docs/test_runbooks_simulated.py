@@ -22,7 +22,7 @@ from dynamo_py.errors import (
     TooManySiblings,
 )
 from dynamo_py.storage import disk_health
-from dynamo_py.storage.engine import Room, Space
+from dynamo_py.storage.engine import DiskSpace, Space
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.engine import SimulatedEngine
 
@@ -219,19 +219,19 @@ def test_a_node_whose_state_of_the_cluster_is_damaged_gets_it_from_a_seed():
 
 
 def test_a_node_takes_writes_again_once_its_disk_has_room(caplog, monkeypatch):
-    room = [Room.ALL]
+    room = [DiskSpace.ALL]
     monkeypatch.setattr(disk_health, "MEASURED_BYTES", 1)  # It looks after each commit.
-    monkeypatch.setattr(SimulatedEngine, "room", lambda self, more_bytes=0: room[-1])
+    monkeypatch.setattr(SimulatedEngine, "disk_space", lambda self, more_bytes=0: room[-1])
 
     async def main(sim):
         bucket, disk = sim.store.bucket("b"), sim.host(1).disk
         await bucket.put("k", b"v")
-        room.append(Room.DELETES)
+        room.append(DiskSpace.DELETES)
         await bucket.put("last", b"v")
         assert "disk nearly full" in caplog.text
         assert await is_refused(bucket)
         await bucket.delete("k")
-        room.append(Room.ALL)
+        room.append(DiskSpace.ALL)
         await trio.sleep(DOWN_S)
         assert not await is_refused(bucket)
         disk.fill(reserve_bytes=0)

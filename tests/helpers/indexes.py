@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dynamo_py.replica.index import Index
 from dynamo_py.replica.index_parts import IndexParts
-from dynamo_py.replica.store import Store
+from dynamo_py.replica.store import RowStore
 
 
-def empty_index(store: Store) -> Index:
+def empty_index(store: RowStore) -> Index:
     """The index of a store without records."""
     return Index(store, IndexParts(store, has_fields=False, number_batches=lambda row_of: None))

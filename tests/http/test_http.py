@@ -19,7 +19,7 @@ from dynamo_py.net.real_environment import TcpTransport, in_thread
 from dynamo_py.node.node import Node
 from dynamo_py.runtime.environment import Environment
 from dynamo_py.runtime.lifetimes import background
-from dynamo_py.storage.engine import Room
+from dynamo_py.storage.engine import DiskSpace
 from dynamo_py.storage.logged import LoggedEngine
 from dynamo_py.storage.node_storage import open_storage
 
@@ -109,7 +109,7 @@ async def test_a_node_with_a_full_disk_says_so_and_takes_deletes(tmp_path, monke
     node = dynamo_py.open_node(data_dir=tmp_path / "n", partitions=4, http_listen="127.0.0.1:0")
     async with node as found:
         context = await found.store.bucket("b").put("k", b"v")
-    monkeypatch.setattr(LoggedEngine, "room", lambda engine, more_bytes=0: Room.DELETES)
+    monkeypatch.setattr(LoggedEngine, "disk_space", lambda engine, more_bytes=0: DiskSpace.DELETES)
     node = dynamo_py.open_node(data_dir=tmp_path / "n", partitions=4, http_listen="127.0.0.1:0")
     async with node as found:
         bucket, address = found.store.bucket("b"), found.addresses["http"]

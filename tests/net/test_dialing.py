@@ -19,7 +19,7 @@ from dynamo_py.net.dialing import (
     Dialer,
     HappyEyeballs,
 )
-from dynamo_py.net.sockets import HandshakeRefused, Place
+from dynamo_py.net.sockets import Endpoint, HandshakeRefused
 from dynamo_py.wire.handshake import HANDSHAKE_S
 
 GONE, DENIED = NodeUnavailable("connection refused"), PermissionDenied("nobody knows you")
@@ -101,7 +101,7 @@ def test_if_all_places_fail_the_error_is_what_a_node_has_said(clock, errors):
 
 
 def test_the_place_that_has_answered_last_is_dialed_first(dialer):
-    places = [Place("store:1", f"10.0.0.{number}") for number in range(4)]
+    places = [Endpoint("store:1", f"10.0.0.{number}") for number in range(4)]
     assert dialer.found(places) == places
     dialer.made(places[2])
     assert [each.numeric_host[-1] for each in dialer.found(places)] == ["2", "0", "1", "3"]

@@ -199,7 +199,7 @@ async def test_a_refused_handshake_counts_as_a_refused_connection(network, ident
         assert await received(await network.connect("n1:1")) == b""
         figures = listener.metrics()
     assert figures["client_connections_refused_total"] == 1
-    assert figures["client_greetings_failed_total"] == 0
+    assert figures["client_handshakes_failed_total"] == 0
 
 
 async def test_silent_connections_do_not_keep_clients_out(network, identity, monkeypatch):

@@ -23,7 +23,7 @@ from dynamo_py.net.node_names import NODE_NAMES, fingerprint
 from dynamo_py.net.node_security import LOOK_S, NodeSecurity
 from dynamo_py.net.real_clock import clock_and_random
 from dynamo_py.net.real_environment import TcpTransport
-from dynamo_py.net.sockets import Place
+from dynamo_py.net.sockets import Endpoint
 from dynamo_py.runtime.environment import Certificate, Connection, Environment
 from dynamo_py.wire.handshake import PEER
 
@@ -230,7 +230,7 @@ async def test_an_address_that_a_name_has_led_to_may_have_a_certificate_for_that
     """A name may stand for several nodes, which are connected to one by one."""
 
     async def look_up(address: str) -> list[str]:
-        return [Place(address, "127.0.0.1")]
+        return [Endpoint(address, "127.0.0.1")]
 
     async def serve() -> None:
         with suppress(trio.ClosedResourceError):

@@ -64,7 +64,7 @@ async def test_garbage_is_refused_at_once_and_reads_and_writes_nothing(node):
             assert len(answer) <= 1024
             assert b"secret" not in answer
         figures = node.node.metrics()
-        assert figures[f"{role}_greetings_failed_total"] == len(GARBAGE)
+        assert figures[f"{role}_handshakes_failed_total"] == len(GARBAGE)
         assert figures[f"{role}_connections"] == 0
     assert node.node.metrics()["records"] == 1
 

@@ -52,7 +52,7 @@ async def test_a_program_that_runs_again_and_again_leaves_its_keys_small(tmp_pat
             await bucket.delete(f"job {run}")
             keys = ("runs", "count", "set")
             sizes.append([len((await bucket.get(key)).context.to_bytes()) for key in keys])
-            held.append(node.node.facts().keys)
+            held.append(node.node.stats().keys)
             assert await bucket.set_of("set").value() == set(range(run + 1))
     assert max(map(max, sizes)) <= 1.2 * min(sizes[9])
     assert max(held) < 20, "deletes are collected"
@@ -69,7 +69,7 @@ async def test_the_tokens_of_a_lock_rise_though_its_key_is_collected_and_its_nod
             for _ in range(2):
                 async with node.store.lock("nightly") as lease:
                     tokens.append(lease.token)
-                while node.node.facts().keys:  # noqa: ASYNC110 - a background task collects it
+                while node.node.stats().keys:  # noqa: ASYNC110 - a background task collects it
                     await trio.sleep(0.01)
     assert 0 < tokens[0] < tokens[1] < tokens[2] < tokens[3]
 

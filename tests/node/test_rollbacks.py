@@ -21,7 +21,7 @@ async def test_a_node_that_starts_again_serves_nobody_until_a_majority_is_up(clu
         await cluster.stop(name)
     node = await cluster.start("n1")
     assert not node.is_ready
-    assert node.facts().incomplete == 32
+    assert node.stats().incomplete == 32
     async with cluster.store_at("n1") as store:
         bucket = store.bucket(BUCKET)
         for asked in (

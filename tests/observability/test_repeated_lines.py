@@ -9,7 +9,7 @@ from dynamo_py.observability.repeated_lines import (
     MESSAGES_MAX,
     PAUSE_S,
     PERIOD_S,
-    Counted,
+    HeldBackLines,
     RepeatedLines,
 )
 
@@ -27,8 +27,8 @@ def test_the_last_of_several_changing_lines_is_written_last() -> None:
         lines.hold_back(state, "n1", state, float(second))
     assert lines.due(4.0) == []
     assert lines.due(4.0 + PAUSE_S) == [
-        Counted("down", 1, 3.0 + PAUSE_S),
-        Counted("up", 2, 4.0 + PAUSE_S),
+        HeldBackLines("down", 1, 3.0 + PAUSE_S),
+        HeldBackLines("up", 2, 4.0 + PAUSE_S),
     ]
 
 

@@ -14,10 +14,10 @@ from dynamo_py.replica.store import OnCommit
 from dynamo_py.storage.engine import (
     ALL_KEYS,
     Address,
-    Change,
     EngineStats,
     KeyRange,
-    Scanned,
+    RowChange,
+    RowPage,
     Space,
 )
 
@@ -49,7 +49,7 @@ class FakeStore:
         start: bytes,
         limit: int,
         within: KeyRange = ALL_KEYS,
-    ) -> Scanned:
+    ) -> RowPage:
         left = within.after(start)
         keys = sorted(
             (key for s, p, key in self.rows if (s, p) == (space, partition) and key in left),
@@ -57,7 +57,7 @@ class FakeStore:
         )
         page = keys[:limit]
         is_bad = {key: (space, partition, key) in self.damaged for key in page}
-        return Scanned(
+        return RowPage(
             tuple((k, self.rows[space, partition, k]) for k in page if not is_bad[k]),
             tuple(k for k in page if is_bad[k]),
             page[-1] if len(keys) > limit else None,
@@ -81,7 +81,7 @@ class FakeStore:
         return sum(len(a[2]) + len(v) for a, v in self.rows.items() if a[0] is Space.HINTS)
 
     def submit(
-        self, changes: Sequence[Change], on_commit: OnCommit, *, durable: bool = False
+        self, changes: Sequence[RowChange], on_commit: OnCommit, *, durable: bool = False
     ) -> None:
         if self.refusal is not None:
             raise self.refusal

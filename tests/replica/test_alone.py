@@ -15,7 +15,7 @@ from dynamo_py.causality import (
     decode_record,
     encode_context,
 )
-from dynamo_py.causality.data_types import PARTS_MAX, Change, encode_change, merged_state
+from dynamo_py.causality.data_types import PARTS_MAX, Operation, encode_change, merged_state
 from dynamo_py.replica.collection_candidates import UNNEEDED_MAX
 from dynamo_py.replica.replica import Replica
 from dynamo_py.replica.writes import Write
@@ -73,7 +73,7 @@ class Program:
         if last is not None:
             self.write(client, Write(last.context, last.value, last.write_id, True, 0))
 
-    def change(self, client: int, change: Change, write_id: bytes) -> None:
+    def change(self, client: int, change: Operation, write_id: bytes) -> None:
         data = encode_change(change)
         self.write(client, Write(None, data, write_id, False, 0, data_type="map"))
 
@@ -127,17 +127,17 @@ def test_nobody_misses_what_a_node_that_is_alone_leaves_out(programs, seed):
     assert len(keeping.record.vector.entries) > STEPS // 8
 
 
-def changes(generator: random.Random) -> Change:
+def changes(generator: random.Random) -> Operation:
     name = generator.choice("ab")
     members = tuple(generator.sample([b"x", b"y", b"z"], 2))
     return generator.choice(
         [
-            Change(added={f"set {name}": members}),
-            Change(removed={f"set {name}": members}),
-            Change(amounts={f"counter {name}": generator.randint(-5, 5)}),
-            Change(values={f"register {name}": generator.choice(members)}),
-            Change(flags={f"flag {name}": generator.random() < 0.5}),
-            Change(dropped=frozenset({f"register {name}", f"set {name}"})),
+            Operation(added={f"set {name}": members}),
+            Operation(removed={f"set {name}": members}),
+            Operation(amounts={f"counter {name}": generator.randint(-5, 5)}),
+            Operation(values={f"register {name}": generator.choice(members)}),
+            Operation(flags={f"flag {name}": generator.random() < 0.5}),
+            Operation(dropped=frozenset({f"register {name}", f"set {name}"})),
         ]
     )
 

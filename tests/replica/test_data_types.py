@@ -7,7 +7,7 @@ import random
 import pytest
 
 from dynamo_py.causality import NOTHING_SEEN, decode_record, merge_all
-from dynamo_py.causality.data_types import END, TYPE_FIELD, Change, encode_change, encode_state
+from dynamo_py.causality.data_types import END, TYPE_FIELD, Operation, encode_change, encode_state
 from dynamo_py.errors import InvalidRequest, WrongState
 from dynamo_py.replica import data_types
 from dynamo_py.replica.data_types import amount_of, merged_state
@@ -35,7 +35,7 @@ def change(node, value, data_type="counter", *, expires_ms=0, hinted_for=None, w
 
 
 def add(node, amount, **options) -> int:
-    return change(node, Change(amounts={"": amount}), **options).amount
+    return change(node, Operation(amounts={"": amount}), **options).amount
 
 
 def put(node, value, context=NOTHING_SEEN):
@@ -105,7 +105,7 @@ def test_each_addition_counts_once_though_copies_and_hints_come_and_go(make_node
 
 
 def test_a_counter_does_not_grow_with_its_additions(node):
-    sizes = {len(change(node, Change(amounts={"": 1})).encoded) for _ in range(100)}
+    sizes = {len(change(node, Operation(amounts={"": 1})).encoded) for _ in range(100)}
     assert max(sizes) - min(sizes) < 300  # The attempts that a record remembers.
 
 
@@ -114,8 +114,8 @@ def test_a_set_grows_with_the_nodes_that_change_it_and_not_with_their_clients(ma
     sizes = []
     for client in range(300):
         node, following = nodes[client % 3], nodes[(client + 1) % 3]
-        change(node, Change(added={"": (b"%03d" % client,)}), "set")
-        record = change(node, Change(removed={"": (b"%03d" % client,)}), "set").encoded
+        change(node, Operation(added={"": (b"%03d" % client,)}), "set")
+        record = change(node, Operation(removed={"": (b"%03d" % client,)}), "set").encoded
         merge_one(following.replica, P, KEY, record)
         sizes.append(len(encode_state(merged_state(decode_record(record).siblings, "set"))))
     assert sizes[2] == sizes[-1] == max(sizes)
@@ -128,7 +128,7 @@ def test_a_change_that_is_known_is_not_made_again(node):
 def test_a_key_holds_one_data_type(node):
     add(node, 1)
     with pytest.raises(WrongState, match="holds a counter, not a set"):
-        change(node, Change(added={"": (b"x",)}), "set")
+        change(node, Operation(added={"": (b"x",)}), "set")
     with pytest.raises(WrongState, match="holds a counter: change it as such"):
         put(node, b"plain")
 
@@ -156,7 +156,7 @@ def test_a_counter_counts_what_comes_within_one_span_of_time(node):
 
 
 def test_a_change_without_a_time_to_live_keeps_that_of_the_value(node):
-    tags = [Change(added={"": (name,)}) for name in (b"a", b"b", b"c")]
+    tags = [Operation(added={"": (name,)}) for name in (b"a", b"b", b"c")]
     change(node, tags[0], "set", expires_ms=node.now_ms + 60_000)
     record = change(node, tags[1], "set").record
     assert [s.expires_ms for s in record.siblings] == [node.now_ms + 60_000]
@@ -166,7 +166,7 @@ def test_a_change_without_a_time_to_live_keeps_that_of_the_value(node):
 
 
 def test_a_client_that_does_not_know_data_types_gets_no_state_for_a_value(node):
-    encoded = change(node, Change(amounts={"": 1})).encoded
+    encoded = change(node, Operation(amounts={"": 1})).encoded
     fetched = Fetched(encoded, node.now_ms, [], False, 1)
     assert encode_body(fetched, 1)
     with pytest.raises(WrongState, match="use a client of release"):
@@ -176,18 +176,18 @@ def test_a_client_that_does_not_know_data_types_gets_no_state_for_a_value(node):
 def test_too_large_a_set_is_refused(node, monkeypatch):
     monkeypatch.setattr(data_types, "STATE_BYTES_MAX", 100)
     with pytest.raises(InvalidRequest, match="spread it over several keys"):
-        change(node, Change(added={"": (b"x" * 100,)}), "set")
+        change(node, Operation(added={"": (b"x" * 100,)}), "set")
     assert node.replica.get(P, KEY) is None
 
 
 def test_a_client_that_read_a_set_while_the_clock_was_ahead_removes_nothing_added_later(node):
     node.now_ms += 86_400_000
-    read = change(node, Change(added={"": (b"a",)}), "set")
+    read = change(node, Operation(added={"": (b"a",)}), "set")
     seen = merged_state(read.record.siblings, "set").seen_times
     node.store.rows.clear()  # It was deleted, and its tombstone collected.
     node.now_ms -= 86_400_000
-    change(node, Change(added={"": (b"a",)}), "set")
-    left = change(node, Change(removed={"": (b"a",)}, seen=seen), "set")
+    change(node, Operation(added={"": (b"a",)}), "set")
+    left = change(node, Operation(removed={"": (b"a",)}, seen=seen), "set")
     assert merged_state(left.record.siblings, "set").members() == {b"a"}
 
 

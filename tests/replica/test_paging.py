@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from dynamo_py.causality import NOTHING_SEEN, decode_record
 from dynamo_py.replica.paging import BARE_FROM_BYTES, ROWS_MAX, read_page
 from dynamo_py.replica.writes import Write
-from dynamo_py.storage.engine import Scanned, Space
+from dynamo_py.storage.engine import RowPage, Space
 from dynamo_py.wire.peer.replicas import GetPage
 from single_steps import write_one
 
@@ -92,7 +92,7 @@ def test_a_page_does_not_end_at_a_damaged_key_beyond_the_prefix(node):
     fill(node, {b"a1", b"b", b"c"})
     node.store.damage(Space.RECORDS, P, b"b")
     page = read(node, prefix=b"a", start=b"a1", limit=1)
-    assert page == Scanned(())
+    assert page == RowPage(())
 
 
 def test_large_bare_rows_have_empty_values_and_tombstones_stay_tombstones(node):

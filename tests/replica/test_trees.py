@@ -25,7 +25,7 @@ from dynamo_py.replica.range_digests import ends_range
 from dynamo_py.replica.replica import Replica
 from dynamo_py.replica.trees import PAGE_ROWS, Trees
 from dynamo_py.replica.writes import Write
-from dynamo_py.storage.engine import ALL_KEYS, KeyRange, Scanned, Space
+from dynamo_py.storage.engine import ALL_KEYS, KeyRange, RowPage, Space
 from single_steps import merge_one, write_one
 
 P = 3
@@ -160,9 +160,9 @@ class Rows:
         start: bytes,
         limit: int,
         within: KeyRange = ALL_KEYS,
-    ) -> Scanned:
+    ) -> RowPage:
         (first, *rest) = [*sorted(row for row in self.rows.items() if row[0] > start), None]
-        return Scanned((first,) if first else (), (), first[0] if first and rest[:-1] else None)
+        return RowPage((first,) if first else (), (), first[0] if first and rest[:-1] else None)
 
 
 KEYS = [key_of(number) for number in range(9)] + [
@@ -192,7 +192,7 @@ def test_a_built_tree_is_that_of_a_full_scan_after_any_changes(make_node, steps)
             write = Write(NOTHING_SEEN, bytes(which), b"%016d" % which, False, 0)
             write_one(home.replica, P, key, write)
         elif kind == "drop" and held is not None:
-            assert home.replica.drop(P, Scanned(((key, held),))) == 1
+            assert home.replica.drop(P, RowPage(((key, held),))) == 1
         elif kind == "forget" and held is not None:
             home.replica.collect(P, key, digest_of(key, held), is_dropped=False)
         elif kind == "build":

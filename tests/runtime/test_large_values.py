@@ -26,7 +26,7 @@ from dynamo_py.errors import ProtocolError
 from dynamo_py.replica.hash_tree import digest_of
 from dynamo_py.runtime.large_values import HUGE_BYTES, Segments, find_large
 from dynamo_py.storage.commit_log import CommitLog
-from dynamo_py.storage.engine import Change, Space
+from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.wire.client.values import Put, Quorum
 from dynamo_py.wire.codec import NUMBERS, WITH_VALUE, decode_body, encode_body, encode_request
 from dynamo_py.wire.frames import FRAME_BYTES_MAX, LARGE_ITEMS, FrameDecoder, encode_frame
@@ -169,10 +169,10 @@ def test_the_digest_of_a_large_record_is_that_of_all_its_bytes():
 
 def test_the_log_returns_large_values_among_small_ones(tmp_path):
     changes = [
-        Change(Space.RECORDS, 3, b"%d" % number, LARGE if number % 3 == 0 else b"small")
+        RowChange(Space.RECORDS, 3, b"%d" % number, LARGE if number % 3 == 0 else b"small")
         for number in range(10)
     ]
-    changes.append(Change(Space.RECORDS, 3, b"gone", None))
+    changes.append(RowChange(Space.RECORDS, 3, b"gone", None))
     with closing(CommitLog(tmp_path / "store", is_synced=True)) as log:
         assert list(log.recover(0)) == []
         log.append(1, changes)

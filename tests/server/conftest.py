@@ -9,7 +9,7 @@ import pytest
 import trio
 import trio.testing
 
-from dynamo_py.coordinator.coordinator import Request
+from dynamo_py.coordinator.coordinator import KeyRequest
 from dynamo_py.coordinator.in_flight import InFlight
 from dynamo_py.net.timers import Timers
 from dynamo_py.runtime.environment import NoPhases
@@ -41,7 +41,7 @@ class FakeCoordinator:
         self.error: Exception | None = None
         self.partition: int | None = None
         """What `batch_partition` answers."""
-        self.batches: list[list[Request]] = []
+        self.batches: list[list[KeyRequest]] = []
 
     def batch_partition(self, request):
         return self.partition
@@ -142,7 +142,7 @@ class Door:
 
     def in_flight_and_shed(self) -> tuple[float, float]:
         figures = self.requests.metrics()
-        return figures["requests_under_way"], figures["requests_shed_total"]
+        return figures["requests_in_flight"], figures["requests_shed_total"]
 
     async def answered(self, count):
         with trio.fail_after(10):

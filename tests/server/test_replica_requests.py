@@ -38,7 +38,7 @@ from dynamo_py.replica.voting import VotingCopies
 from dynamo_py.server.replica_requests import ANY_PLACEMENT, ReplicaRequests
 from dynamo_py.server.tombstone_requests import TombstoneRequests
 from dynamo_py.server.transfer_requests import TransferRequests
-from dynamo_py.storage.engine import Change, EngineStats, Scanned, Space
+from dynamo_py.storage.engine import EngineStats, RowChange, RowPage, Space
 from dynamo_py.storage.memory import MemoryEngine
 from dynamo_py.wire.client.cluster import GetTransfers
 from dynamo_py.wire.messages import Done, Message
@@ -113,7 +113,7 @@ class Store:
     def stored_among(self, space: Space, partition: int, keys: Sequence[bytes]) -> set[bytes]:
         return self.engine.stored_among(space, partition, keys)
 
-    def scan(self, *asked, **named) -> Scanned:
+    def scan(self, *asked, **named) -> RowPage:
         return self.engine.scan(*asked, **named)
 
     def is_empty(self, space: Space) -> bool:
@@ -125,7 +125,7 @@ class Store:
         return self.engine.get(space, partition, key)
 
     def submit(
-        self, changes: Sequence[Change], on_commit: OnCommit, *, durable: bool = False
+        self, changes: Sequence[RowChange], on_commit: OnCommit, *, durable: bool = False
     ) -> None:
         if self.refusal is not None:
             raise self.refusal

@@ -10,7 +10,7 @@ from dynamo_py.causality import Dot, Record, Sibling, encode_record, vector_of
 from dynamo_py.errors import Overloaded
 from dynamo_py.replica.trees import Trees
 from dynamo_py.server.transfer_requests import TransferRequests
-from dynamo_py.storage.engine import Change, Space
+from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.storage.memory import MemoryEngine
 from dynamo_py.wire.client.cluster import GetTransfers, TransferFigures, Transfers
 from dynamo_py.wire.peer.transfers import (
@@ -53,7 +53,7 @@ class Home:
 
     def __init__(self) -> None:
         self.engine = MemoryEngine()
-        self.engine.apply([Change(Space.RECORDS, p, KEY, RECORD) for p in range(3)])
+        self.engine.apply([RowChange(Space.RECORDS, p, KEY, RECORD) for p in range(3)])
         self.trees = Trees(cast(Any, self.engine), on_damage=lambda partition: None)
         self.receiver = FakeReceiver()
         self.requests = TransferRequests(

@@ -6,7 +6,7 @@ import trio
 
 from dyn_cli.in_sync import InSync
 from dynamo_py.node.node import Node
-from dynamo_py.storage.engine import Change, Space
+from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.testing.simulation import Simulation
 
 KEYS = 40
@@ -19,7 +19,7 @@ def lose(node: Node, key: bytes) -> None:
     partition = node.view.partition_of(key)
     record = node.replica.get(partition, key)
     assert record is not None
-    node.committer.submit([Change(Space.RECORDS, partition, key, None)], lambda error: None)
+    node.committer.submit([RowChange(Space.RECORDS, partition, key, None)], lambda error: None)
     node.trees.note(partition, key, record, None)
 
 

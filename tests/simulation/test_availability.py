@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from dynamo_py.errors import QuorumNotMet
-from dynamo_py.storage.engine import Change, Space
+from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.client.values import Fetched, Get, Put, Quorum, Stored
 from dynamo_py.wire.keys import routing_key
@@ -104,7 +104,7 @@ def test_a_copy_that_lost_a_record_votes_again_once_all_sources_have_answered():
         await bucket.put(KEY, b"v", w="all")
         down = sim.nodes[3].view.me
         sim.crash(3)
-        lost = Change(Space.RECORDS, partition, ROUTING, None)
+        lost = RowChange(Space.RECORDS, partition, ROUTING, None)
         loser.committer.submit((lost,), lambda error: None)
         loser.background.bootstrap.on_damage(partition)
         await wait_until(lambda: loser.voting_copies.sources(partition) == (down,))

@@ -15,15 +15,15 @@ import pytest
 from dynamo_py.errors import DiskFull, StorageError, SyncFailed
 from dynamo_py.storage import commit_log as commit_log_module
 from dynamo_py.storage.commit_log import AHEAD_BYTES, CommitLog
-from dynamo_py.storage.engine import Change, DamagedStore, Space
+from dynamo_py.storage.engine import DamagedStore, RowChange, Space
 
 
-def batch(number: int) -> list[Change]:
-    return [Change(Space.RECORDS, number % 7, b"k%d" % number, bytes(number)), removal(number)]
+def batch(number: int) -> list[RowChange]:
+    return [RowChange(Space.RECORDS, number % 7, b"k%d" % number, bytes(number)), removal(number)]
 
 
-def removal(number: int) -> Change:
-    return Change(Space.HINTS, -1, b"%d" % number, None)
+def removal(number: int) -> RowChange:
+    return RowChange(Space.HINTS, -1, b"%d" % number, None)
 
 
 def found(store: Path, after: int = 0) -> list[int]:
@@ -43,7 +43,7 @@ def opened(store: Path, after: int = 0, *, is_synced: bool = True) -> CommitLog:
     return log
 
 
-def add(log: CommitLog, number: int, changes: list[Change]) -> None:
+def add(log: CommitLog, number: int, changes: list[RowChange]) -> None:
     unsynced = log.append(number, changes)
     if unsynced is not None:
         try:
@@ -184,7 +184,7 @@ def test_what_looks_like_a_batch_within_a_value_is_never_read(
         write(log, range(3, 9))
         value = segment_that_begins_with(tmp_path / "other", 3).read_bytes()[: log.size_bytes]
     with closing(opened(store)) as log:
-        add(log, 1, [Change(Space.RECORDS, 0, b"k", value)])
+        add(log, 1, [RowChange(Space.RECORDS, 0, b"k", value)])
         for _ in range(2):  # The second time, the first segment is written over.
             log.prepare_segment()
             log.begin_segment()
@@ -221,7 +221,7 @@ def test_a_batch_that_does_not_fit_on_the_disk_is_not_in_the_log(
     with closing(opened(store)) as log:
         write(log, range(1, 3))
         monkeypatch.setattr(os, "pwritev", pwritev)
-        big = [Change(Space.RECORDS, 1, b"big", bytes(300_000))]
+        big = [RowChange(Space.RECORDS, 1, b"big", bytes(300_000))]
         with pytest.raises(DiskFull, match="free some space"):
             add(log, 3, big)
         write(log, range(3, 5))
@@ -265,7 +265,7 @@ def test_a_long_segment_is_filled_with_zeros_in_pieces(
 
     with closing(opened(store)) as log:
         for sequence in range(1, 41):
-            add(log, sequence, [Change(Space.RECORDS, 0, b"k", bytes(AHEAD_BYTES // 8))])
+            add(log, sequence, [RowChange(Space.RECORDS, 0, b"k", bytes(AHEAD_BYTES // 8))])
         monkeypatch.setattr(os, "fsync", noted)
         log.prepare_segment()
         assert lengths[-1] >= 5 * AHEAD_BYTES
@@ -274,7 +274,7 @@ def test_a_long_segment_is_filled_with_zeros_in_pieces(
 
 def test_a_segment_gets_few_zeros_after_one_of_large_values(store: Path):
     with closing(opened(store)) as log:
-        add(log, 1, [Change(Space.RECORDS, 0, b"k", bytes(20 * AHEAD_BYTES))])
+        add(log, 1, [RowChange(Space.RECORDS, 0, b"k", bytes(20 * AHEAD_BYTES))])
         log.prepare_segment()
         sizes = sorted(path.stat().st_size for path in store.parent.iterdir())
         assert AHEAD_BYTES == sizes[-2] < 20 * AHEAD_BYTES < sizes[-1]

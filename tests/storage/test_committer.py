@@ -19,7 +19,7 @@ from dynamo_py.storage import committer as committer_module
 from dynamo_py.storage.checkpoints import CHECKPOINT_AFTER_S, LOG_BYTES_MAX
 from dynamo_py.storage.committer import Committer
 from dynamo_py.storage.disk_health import MEASURED_BYTES, PROBE_INTERVAL_S
-from dynamo_py.storage.engine import STEP_ROWS, Change, Durability, Room, Space
+from dynamo_py.storage.engine import STEP_ROWS, DiskSpace, Durability, RowChange, Space
 from dynamo_py.storage.memory import MemoryEngine
 from dynamo_py.testing.disk import Disk
 from dynamo_py.testing.engine import SimulatedEngine
@@ -38,16 +38,16 @@ class RecordingEngine(MemoryEngine):
         """What the next calls raise."""
         self.calls: list[str] = []
         self.log_bytes = 0
-        self.its_room = Room.ALL
+        self.its_room = DiskSpace.ALL
 
     @property
     def durability(self) -> Durability:
         return self.its_durability
 
-    def room(self, more_bytes: int = 0) -> Room:
+    def disk_space(self, more_bytes: int = 0) -> DiskSpace:
         return self.its_room
 
-    def apply(self, batch: Sequence[Change]) -> None:
+    def apply(self, batch: Sequence[RowChange]) -> None:
         self.record(f"apply {len(batch)}")
         super().apply(batch)
 
@@ -102,12 +102,12 @@ class Outcomes:
         return [(name, None if error is None else type(error)) for name, error in self.all]
 
 
-def put(key: bytes, value: bytes = b"v", partition: int = 1) -> Change:
-    return Change(Space.RECORDS, partition, key, value)
+def put(key: bytes, value: bytes = b"v", partition: int = 1) -> RowChange:
+    return RowChange(Space.RECORDS, partition, key, value)
 
 
-def remove(key: bytes, partition: int = 1) -> Change:
-    return Change(Space.RECORDS, partition, key, None)
+def remove(key: bytes, partition: int = 1) -> RowChange:
+    return RowChange(Space.RECORDS, partition, key, None)
 
 
 @asynccontextmanager
@@ -194,7 +194,7 @@ async def test_is_empty_counts_pending_rows():
     committer = Committer(RecordingEngine(), gate := Gate(is_open=False))
     async with running(committer):
         assert committer.is_empty(Space.RECORDS)
-        committer.submit([Change(Space.META, 0, b"m", b"")], Outcomes().of("m"))
+        committer.submit([RowChange(Space.META, 0, b"m", b"")], Outcomes().of("m"))
         assert committer.is_empty(Space.RECORDS)
         committer.submit([put(b"a")], Outcomes().of("a"))
         assert not committer.is_empty(Space.RECORDS)
@@ -271,7 +271,7 @@ async def test_a_damaged_row_is_not_written_again_over_a_newer_write(autojump_cl
         committer.submit([put(b"k")], lambda error: None)
         await committer.drain()
         disk.corrupt_row(Path("/store"), (Space.RECORDS, 1, b"k"))
-        committer.submit([Change(Space.RECORDS, 1, b"k", newer)], lambda error: None)
+        committer.submit([RowChange(Space.RECORDS, 1, b"k", newer)], lambda error: None)
         committer.scan(Space.RECORDS, 1, b"", 10)
         await committer.drain()
         assert engine.get(Space.RECORDS, 1, b"k") == newer
@@ -431,7 +431,7 @@ async def test_a_nearly_full_disk_takes_deletes_and_nothing_is_dropped(
     engine, outcomes = RecordingEngine(), Outcomes()
     committer = Committer(engine, Gate())
     async with running(committer):
-        engine.its_room = Room.DELETES
+        engine.its_room = DiskSpace.DELETES
         committer.submit([put(b"a", bytes(MEASURED_BYTES))], outcomes.of("a"))
         committer.submit([put(b"b")], outcomes.of("b"))
         await committer.drain()
@@ -445,14 +445,14 @@ async def test_a_nearly_full_disk_takes_deletes_and_nothing_is_dropped(
         committer._check()
         assert outcomes.kinds[2:] == [("delete", None)]
         # A node that joins is the way out, so the members must be able to store that it did.
-        committer.submit([Change(Space.META, 0, b"members", b"5")], outcomes.of("cluster"))
+        committer.submit([RowChange(Space.META, 0, b"members", b"5")], outcomes.of("cluster"))
         await committer.drain()
         assert outcomes.kinds[3:] == [("cluster", None)]
-        engine.its_room = Room.NOTHING
+        engine.its_room = DiskSpace.NOTHING
         await trio.sleep(PROBE_INTERVAL_S * 2)
         with pytest.raises(DiskFull):
             committer.submit([remove(b"b")], outcomes.of("delete"))
-        engine.its_room = Room.ALL
+        engine.its_room = DiskSpace.ALL
         await trio.sleep(PROBE_INTERVAL_S * 2)
         assert not committer.disk.is_full
         committer.submit([put(b"c")], outcomes.of("c"))
@@ -638,7 +638,7 @@ def test_each_callback_is_called_once_and_what_it_was_told_is_committed_is_there
     async def scenario() -> None:
         engine, outcomes = RecordingEngine(), Outcomes()
         committer = Committer(engine, Gate())
-        submitted: list[tuple[str, list[Change]]] = []
+        submitted: list[tuple[str, list[RowChange]]] = []
         async with running(committer):
             for number, (writes, then) in enumerate(steps):
                 value = b"%d" % number

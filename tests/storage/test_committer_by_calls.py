@@ -19,7 +19,7 @@ from dynamo_py.runtime.environment import NoPhases
 from dynamo_py.storage import commit_log
 from dynamo_py.storage import committer as committer_module
 from dynamo_py.storage.committer import Committer
-from dynamo_py.storage.engine import Change, Durability, Space
+from dynamo_py.storage.engine import Durability, RowChange, Space
 from dynamo_py.storage.logged import LoggedEngine
 
 T = TypeVar("T")
@@ -59,8 +59,8 @@ class World(NoPhases):
         on_end(error)
 
 
-def put(key: bytes, value: bytes = b"v") -> Change:
-    return Change(Space.RECORDS, 1, key, value)
+def put(key: bytes, value: bytes = b"v") -> RowChange:
+    return RowChange(Space.RECORDS, 1, key, value)
 
 
 @pytest.fixture
@@ -216,7 +216,7 @@ async def test_an_unexpected_exception_of_the_engine_ends_the_loop(engine, world
 
 
 async def test_an_exception_before_a_batch_is_written_ends_the_loop(engine, world):
-    def fail(number: int) -> Change:
+    def fail(number: int) -> RowChange:
         raise ZeroDivisionError
 
     outcomes: list[type] = []

@@ -16,7 +16,7 @@ import trio.testing
 from dynamo_py.errors import StorageError
 from dynamo_py.storage.commit_log import CommitLog
 from dynamo_py.storage.committer import Committer
-from dynamo_py.storage.engine import Change, Space
+from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.storage.logged import LoggedEngine
 
 WRITER = """
@@ -92,7 +92,7 @@ async def test_reads_see_each_write_from_its_submission_on(tmp_path: Path):
                     done.set()
 
                 value = b"%d" % number
-                committer.submit([Change(Space.RECORDS, partition, b"k", value)], on_commit)
+                committer.submit([RowChange(Space.RECORDS, partition, b"k", value)], on_commit)
                 while not done.is_set():
                     assert committer.get(Space.RECORDS, partition, b"k") == value
                     assert committer.scan(Space.RECORDS, partition, b"", 5).rows == ((b"k", value),)
@@ -125,11 +125,11 @@ async def test_a_checkpoint_that_begins_during_a_commit_loses_nothing(
     monkeypatch.setattr(CommitLog, "prepare_segment", note_and_prepare)
     with closing(LoggedEngine(tmp_path / "store")) as engine:
         committer = Committer(engine, trio.to_thread.run_sync, sync_file=sync)
-        engine.apply([Change(Space.RECORDS, 1, b"before", b"1")])
+        engine.apply([RowChange(Space.RECORDS, 1, b"before", b"1")])
         async with trio.open_nursery() as nursery:
             nursery.start_soon(committer.run)
             nursery.start_soon(committer.drain)
-            committer.submit([Change(Space.RECORDS, 1, b"k", b"2")], lambda error: None)
+            committer.submit([RowChange(Space.RECORDS, 1, b"k", b"2")], lambda error: None)
             await sync_has_begun.wait()
             assert engine.get(Space.RECORDS, 1, b"k") is None, "not on disk yet"
             async with trio.open_nursery() as checkpointing:
@@ -139,7 +139,7 @@ async def test_a_checkpoint_that_begins_during_a_commit_loses_nothing(
             await committer.aclose()
         while engine.checkpoint():
             pass
-        engine.apply([Change(Space.RECORDS, 1, b"after", b"3")])
+        engine.apply([RowChange(Space.RECORDS, 1, b"after", b"3")])
     with closing(LoggedEngine(tmp_path / "store")) as engine:
         found = [engine.get(Space.RECORDS, 1, key) for key in (b"before", b"k", b"after")]
         assert found == [b"1", b"2", b"3"]

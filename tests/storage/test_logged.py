@@ -16,13 +16,13 @@ from hypothesis import strategies as st
 
 from dynamo_py.errors import StorageError
 from dynamo_py.storage.commit_log import FOUND_MAX, SPARE_MAX, CommitLog
-from dynamo_py.storage.engine import Change, Space
+from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.storage.logged import LoggedEngine
 from dynamo_py.storage.memtable import Memtable
 
 keys = st.sampled_from([b"a", b"b", b"c", b"d", b"e"])
 changes = st.builds(
-    Change, st.sampled_from(Space), st.integers(0, 2), keys, st.none() | st.binary(max_size=4)
+    RowChange, st.sampled_from(Space), st.integers(0, 2), keys, st.none() | st.binary(max_size=4)
 )
 CHECKPOINT = "a step of a checkpoint"
 
@@ -34,7 +34,7 @@ IN_MEMORY = "/dev/shm" if os.path.isdir("/dev/shm") else None
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.lists(changes, min_size=1, max_size=6) | st.just(CHECKPOINT), max_size=12))
 def test_a_process_that_is_killed_at_any_moment_leaves_all_that_it_applied(
-    steps: list[list[Change] | str],
+    steps: list[list[RowChange] | str],
 ):
     with tempfile.TemporaryDirectory(dir=IN_MEMORY) as name:
         running, killed = Path(name, "running"), Path(name, "killed")
@@ -67,7 +67,7 @@ def test_processes_that_are_killed_again_and_again_leave_few_files(tmp_path: Pat
         with closing(LoggedEngine(tmp_path / "store")) as engine:
             found = [engine.get(Space.RECORDS, 0, b"%d" % before) for before in range(number)]
             assert found == [b"v"] * number
-            engine.apply([Change(Space.RECORDS, 0, b"%d" % number, b"v")])
+            engine.apply([RowChange(Space.RECORDS, 0, b"%d" % number, b"v")])
         assert len(list(tmp_path.glob("store.log.*"))) <= FOUND_MAX + SPARE_MAX + 1
     with closing(LoggedEngine(tmp_path / "store")) as engine:
         while engine.checkpoint():
@@ -79,7 +79,7 @@ def test_processes_that_are_killed_again_and_again_leave_few_files(tmp_path: Pat
 def test_after_a_lost_batch_the_store_has_come_no_further_and_keeps_the_rest(tmp_path: Path):
     with closing(LoggedEngine(tmp_path / "store")) as engine:
         for number in range(1, 9):
-            engine.apply([Change(Space.HINTS, 1, b"%d" % number, b"before")])
+            engine.apply([RowChange(Space.HINTS, 1, b"%d" % number, b"before")])
     path = next(path for path in tmp_path.glob("store.log.*") if any(path.read_bytes()))
     path.write_bytes(path.read_bytes().replace(b"4", b"x", 1))
     with closing(LoggedEngine(tmp_path / "store")) as engine:
@@ -87,7 +87,7 @@ def test_after_a_lost_batch_the_store_has_come_no_further_and_keeps_the_rest(tmp
         assert engine.stats().hints == 7
         assert not engine.log_bytes
         engine._check()
-        engine.apply([Change(Space.HINTS, 1, b"5", b"after")])
+        engine.apply([RowChange(Space.HINTS, 1, b"5", b"after")])
     with closing(LoggedEngine(tmp_path / "store")) as engine:
         found = [engine.get(Space.HINTS, 1, b"%d" % number) for number in range(3, 7)]
         assert found == [b"before", None, b"after", b"before"]
@@ -100,11 +100,11 @@ def test_the_space_of_deleted_values_comes_back_in_steps(tmp_path: Path):
 
     with closing(LoggedEngine(tmp_path / "store", "none")) as engine:
         rows = [(Space.RECORDS, number % 4, b"%d" % number) for number in range(100)]
-        engine.apply([Change(*row, bytes(200_000)) for row in rows])
+        engine.apply([RowChange(*row, bytes(200_000)) for row in rows])
         while engine.checkpoint():
             pass
         assert take_bytes() > 20_000_000
-        engine.apply([Change(*row, None) for row in rows[:-5]])
+        engine.apply([RowChange(*row, None) for row in rows[:-5]])
         sizes = []
         while engine.checkpoint():
             sizes.append((tmp_path / "store").stat().st_size)
@@ -118,7 +118,7 @@ def test_a_log_that_cannot_be_read_is_an_error_and_no_file_stays_open(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
     with closing(LoggedEngine(tmp_path / "store")) as engine:
-        engine.apply([Change(Space.RECORDS, 1, b"a", b"1")])
+        engine.apply([RowChange(Space.RECORDS, 1, b"a", b"1")])
 
     def fail(path: Path) -> bytes:
         raise OSError(errno.EIO, os.strerror(errno.EIO))
@@ -140,13 +140,13 @@ def test_a_checkpoint_that_could_not_drop_its_log_is_not_repeated(
         raise StorageError("the disk had a moment")
 
     with closing(LoggedEngine(tmp_path / "store")) as engine:
-        engine.apply([Change(Space.HINTS, 1, b"key", b"value")])
+        engine.apply([RowChange(Space.HINTS, 1, b"key", b"value")])
         monkeypatch.setattr(CommitLog, "drop_full", fail)
         assert engine.checkpoint(), "moves the row"
         with pytest.raises(StorageError):
             engine.checkpoint()
         shutil.copytree(tmp_path, tmp_path / "killed")
-        engine.apply([Change(Space.HINTS, 1, b"key", None)])
+        engine.apply([RowChange(Space.HINTS, 1, b"key", None)])
         monkeypatch.undo()
         while engine.checkpoint():
             pass
@@ -174,10 +174,10 @@ def test_reads_beside_commits_and_checkpoints_never_go_back_in_time(
                 number += 1
                 value = b"%06d" % number
                 others = [
-                    Change(Space.RECORDS, partition, b"%d" % (number % 50), value)
+                    RowChange(Space.RECORDS, partition, b"%d" % (number % 50), value)
                     for partition in (0, 3)
                 ]
-                engine.apply([*(Change(Space.RECORDS, *row, value) for row in pair), *others])
+                engine.apply([*(RowChange(Space.RECORDS, *row, value) for row in pair), *others])
             is_over.set()
 
         def checkpoint() -> None:
@@ -207,7 +207,7 @@ def test_reads_beside_commits_and_checkpoints_never_go_back_in_time(
 def test_log_bytes_fall_with_each_step_of_a_checkpoint(tmp_path: Path):
     engine = LoggedEngine(tmp_path / "store")
     engine.apply(
-        [Change(Space.RECORDS, number % 8, b"%d" % number, b"v") for number in range(1000)]
+        [RowChange(Space.RECORDS, number % 8, b"%d" % number, b"v") for number in range(1000)]
     )
     sizes = [engine.log_bytes]
     while engine.checkpoint(100):
@@ -220,8 +220,8 @@ def test_log_bytes_fall_with_each_step_of_a_checkpoint(tmp_path: Path):
 def test_a_large_value_makes_a_step_of_its_own(tmp_path: Path):
     """A step of 64 values of 3 MB held up all commits of a node for 1.4 s."""
     engine = LoggedEngine(tmp_path / "store")
-    engine.apply([Change(Space.RECORDS, number, b"key", b"v" * 300_000) for number in range(10)])
-    engine.apply([Change(Space.RECORDS, 100 + number, b"key", b"v") for number in range(10)])
+    engine.apply([RowChange(Space.RECORDS, number, b"key", b"v" * 300_000) for number in range(10)])
+    engine.apply([RowChange(Space.RECORDS, 100 + number, b"key", b"v") for number in range(10)])
     sizes = [engine.log_bytes]
     while engine.checkpoint(256):
         sizes.append(engine.log_bytes)
@@ -236,7 +236,7 @@ def test_the_estimate_of_records_is_good_after_a_load_in_the_order_of_partitions
 
     def put(partition: int, numbers: range) -> None:
         keys = [b"%d" % number for number in numbers]
-        engine.apply([Change(Space.RECORDS, partition, key, b"value") for key in keys])
+        engine.apply([RowChange(Space.RECORDS, partition, key, b"value") for key in keys])
 
     for partition in range(64):
         put(partition, range(200))
@@ -253,8 +253,8 @@ def test_the_estimate_of_records_is_good_after_a_load_in_the_order_of_partitions
 
 def test_a_few_keys_are_counted_exactly_beside_many_other_rows(tmp_path: Path):
     engine = LoggedEngine(tmp_path / "store")
-    engine.apply([Change(Space.META, partition, b"copy", b"1") for partition in range(1024)])
-    engine.apply([Change(Space.RECORDS, 7, b"key", b"value")])
+    engine.apply([RowChange(Space.META, partition, b"copy", b"1") for partition in range(1024)])
+    engine.apply([RowChange(Space.RECORDS, 7, b"key", b"value")])
     stats = engine.stats()
     assert (stats.records, stats.bytes) == (1, 1024 * len(b"copy1") + len(b"keyvalue"))
     engine.close()
@@ -262,15 +262,15 @@ def test_a_few_keys_are_counted_exactly_beside_many_other_rows(tmp_path: Path):
 
 def test_a_sample_has_its_size_even_if_one_partition_has_all_rows():
     memtable = Memtable()
-    memtable.put([Change(Space.RECORDS, 7, b"%d" % number, b"") for number in range(10_000)])
-    memtable.put([Change(Space.RECORDS, number, b"0", b"") for number in range(100)])
+    memtable.put([RowChange(Space.RECORDS, 7, b"%d" % number, b"") for number in range(10_000)])
+    memtable.put([RowChange(Space.RECORDS, number, b"0", b"") for number in range(100)])
     assert len(memtable.sample(Space.RECORDS, 1)) == len(memtable) == 10_099
     sample = memtable.sample(Space.RECORDS, 101)
     assert len(sample) == len(set(sample)) == 10_099 // 101
 
 
 def test_rows_of_a_large_partition_leave_the_memory_with_each_step(tmp_path: Path):
-    changes = [Change(Space.RECORDS, 7, b"%04d" % number, b"v") for number in range(1000)]
+    changes = [RowChange(Space.RECORDS, 7, b"%04d" % number, b"v") for number in range(1000)]
     with closing(LoggedEngine(tmp_path / "store")) as engine:
         engine.apply(changes)
         engine.scan(Space.RECORDS, 7, b"", 10)  # From here on they are kept in order, too.

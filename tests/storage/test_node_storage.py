@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from dynamo_py.config import NodeConfig
 from dynamo_py.errors import StorageError
 from dynamo_py.net.real_environment import real_environment
-from dynamo_py.storage.engine import Change, Engine, Space
+from dynamo_py.storage.engine import Engine, RowChange, Space
 from dynamo_py.storage.node_storage import DirectoryStorage, open_storage
 
 ROW = (Space.RECORDS, 1, b"k")
@@ -36,9 +36,9 @@ def test_a_damaged_store_is_kept_under_another_name_if_there_are_seeds(
     with ExitStack() as until:
         storage = opened(alone, until)
         for _ in range(2):
-            storage.engine.apply([Change(*ROW, b"old")])
+            storage.engine.apply([RowChange(*ROW, b"old")])
             checkpoint(storage.engine)
-        storage.engine.apply([Change(*ROW, b"new")])
+        storage.engine.apply([RowChange(*ROW, b"new")])
         node = storage.node_id
     store = tmp_path / "store.sqlite3"
     content = store.read_bytes()
@@ -54,7 +54,7 @@ def test_a_damaged_store_is_kept_under_another_name_if_there_are_seeds(
         assert storage.node_id == node
         assert storage.engine.get(*ROW) is None
         assert storage.engine.sequence == 0
-        storage.engine.apply([Change(*ROW, b"filled")])
+        storage.engine.apply([RowChange(*ROW, b"filled")])
     (kept,) = tmp_path.glob("store.sqlite3.damaged-*Z")
     assert kept.read_bytes().startswith(content)
     assert any(b"new" in path.read_bytes() for path in tmp_path.glob(f"{kept.name}.log.*"))
@@ -79,7 +79,7 @@ def test_the_files_of_a_store_are_for_its_owner_alone(tmp_path: Path):
     for _ in range(2):
         with ExitStack() as until:
             engine = opened(config, until).engine
-            engine.apply([Change(*ROW, b"v")])
+            engine.apply([RowChange(*ROW, b"v")])
             checkpoint(engine)
             modes = {path.name: path.stat().st_mode & 0o777 for path in tmp_path.iterdir()}
             assert {"node.json", "store.sqlite3", "store.sqlite3-wal"} <= modes.keys()

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from dynamo_py.errors import StorageError
 from dynamo_py.storage import pending as pending_module
-from dynamo_py.storage.engine import ABOVE_ALL, ALL_KEYS, Change, KeyRange, Scanned, Space
+from dynamo_py.storage.engine import ABOVE_ALL, ALL_KEYS, KeyRange, RowChange, RowPage, Space
 from dynamo_py.storage.memory import MemoryEngine
 from dynamo_py.storage.memtable import Memtable
 from dynamo_py.storage.overlay import cut, overlaid
@@ -21,15 +21,15 @@ def ignore(error: StorageError | None) -> None:
     pass
 
 
-def put(key: bytes, value: bytes, partition: int = 1) -> Change:
-    return Change(Space.RECORDS, partition, key, value)
+def put(key: bytes, value: bytes, partition: int = 1) -> RowChange:
+    return RowChange(Space.RECORDS, partition, key, value)
 
 
-def remove(key: bytes, partition: int = 1) -> Change:
-    return Change(Space.RECORDS, partition, key, None)
+def remove(key: bytes, partition: int = 1) -> RowChange:
+    return RowChange(Space.RECORDS, partition, key, None)
 
 
-def pending_of(*submissions: list[Change]) -> PendingChanges:
+def pending_of(*submissions: list[RowChange]) -> PendingChanges:
     pending = PendingChanges()
     for changes in submissions:
         pending.add(changes, ignore, durable=False)
@@ -92,18 +92,18 @@ def test_the_size_is_zero_once_all_batches_are_dropped():
 
 
 def test_a_put_over_a_damaged_row_hides_the_damage():
-    page = Scanned((), (b"a", b"b"), None)
+    page = RowPage((), (b"a", b"b"), None)
     pending = pending_of([put(b"a", b"new")])
     newer = pending.among(Space.RECORDS, 1, ALL_KEYS)
-    assert overlaid(page, newer, ALL_KEYS) == Scanned(((b"a", b"new"),), (b"b",))
+    assert overlaid(page, newer, ALL_KEYS) == RowPage(((b"a", b"new"),), (b"b",))
 
 
 def test_cut_moves_the_start_of_the_next_page():
-    page = Scanned(((b"a", b""), (b"c", b"")), (b"b", b"d"), None)
+    page = RowPage(((b"a", b""), (b"c", b"")), (b"b", b"d"), None)
     assert cut(page, 4) == page
-    assert cut(page, 3) == Scanned(((b"a", b""), (b"c", b"")), (b"b",), b"c")
-    assert cut(page, 2) == Scanned(((b"a", b""),), (b"b",), b"b")
-    assert cut(page, 1) == Scanned(((b"a", b""),), (), b"a")
+    assert cut(page, 3) == RowPage(((b"a", b""), (b"c", b"")), (b"b",), b"c")
+    assert cut(page, 2) == RowPage(((b"a", b""),), (b"b",), b"b")
+    assert cut(page, 1) == RowPage(((b"a", b""),), (), b"a")
 
 
 keys = st.sampled_from([b"a", b"b", b"c", b"d", b"e", b"f"])
@@ -112,7 +112,7 @@ keys = st.sampled_from([b"a", b"b", b"c", b"d", b"e", b"f"])
 ranges = st.builds(KeyRange, keys | st.just(b""), keys | st.just(ABOVE_ALL), st.booleans())
 
 
-def each_page(read: Callable[[bytes], Scanned], within: KeyRange) -> Iterator[Scanned]:
+def each_page(read: Callable[[bytes], RowPage], within: KeyRange) -> Iterator[RowPage]:
     """The pages of a range, each of which goes further."""
     start: bytes | None = b""
     while start is not None:
@@ -137,7 +137,7 @@ def test_a_memtable_over_an_engine_reads_as_one(older, batches, within, limit):
     engine, memtable, all_rows = MemoryEngine(), Memtable(), dict(older)
     engine.apply([put(key, value) for key, value in older.items()])
 
-    def read(start: bytes) -> Scanned:
+    def read(start: bytes) -> RowPage:
         left = within.after(start)
         page = engine.scan(Space.RECORDS, 1, start, limit, within)
         page = overlaid(page, memtable.next_rows(Space.RECORDS, 1, left, limit), left)
@@ -145,7 +145,7 @@ def test_a_memtable_over_an_engine_reads_as_one(older, batches, within, limit):
         return cut(page, limit, within)
 
     for batch in [{}, *batches]:  # Each scan sees what came in since the last one.
-        memtable.put([Change(Space.RECORDS, 1, key, value) for key, value in batch.items()])
+        memtable.put([RowChange(Space.RECORDS, 1, key, value) for key, value in batch.items()])
         all_rows |= batch
         pages = list(each_page(read, within))
         assert all(len(page.rows) <= limit for page in pages)
@@ -153,7 +153,7 @@ def test_a_memtable_over_an_engine_reads_as_one(older, batches, within, limit):
 
 
 changes = st.builds(
-    Change,
+    RowChange,
     st.sampled_from([Space.RECORDS, Space.HINTS]),
     st.integers(0, 1),
     keys,
@@ -164,9 +164,9 @@ submissions = st.lists(st.lists(changes, max_size=4), max_size=6)
 
 @given(committed=submissions, in_flight=submissions, waiting=submissions, limit=st.integers(1, 7))
 def test_reads_through_the_overlay_are_those_of_an_engine_with_all_applied(
-    committed: list[list[Change]],
-    in_flight: list[list[Change]],
-    waiting: list[list[Change]],
+    committed: list[list[RowChange]],
+    in_flight: list[list[RowChange]],
+    waiting: list[list[RowChange]],
     limit: int,
 ):
     engine, expected = MemoryEngine(), MemoryEngine()
@@ -194,7 +194,7 @@ def test_reads_through_the_overlay_are_those_of_an_engine_with_all_applied(
 def all_rows(
     engine: MemoryEngine, pending: PendingChanges, space: Space, partition: int, limit: int
 ) -> tuple[tuple[bytes, bytes], ...]:
-    def read(start: bytes) -> Scanned:
+    def read(start: bytes) -> RowPage:
         left = ALL_KEYS.after(start)
         stored = engine.scan(space, partition, start, limit)
         page = cut(overlaid(stored, pending.among(space, partition, left), left), limit)

@@ -16,7 +16,7 @@ import pytest
 from dynamo_py.config import LARGE_VALUE_BYTES
 from dynamo_py.errors import Damaged, DiskFull, DynamoError, StorageError, SyncFailed
 from dynamo_py.storage import sqlite as sqlite_module
-from dynamo_py.storage.engine import Change, DamagedStore, Space
+from dynamo_py.storage.engine import DamagedStore, RowChange, Space
 from dynamo_py.storage.sqlite import (
     APART_BYTES,
     INSERTED_MIN,
@@ -36,8 +36,8 @@ from dynamo_py.storage.sqlite_file import (
 )
 
 
-def put(key: bytes, value: bytes, partition: int = 1) -> Change:
-    return Change(Space.RECORDS, partition, key, value)
+def put(key: bytes, value: bytes, partition: int = 1) -> RowChange:
+    return RowChange(Space.RECORDS, partition, key, value)
 
 
 def refused(path: Path) -> str:
@@ -95,7 +95,7 @@ def test_a_new_file_has_the_current_format(path: Path):
 
 def test_rows_and_counts_survive_closing_and_opening(path: Path):
     with closing(SqliteTables(path)) as engine:
-        engine.apply([put(b"a", b"1"), put(b"b", b"22"), Change(Space.HINTS, 2, b"h", b"333")])
+        engine.apply([put(b"a", b"1"), put(b"b", b"22"), RowChange(Space.HINTS, 2, b"h", b"333")])
         before = engine.stats()
     with closing(SqliteTables(path)) as engine:
         assert engine.get(Space.RECORDS, 1, b"b") == b"22"
@@ -299,7 +299,7 @@ def test_very_large_values_are_written_in_pieces_and_replaced_like_others(path: 
         engine.allows_large_table = True
         for value in (*values, *reversed(values)):
             engine.apply([put(b"a", b"small"), put(b"b", value), put(b"c", value)])
-            engine.apply([Change(Space.RECORDS, 1, b"c", None)])
+            engine.apply([RowChange(Space.RECORDS, 1, b"c", None)])
             assert engine.get(Space.RECORDS, 1, b"b") == value
             assert engine.get(Space.RECORDS, 1, b"c") is None
             engine._check()

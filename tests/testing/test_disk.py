@@ -13,7 +13,7 @@ import pytest
 from dynamo_py.errors import DiskFull, StorageError, SyncFailed, WrongState
 from dynamo_py.storage.directory import NODE_FILE, DataDirectory
 from dynamo_py.storage.durable_files import Files, replace_file, sync_directory
-from dynamo_py.storage.engine import Change, Space
+from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.testing.disk import SECTOR_BYTES, Disk, DiskFiles
 from dynamo_py.testing.trace_hash import TraceHash
 
@@ -345,7 +345,7 @@ def test_a_synced_row_has_the_value_that_a_crash_would_leave():
     files.sync_directory(path.parent)
     for value in (b"old", b"new"):
         before = disk.rows(path).synced.get(address)
-        files.write_rows(rows, (Change(*address, value),))
+        files.write_rows(rows, (RowChange(*address, value),))
         assert disk.rows(path).synced.get(address) == before
         files.sync_rows(rows)
         assert disk.rows(path).synced.get(address) == value

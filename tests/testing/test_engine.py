@@ -24,7 +24,7 @@ from hypothesis.stateful import (
 from dynamo_py.config import NodeConfig
 from dynamo_py.errors import Damaged, DiskFull, StorageError, SyncFailed
 from dynamo_py.net.real_environment import real_environment
-from dynamo_py.storage.engine import Change, Durability, Engine, Space
+from dynamo_py.storage.engine import Durability, Engine, RowChange, Space
 from dynamo_py.storage.node_storage import DirectoryStorage, open_storage
 from dynamo_py.testing.clocks import SimulatedClock
 from dynamo_py.testing.disk import Disk, Snapshot
@@ -44,8 +44,8 @@ def opened(disk: Disk, durability: Durability = "commit") -> SimulatedEngine:
     return SimulatedEngine(disk.boot(), PATH, durability)
 
 
-def put(key: bytes, value: bytes, partition: int = 1) -> Change:
-    return Change(Space.RECORDS, partition, key, value)
+def put(key: bytes, value: bytes, partition: int = 1) -> RowChange:
+    return RowChange(Space.RECORDS, partition, key, value)
 
 
 def value_of(engine: Engine, key: bytes) -> bytes | None:
@@ -69,7 +69,7 @@ def test_what_was_committed_survives_every_crash():
         disk = new_disk(seed)
         engine = opened(disk)
         engine.apply([put(b"a", b"1"), put(b"b", b"2")])
-        engine.apply([put(b"a", b"3"), Change(Space.RECORDS, 1, b"b", None)])
+        engine.apply([put(b"a", b"3"), RowChange(Space.RECORDS, 1, b"b", None)])
         disk.crash(lose="some" if seed % 2 else "all")
         engine = opened(disk)
         assert rows_of(engine) == {(Space.RECORDS, 1, b"a"): b"3"}
@@ -298,7 +298,7 @@ def test_an_unsynced_repair_of_a_corrupt_row_can_be_lost():
 def test_a_row_can_be_corrupted_while_no_process_runs():
     disk = new_disk()
     engine = opened(disk)
-    engine.apply([put(b"b", b"2"), put(b"a", b"1"), Change(Space.HINTS, 1, b"h", b"")])
+    engine.apply([put(b"b", b"2"), put(b"a", b"1"), RowChange(Space.HINTS, 1, b"h", b"")])
     disk.crash(lose="all")
     (address, _) = disk.addresses(PATH, Space.RECORDS)
     assert address == (Space.RECORDS, 1, b"a")
@@ -313,7 +313,7 @@ def test_a_row_can_be_corrupted_while_no_process_runs():
 
 keys = st.sampled_from([b"a", b"b", b"c"])
 changes = st.builds(
-    Change, st.sampled_from(Space), st.integers(0, 2), keys, st.none() | st.binary(max_size=2)
+    RowChange, st.sampled_from(Space), st.integers(0, 2), keys, st.none() | st.binary(max_size=2)
 )
 batches = st.lists(changes, min_size=1, max_size=3)
 losses = st.sampled_from(["all", "some"])
@@ -323,7 +323,7 @@ losses = st.sampled_from(["all", "some"])
 class Submitted:
     """A batch that was applied since the engine was opened."""
 
-    batch: list[Change]
+    batch: list[RowChange]
     is_readable: bool = True
     is_synced: bool = False
 
@@ -373,7 +373,7 @@ class EngineAgainstBatches(RuleBasedStateMachine):
                 each.is_synced = True
 
     @rule(batch=batches)
-    def apply(self, batch: list[Change]) -> None:
+    def apply(self, batch: list[RowChange]) -> None:
         fails = self.is_failing and self.durability == "commit" and not self.disk.full
         try:
             self.engine.apply(batch)
@@ -443,7 +443,7 @@ class EngineAgainstBatches(RuleBasedStateMachine):
 
     @precondition(lambda self: self.late)
     @rule(batch=batches)
-    def call_late(self, batch: list[Change]) -> None:
+    def call_late(self, batch: list[RowChange]) -> None:
         self.late[-1].apply(batch)
         self.late[-1].sync()
 

@@ -12,8 +12,8 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from dynamo_py.causality.data_types import (
-    Change,
-    State,
+    Operation,
+    TypeState,
     decode_change,
     decode_state,
     encode_change,
@@ -30,10 +30,10 @@ from mutations import mutated
 
 NODE = Identity(b"1" * 16, "n1", "dynamo", b"c" * 16)
 HELLO = hello_from_peer(Identity(b"2" * 16, "n2", "dynamo", b"c" * 16), "127.0.0.1:1", "n1")
-CHANGE = Change(
+CHANGE = Operation(
     frozenset("a"), {"b": 1}, {"c": (b"x",)}, {"d": (b"y",)}, {"e": b"z"}, {"f": True}, {1: 2}
 )
-STATE = encode_state(State().changed(CHANGE, 1, 1))
+STATE = encode_state(TypeState().changed(CHANGE, 1, 1))
 
 
 def read_hello(data: bytes) -> None:
@@ -58,13 +58,13 @@ def test_terms_that_cannot_be_read_are_those_of_release_0_1(data):
 @example(b"\x91\x91\xa2\xff\xfe")
 def test_a_change_of_a_client_is_read_or_refused(data):
     with suppress(InvalidRequest):
-        assert isinstance(decode_change(data), Change)
+        assert isinstance(decode_change(data), Operation)
 
 
 @given(mutated(STATE))
 def test_the_state_of_a_data_type_is_read_or_refused(data):
     with suppress(ProtocolError):
-        assert isinstance(decode_state(data), State)
+        assert isinstance(decode_state(data), TypeState)
 
 
 ATOMS = st.none() | st.booleans() | st.integers() | st.floats() | st.text(max_size=8)

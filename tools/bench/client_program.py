@@ -80,7 +80,7 @@ class Meter:
         return now_s
 
     def result(self) -> dict[str, Any]:
-        """The result of the load, a `bench.peers.loadgen.Answer`."""
+        """The result of the load, a `bench.peers.loadgen.LoadResult`."""
         ordered = sorted(self._latencies_s)
         places = {f"{percent}": (len(ordered) - 1) * percent // 100 for percent in PERCENTS}
         return {

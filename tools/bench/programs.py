@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 import trio
 
-from bench.peers.loadgen import Answer
+from bench.peers.loadgen import LoadResult
 from dyn_cli.dev.cluster import python_path
 from dyn_cli.failures import Failed, TimedOut
 
@@ -38,14 +38,14 @@ class Program:
         *,
         warm_up_s: float,
         seconds: float,
-    ) -> Answer:
+    ) -> LoadResult:
         """Have it carry out a load; raises `Failed` where it ends, and `TimedOut`."""
         assert self._process.stdin is not None
         load = {"operation": operation, "at_once": at_once, "connections": connections}
         text = json.dumps({**load, "warm_up_s": warm_up_s, "seconds": seconds})
         await self._process.stdin.send_all(f"{text}\n".encode())
         line = await self.line(warm_up_s + seconds + LAST_ANSWERS_S)
-        return msgspec.json.decode(line, type=Answer)
+        return msgspec.json.decode(line, type=LoadResult)
 
     async def line(self, within_s: float) -> bytes:
         """The next line that it prints."""

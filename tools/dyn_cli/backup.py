@@ -17,8 +17,8 @@ from dyn_cli.terminal import progress_line
 
 if TYPE_CHECKING:
     from dynamo_py.backup.format import Manifest, Scope
-    from dynamo_py.backup.places import Place
-    from dynamo_py.backup.reading import Fault
+    from dynamo_py.backup.places import BackupPlace
+    from dynamo_py.backup.reading import FileFault
     from dynamo_py.backup.taking import Taken
     from dynamo_py.client.bucket import Store
 
@@ -117,7 +117,7 @@ def backup(
 
 
 async def _take(
-    store: Store, place: Place, scope: Scope, settings: Settings, on_progress: Any
+    store: Store, place: BackupPlace, scope: Scope, settings: Settings, on_progress: Any
 ) -> Manifest:
     from datetime import UTC, datetime
 
@@ -168,7 +168,7 @@ def _answer(manifest: Manifest, done: str) -> Answer:
 # --- checking -------------------------------------------------------------------------------------
 
 
-def _check(place: Place) -> Answer:
+def _check(place: BackupPlace) -> Answer:
     from dynamo_py.backup.reading import read_manifest
 
     manifest = read_manifest(place)
@@ -180,7 +180,7 @@ def _check(place: Place) -> Answer:
     return _answer(manifest, "can be restored")
 
 
-def _faults(place: Place, manifest: Manifest) -> list[Fault]:
+def _faults(place: BackupPlace, manifest: Manifest) -> list[FileFault]:
     from dynamo_py.backup.reading import faults_in
 
     count, found = 1 + len(manifest.records), []
@@ -192,7 +192,7 @@ def _faults(place: Place, manifest: Manifest) -> list[Fault]:
     return found
 
 
-def _named(faults: list[Fault]) -> str:
+def _named(faults: list[FileFault]) -> str:
     """Each file with its buckets and the number of their keys."""
     texts = []
     for file, what, keys in faults:
@@ -294,7 +294,7 @@ class _Restore:
     def __init__(
         self,
         settings: Settings,
-        place: Place,
+        place: BackupPlace,
         manifest: Manifest,
         scope: Scope,
         rename_to: str,

@@ -55,7 +55,7 @@ async def status(store: Store, timeout_s: float) -> Answer:
 
 
 def _document(found: ClusterStatus) -> dict[str, object]:
-    """Figures of nodes that do not answer are null."""
+    """Stats of nodes that do not answer are null."""
     return {
         "cluster": found.cluster,
         "table_version": found.table_version,

@@ -38,7 +38,7 @@ class InSync:
         """What is missing until the condition holds; empty once it does."""
         import trio
 
-        is_hurried = self._asked_s is None or any(not pair.problem for pair in self.left)
+        is_due = self._asked_s is None or any(not pair.problem for pair in self.left)
         now_s = trio.current_time()
         if self._asked_s is None:
             self._asked_s = now_s
@@ -46,7 +46,7 @@ class InSync:
         # `elapsed_s` was certainly compared after the first question. Equal pairs that were
         # compared at about that moment cannot be told apart, and are compared again.
         self.elapsed_s = now_s - self._asked_s
-        self.report = await store.admin.sync(hurry=is_hurried)
+        self.report = await store.admin.sync(compare=is_due)
         only = self._partitions
         wanted = [p for p in self.report.pairs if only is None or p.partition in only]
         self.pairs, age_ms = len(wanted), self.elapsed_s * 1000

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from dynamo_py.wire.client.activity import Activity, NodeActivity, SlowRequest
 
 MEASURED_S = 2.0
-"""How long nodes measure before the figures are shown: they begin with the first question."""
+"""How long nodes measure before the stats are shown: they begin with the first question."""
 ROWS_MAX = 10
 """Rows of each table for people."""
 
@@ -91,7 +91,7 @@ def _document(found: Activity) -> dict[str, object]:
 
     nodes = found.nodes
     return {
-        "nodes": [_figures(node.node, [node]) for node in nodes],
+        "nodes": [_stats(node.node, [node]) for node in nodes],
         "busiest": [_place(key) | {"per_second": round(rate, 2)} for key, rate in busiest(nodes)],
         "largest": [_place(key) | {"bytes": n} for key, n in highest(n.large for n in nodes)],
         "siblings": [_place(key) | {"values": n} for key, n in highest(n.siblings for n in nodes)],
@@ -116,8 +116,8 @@ def _document(found: Activity) -> dict[str, object]:
     }
 
 
-def _figures(name: str, nodes: Sequence[NodeActivity]) -> dict[str, Any]:
-    """The figures of some nodes together."""
+def _stats(name: str, nodes: Sequence[NodeActivity]) -> dict[str, Any]:
+    """The stats of some nodes together."""
     from dynamo_py.client.activity import latency_us, per_second
 
     document: dict[str, Any] = {"name": name, "in_flight": sum(node.in_flight for node in nodes)}
@@ -147,9 +147,9 @@ def _text(found: Activity) -> Iterator[str | Table]:
     from dynamo_py.client.activity import busiest, busiest_groups, highest, latest_slow
 
     nodes = found.nodes
-    rows = [_node_row(_figures(node.node, [node])) for node in nodes]
+    rows = [_node_row(_stats(node.node, [node])) for node in nodes]
     if len(nodes) > 1:
-        rows.append(_node_row(_figures("all", nodes)))
+        rows.append(_node_row(_stats("all", nodes)))
     rows += [(name, "no answer", *[""] * 6) for name in found.silent]
     columns = ("node", "gets/s", "half", "p99", "puts/s", "half", "p99", "in flight")
     yield from ("requests", Table(columns, rows))
@@ -182,12 +182,12 @@ def _typed(routing: bytes) -> tuple[str, str]:
     return typed(bucket), typed(key)
 
 
-def _node_row(figures: dict[str, Any]) -> tuple[object, ...]:
-    row = [figures["name"]]
+def _node_row(stats: dict[str, Any]) -> tuple[object, ...]:
+    row = [stats["name"]]
     for kind in ("gets", "puts"):
-        rate, *latencies = figures[kind].values()
+        rate, *latencies = stats[kind].values()
         row += [_rate(rate), *map(_latency, latencies)]
-    return (*row, figures["in_flight"])
+    return (*row, stats["in_flight"])
 
 
 def _slow_row(node: str, each: SlowRequest) -> tuple[object, ...]:

@@ -52,7 +52,7 @@ class DoesNotApply(Exception):
     """The code has changed since the bug was written, or the file holds no valid bug."""
 
 
-class Change(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class Edit(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Replaces one text of a file."""
 
     file: str
@@ -64,11 +64,11 @@ class Mutant(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A planted bug. Without a ``change`` it is the unchanged code, in the same conditions."""
 
     why: str
-    change: tuple[Change, ...]
+    change: tuple[Edit, ...]
     faults: str = FAULTS
     workloads: str = WORKLOADS
     test: str = ""
-    given: tuple[Change, ...] = ()
+    given: tuple[Edit, ...] = ()
     name: str = ""
     """That of its file."""
 

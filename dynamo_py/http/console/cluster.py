@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any
 
 from dynamo_py.cluster.changes import staged_changes
-from dynamo_py.http.console.page import Page
+from dynamo_py.http.console.page import ConsolePage
 from dynamo_py.http.console.summary import (
     NO_HINTS,
     NO_LOSS,
@@ -46,8 +46,8 @@ ROWS_MAX = 100
 """Rows of a table; the page says how many more there are."""
 
 
-class ClusterPage(Page):
-    """The figures of the whole cluster."""
+class ClusterPage(ConsolePage):
+    """The stats of the whole cluster."""
 
     @route("GET", "/console/data/cluster", {200: DOCUMENT})
     async def console_cluster(self, request: Request) -> Response:

@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from dynamo_py.causality.data_types import WITHIN, Change, DataType, State
+from dynamo_py.causality.data_types import WITHIN, DataType, Operation, TypeState
 from dynamo_py.errors import InvalidRequest
 from dynamo_py.http.riak.operations import context_of, seen_in, text_of
 
@@ -36,12 +36,12 @@ class Step(msgspec.Struct, forbid_unknown_fields=True):
     drop: bool = False
     """Whether the field is removed with all that it holds."""
 
-    def change(self) -> Change:
+    def change(self) -> Operation:
         """What a node is asked to do; raises `InvalidRequest`."""
         if not all(self.field) or (self.data_type == "map") != bool(self.field):
             raise InvalidRequest("a field of a map needs a name")
         name = WITHIN.join(self.field)
-        return Change(
+        return Operation(
             frozenset([name] if self.drop else []),
             {} if self.amount is None else {name: self.amount},
             {} if self.remove is None else {name: (_from_id(self.remove),)},
@@ -52,12 +52,12 @@ class Step(msgspec.Struct, forbid_unknown_fields=True):
         )
 
 
-def document(state: State, data_type: str) -> dict[str, Any]:
+def document(state: TypeState, data_type: str) -> dict[str, Any]:
     """The value with all of its parts. Without a state it is empty."""
     return {**_parts(state, data_type), "context": context_of(state) if state.parts else ""}
 
 
-def _parts(state: State, data_type: str) -> dict[str, Any]:
+def _parts(state: TypeState, data_type: str) -> dict[str, Any]:
     if data_type != "map":
         return _part(state, "", data_type)
     root = _part(state, "", "map")
@@ -72,7 +72,7 @@ def _parts(state: State, data_type: str) -> dict[str, Any]:
     return root
 
 
-def _part(state: State, path: str, data_type: str) -> dict[str, Any]:
+def _part(state: TypeState, path: str, data_type: str) -> dict[str, Any]:
     found: dict[str, Any] = {"type": data_type}
     match data_type:
         case "counter":

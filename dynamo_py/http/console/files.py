@@ -29,7 +29,7 @@ _HEADERS = {
 }
 
 
-class Files(Resource):
+class StaticFiles(Resource):
     """Serves the files."""
 
     tag = "console"

@@ -29,7 +29,7 @@ ANSWER_S = 20.0
 """How long an answer may take: the node asks all others first."""
 
 
-class Change(msgspec.Struct, forbid_unknown_fields=True):
+class PlannedChange(msgspec.Struct, forbid_unknown_fields=True):
     """A change of one member, as a person plans it."""
 
     kind: str
@@ -55,10 +55,10 @@ class Members(Resource):
         nodes = [node._asdict() for node in plan.nodes]
         return json_response(found | {"nodes": nodes, "moves": _moves(plan)})
 
-    @route("POST", "/console/data/stage", {200: DOCUMENT}, body=Change)
+    @route("POST", "/console/data/stage", {200: DOCUMENT}, body=PlannedChange)
     async def console_stage(self, request: Request) -> Response:
         """Plan a change of members."""
-        change = body_of(request, Change)
+        change = body_of(request, PlannedChange)
         message = ChangeMember(change.kind, change.node, change.other, is_staged=True)
         return await self._changed(request, message)
 

@@ -14,7 +14,7 @@ import msgspec
 from dynamo_py.causality import EMPTY, Sibling, SiblingWithFields, decode_record, encode_context
 from dynamo_py.causality.data_types import (
     DATA_TYPES,
-    State,
+    TypeState,
     data_type_of,
     encode_change,
     merged_state,
@@ -109,7 +109,7 @@ class ObjectPage(Resource):
             return []
         only = self._only_type(bucket)
         names = [IN_STORE[only]] if only else DATA_TYPES
-        return [data_types.document(State(), name) for name in names]
+        return [data_types.document(TypeState(), name) for name in names]
 
     def _only_type(self, bucket: str) -> str | None:
         """The data type that the bucket's type prescribes."""

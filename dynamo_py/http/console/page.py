@@ -15,7 +15,7 @@ KEPT_MAX = 64
 M = TypeVar("M", bound=Message)
 
 
-class Page(Resource):
+class ConsolePage(Resource):
     """A page that asks the same again and again, for each user by itself."""
 
     tag = "console"

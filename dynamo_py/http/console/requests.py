@@ -15,7 +15,7 @@ from dynamo_py.client.activity import (
     per_second,
     took_us,
 )
-from dynamo_py.http.console.page import Page
+from dynamo_py.http.console.page import ConsolePage
 from dynamo_py.http.descriptions import DOCUMENT
 from dynamo_py.http.exchange import Request, Response, json_response
 from dynamo_py.http.resource import route
@@ -26,7 +26,7 @@ AGE_S = 1.0
 PERCENTILES = (50, 95, 99)
 
 
-class RequestsPage(Page):
+class RequestsPage(ConsolePage):
     """Requests, errors, and the keys that stand out."""
 
     @route("GET", "/console/data/requests", {200: DOCUMENT})
@@ -37,11 +37,11 @@ class RequestsPage(Page):
 
 
 def _document(found: Activity) -> dict[str, Any]:
-    """The figures of all nodes together and of each one."""
+    """The stats of all nodes together and of each one."""
     nodes = found.nodes
     return {
-        "all": _figures_of(nodes),
-        "nodes": [{"name": node.node, **_figures_of([node])} for node in nodes],
+        "all": _stats_of(nodes),
+        "nodes": [{"name": node.node, **_stats_of([node])} for node in nodes],
         "past": [[count / PAST_STEP_S for count in step] for step in past(nodes)],
         "past_step_s": PAST_STEP_S,
         "errors": _errors(nodes),
@@ -63,7 +63,7 @@ def _document(found: Activity) -> dict[str, Any]:
     }
 
 
-def _figures_of(nodes: Sequence[NodeActivity]) -> dict[str, Any]:
+def _stats_of(nodes: Sequence[NodeActivity]) -> dict[str, Any]:
     return {
         "in_flight": sum(node.in_flight for node in nodes),
         "gets": {

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from dynamo_py.causality.data_types import AMOUNT_MAX, Change, encode_change
+from dynamo_py.causality.data_types import AMOUNT_MAX, Operation, encode_change
 from dynamo_py.cluster.buckets import is_last_write_wins
 from dynamo_py.http.descriptions import COUNT, DONE, NUMBER, READ, WRITE
 from dynamo_py.http.exchange import TEXT, HttpError, Request, Response
@@ -20,7 +20,7 @@ PATH = "/buckets/{bucket}/counters/{key}"
 _AMOUNT = re.compile(rb"[+-]?\d{1,20}")
 
 
-class Counters(Resource):
+class CounterRoutes(Resource):
     """Reads and changes counters in buckets of the default type."""
 
     tag = "data types"
@@ -37,7 +37,7 @@ class Counters(Resource):
     async def add_to_counter(self, request: Request) -> Response:
         """Add a number, which may be negative."""
         key = self._key(request)
-        change = encode_change(Change(amounts={"": _amount_in(request.body)}))
+        change = encode_change(Operation(amounts={"": _amount_in(request.body)}))
         amount = (await self.put(request, key, change, data_type=_COUNTER)).amount
         return _number(amount) if is_chosen(request.query, "returnvalue") else Response(204)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from urllib.parse import quote
 
 from dynamo_py.causality import decode_record
-from dynamo_py.causality.data_types import State, data_type_of, encode_change, merged_state
+from dynamo_py.causality.data_types import TypeState, data_type_of, encode_change, merged_state
 from dynamo_py.cluster.buckets import is_last_write_wins
 from dynamo_py.errors import DynamoError, WrongState
 from dynamo_py.http.descriptions import (
@@ -31,7 +31,7 @@ from dynamo_py.wire.keys import routing_key
 PATH = "/types/{type}/buckets/{bucket}/datatypes"
 
 
-class DataTypes(Resource):
+class DataTypeRoutes(Resource):
     """Reads and changes counters, sets and maps."""
 
     tag = "data types"
@@ -104,14 +104,14 @@ class DataTypes(Resource):
         if data_type == "counter":
             return json_response({"type": data_type, "value": stored.amount})
         try:
-            state = state_in(await self.get(request, key), in_store) or State()
+            state = state_in(await self.get(request, key), in_store) or TypeState()
         except DynamoError:
             # The change is made. An error would have the client make it again.
             return Response(204)
         return json_response(document_of(state, data_type, has_context=_has_context(request)))
 
 
-def state_in(fetched: Fetched, data_type: str) -> State | None:
+def state_in(fetched: Fetched, data_type: str) -> TypeState | None:
     """The counter, set or map that a get has found; None if it has found nothing.
 
     Raises `WrongState` where the key holds something else.

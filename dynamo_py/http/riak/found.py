@@ -44,7 +44,7 @@ _ALWAYS = (
 that may write, and change the cluster."""
 
 
-class Value(msgspec.Struct, frozen=True, eq=False):
+class RiakValue(msgspec.Struct, frozen=True, eq=False):
     """One value, and its headers."""
 
     body: bytes
@@ -62,7 +62,7 @@ class Value(msgspec.Struct, frozen=True, eq=False):
         return self.lines.partition("\r\n")[0].removeprefix("Content-Type: ")
 
 
-class Found:
+class RiakObject:
     """The values of a key that readers see, and its context."""
 
     def __init__(self, stored: bytes | None, now_ms: int, properties: BucketProperties) -> None:
@@ -96,7 +96,9 @@ class Found:
         """When the last value was written, in seconds since 1970."""
         return max((value.modified_s for value in self.values), default=0)
 
-    def refusal(self, request: Request, *, is_read: bool, value: Value | None = None) -> int | None:
+    def refusal(
+        self, request: Request, *, is_read: bool, value: RiakValue | None = None
+    ) -> int | None:
         """As `dynamo_py.http.riak.conditions.refusal`; about one ``value``, or all."""
         if not has_conditions(request.headers):
             return None
@@ -138,23 +140,23 @@ class Found:
         return Response(status, f"Siblings:\n{tags}".encode(), {"Content-Type": TEXT}, lines)
 
 
-def found_in(reply: Fetched, properties: BucketProperties) -> Found:
+def found_in(reply: Fetched, properties: BucketProperties) -> RiakObject:
     """What is in the answer to a get. Small records that are read again and again are kept."""
     stored = reply.record
     if stored is not None and len(stored) <= KEPT_BYTES_MAX:
         kept = _found_at_any_time(stored, properties)
         if kept is not None and kept.modified_s * 1000 <= reply.now_ms:
             return kept
-    return Found(stored, reply.now_ms, properties)
+    return RiakObject(stored, reply.now_ms, properties)
 
 
 @lru_cache(KEPT)
-def _found_at_any_time(stored: bytes, properties: BucketProperties) -> Found | None:
-    found = Found(stored, _LATEST_MS, properties)
+def _found_at_any_time(stored: bytes, properties: BucketProperties) -> RiakObject | None:
+    found = RiakObject(stored, _LATEST_MS, properties)
     return None if found.expires else found
 
 
-def _value_of(sibling: Sibling, now_ms: int, properties: BucketProperties) -> Value:
+def _value_of(sibling: Sibling, now_ms: int, properties: BucketProperties) -> RiakValue:
     body = sibling.value or b""
     held: Mapping[str, bytes] = {}
     if type(sibling) is SiblingWithFields:
@@ -168,9 +170,9 @@ def _value_of(sibling: Sibling, now_ms: int, properties: BucketProperties) -> Va
         f"Last-Modified: {http_date(modified_s)}\r\n"
     )
     if not held:
-        return Value(body, dot_text(sibling.dot), modified_s, lines)
+        return RiakValue(body, dot_text(sibling.dot), modified_s, lines)
     lines += "".join([f"{clean(name)}: {clean(value)}\r\n" for name, value in _from_fields(held)])
-    return Value(body, dot_text(sibling.dot), modified_s, lines, _text(held, fields.LINKS))
+    return RiakValue(body, dot_text(sibling.dot), modified_s, lines, _text(held, fields.LINKS))
 
 
 def _data_type_of(sibling: Sibling) -> str:
@@ -182,11 +184,11 @@ def _modified_s(sibling: Sibling, now_ms: int) -> int:
     return min(milliseconds(sibling.timestamp), now_ms) // 1000
 
 
-def _merged(siblings: tuple[Sibling, ...], now_ms: int) -> list[Value]:
+def _merged(siblings: tuple[Sibling, ...], now_ms: int) -> list[RiakValue]:
     """The counter, the set and the map among ``siblings``, each merged and as JSON."""
     latest = {_data_type_of(sibling): sibling for sibling in siblings}
     return [
-        Value(
+        RiakValue(
             msgspec.json.encode(value_of(kind, merged_state(siblings, kind))),
             dot_text(sibling.dot),
             _modified_s(sibling, now_ms),
@@ -231,7 +233,7 @@ def _from_fields(held: Mapping[str, bytes]) -> Iterator[tuple[str, str]]:
             yield f"X-Riak-Index-{name.removeprefix(fields.INDEX)}", text
 
 
-def _link(value: Value, up: str) -> str:
+def _link(value: RiakValue, up: str) -> str:
     """The line with the value's links, and one to its bucket."""
     return f'Link: {value.links}{", " if value.links else ""}<{up}>; rel="up"\r\n'
 
@@ -247,7 +249,7 @@ def _prefers_multipart(request: Request) -> bool:
     return mixed > 0 and mixed >= weights.get("text/plain", 0)
 
 
-def _parts(values: list[Value], boundary: str, up: str) -> Iterator[bytes]:
+def _parts(values: list[RiakValue], boundary: str, up: str) -> Iterator[bytes]:
     for value in values:
         head = f"Etag: {value.tag}\r\n{value.lines}{_link(value, up)}"
         yield f"\r\n--{boundary}\r\n{head}\r\n".encode("latin-1", "replace")

@@ -50,7 +50,7 @@ def routing_key_of(bucket: str, key: str, bucket_type: str = DEFAULT_TYPE) -> by
     return routing_key(bucket_of(bucket, bucket_type), key_of(key))
 
 
-class Place(NamedTuple):
+class RiakBucket(NamedTuple):
     """A bucket, by the names that it has."""
 
     bucket: str
@@ -63,7 +63,7 @@ class Place(NamedTuple):
     """What the paths of its objects begin with."""
 
 
-def place_of(node: NodeApi, request: Request) -> Place:
+def place_of(node: NodeApi, request: Request) -> RiakBucket:
     """The bucket of a request, by the segments that its route names; raises as `require_type`."""
     bucket_type = request.parameters.get("type", DEFAULT_TYPE)
     if bucket_type != DEFAULT_TYPE:
@@ -72,10 +72,10 @@ def place_of(node: NodeApi, request: Request) -> Place:
 
 
 @lru_cache(256)
-def _place(bucket: str, bucket_type: str) -> Place:
+def _place(bucket: str, bucket_type: str) -> RiakBucket:
     native = bucket_of(bucket, bucket_type)
     path = path_of(bucket, bucket_type=bucket_type)
-    return Place(bucket, native, bucket_prefix(native), path)
+    return RiakBucket(bucket, native, bucket_prefix(native), path)
 
 
 def to_read_the_bucket(node: NodeApi, request: Request) -> None:

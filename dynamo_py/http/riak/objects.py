@@ -30,7 +30,7 @@ from dynamo_py.http.parameters import (
 )
 from dynamo_py.http.resource import Resource, route
 from dynamo_py.http.riak.conditions import CONDITIONS, has_conditions
-from dynamo_py.http.riak.found import Found, found_in
+from dynamo_py.http.riak.found import RiakObject, found_in
 from dynamo_py.http.riak.names import key_of, path_of, place_of, view_of
 from dynamo_py.http.riak.written import fields_of
 from dynamo_py.http.rights import check_key
@@ -89,10 +89,10 @@ class Objects(Resource):
         else:
             respond(response)
 
-    def _found(self, key: bytes, reply: Fetched) -> Found:
+    def _found(self, key: bytes, reply: Fetched) -> RiakObject:
         return found_in(reply, self.node.view.buckets.properties_of_key(key))
 
-    async def _read(self, request: Request, key: bytes) -> Found:
+    async def _read(self, request: Request, key: bytes) -> RiakObject:
         return self._found(key, await self.get(request, key))
 
     @route("GET", " ".join(f"{path}/preflist" for path in _PATHS.split()[:2]), {200: NODES})
@@ -202,7 +202,7 @@ class Objects(Resource):
             text = f"bucket {bucket} holds {codec.upper()}, which this value is not"
             raise HttpError(400, text) from None
 
-    def _check_conditions(self, request: Request, found: Found) -> None:
+    def _check_conditions(self, request: Request, found: RiakObject) -> None:
         """Raise `HttpError` where the request is not to be carried out. Others may still write."""
         if UNCHANGED in request.headers and (
             not found.values or context_of(request, UNCHANGED) != found.context

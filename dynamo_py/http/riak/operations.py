@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from dynamo_py.causality.data_types import AMOUNT_MAX, DEPTH_MAX, WITHIN, Change, State
+from dynamo_py.causality.data_types import AMOUNT_MAX, DEPTH_MAX, WITHIN, Operation, TypeState
 from dynamo_py.errors import UNREADABLE
 from dynamo_py.http.exchange import HttpError
 
@@ -31,7 +31,7 @@ _seen_times = msgspec.msgpack.Decoder(dict[int, int])
 # --- what a client changes ------------------------------------------------------------------------
 
 
-def change_in(body: bytes, data_type: str) -> Change:
+def change_in(body: bytes, data_type: str) -> Operation:
     """The change that the body of a request describes; raises `HttpError` 400."""
     try:
         operation = msgspec.json.decode(body)
@@ -53,13 +53,13 @@ def change_in(body: bytes, data_type: str) -> Change:
 
 
 class _Gathered:
-    """A `Change` while its operations are read. Each goes to the field ``name``."""
+    """A `Operation` while its operations are read. Each goes to the field ``name``."""
 
     def __init__(self) -> None:
-        self._parts = Change()
+        self._parts = Operation()
         self._dropped: set[str] = set()
 
-    def change(self, seen: dict[int, int] | None) -> Change:
+    def change(self, seen: dict[int, int] | None) -> Operation:
         """The change by a client that has ``seen`` so much."""
         return replace(self._parts, dropped=frozenset(self._dropped), seen=seen)
 
@@ -155,7 +155,7 @@ def _shown(value: Any) -> str:
 # --- what a client reads --------------------------------------------------------------------------
 
 
-def document_of(state: State, data_type: str, *, has_context: bool = True) -> dict[str, Any]:
+def document_of(state: TypeState, data_type: str, *, has_context: bool = True) -> dict[str, Any]:
     """A value as the body of a response. Counters need no context."""
     document = {"type": data_type, "value": _value_of(state, data_type)}
     if has_context and data_type != "counter" and state.parts:
@@ -163,12 +163,12 @@ def document_of(state: State, data_type: str, *, has_context: bool = True) -> di
     return document
 
 
-def context_of(state: State) -> str:
+def context_of(state: TypeState) -> str:
     """What a client sends with a removal, so that it removes no more than was there."""
     return base64.b64encode(_encode(state.seen_times)).decode()
 
 
-def _value_of(state: State, data_type: str) -> Any:
+def _value_of(state: TypeState, data_type: str) -> Any:
     if data_type == "counter":
         return state.amount()
     if data_type != "map":
@@ -184,7 +184,7 @@ def _value_of(state: State, data_type: str) -> Any:
     return found
 
 
-def _field_value(state: State, name: str, its_type: str) -> Any:
+def _field_value(state: TypeState, name: str, its_type: str) -> Any:
     match its_type:
         case "counter":
             return state.amount(name)
@@ -197,7 +197,7 @@ def _field_value(state: State, name: str, its_type: str) -> Any:
     return {}  # A map, which its fields fill.
 
 
-def _members_of(state: State, name: str) -> list[str]:
+def _members_of(state: TypeState, name: str) -> list[str]:
     return sorted(map(text_of, state.members(name)))
 
 

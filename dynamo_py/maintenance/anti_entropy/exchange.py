@@ -34,7 +34,7 @@ from dynamo_py.causality import decode_record
 from dynamo_py.causality.hlc import AHEAD_MS_MAX
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.config import LARGE_VALUE_BYTES
-from dynamo_py.coordinator.peers import Asking
+from dynamo_py.coordinator.peers import PeerAsking
 from dynamo_py.errors import Damaged, NodeUnavailable, StorageError
 from dynamo_py.maintenance.anti_entropy.leaf_reader import LeafRange, read_leaves
 from dynamo_py.maintenance.anti_entropy.tree_builder import TreeBuilder
@@ -153,7 +153,7 @@ class AntiEntropy:
         self,
         replica: Replica,
         tree_builder: TreeBuilder,
-        peers: Asking,
+        peers: PeerAsking,
         view: Callable[[], ClusterView],
         throttle: Throttle,
         *,
@@ -244,7 +244,7 @@ class AntiEntropy:
         self._bytes += size
 
     def metrics(self) -> dict[str, int]:
-        """Figures by metric name."""
+        """The metrics by name."""
         return {
             "exchanges_total": self._exchanges,
             "exchange_bytes_total": self._bytes,

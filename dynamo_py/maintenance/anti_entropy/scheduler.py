@@ -248,7 +248,7 @@ class ExchangeScheduler:
         return Sync(pairs, [])
 
     def metrics(self) -> dict[str, int]:
-        """Figures by metric name."""
+        """The metrics by name."""
         pairs = self.report(hurry=False).pairs
         return {
             "pairs_compared": len(pairs),

@@ -325,7 +325,7 @@ class HintDelivery:
         else:
             replace()
 
-    # --- figures --------------------------------------------------------------------------------
+    # --- stats ----------------------------------------------------------------------------------
 
     def report(self) -> HintFigures:
         """The hints for each target, and how fast it takes them, as far as they are counted."""
@@ -351,13 +351,13 @@ class HintDelivery:
         return HintFigures(kept, self._hints.lost, counting, [])
 
     def metrics(self) -> dict[str, float]:
-        """Figures by metric name."""
+        """The metrics by name."""
         return {
             "hint_bytes": self._hints.size_bytes,
             "hints_lost_total": self._hints.lost,
             "hints_refused_total": self._hints.refused,
-            "hints_handed_back_total": self._confirmed,
-            "hint_hand_back_failures_total": self._failed,
+            "hints_delivered_total": self._confirmed,
+            "hint_delivery_failures_total": self._failed,
         }
 
     def _left(self, target: _Target) -> int:

@@ -25,7 +25,7 @@ from dynamo_py.net.link import OnReply
 from dynamo_py.net.signal import Signal
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.commits import commit
-from dynamo_py.replica.store import Store
+from dynamo_py.replica.store import RowStore
 from dynamo_py.wire.client.cluster import TransferFigures
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.transfers import ConfirmCopy, CopyConfirmed, CopyPartition, CopyProgress
@@ -84,7 +84,9 @@ class _Copy(msgspec.Struct):
 class TransferReceiver:
     """The loop that makes the copies, and the answers to the nodes that ask for them."""
 
-    def __init__(self, anti_entropy: AntiEntropy, store: Store, proposals: ProposalCopies) -> None:
+    def __init__(
+        self, anti_entropy: AntiEntropy, store: RowStore, proposals: ProposalCopies
+    ) -> None:
         self._anti_entropy = anti_entropy
         self._trees = anti_entropy.tree_builder.trees
         self._view = anti_entropy.view

@@ -26,7 +26,7 @@ from dynamo_py.net.signal import Signal
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.stored_copies import StoredCopies
 from dynamo_py.ring import SORTED, group_of
-from dynamo_py.storage.engine import KeyRange, Scanned, with_prefix
+from dynamo_py.storage.engine import KeyRange, RowPage, with_prefix
 from dynamo_py.wire.keys import SEPARATOR
 from dynamo_py.wire.levels import LEVEL_WITH_SORTED
 from dynamo_py.wire.peer.replicas import ReplicaPut
@@ -133,7 +133,7 @@ class Regrouping:
             if view.me in route.primaries:
                 put = ReplicaPut(home, key, route.placement_digest, encoded)
                 replica.merge([put], _ignore)
-        replica.drop(partition, Scanned(tuple(rows)))
+        replica.drop(partition, RowPage(tuple(rows)))
 
 
 def _ignore(error: object) -> None:

@@ -17,9 +17,9 @@ import trio
 from dynamo_py.maintenance.pages import Pages
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.commits import commit
-from dynamo_py.replica.store import Store
+from dynamo_py.replica.store import RowStore
 from dynamo_py.replica.stored_copies import StoredCopies
-from dynamo_py.storage.engine import Change, Space
+from dynamo_py.storage.engine import RowChange, Space
 
 ROWS_AT_ONCE = 500
 
@@ -48,11 +48,11 @@ async def discard_all(copies: StoredCopies, partitions: int, kept: Collection[in
     return discarded
 
 
-async def _discard(store: Store, space: Space, partition: int) -> int:
+async def _discard(store: RowStore, space: Space, partition: int) -> int:
     discarded = 0
     read = partial(store.scan, space, partition, limit=ROWS_AT_ONCE)
     async for page in Pages(trio.lowlevel.checkpoint, read):
         keys = [*(key for key, _ in page.rows), *page.damaged_keys]
         discarded += len(keys)
-        await commit(store, [Change(space, partition, key, None) for key in keys])
+        await commit(store, [RowChange(space, partition, key, None) for key in keys])
     return discarded

@@ -16,8 +16,8 @@ from __future__ import annotations
 import msgspec
 
 from dynamo_py.errors import Damaged, DynamoError, StorageError
-from dynamo_py.replica.store import OnCommit, Store
-from dynamo_py.storage.engine import Change, Space
+from dynamo_py.replica.store import OnCommit, RowStore
+from dynamo_py.storage.engine import RowChange, Space
 
 _KEY = b"progress"
 
@@ -41,7 +41,7 @@ class OwnProgress:
     there when the store was opened.
     """
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: RowStore) -> None:
         self._store = store
         self._row = _stored(store)
         unconfirmed = self._row.unconfirmed
@@ -100,11 +100,11 @@ class OwnProgress:
         self._store.submit((self._change(confirmed),), note, durable=True)
 
     @staticmethod
-    def _change(row: _Row) -> Change:
-        return Change(Space.META, 0, _KEY, _encode(row))
+    def _change(row: _Row) -> RowChange:
+        return RowChange(Space.META, 0, _KEY, _encode(row))
 
 
-def _stored(store: Store) -> _Row:
+def _stored(store: RowStore) -> _Row:
     """The stored row. A damaged one makes the store look as old as can be."""
     try:
         row = store.get(Space.META, 0, _KEY)

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 
 from dynamo_py.cluster.view import ClusterView
-from dynamo_py.coordinator.peers import Asking
+from dynamo_py.coordinator.peers import PeerAsking
 from dynamo_py.errors import NodeUnavailable
 from dynamo_py.maintenance.peer_calls import ask
 from dynamo_py.replica.commits import Commits
@@ -25,7 +25,7 @@ class ProposalCopies:
     """Takes over promises and proposals from other nodes."""
 
     def __init__(
-        self, proposals: Proposals, peers: Asking, view: Callable[[], ClusterView]
+        self, proposals: Proposals, peers: PeerAsking, view: Callable[[], ClusterView]
     ) -> None:
         self._proposals = proposals
         self._peers = peers

@@ -17,7 +17,7 @@ from collections.abc import Callable
 from functools import partial
 
 from dynamo_py.cluster.view import ClusterView
-from dynamo_py.coordinator.peers import Asking
+from dynamo_py.coordinator.peers import PeerAsking
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.maintenance.peer_calls import ANSWER_S
 from dynamo_py.net.link import OnReply
@@ -28,7 +28,7 @@ from dynamo_py.wire.peer.tombstones import Flush
 class Barriers:
     """Answers barriers on one node."""
 
-    def __init__(self, peers: Asking, view: Callable[[], ClusterView]) -> None:
+    def __init__(self, peers: PeerAsking, view: Callable[[], ClusterView]) -> None:
         self._in_flight = peers.in_flight
         self._peers = peers
         self._view = view

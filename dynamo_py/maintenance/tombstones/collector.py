@@ -37,7 +37,7 @@ import trio
 
 from dynamo_py.causality import decode_record
 from dynamo_py.cluster.view import ClusterView
-from dynamo_py.coordinator.peers import Asking
+from dynamo_py.coordinator.peers import PeerAsking
 from dynamo_py.errors import Damaged, DynamoError
 from dynamo_py.maintenance.peer_calls import ANSWER_S, M, send, wait_reply
 from dynamo_py.maintenance.throttle import Throttle
@@ -112,7 +112,7 @@ class TombstoneCollector:
         self,
         replica: Replica,
         candidates: CollectionCandidates,
-        peers: Asking,
+        peers: PeerAsking,
         view: Callable[[], ClusterView],
         throttle: Throttle,
         *,
@@ -404,11 +404,11 @@ class TombstoneCollector:
         return [(keys, reason) for reason, keys in found.most_common()]
 
     def metrics(self) -> dict[str, float]:
-        """Figures by metric name."""
+        """The metrics by name."""
         return {
-            "forgotten_total": self.dropped,
+            "tombstones_collected_total": self.dropped,
             "trimmed_total": self.trimmed,
-            "forgettable": self._candidates.count,
+            "tombstones_pending": self._candidates.count,
         }
 
     def _check(self) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dynamo_py.causality import decode_record
-from dynamo_py.storage.engine import Change, Space
+from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.testing.simulation import Simulation
 
 
@@ -23,7 +23,7 @@ class ReserveMonitor:
         return found
 
 
-def _is_value(change: Change) -> bool:
+def _is_value(change: RowChange) -> bool:
     """Whether a change stores a value or a hint: nodes need small rows of their own to go on.
 
     A value with a time to live counts as deleted once that has passed by the node's clock.

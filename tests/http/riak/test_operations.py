@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from dynamo_py.causality.data_types import AMOUNT_MAX, State
+from dynamo_py.causality.data_types import AMOUNT_MAX, TypeState
 from dynamo_py.http.exchange import HttpError
 from dynamo_py.http.riak.operations import change_in, document_of
 
@@ -21,8 +21,8 @@ MAP = {
 }
 
 
-def after(data_type, *operations) -> State:
-    state = State()
+def after(data_type, *operations) -> TypeState:
+    state = TypeState()
     for now, operation in enumerate(operations, 1):
         state = state.changed(change_in(json.dumps(operation).encode(), data_type), 1, now)
     return state
@@ -117,6 +117,6 @@ def test_maps_that_are_nested_too_deeply_are_refused():
 
 def test_what_programs_in_python_have_stored_is_shown_as_text():
     members = dict.fromkeys(("",), (b"\xc4\x01\xff", b"\x05", b"\xa1a"))
-    state = State().changed(change_in(b'{"add":"z"}', "set"), 1, 1)
+    state = TypeState().changed(change_in(b'{"add":"z"}', "set"), 1, 1)
     state = state.changed(type(change_in(b"1", "counter"))(added=members), 1, 2)
     assert document_of(state, "set")["value"] == ["5", "\\xff", "a", "z"]

@@ -35,7 +35,7 @@ from dynamo_py.maintenance.anti_entropy.exchange import (
 )
 from dynamo_py.replica.range_digests import LARGE_COPY_KEYS
 from dynamo_py.replica.replica import Replica
-from dynamo_py.storage.engine import Scanned, Space
+from dynamo_py.storage.engine import RowPage, Space
 from dynamo_py.storage.row_cache import RowCache
 from dynamo_py.wire.levels import LEVEL_WITH_RANGE_SUMS
 from dynamo_py.wire.peer.anti_entropy import (
@@ -593,7 +593,7 @@ class DamagedRow:
         if not self.is_damaged or self._key not in dict(page.rows):
             return page
         rows = tuple(row for row in page.rows if row[0] != self._key)
-        return Scanned(rows, (self._key,), page.next_start)
+        return RowPage(rows, (self._key,), page.next_start)
 
     def apply(self, batch):
         self.is_damaged = self.is_damaged and all(change.key != self._key for change in batch)

@@ -14,7 +14,7 @@ from dynamo_py.errors import InvalidRequest, NodeUnavailable, StorageError
 from dynamo_py.maintenance.hinted_handoff.delivery import PAUSE_MAX_S, SENT_ROWS, HintDelivery
 from dynamo_py.maintenance.supervise import Supervisor
 from dynamo_py.maintenance.throttle import Throttle
-from dynamo_py.storage.engine import Change, Space
+from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.wire.messages import Done
 from dynamo_py.wire.peer.replicas import HandOff, OtherPlacement
 from single_steps import merge_one
@@ -124,7 +124,7 @@ async def test_hints_are_sent_in_key_order_and_deleted_once_confirmed(
     assert {m.placement_digest for _, m in found.targets.asked if not m.partition} == {
         found.home.view.placement.digest(0)
     }
-    assert found.delivery.metrics()["hints_handed_back_total"] == 3
+    assert found.delivery.metrics()["hints_delivered_total"] == 3
     await found.home.committer.drain()
     assert found.home.committer.stats().hints == 0
 
@@ -294,7 +294,7 @@ async def test_a_damaged_hint_is_dropped_and_does_not_keep_the_loop_busy(
 ):
     found = start()
     found.keep(node_id(1), key=b"good")
-    damage = Change(Space.HINTS, 0, b"bad", b"\x07what")
+    damage = RowChange(Space.HINTS, 0, b"bad", b"\x07what")
     found.home.committer.submit([damage], lambda error: None)
     found.hints.recount()
     found.run()

@@ -17,7 +17,7 @@ from dynamo_py.maintenance.ownership_transfer import cleanup
 from dynamo_py.maintenance.ownership_transfer.cleanup import CHECK_S, REMOVED_ROWS, RETRY_S, Cleanup
 from dynamo_py.maintenance.throttle import Throttle
 from dynamo_py.replica.trees import Trees
-from dynamo_py.storage.engine import Scanned, Space
+from dynamo_py.storage.engine import RowPage, Space
 from dynamo_py.storage.row_cache import RowCache
 from proposals import NO_PROPOSALS
 from replica_pair import key_of
@@ -314,7 +314,7 @@ class Rotten:
         page = self._engine.scan(*asked, **named)
         rows = tuple(row for row in page.rows if row[0] != self._key)
         damaged = tuple(key for key, _ in page.rows if key == self._key)
-        return Scanned(rows, damaged, page.next_start)
+        return RowPage(rows, damaged, page.next_start)
 
 
 async def test_partitions_are_checked_in_permits(holder, monkeypatch, autojump_clock):

@@ -11,7 +11,7 @@ import pytest
 from dynamo_py.errors import StorageError
 from dynamo_py.maintenance.recovery.discard import ROWS_AT_ONCE, discard_all
 from dynamo_py.replica.trees import Trees
-from dynamo_py.storage.engine import Change, Scanned, Space
+from dynamo_py.storage.engine import RowChange, RowPage, Space
 from indexes import empty_index
 from proposals import NO_PROPOSALS
 
@@ -28,15 +28,15 @@ class Rotting:
     def __getattr__(self, name):
         return getattr(self._committer, name)
 
-    def scan(self, *asked, **named) -> Scanned:
+    def scan(self, *asked, **named) -> RowPage:
         page = self._committer.scan(*asked, **named)
         rows = tuple(row for row in page.rows if row[0] not in self.rotten)
         damaged = tuple(key for key, _ in page.rows if key in self.rotten)
-        return Scanned(rows, damaged, page.next_start)
+        return RowPage(rows, damaged, page.next_start)
 
 
 async def fill(home, space: Space, partition: int, keys: Iterable[bytes]) -> None:
-    changes = [Change(space, partition, key, b"value") for key in keys]
+    changes = [RowChange(space, partition, key, b"value") for key in keys]
     home.committer.submit(changes, lambda error: None)
     await home.committer.drain()
 
@@ -92,7 +92,7 @@ async def test_damaged_rows_are_removed_as_well(home):
 
 
 async def test_pending_rows_are_removed_as_well(home):
-    home.committer.submit([Change(Space.RECORDS, 2, b"k", b"v")], lambda error: None)
+    home.committer.submit([RowChange(Space.RECORDS, 2, b"k", b"v")], lambda error: None)
     assert await discard(home, ()) == 1
     assert is_empty(home)
     assert home.committer.get(Space.RECORDS, 2, b"k") is None

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from dynamo_py.errors import Damaged, DiskFull, StorageError
 from dynamo_py.maintenance.recovery.progress import OwnProgress
 from dynamo_py.replica.store import OnCommit
-from dynamo_py.storage.engine import ALL_KEYS, Change, EngineStats, KeyRange, Scanned, Space
+from dynamo_py.storage.engine import ALL_KEYS, EngineStats, KeyRange, RowChange, RowPage, Space
 
 Rows = dict[bytes, bytes | None]
 
@@ -40,14 +40,14 @@ class CountedStore:
         start: bytes,
         limit: int,
         within: KeyRange = ALL_KEYS,
-    ) -> Scanned:
+    ) -> RowPage:
         raise NotImplementedError
 
     def is_empty(self, space: Space) -> bool:
         raise NotImplementedError
 
     def submit(
-        self, changes: Sequence[Change], on_commit: OnCommit, *, durable: bool = False
+        self, changes: Sequence[RowChange], on_commit: OnCommit, *, durable: bool = False
     ) -> None:
         assert durable
         if self.refusal is not None:

@@ -330,9 +330,9 @@ async def test_a_tombstone_that_all_primaries_have_goes_once_it_is_old_enough(
         await trio.sleep(3)
         assert cluster.copies() == NOWHERE
         assert cluster.members[0].collector.metrics() == {
-            "forgotten_total": 1,
+            "tombstones_collected_total": 1,
             "trimmed_total": 0,
-            "forgettable": 0,
+            "tombstones_pending": 0,
         }
         assert [member.candidates.count for member in cluster.members] == [0] * MEMBERS
         for round_ in (InspectKeys, Barrier, Confirm):

@@ -6,7 +6,7 @@ import random
 
 import trio
 
-from dynamo_py.storage.engine import Change, Space
+from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.monitors.durability import (
     DurabilityMonitor,
@@ -65,14 +65,14 @@ class Scene:
         assert await self.puts.put(self.client, KEY, context=None)
         await trio.sleep(1.0)
 
-    async def store(self, k: int, change: Change) -> None:
+    async def store(self, k: int, change: RowChange) -> None:
         """Changes a row of node ``k`` directly."""
         node = self.sim.nodes[k]
         node.committer.submit((change,), lambda error: None)
         await node.committer.drain(durable=True)
 
     async def drop(self, k: int) -> None:
-        await self.store(k, Change(Space.RECORDS, self.partition, self.routed, None))
+        await self.store(k, RowChange(Space.RECORDS, self.partition, self.routed, None))
 
 
 def simulate(main, *, nodes=PRIMARIES, seed=1):
@@ -134,7 +134,7 @@ def test_a_value_that_was_missing_for_a_moment_is_reported():
         for k in (first, second):
             await scene.drop(k)
         for k in (first, second):
-            await scene.store(k, Change(Space.RECORDS, scene.partition, scene.routed, row))
+            await scene.store(k, RowChange(Space.RECORDS, scene.partition, scene.routed, row))
         return len(scene.held.check())
 
     assert simulate(main) == 1

@@ -10,7 +10,7 @@ import trio
 from dynamo_py.coordinator.quorum import GetTally
 from dynamo_py.replica.replica import Replica
 from dynamo_py.replica.voting import VotingCopies
-from dynamo_py.storage.engine import Change, Space
+from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.history import Read
 from dynamo_py.testing.monitors.durability import DurabilityMonitor
@@ -152,7 +152,7 @@ def test_the_answers_of_a_copied_directory_are_not_taken_for_those_of_the_origin
 async def put_once_more(node) -> None:
     node.committer.submit((), lambda error: None, durable=True)
     node.committer.submit(
-        (Change(Space.META, 0, b"nothing to do with it", b""),), lambda error: None
+        (RowChange(Space.META, 0, b"nothing to do with it", b""),), lambda error: None
     )
 
 

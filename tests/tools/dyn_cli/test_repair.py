@@ -39,13 +39,13 @@ class FakeCluster:
         ]  # fmt: skip
         return Status("dev", 7, "ab", True, nodes, [], 2, 3)
 
-    async def sync(self, *, hurry=False, **named):
+    async def sync(self, *, compare=False, **named):
         await trio.lowlevel.checkpoint()
         now = trio.current_time()
         if self.hurried_at is not None and now >= self.hurried_at + self.hurry_takes_s:
             for place in self.compared_at:
                 self.compared_at[place] = self.hurried_at + self.hurry_takes_s
-        if hurry and (self.hurried_at is None or now > self.hurried_at + self.hurry_takes_s):
+        if compare and (self.hurried_at is None or now > self.hurried_at + self.hurry_takes_s):
             self.hurried_at = now
         return Sync(
             [

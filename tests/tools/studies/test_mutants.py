@@ -13,8 +13,8 @@ from msgspec.structs import replace
 from studies import mutants
 from studies.mutants import (
     PACKAGES,
-    Change,
     DoesNotApply,
+    Edit,
     Finding,
     Mutant,
     RunMany,
@@ -22,7 +22,7 @@ from studies.mutants import (
     unchanged,
 )
 
-GIVEN = (Change("ring/__init__.py", "LIMIT = 1", "LIMIT = 1\nBOUND = 9"),)
+GIVEN = (Edit("ring/__init__.py", "LIMIT = 1", "LIMIT = 1\nBOUND = 9"),)
 
 
 @pytest.fixture
@@ -35,7 +35,7 @@ def root(tmp_path: Path) -> Path:
 
 
 def mutant(before: str = "LIMIT = 1", after: str = "LIMIT = 2") -> Mutant:
-    return Mutant("a reason", (Change("ring/__init__.py", before, after),), name="off_by_one")
+    return Mutant("a reason", (Edit("ring/__init__.py", before, after),), name="off_by_one")
 
 
 def simulator(*failing: dict[str, object], shown_by: str = "LIMIT = 2") -> RunMany:
@@ -90,7 +90,7 @@ def test_a_change_that_does_not_compile_leaves_all_files_as_they_were(root: Path
 
 
 def test_given_changes_come_first_and_apply_without_the_bug_too(root: Path) -> None:
-    change = Change("ring/__init__.py", "BOUND = 9", "BOUND = 8")
+    change = Edit("ring/__init__.py", "BOUND = 9", "BOUND = 8")
     planted = Mutant("", (change,), given=GIVEN)
     assert planted.sources(root) == {"ring/__init__.py": "LIMIT = 1\nBOUND = 8\n"}
     assert unchanged(planted).sources(root) == {"ring/__init__.py": "LIMIT = 1\nBOUND = 9\n"}
@@ -116,8 +116,8 @@ def test_a_bug_is_read_from_its_file(tmp_path: Path) -> None:
     (tmp_path / "bug.toml").write_text("\n".join(['why = "x"', *tables]))
     assert load(tmp_path / "bug.toml") == Mutant(
         "x",
-        (Change("ring/__init__.py", "a", "b"),),
-        given=(Change("ring/__init__.py", "c", "d"),),
+        (Edit("ring/__init__.py", "a", "b"),),
+        given=(Edit("ring/__init__.py", "c", "d"),),
         name="bug",
     )
 

@@ -19,7 +19,7 @@ import click
 import trio
 
 from bench.peers import loadgen
-from bench.peers.loadgen import Answer
+from bench.peers.loadgen import LoadResult
 from bench.peers.page import tables, update_pages
 from bench.peers.results import Load, Measurement, Run, others_cores
 from bench.peers.servers import SYSTEMS, System
@@ -91,13 +91,13 @@ class Subject:
             failure=answer.failure,
         )
 
-    async def _answer(self, load: Load, turn: int) -> Answer:
+    async def _answer(self, load: Load, turn: int) -> LoadResult:
         if load.client == "C":
             return await self._generate(load.operation, **IN_C[load.way], **self._times, seed=turn)
         way, at_once = IN_PYTHON[load.way]
         return await self._programs[way].run(load.operation, at_once, **self._times)
 
-    async def _generate(self, operation: str, **options: Any) -> Answer:
+    async def _generate(self, operation: str, **options: Any) -> LoadResult:
         options["warm_up"] = options.pop("warm_up_s", 0)
         targets = self.system.targets
         return await loadgen.run(

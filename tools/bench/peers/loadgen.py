@@ -21,7 +21,7 @@ LONGEST_S = 150.0
 """The generator itself stops after 120 s."""
 
 
-class Answer(msgspec.Struct, frozen=True, kw_only=True):
+class LoadResult(msgspec.Struct, frozen=True, kw_only=True):
     """The result of a load."""
 
     seconds: float
@@ -59,7 +59,7 @@ def built(directory: Path) -> Path:
 
 async def run(
     program: Path, system: str, operation: str, targets: Sequence[str], **options: object
-) -> Answer:
+) -> LoadResult:
     """Run the generator with these options.
 
     ``system`` is ``store``, ``etcd`` or ``valkey``; ``operation`` is ``put`` or ``get``. The
@@ -75,4 +75,4 @@ async def run(
         )
     if done.returncode:
         raise Refused(done.stderr.decode(errors="replace").strip())
-    return msgspec.json.decode(done.stdout, type=Answer)
+    return msgspec.json.decode(done.stdout, type=LoadResult)

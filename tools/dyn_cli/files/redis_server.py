@@ -12,7 +12,7 @@ import msgspec
 from dyn_cli.failures import Refused, no_answer
 from dyn_cli.files.rows import Entry, Row
 from dyn_cli.files.saved import UNREADABLE_ROW, made_by
-from dynamo_py.causality.data_types import WITHIN, Change
+from dynamo_py.causality.data_types import WITHIN, Operation
 from dynamo_py.errors import InvalidRequest
 from dynamo_py.wire.client.backups import SavedValue
 
@@ -131,11 +131,11 @@ def _saved(kind: bytes, value: Any) -> SavedValue:
     if kind == b"string":
         return SavedValue(value, 0, {})
     if kind == b"set":
-        return made_by(Change(added={"": tuple(map(_member, sorted(value)))}), "set")
+        return made_by(Operation(added={"": tuple(map(_member, sorted(value)))}), "set")
     names = {name.decode(errors="backslashreplace"): data for name, data in value.items()}
     if any(not name or WITHIN in name for name in names):
         raise InvalidRequest("a field of a map has a name, without NUL")
-    return made_by(Change(values={name: _member(data) for name, data in names.items()}), "map")
+    return made_by(Operation(values={name: _member(data) for name, data in names.items()}), "map")
 
 
 def _member(data: bytes) -> bytes:

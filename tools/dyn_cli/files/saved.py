@@ -26,8 +26,8 @@ from dynamo_py.causality import SiblingWithFields, decode_record
 from dynamo_py.causality.data_types import (
     DATA_TYPES,
     TYPE_FIELD,
-    Change,
-    State,
+    Operation,
+    TypeState,
     decode_state,
     encode_state,
 )
@@ -227,9 +227,9 @@ def check_readable(data: bytes, codec: str | None) -> None:
             raise InvalidRequest(text) from None
 
 
-def made_by(change: Change, kind: str) -> SavedValue:
+def made_by(change: Operation, kind: str) -> SavedValue:
     """A new set or map that has what ``change`` adds; raises `InvalidRequest`."""
-    state = encode_state(State().changed(change, _ACTOR, 1))
+    state = encode_state(TypeState().changed(change, _ACTOR, 1))
     if len(state) > STATE_BYTES_MAX:
         raise InvalidRequest(f"a {kind} has at most {STATE_BYTES_MAX} bytes, not {len(state)}")
     return SavedValue(state, 0, {TYPE_FIELD: kind.encode()})

@@ -25,7 +25,7 @@ HEADERS = {
 }
 
 
-class Change(msgspec.Struct, frozen=True):
+class CartChange(msgspec.Struct, frozen=True):
     """What a button does, as far as its path does not say it."""
 
     item: str = ""
@@ -81,7 +81,7 @@ class Pages:
         return await self.show_state(request)
 
 
-def _body(request: Request) -> Change:
+def _body(request: Request) -> CartChange:
     """The body of a request; raises `HttpError`.
 
     It must be JSON, since pages of other sites cannot send that type.
@@ -89,6 +89,6 @@ def _body(request: Request) -> Change:
     if request.headers.get("content-type") != JSON:
         raise HttpError(415, f"send {JSON}")
     try:
-        return msgspec.json.decode(request.body, type=Change)
+        return msgspec.json.decode(request.body, type=CartChange)
     except msgspec.DecodeError as error:
         raise HttpError(400, str(error)) from None

@@ -176,7 +176,7 @@ async def test_an_answer_that_comes_twice_ends_the_run_and_is_named(program):
             await fill(program, "store", address)
 
 
-async def fill(program: Path, system: str, address: str, **options: object) -> loadgen.Answer:
+async def fill(program: Path, system: str, address: str, **options: object) -> loadgen.LoadResult:
     return await loadgen.run(
         program, system, "put", [address], records=10, fill=1, connections=2, **options
     )
