@@ -702,7 +702,8 @@ def _distinct(keys: Iterable[Key]) -> list[Key]:
     if not isinstance(keys, Iterable):
         raise InvalidRequest(f"keys: a list of str or bytes, or a scan, not {keys!r}")
     distinct: dict[Key, None] = {}
-    for key in keys:
+    for each in keys:
+        key = each.key if isinstance(each, Fetched) else each  # As in a page with values.
         if not isinstance(key, Hashable):
             raise InvalidRequest(f"keys: each is str or bytes, not {type(key).__name__}")
         distinct[key] = None

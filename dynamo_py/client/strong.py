@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import base64
 
-from dynamo_py.causality import decode_context, decode_record
+from dynamo_py.causality import EMPTY, decode_context, decode_record
+from dynamo_py.causality.attempts import write_ids_of
 from dynamo_py.client import properties
 from dynamo_py.client.properties import QuorumLike
 from dynamo_py.config import STRONG_VALUE_BYTES_MAX
@@ -62,13 +63,26 @@ def found_by(error: ConditionFailed) -> Fetched | None:
 
 def refusal(put: Put, error: ConditionFailed, found: Fetched) -> ConditionFailed:
     """``error`` for the caller: what to do next, and what is known of earlier attempts."""
-    message = (
-        "the key has been written since it was read: go on from what it has now, or use update"
-        if put.context
-        else "the key has a value: put with the context of a get, or overwrite it"
-    )
+    if not put.context:
+        message = "the key has a value: put with the context of a get, or overwrite it"
+    elif _knows_nothing_of(put, found):
+        message = (
+            "this context is of another key, or the key has been written since it was read: pass"
+            " that of a get of this key"
+        )
+    else:
+        message = (
+            "the key has been written since it was read: go on from what it has now, or use update"
+        )
     outcome = "not_applied" if _never_happened(put, found) else error.outcome
     return ConditionFailed(message, record=error.record, now_ms=error.now_ms, outcome=outcome)
+
+
+def _knows_nothing_of(refused: Put, found: Fetched) -> bool:
+    """Whether the key remembers none of the writes that the context of a put has seen."""
+    seen = write_ids_of(decode_context(refused.context).seen)
+    record = EMPTY if found.record is None else decode_record(found.record)
+    return bool(seen) and not any(map(record.has_write, seen))
 
 
 def _never_happened(refused: Put, found: Fetched) -> bool:

@@ -31,7 +31,7 @@ from dynamo_py.replica.index import (
 )
 from dynamo_py.runtime.environment import Clock
 from dynamo_py.storage.engine import KeyRange
-from dynamo_py.wire.client.buckets import BucketProperties
+from dynamo_py.wire.client.buckets import BucketProperties, is_strong
 from dynamo_py.wire.client.finding import Find, FoundPage
 from dynamo_py.wire.client.values import Fetched, Get, Scan, ScanPage
 from dynamo_py.wire.keys import SEPARATOR, split_routing_key
@@ -68,6 +68,7 @@ class _Answers:
         self._view = view
         self._required = required
         self._waiting = 0
+        self._waits_for_all = False
         self._votes = [0] * view.ring.partitions
         """By partition."""
         self.sources: list[_Source] = []
@@ -77,6 +78,8 @@ class _Answers:
 
     def ask(self, peers: Peers, message: GetEntries, *, wait_s: float) -> None:
         """Ask every node that is up and has an index."""
+        # Who has coordinated a change of a strong key has its entries before the others.
+        self._waits_for_all = is_strong(message.bucket)
         nodes = [
             each.node
             for each in self._view.nodes.values()
@@ -96,7 +99,7 @@ class _Answers:
                 self._votes[partition] += 1
                 if self._votes[partition] == self._required:
                     self.lacking.discard(partition)
-        if not self._waiting or not self.lacking:
+        if not self._waiting or not (self.lacking or self._waits_for_all):
             self.decided.set()
 
     def _counted(self, node: bytes, answer: Entries) -> frozenset[int]:

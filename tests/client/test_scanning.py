@@ -389,3 +389,11 @@ async def test_a_bound_names_the_group(memory):
     assert await collected(orders.scan(stop="ann/2")) == ["ann/1"]
     assert await collected(orders.scan(stop="ann/3", reverse=True)) == ["ann/2", "ann/1"]
     assert {message.prefix for message in scans(memory)} == {b"sorted/orders\0ann/"}
+
+
+async def test_a_page_with_values_is_deleted_by_its_keys(memory):
+    carts = Store(memory).bucket("carts")
+    await carts.overwrite_many({"ann": b"apples", "bob": b"pears"})
+    page = await collected(carts.scan("a", values=True))
+    assert list(await carts.delete_many(page)) == ["ann"]
+    assert await collected(carts.scan()) == ["bob"]

@@ -168,6 +168,31 @@ def test_a_get_finds_what_only_a_damaged_copy_and_proposals_have() -> None:
     Simulation(nodes=3).run(main)
 
 
+def test_a_change_is_found_by_its_field_before_the_others_hear_that_it_was_chosen() -> None:
+    async def main(sim: Simulation) -> None:
+        await sim.store.admin.set_bucket(SEATS, codec="json", index="row")
+        await trio.sleep(5.0)  # Until the index is built.
+        seats = sim.store.bucket(SEATS, codec="json")
+        for row in range(30):
+            await seats.put(f"{row}A", {"row": row})
+            assert [found.key async for found in seats.find("row", row)] == [f"{row}A"]
+
+    Simulation(nodes=3).run(main)
+
+
+def test_a_context_of_another_key_is_called_so() -> None:
+    async def main(sim: Simulation) -> None:
+        seats = sim.store.bucket(SEATS)
+        own, others = await seats.put("12A", b"ann"), await seats.put("12B", b"bob")
+        await seats.overwrite("12A", b"eve")
+        with pytest.raises(ConditionFailed, match="has been written since it was read: go on"):
+            await seats.put("12A", b"joe", context=own)
+        with pytest.raises(ConditionFailed, match="of another key"):
+            await seats.put("12A", b"joe", context=others)
+
+    Simulation(nodes=3).run(main)
+
+
 def test_a_single_copy_has_only_what_was_decided() -> None:
     async def main(sim: Simulation) -> None:
         seats = sim.store.bucket(SEATS)
