@@ -17,6 +17,7 @@ from typing import Any
 import msgspec
 
 from dynamo_py.causality import SiblingWithFields, decode_record
+from dynamo_py.client.locks import LOCKS
 from dynamo_py.errors import WrongState
 from dynamo_py.wire.keys import SEPARATOR
 from dynamo_py.wire.peer.membership import AccessEntry
@@ -67,14 +68,17 @@ class Row(msgspec.Struct):
 
 
 class Scope(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What is in a backup, or wanted of it: everything where nothing is named."""
+    """What is in a backup, or wanted of it.
+
+    Where no bucket is named that is all of them but the locks, which belong to running programs.
+    """
 
     buckets: tuple[str, ...] = ()
     prefix: str = ""
 
     @property
     def prefixes(self) -> list[bytes]:
-        """What the routing keys begin with; one that is empty stands for all buckets."""
+        """What to scan. One that is empty stands for all buckets, and finds more than it `has`."""
         prefix = self.prefix.encode()
         return [bucket.encode() + SEPARATOR + prefix for bucket in self.buckets] or [b""]
 
@@ -92,11 +96,12 @@ class Scope(msgspec.Struct, frozen=True, omit_defaults=True):
         begin = f" that begin with {self.prefix}" if self.prefix else ""
         raise BackupError(f"this backup has only keys{of}{begin}")
 
-    def has(self, row: Row) -> bool:
-        """Whether the key is in it."""
-        return (not self.buckets or row.bucket in self.buckets) and (
-            not self.prefix or bytes_of(row.key).startswith(self.prefix.encode())
-        )
+    def has(self, routing_key: bytes) -> bool:
+        """Whether a key is in it."""
+        name, _, key = routing_key.partition(SEPARATOR)
+        bucket = name.decode()
+        has_bucket = bucket in self.buckets if self.buckets else bucket != LOCKS
+        return has_bucket and key.startswith(self.prefix.encode())
 
 
 class BackupFile(msgspec.Struct, omit_defaults=True):

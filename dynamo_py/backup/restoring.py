@@ -155,7 +155,7 @@ class Restoration:
 
     def _saved(self, file: BackupFile, run: bytes) -> Iterator[SavedKey]:
         for row in rows_of(self._place, file):
-            if self._scope.has(row):
+            if self._scope.has(row.routing_key):
                 saved = _saved_key(self._renamed(row), run)
                 if not any(value.expires_ms for value in saved.values):
                     self._samples[row.bucket] = saved.key
@@ -221,7 +221,9 @@ class Restoration:
     async def _delete_others(self, since: int) -> None:
         """Delete the keys that were not written since this restoration began."""
         for prefix in self.target.prefixes:
-            await delete_keys(self._requests, prefix, until=since, timeout_s=BATCH_S)
+            await delete_keys(
+                self._requests, prefix, self.target.has, until=since, timeout_s=BATCH_S
+            )
 
 
 async def check_may_write(requests: Requests, buckets: Iterable[str]) -> None:
@@ -257,7 +259,7 @@ async def count_keys(requests: Requests, scope: Scope) -> int:
                 quorum = Quorum(MAJORITY)
                 scan = Scan(partition, prefix, start, PAGE_KEYS, quorum, requests.ring_digest)
                 page = await ask_for(requests, scan, timeout_s=BATCH_S)
-                total += len(page.keys)
+                total += sum(map(scope.has, page.keys))
                 start = page.next_start
 
     await in_all_partitions(requests, count, None)

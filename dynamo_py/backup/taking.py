@@ -266,8 +266,8 @@ class _RecordFile:
     def add(self, page: _Page, scope: Scope) -> None:
         """Write the keys of a page that are wanted."""
         for key, record in zip(page.keys, page.records, strict=True):
-            row = row_of(key, record)
-            if scope.has(row):
+            if scope.has(key):
+                row = row_of(key, record)
                 self._keys[row.bucket] += 1
                 line = lines_of([row])
                 self.size_bytes += len(line)

@@ -138,6 +138,7 @@ def records_in(page: wire.ScanPage) -> list[bytes]:
 async def delete_keys(
     requests: Requests,
     prefix: bytes,
+    is_wanted: Callable[[bytes], bool] = lambda key: True,
     *,
     until: int = 0,
     timeout_s: float,
@@ -146,7 +147,8 @@ async def delete_keys(
     """Delete the routing keys that begin so, each with the context of what was found of it.
 
     So a value that comes in meanwhile and was not found survives. ``until`` is as in `Scan`.
-    Returns how many were deleted.
+    An empty prefix stands for the keys of all buckets of which ``is_wanted`` says so. Returns how
+    many were deleted.
     """
 
     async def delete(partition: int, progress: WorkProgress) -> None:
@@ -160,14 +162,16 @@ async def delete_keys(
                 MAJORITY,
                 requests.ring_digest,
                 with_contexts=True,
-                deletes=True,
+                deletes=bool(prefix),
                 until=until,
             )
             page = await ask_for(requests, message, timeout_s=timeout_s)
             if len(page.contexts) != len(page.keys):
                 raise WrongState("a node of release 0.1 cannot help with this: upgrade it first")
             progress.keys += page.deleted
-            seen = zip(page.keys, page.contexts, strict=True)
+            seen = (
+                each for each in zip(page.keys, page.contexts, strict=True) if is_wanted(each[0])
+            )
 
             async def delete_in_turn(seen: Iterator[tuple[bytes, bytes]] = seen) -> None:
                 for key, context in seen:
@@ -175,7 +179,8 @@ async def delete_keys(
                         await _delete(requests, key, context, timeout_s)
                         progress.keys += 1
 
-            # The bucket is strong, the node of release 0.2 or no primary, or it reached too few.
+            # They are strong or of several buckets, the node is of release 0.2 or no primary, or it
+            # reached too few.
             if page.keys:
                 await requests.in_parallel(delete_in_turn, min(DELETES_AT_ONCE, len(page.keys)))
             start = page.next_start

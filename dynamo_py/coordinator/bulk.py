@@ -155,9 +155,10 @@ class BulkWriter:
     async def delete(self, scan: Scan, page: ScanPage, *, deadline: float) -> ScanPage:
         """Delete the keys of a page of ``scan``; returns the page with those that were left.
 
-        Those are all of a strong bucket, of which each is decided by itself.
+        Those are all of a strong bucket, of which each is decided by itself, and all of a scan
+        through several buckets, which differ in that and in their properties.
         """
-        if is_strong(scan.prefix):
+        if is_strong(scan.prefix) or SEPARATOR not in scan.prefix:
             return page
         self._deletes += 1
         # Another attempt at the same page must not look like a repetition of these writes.

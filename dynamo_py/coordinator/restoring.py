@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from dynamo_py.causality import (
     EMPTY,
     NOTHING_SEEN,
+    Context,
     Record,
     Sibling,
     SiblingWithFields,
@@ -170,7 +171,7 @@ class Restorer:
             put = Put(
                 saved.key,
                 value.value,
-                encode_context(record.context()),
+                encode_context(_seen(record, message.since)),
                 saved.write_id,
                 0,
                 Quorum(),
@@ -221,9 +222,7 @@ class Restorer:
 
 def _write(write_id: bytes, wanted: list[SavedValue], held: Record, since: int) -> Write:
     """The write that gives a key the ``wanted`` values in place of what was ``held``."""
-    seen = NOTHING_SEEN if held is EMPTY else held.context()
-    if since > seen.timestamp:  # Another node's clock may be behind it.
-        seen = replace(seen, timestamp=since)
+    seen = _seen(held, since)
     first, *others = (
         Write(
             seen,
@@ -237,6 +236,15 @@ def _write(write_id: bytes, wanted: list[SavedValue], held: Record, since: int) 
         for number, value in enumerate(wanted)
     )
     return replace(first, siblings=tuple(others)) if others else first
+
+
+def _seen(held: Record, since: int) -> Context:
+    """The context of a write that replaces ``held``, and is later than ``since`` by any clock.
+
+    What is earlier is deleted in the end, as a key that is not in the backup.
+    """
+    seen = NOTHING_SEEN if held is EMPTY else held.context()
+    return replace(seen, timestamp=since) if since > seen.timestamp else seen
 
 
 def _alive(values: list[SavedValue], now_ms: int) -> list[SavedValue]:

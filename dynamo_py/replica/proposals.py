@@ -31,6 +31,7 @@ from msgspec.structs import replace
 
 from dynamo_py.causality import (
     EMPTY,
+    NOTHING_SEEN,
     Context,
     Dot,
     HybridClock,
@@ -329,15 +330,19 @@ class Proposals:
             written = self._records.overwritten(key, held, record, write)
             if written is not None:
                 return written
+        sent = write.context
+        seen = decode_context(sent) if isinstance(sent, bytes) else sent or NOTHING_SEEN
         if write.is_read or (
-            not record.has_write(write.write_id) and self._is_refused(record, write)
+            not record.has_write(write.write_id) and self._is_refused(record, write, seen)
         ):
             refusal = "" if write.is_read else "the key has been written since it was read"
             written = self._unchanged(key, held, record, ballot)
             return replace(written, is_read=True, refusal=refusal)
         if record.has_write(write.write_id):
             return self._repeated(self._unchanged(key, held, record, ballot), write)
-        write = replace(write, context=None, is_last_alone=True, if_unchanged=False)
+        # As in any bucket, a write is later than the time of its context.
+        later = Context(timestamp=seen.timestamp) if seen.timestamp > record.timestamp() else None
+        write = replace(write, context=later, is_last_alone=True, if_unchanged=False)
         return self._records.after(partition, key, held, write, None)
 
     def _repeated(self, unchanged: Written, write: Write) -> Written:
@@ -364,7 +369,7 @@ class Proposals:
             held = encode_record(record)
         return Written(record, held, record.context(), 0, amount_of(record))
 
-    def _is_refused(self, held: Record, write: Write) -> bool:
+    def _is_refused(self, held: Record, write: Write, seen: Context) -> bool:
         """Whether the key was written since the client has read it.
 
         What it has read is known by the attempts that stored it. A client that has read nothing
@@ -372,9 +377,7 @@ class Proposals:
         """
         if write.is_last_alone or write.data_type:
             return False
-        context = write.context
-        seen = decode_context(context) if isinstance(context, bytes) else context
-        if not seen or not seen.seen:
+        if not seen.seen:
             return bool(held.values(self._wall_ms()))
         return not held.siblings or any(each.attempt not in seen.seen for each in held.siblings)
 

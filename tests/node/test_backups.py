@@ -15,6 +15,7 @@ from dynamo_py.backup.places import Folder
 from dynamo_py.backup.reading import faults_in, read_manifest, rows_of
 from dynamo_py.backup.restoring import count_keys
 from dynamo_py.backup.settings import restore_settings, saved_settings
+from dynamo_py.causality import timestamp_at
 from dynamo_py.errors import WrongState
 from dynamo_py.wire.client.backups import (
     ABSENT,
@@ -171,6 +172,26 @@ async def test_a_bucket_comes_back_with_its_type(make_cluster, tmp_path, scope):
         await store.admin.set_bucket("carts/", codec="cbor")
         await restore_settings(store._requests, place, manifest, names, replaces=True)
         assert (await store.admin.buckets())["carts/"].codec == "cbor", "others may have this type"
+
+
+@pytest.mark.parametrize("name", ["plain", "strong/seats"])
+async def test_what_was_restored_stays_where_the_first_nodes_clock_is_ahead(
+    cluster, tmp_path, monkeypatch, name
+):
+    async def ahead(self, now=restoring.Restoration._now) -> int:
+        return await now(self) + timestamp_at(5000)
+
+    monkeypatch.setattr(restoring.Restoration, "_now", ahead)
+    place = Folder(tmp_path / "backup")
+    await cluster.start("n1")
+    async with cluster.store_at("n1") as store:
+        bucket = store.bucket(name)
+        await bucket.overwrite_many({"changed": b"old", "deleted": b"old"})
+        await back_up(place, store)
+        await bucket.overwrite("changed", b"new")
+        await bucket.delete("deleted")
+        await restoration(place, store, replaces=True).restore()
+        assert [(await bucket.get(key)).one() for key in ("changed", "deleted")] == [b"old"] * 2
 
 
 async def test_strong_buckets_are_restored_key_by_key(cluster, tmp_path):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import resource
 from pathlib import Path
 
@@ -119,6 +120,33 @@ def test_replace_deletes_only_what_the_backup_was_asked_for(dyn_cli, store):
     ran = dyn_cli("restore", "monday", "--replace", "--force", "--prefix", "bob")
     assert ran.status == Status.REFUSED
     assert "only keys of people that begin with ann" in ran.err
+
+
+@pytest.mark.parametrize("command", ["backup", "restore"])
+def test_replace_with_a_prefix_alone_deletes_nothing_beside_it(dyn_cli, store, command):
+    buckets = [store.bucket(name) for name in ("people", "strong/pets", "later")]
+    for bucket in buckets[:2]:
+        bucket.overwrite_many({"ann/1": b"old", "bob/1": b"old"})
+    prefix = {command: ("--prefix", "ann")}
+    assert dyn_cli("backup", "monday", *prefix.get("backup", ())).status == 0
+    for bucket in buckets:
+        bucket.overwrite_many({"ann/2": b"new", "bob/2": b"new"})
+    ran = dyn_cli("restore", "monday", "--replace", "--force", *prefix.get("restore", ()))
+    assert ran.status == 0
+    assert re.search(r"not in the backup +3 ", ran.err)
+    kept = ["ann/1", "bob/1", "bob/2"]
+    assert [sorted(bucket.scan()) for bucket in buckets] == [kept, kept, ["bob/2"]]
+
+
+def test_locks_are_neither_saved_nor_broken(dyn_cli, store):
+    store.bucket("people").put("ann", b"old")
+    with store.lock("backup"):
+        assert dyn_cli("backup", "monday").status == 0
+    with store.lock("restore") as lease:
+        assert dyn_cli("restore", "monday", "--replace", "--force").status == 0
+        lease.renew()
+    with store.lock("backup", wait=0):
+        pass
 
 
 def test_nothing_found_is_no_success(backup, dyn_cli):
