@@ -280,6 +280,9 @@ class _Match:
 
 def _check(view: ClusterView, asked: Find, properties: BucketProperties) -> None:
     """Refuse what cannot be found, with what makes it possible."""
+    # More would pass for a prefix that its user may read, and lead into the entries of any key.
+    if asked.bucket.find(SEPARATOR) != len(asked.bucket) - 1:
+        raise InvalidRequest("a find names a whole bucket: its name, and a byte 0")
     if asked.field.startswith(HEADER_INDEX) or asked.field in indexed_fields(properties).names:
         return
     bucket = asked.bucket.rstrip(SEPARATOR).decode(errors="replace")

@@ -340,8 +340,9 @@ class Proposals:
             return replace(written, is_read=True, refusal=refusal)
         if record.has_write(write.write_id):
             return self._repeated(self._unchanged(key, held, record, ballot), write)
-        # As in any bucket, a write is later than the time of its context.
-        later = Context(timestamp=seen.timestamp) if seen.timestamp > record.timestamp() else None
+        later = None
+        if seen.timestamp > record.timestamp():  # A write is later than its context, as elsewhere.
+            later = replace(record.context(), timestamp=seen.timestamp)
         write = replace(write, context=later, is_last_alone=True, if_unchanged=False)
         return self._records.after(partition, key, held, write, None)
 

@@ -187,11 +187,14 @@ async def test_what_was_restored_stays_where_the_first_nodes_clock_is_ahead(
     async with cluster.store_at("n1") as store:
         bucket = store.bucket(name)
         await bucket.overwrite_many({"changed": b"old", "deleted": b"old"})
+        await bucket.counter("counter").add(5)
         await back_up(place, store)
+        await bucket.counter("counter").add(2)
         await bucket.overwrite("changed", b"new")
         await bucket.delete("deleted")
         await restoration(place, store, replaces=True).restore()
         assert [(await bucket.get(key)).one() for key in ("changed", "deleted")] == [b"old"] * 2
+        assert await bucket.counter("counter").add(1) == 6
 
 
 async def test_strong_buckets_are_restored_key_by_key(cluster, tmp_path):

@@ -10,6 +10,7 @@ import trio
 
 from dynamo_py.errors import InvalidRequest
 from dynamo_py.replica.index_parts import COMPLETE
+from dynamo_py.wire.client.finding import Find
 
 BUCKET = "people"
 CITIES = ["Berlin", "Lima", "Paris", "Rome"]
@@ -241,3 +242,12 @@ async def test_a_field_that_is_named_while_another_is_indexed_has_all_its_entrie
         await wait_indexed(cluster)
         assert ("people", "age") in node.copies.index.parts.parts
         assert await find(store, "age", limit=100) == list(people)
+
+
+async def test_a_find_names_no_part_of_a_bucket(cluster):
+    """Who may read the keys ``home_…`` alone would learn what others have in ``home_city``."""
+    await cluster.start("n1")
+    async with cluster.store_at("n1") as store:
+        await index(store, "city,home_city")
+        with pytest.raises(InvalidRequest, match="whole bucket"):
+            await store._requests.ask(Find(b"people\0home_", "city", b"", b""), timeout_s=5)

@@ -23,6 +23,8 @@ SIZE_MAX = 64 * 1024 * 1024
 """A larger set or hash is not read, since it could not be stored."""
 NO_COUNTERPART = "there is no such type here"
 _END = "end"
+_GONE = -2
+"""What PTTL answers for a key that is not there."""
 _encode = msgspec.msgpack.Encoder().encode
 _COMMANDS = {b"string": "GET", b"set": "SMEMBERS", b"hash": "HGETALL"}
 _NAMES = {b"zset": "sorted set"}
@@ -89,6 +91,8 @@ class RedisServer:
         size_bytes = 0
         for number, key in enumerate(keys):
             kind, size, left_ms = looked_at[3 * number : 3 * number + 3]
+            if size is None or left_ms == _GONE:  # It has expired between these commands.
+                kind = b"none"
             if kind in _COMMANDS and size <= SIZE_MAX:
                 expires_ms = int(time() * 1000) + left_ms if left_ms >= 0 else 0
                 waiting.append((key, kind, expires_ms))
