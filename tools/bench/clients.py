@@ -65,9 +65,12 @@ class Tree:
         """Have the next load made."""
         before_s = sum(map(cpu_s, self._pids))
         done = await self.programs[way].run(*LOADS[load], warm_up_s=WARM_UP_S, seconds=seconds)
-        servers_us = (sum(map(cpu_s, self._pids)) - before_s) / done.ended * 1e6
+        servers_s = sum(map(cpu_s, self._pids)) - before_s
         if done.failed:
             raise click.ClickException(f"{way}, {load}: {done.failed} failed: {done.failure}")
+        if not done.operations:
+            raise click.ClickException(f"{way}, {load}: no request ended within a turn")
+        servers_us = servers_s / done.ended * 1e6
         client_us, wall_us = (s / done.operations * 1e6 for s in (done.cpu_s, done.seconds))
         cost = Cost(client_us + servers_us, client_us, servers_us, wall_us)
         self.found[way, load].append(cost)

@@ -1,13 +1,17 @@
 """`python -m bench.strong`: puts and gets of a strong bucket beside those of an ordinary one.
 
-Both buckets are in one cluster of three nodes, and the same load goes to one after the other.
+Both buckets are in one cluster of three nodes, and the same load goes to one after the other. Then
+many clients change one strong key, beside one that puts alone.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Awaitable, Callable
+from statistics import median
 
 import click
+import trio
 
 from bench.ratios import ratios
 from dyn_cli.bench.measuring import measure
@@ -16,9 +20,43 @@ from dyn_cli.bench.results import Row
 from dyn_cli.bench.servers import servers_of
 from dyn_cli.bench.workloads import WORKLOADS
 from dyn_cli.dev.temporary import temporary_cluster, until_signal
+from dynamo_py.client.bucket import Store
+from dynamo_py.client.connecting import connect
 from dynamo_py.net.event_loop import run_alone
+from dynamo_py.runtime.lifetimes import in_parallel
 
 BUCKETS = ("bench", "strong/bench")
+CLIENTS = 16
+"""So many change one key."""
+
+
+async def per_second(call: Callable[[], Awaitable[object]], clients: int, seconds: float) -> float:
+    """How many calls end in a second, each of so many clients making one after the other."""
+    calls, began_s = 0, trio.current_time()
+
+    async def call_in_turn() -> None:
+        nonlocal calls
+        while trio.current_time() < began_s + seconds:
+            await call()
+            calls += 1
+
+    await in_parallel(call_in_turn, clients)
+    return calls / (trio.current_time() - began_s)
+
+
+async def compare_one_key(store: Store, turns: int, seconds: float) -> None:
+    """Print the changes that many clients make to one key, by the puts of one."""
+    bucket = store.bucket("strong/one", codec="json")
+    changes: dict[str, Callable[[], Awaitable[object]]] = {
+        "update": lambda: bucket.update("value", lambda number: (number or 0) + 1),
+        "add": lambda: bucket.counter("counter").add(1),
+    }
+    for name, change in changes.items():
+        found = []
+        for _ in range(turns):
+            alone = await per_second(lambda: bucket.overwrite("alone", 1), 1, seconds)
+            found.append(await per_second(change, CLIENTS, seconds) / alone)
+        click.echo(f"{name} of one key by {CLIENTS}: {median(found):.2f} times the puts of one")
 
 
 async def compare(turns: int, in_flight: int, seconds: float) -> None:
@@ -41,8 +79,10 @@ async def compare(turns: int, in_flight: int, seconds: float) -> None:
                     rows[bucket] = await measure(plan, cluster.addresses, servers_of(cluster))
                 ordinary, strong = (rows[bucket] for bucket in BUCKETS)
                 found[name].append((ordinary, strong))
-    for name, pairs in found.items():
-        click.echo(ratios(name, pairs))
+        for name, pairs in found.items():
+            click.echo(ratios(name, pairs))
+        async with connect(*cluster.addresses) as store:
+            await compare_one_key(store, turns, seconds)
 
 
 @click.command()
