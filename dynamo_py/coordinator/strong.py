@@ -30,7 +30,13 @@ from dynamo_py.coordinator.get import GetCoordinator, GetRequest
 from dynamo_py.coordinator.peers import PlacementChanged
 from dynamo_py.coordinator.put import PutCoordinator, PutGroup, PutRequest
 from dynamo_py.coordinator.quorum import Needs, majority
-from dynamo_py.errors import ConditionFailed, DynamoError, NodeUnavailable, StorageError
+from dynamo_py.errors import (
+    ConditionFailed,
+    DeadlineExceeded,
+    DynamoError,
+    NodeUnavailable,
+    StorageError,
+)
 from dynamo_py.net.signal import AwaitedReply
 from dynamo_py.replica.proposals import Proposals, is_behind
 from dynamo_py.replica.replica import Place, Replica
@@ -134,10 +140,13 @@ class StrongCoordinator:
             raise PlacementChanged
         if self._is_readable(request, ballot):
             return found
+        wait_s = deadline - self._monotonic()
+        if wait_s <= 0:  # Its client may have been told since that it has not happened.
+            raise DeadlineExceeded("the time was up before it was proposed", outcome="not_applied")
         reply = AwaitedReply()
         write = replace(request.write, is_newest=True)
         put = _under(ballot, request._replace(write=write, answer=reply))
-        self._puts.begin(view, [put], wait_s=max(0.0, deadline - self._monotonic()))
+        self._puts.begin(view, [put], wait_s=wait_s)
         return await reply.wait()
 
     async def settle(self, get: Callable[[bytes], Awaitable[object]]) -> None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from functools import partial
 
 import pytest
 import trio
@@ -18,7 +19,7 @@ from dynamo_py.errors import ConditionFailed, DynamoError, Locked, QuorumNotMet
 from dynamo_py.node.node import Node
 from dynamo_py.storage.engine import Space
 from dynamo_py.testing import Simulation
-from dynamo_py.wire.client.values import Get, Quorum
+from dynamo_py.wire.client.values import Get, Put, Quorum
 from dynamo_py.wire.keys import routing_key
 
 SEATS = "strong/seats"
@@ -69,6 +70,31 @@ def test_what_a_get_does_not_show_never_happens() -> None:
         seen = await seats.get(key)
         await seats.put(key, b"eve", context=seen)
         assert (await seats.get(key)).one() == b"eve"
+
+    Simulation(nodes=3).run(main)
+
+
+def test_a_put_is_not_proposed_once_its_time_is_up() -> None:
+    """Its coordinator stood still after it had read the key."""
+
+    async def main(sim: Simulation) -> None:
+        seats = sim.store.bucket(SEATS)
+        (key,) = keys_of(sim, 1)
+        strong, held_up = sim.nodes[1].handlers.coordinator.strong, []
+
+        def get_late(request, ballot):
+            del strong._get
+            get = strong._get(request, ballot)
+            return get._replace(answer=lambda found: held_up.append(partial(get.answer, found)))
+
+        strong._get = get_late
+        put = Put(routing_key(SEATS, key), b"bob", b"", bytes(16), 0, Quorum(), 0)
+        sim.nodes[1].requests.begin(put, timeout_s=LATE_S, user=None, on_reply=lambda reply: None)
+        await trio.sleep(LATE_S)
+        assert not await seats.get(key)
+        held_up.pop()()
+        await trio.sleep(3 * SETTLE_S)
+        assert not await seats.get(key)
 
     Simulation(nodes=3).run(main)
 
