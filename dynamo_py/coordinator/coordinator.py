@@ -134,7 +134,11 @@ class Coordinator:
                 around.clock.monotonic,
             )
         self._scans = ScanCoordinator(
-            around.peers, around.clock, hedge_s=config.coordinator.hedge_s, pace=around.pace
+            around.peers,
+            around.clock,
+            hedge_s=config.coordinator.hedge_s,
+            pace=around.pace,
+            phases=around.phases,
         )
 
     @property

@@ -27,7 +27,7 @@ from dynamo_py.coordinator.hedging import Hedging
 from dynamo_py.coordinator.peers import Peers, PlacementChanged
 from dynamo_py.coordinator.quorum import Needs, because_of, missing_nodes, needs_of_get
 from dynamo_py.errors import DynamoError, InvalidRequest, QuorumNotMet
-from dynamo_py.runtime.environment import Clock
+from dynamo_py.runtime.environment import Clock, NoPhases, Phases
 from dynamo_py.storage.engine import KeyRange
 from dynamo_py.wire.client.buckets import is_strong
 from dynamo_py.wire.client.values import Scan, ScanPage
@@ -73,8 +73,10 @@ class _Pages:
         hedging: Hedging,
         monotonic: Callable[[], float],
         *,
+        phases: Phases,
         wait_s: float,
     ) -> None:
+        self._phases = phases
         self._latencies = hedging.latencies
         self._monotonic = monotonic
         self._peers = peers
@@ -94,22 +96,26 @@ class _Pages:
         """Ask as many replicas as votes are missing, and decide if no more can be gained."""
         if self.decided.is_set():
             return
-        while self._to_ask and self.votes + self._waiting < self._required:
-            self._ask_next()
+        self._ask(max(0, self._required - self.votes - self._waiting))
         if self.votes >= self._required or not self._waiting or self.placement_changed:
             self.decided.set()
 
     def ask_all(self) -> None:
         """Ask every replica that is left: some are slow."""
-        while self._to_ask and not self.decided.is_set():
-            self._ask_next()
+        if not self.decided.is_set():
+            self._ask(len(self._to_ask))
 
-    def _ask_next(self) -> None:
-        self._waiting += 1
-        node, began = self._to_ask.pop(0), self._monotonic()
-        self._latencies.begin(node, began)
-        on_reply = partial(self._on_reply, node, began)
-        self._peers.ask(self._view, node, self._message, wait_s=self._wait_s, on_reply=on_reply)
+    def _ask(self, count: int) -> None:
+        """Ask the next replicas, this node last: the others read while it does."""
+        nodes, self._to_ask = self._to_ask[:count], self._to_ask[count:]
+        self._waiting += len(nodes)
+        for node in sorted(nodes, key=self._view.me.__eq__):
+            if node == self._view.me:
+                self._phases.send_now()
+            began = self._monotonic()
+            self._latencies.begin(node, began)
+            on_reply = partial(self._on_reply, node, began)
+            self._peers.ask(self._view, node, self._message, wait_s=self._wait_s, on_reply=on_reply)
 
     def _on_reply(self, node: bytes, began: float, reply: Message | DynamoError) -> None:
         is_answered = not isinstance(reply, DynamoError)
@@ -127,13 +133,20 @@ class ScanCoordinator:
     """Coordinates the scans that reach one node."""
 
     def __init__(
-        self, peers: Peers, clock: Clock, *, hedge_s: float, pace: Pace | None = None
+        self,
+        peers: Peers,
+        clock: Clock,
+        *,
+        hedge_s: float,
+        pace: Pace | None = None,
+        phases: Callable[[], Phases] = NoPhases,
     ) -> None:
         """After ``hedge_s`` seconds without enough answers all primaries are asked.
 
         ``pace`` is for pages that are read as background work.
         """
         self._pace = pace
+        self._phases = phases
         self._peers = peers
         self.hedging = Hedging(hedge_s)
         self._monotonic = clock.monotonic
@@ -242,7 +255,14 @@ class ScanCoordinator:
             reverse=scan.reverse,
         )
         pages = _Pages(
-            self._peers, view, message, required, self.hedging, self._monotonic, wait_s=wait_s
+            self._peers,
+            view,
+            message,
+            required,
+            self.hedging,
+            self._monotonic,
+            phases=self._phases(),
+            wait_s=wait_s,
         )
         pages.ask_lacking()
         with trio.move_on_after(min(self.hedging.hedge_s, wait_s)):

@@ -161,7 +161,7 @@ async def test_only_the_first_pages_wait_for_a_silent_replica(world, autojump_cl
 async def test_no_more_copies_are_asked_than_are_needed(world, autojump_clock):
     world[0].page = world[1].page = rows(world, [b"a"])
     await scan(world)
-    assert [asked.node for asked in world.peers.of(GetPage)] == [0, 1]
+    assert [asked.node for asked in world.peers.of(GetPage)] == [1, 0], "this node's own last"
 
 
 async def test_a_scan_asks_the_next_replica_at_once_when_one_fails(world, autojump_clock):
@@ -221,7 +221,7 @@ class TwoReplicas:
         """Keys of which the second replica has a tombstone."""
         self.limits = limits
         self.route = lambda partition: SimpleNamespace(primaries=(0, 1), nearest_first=(0, 1))
-        self.up = {0, 1}
+        self.me, self.up = 0, {0, 1}
         self.placement = SimpleNamespace(digest=lambda partition: 1)
         self.ring = SimpleNamespace(partitions=1)
         self.buckets = NO_BUCKETS

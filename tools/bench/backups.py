@@ -36,6 +36,8 @@ from dyn_cli.dev.temporary import temporary_cluster, until_signal
 
 RATE_PER_S = 200.0
 """Gets and puts of others, while backups are taken."""
+START_S = 0.6
+"""About how long a command takes before it does anything. None is killed earlier."""
 SAMPLE = 2000
 """The records that they choose from. Each is read before a turn."""
 IDLE_CORES = 0.1
@@ -122,7 +124,7 @@ async def compare(records: int, value_bytes: int, nodes: int, kills: int, turns:
     generator = random.Random(1)
 
     async def run_killed(command: Sequence[str], cluster: DevCluster, within_s: float) -> None:
-        moments = [generator.uniform(0.5, max(1.0, within_s)) for _ in range(kills)]
+        moments = [START_S + generator.uniform(0, 2 * within_s / kills) for _ in range(kills)]
         await until_idle(cluster)
         taken = await trio.to_thread.run_sync(run, command, cluster, moments)
         _show(command[0], taken, loaded)
