@@ -34,6 +34,7 @@ from dynamo_py.backup.format import (
     row_of,
 )
 from dynamo_py.backup.places import BackupPlace, read_document, write
+from dynamo_py.backup.reading import read_manifest
 from dynamo_py.client.requests import Requests, ask_for
 from dynamo_py.client.whole_buckets import RecordPages
 from dynamo_py.errors import DynamoError
@@ -116,6 +117,9 @@ class Backup:
             await ask_for(self._requests, scan, timeout_s=self._wait_s)
         with self._place.writing():
             begun = self._begin()
+            if MANIFEST in self._place.names():  # The last run was ended at its last step.
+                self._remove_state()
+                return read_manifest(self._place)
             pages, arriving = trio.open_memory_channel[_Page](0)
             async with background() as nursery:
                 nursery.start_soon(self._read_all, pages, begun.partitions)
@@ -130,7 +134,7 @@ class Backup:
         """Begin in an empty folder, or go on with what an earlier run has left."""
         names = self._place.names()
         partitions, source = self._requests.partitions, self._source
-        if MANIFEST in names:
+        if MANIFEST in names and UNFINISHED not in names:
             raise BackupError("there is a finished backup here: name another folder")
         if UNFINISHED not in names:
             if names:
@@ -149,6 +153,8 @@ class Backup:
                 "the unfinished backup here is of other buckets, or another prefix: name another"
                 " folder"
             )
+        if MANIFEST in names:
+            return begun
         for name in names:
             if name.endswith(".part.json"):
                 part = read_document(self._place, name, Receipt)
@@ -178,10 +184,14 @@ class Backup:
             self._pages.is_degraded,
         )
         write(self._place, MANIFEST, document(manifest))
-        for name in self._place.names():
-            if name.endswith(".part.json") or name == UNFINISHED:
-                self._place.remove(name)
+        self._remove_state()
         return manifest
+
+    def _remove_state(self) -> None:
+        for name in self._place.names():
+            if name.endswith(".part.json"):
+                self._place.remove(name)
+        self._place.remove(UNFINISHED)
 
     # --- reading ----------------------------------------------------------------------------------
 

@@ -269,6 +269,30 @@ async def test_an_interrupted_backup_and_restoration_go_on(make_cluster, tmp_pat
         assert (await restoration(place, store).survey()) == {SAME: len(KEYS)}
 
 
+async def test_a_backup_that_was_interrupted_after_its_manifest_is_completed(
+    cluster, tmp_path, monkeypatch
+):
+    place, removed = Folder(tmp_path / "backup"), []
+
+    def remove_one(name: str) -> None:
+        if removed:
+            raise InterruptedError
+        removed.append(Folder.remove(place, name))
+
+    await cluster.start("n1")
+    async with cluster.store_at("n1") as store:
+        await store.bucket("plain").put("key", b"value")
+        with monkeypatch.context() as patch:
+            patch.setattr(place, "remove", remove_one)
+            with pytest.raises(InterruptedError):
+                await back_up(place, store)
+        manifest = await back_up(place, store)
+        assert manifest.keys == {"plain": 1}
+        assert not any(faults_in(place, manifest))
+        with pytest.raises(WrongState, match="finished backup"):
+            await back_up(place, store)
+
+
 async def test_a_client_that_knew_fewer_nodes_restores_into_all(make_cluster, tmp_path):
     cluster, place = make_cluster(), Folder(tmp_path / "backup")
     await cluster.start("n1")

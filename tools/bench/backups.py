@@ -33,6 +33,7 @@ from dyn_cli.bench.servers import cpu_s, servers_of
 from dyn_cli.bench.workloads import WORKLOADS
 from dyn_cli.dev.cluster import DevCluster
 from dyn_cli.dev.temporary import temporary_cluster, until_signal
+from dyn_cli.failures import Status
 
 RATE_PER_S = 200.0
 """Gets and puts of others, while backups are taken."""
@@ -65,11 +66,12 @@ def run(arguments: Sequence[str], cluster: DevCluster, kill_after_s: Sequence[fl
             except subprocess.TimeoutExpired:
                 os.kill(process.pid, signal.SIGKILL)
         if process.returncode is None:
-            _, status, used = os.wait4(process.pid, 0)
+            _, ended, used = os.wait4(process.pid, 0)
+            status = os.waitstatus_to_exitcode(ended)
             memory_mb = max(memory_mb, used.ru_maxrss / 1024)
         else:  # It ended before it was to be killed.
             status, kill_s = process.returncode, None
-        if not status:
+        if not status or (status == Status.REFUSED and runs > 1):  # It was killed once it was done.
             break
         if kill_s is None:
             raise SystemExit(f"dyn-cli {' '.join(arguments)} has failed")
