@@ -109,6 +109,7 @@ class Restoration:
         progress = self._earlier() or RestoreProgress(
             self._requests.write_id(), await self._now() if self._replaces else 0
         )
+        self._note(progress)  # Before the first write: the next run finds keys there.
         self._outcomes = Counter(progress.outcomes)
         for file in self._files():
             if file.name not in progress.files:

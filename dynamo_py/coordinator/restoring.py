@@ -172,7 +172,7 @@ class Restorer:
                 saved.key,
                 value.value,
                 encode_context(_seen(record, message.since)),
-                saved.write_id,
+                _write_id(saved.write_id, 0, record),
                 0,
                 Quorum(),
                 message.ring,
@@ -227,7 +227,7 @@ def _write(write_id: bytes, wanted: list[SavedValue], held: Record, since: int) 
         Write(
             seen,
             value.value,
-            _write_id(write_id, number),
+            _write_id(write_id, number, held),
             False,
             value.expires_ms,
             fields=value.fields,
@@ -251,11 +251,16 @@ def _alive(values: list[SavedValue], now_ms: int) -> list[SavedValue]:
     return [value for value in values if not 0 < value.expires_ms <= now_ms]
 
 
-def _write_id(write_id: bytes, number: int) -> bytes:
-    """The id of one sibling's write. The first has that of its key: most keys have no other."""
-    if not number:
-        return write_id
-    return blake2b(write_id, digest_size=16, salt=number.to_bytes(4, "big")).digest()
+def _write_id(write_id: bytes, number: int, held: Record) -> bytes:
+    """The id of one sibling's write. The first has that of its key: most keys have no other.
+
+    An id that ``held`` knows would be taken for a repetition, though that value was deleted since.
+    """
+    salt = number.to_bytes(4, "big")
+    found = blake2b(write_id, digest_size=16, salt=salt).digest() if number else write_id
+    while held.has_write(found):
+        found = blake2b(found, digest_size=16, person=b"again").digest()
+    return found
 
 
 def _saved(sibling: Sibling) -> SavedValue:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from pathlib import Path
 from shutil import copytree
@@ -291,6 +292,33 @@ async def test_a_backup_that_was_interrupted_after_its_manifest_is_completed(
         assert not any(faults_in(place, manifest))
         with pytest.raises(WrongState, match="finished backup"):
             await back_up(place, store)
+
+
+@pytest.mark.parametrize("name", ["plain", "strong/seats"])
+async def test_a_restoration_that_was_interrupted_in_its_first_file_goes_on(
+    cluster, tmp_path, monkeypatch, name
+):
+    monkeypatch.setattr(taking, "FILE_S", math.inf)
+
+    async def send_and_end(*args, **named) -> None:
+        await send(*args, **named)
+        raise InterruptedError
+
+    place = Folder(tmp_path / "backup")
+    await cluster.start("n1")
+    async with cluster.store_at("n1") as store:
+        bucket = store.bucket(name)
+        await bucket.overwrite_many(dict.fromkeys(KEYS, b"value"))
+        await back_up(place, store)
+        await store.admin.drop_bucket(name)
+        first = restoration(place, store)
+        send, first._send = first._send, send_and_end
+        with pytest.raises(InterruptedError):
+            await first.restore()
+        await bucket.delete(KEYS[0])  # Its tombstone knows the write that has restored it.
+        assert await restoration(place, store).is_going_on()
+        assert await restoration(place, store).restore() == {RESTORED: 1, SAME: len(KEYS) - 1}
+        assert (await bucket.get(KEYS[0])).one() == b"value"
 
 
 async def test_a_client_that_knew_fewer_nodes_restores_into_all(make_cluster, tmp_path):

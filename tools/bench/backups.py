@@ -71,7 +71,9 @@ def run(arguments: Sequence[str], cluster: DevCluster, kill_after_s: Sequence[fl
             memory_mb = max(memory_mb, used.ru_maxrss / 1024)
         else:  # It ended before it was to be killed.
             status, kill_s = process.returncode, None
-        if not status or (status == Status.REFUSED and runs > 1):  # It was killed once it was done.
+        # One that was killed once it was done does not write over what it has made.
+        is_there = status == Status.REFUSED and runs > 1 and arguments[0] in ("backup", "export")
+        if not status or is_there:
             break
         if kill_s is None:
             raise SystemExit(f"dyn-cli {' '.join(arguments)} has failed")
