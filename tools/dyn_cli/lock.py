@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -50,7 +51,7 @@ def _ttl(text: str) -> float:
 
 
 def _wait(text: str) -> float:
-    return 0.0 if text == "0" else seconds(text)
+    return 0.0 if re.fullmatch(r"0+(\.0*)?", text) else seconds(text)
 
 
 @command("lock")
@@ -65,10 +66,11 @@ def _wait(text: str) -> float:
 @click.option(
     "--wait",
     type=Type("seconds", _wait),
-    default=10.0,
-    help="How long to wait for the lock; 0: try once.",
+    help="How long to wait for the lock; 0: try once.  [default: a little longer than --ttl]",
 )
-def lock(settings: Settings, name: str, program: Sequence[str], ttl: float, wait: float) -> int:
+def lock(
+    settings: Settings, name: str, program: Sequence[str], ttl: float, wait: float | None
+) -> int:
     """Run a command under a lock, one at a time.
 
     The exit status is that of the command, and 5 if the lock was not free or was lost. The command
@@ -80,8 +82,11 @@ def lock(settings: Settings, name: str, program: Sequence[str], ttl: float, wait
       dyn-cli lock nightly -- ./report.sh --all
       dyn-cli lock nightly --wait 0 -- sh -c 'echo $DYN_LOCK_TOKEN'
     """
+    from dynamo_py.client.locks import DRIFT, POLL_S_MAX
     from dynamo_py.sync import connect
 
+    if wait is None:  # With less, no run would ever take over from one that has died.
+        wait = ttl * (1 + DRIFT) + 4 * POLL_S_MAX
     wait = min(wait, settings.timeout_s or math.inf)
     with connect(*settings.nodes) as store, store.lock(name, ttl=ttl, wait=wait) as lease:
         return Program(program, lease, ttl_s=ttl).run()

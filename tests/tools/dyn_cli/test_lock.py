@@ -5,12 +5,15 @@ from __future__ import annotations
 import os
 import signal
 import time
+from contextlib import nullcontext
+from unittest.mock import MagicMock
 
 import pytest
 
 from dyn_cli.failures import Refused
 from dyn_cli.lock import Program
 from dyn_cli.main import run
+from dynamo_py.client.locks import DRIFT, POLL_S_MAX
 from dynamo_py.errors import LockLost
 
 
@@ -37,6 +40,14 @@ class FakeLease:
 
 def status_of(*program: str, ttl_s: float = 1000.0, renewals: int = 1) -> int:
     return Program(program, FakeLease(ttl_s=ttl_s, renewals=renewals), ttl_s=ttl_s).run()
+
+
+def test_by_default_it_waits_long_enough_to_take_over_from_a_dead_holder(monkeypatch):
+    store = MagicMock()
+    store.lock.return_value = nullcontext(FakeLease(ttl_s=600))
+    monkeypatch.setattr("dynamo_py.sync.connect", lambda *nodes: nullcontext(store))
+    assert run(["lock", "nightly", "--ttl", "600", "--", "true"]) == 0
+    assert store.lock.call_args.kwargs["wait"] > 600 * (1 + DRIFT) + POLL_S_MAX
 
 
 def test_a_command_gets_the_token_and_gives_its_status():
