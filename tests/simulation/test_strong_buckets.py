@@ -404,6 +404,7 @@ def test_a_promise_counts_in_the_round_that_asked_for_it() -> None:
         await seats.overwrite(key, b"bob")
         sim.crash(1)
         sim.heal()
+        sim.split([1], [2, 3])  # What node 1 has sent to node 2 does not arrive either.
         sim.network.slow({("n3", "n2"): 0.1})
         get = Get(routing, Quorum(), 0, None)
         coordinator = sim.nodes[2].handlers.coordinator
