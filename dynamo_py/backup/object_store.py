@@ -49,7 +49,7 @@ class ObjectStore:
             raise BackupError(f"{url} names no place: write it as s3://BUCKET/NAME")
 
     def names(self) -> list[str]:
-        """As `Place.names`."""
+        """As `BackupPlace.names`."""
         self._files.invalidate_cache()
         try:
             with _as_os_errors(self._url):
@@ -60,7 +60,7 @@ class ObjectStore:
         return sorted(name for name in names if name != MARKER)
 
     def open(self, name: str) -> IO[bytes]:
-        """As `Place.open`. Loads all of the file first: no connection waits for its reader."""
+        """As `BackupPlace.open`. Loads all of it first: no connection waits for its reader."""
         file = self.new_file()
         try:
             with _as_os_errors(f"{self._url}/{name}"):
@@ -75,19 +75,19 @@ class ObjectStore:
         return tempfile.NamedTemporaryFile()
 
     def store(self, made: IO[bytes], name: str) -> None:
-        """As `Place.store`."""
+        """As `BackupPlace.store`."""
         made.flush()
         with _as_os_errors(f"{self._url}/{name}"):
             self._files.put_file(made.name, f"{self._path}/{name}")
 
     def remove(self, name: str) -> None:
-        """As `Place.remove`."""
+        """As `BackupPlace.remove`."""
         with suppress(FileNotFoundError), _as_os_errors(f"{self._url}/{name}"):
             self._files.rm_file(f"{self._path}/{name}")
 
     @contextmanager
     def writing(self) -> Iterator[None]:
-        """As `Place.writing`, by a marker that its owner renews."""
+        """As `BackupPlace.writing`, by a marker that its owner renews."""
         with _as_os_errors(self._url):
             self._files.makedirs(self._path, exist_ok=True)
         marker = f"{self._path}/{MARKER}"
