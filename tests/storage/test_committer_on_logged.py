@@ -24,7 +24,7 @@ import os, sys, trio
 from dynamo_py.runtime.environment import by_thread
 from dynamo_py.net.uring import syncing_by_uring
 from dynamo_py.storage.committer import Committer
-from dynamo_py.storage.engine import Change, Space
+from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.storage.logged import LoggedEngine
 
 async def main(sync_file):
@@ -40,7 +40,7 @@ async def main(sync_file):
                 assert error is None, error
                 os.write(1, key + b"\\n")
                 done.set()
-            change = Change(Space.RECORDS, number % 64, key, key * (number % 40 + 1))
+            change = RowChange(Space.RECORDS, number % 64, key, key * (number % 40 + 1))
             committer.submit([change], on_commit)
             await done.wait()
 
