@@ -10,7 +10,13 @@ from msgspec.structs import replace
 
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.in_flight import InFlight
-from dynamo_py.errors import DeadlineExceeded, NodeUnavailable, ProtocolError, StorageError
+from dynamo_py.errors import (
+    DeadlineExceeded,
+    DynamoError,
+    NodeUnavailable,
+    ProtocolError,
+    StorageError,
+)
 from dynamo_py.net.links import Links
 from dynamo_py.wire.client.values import Fetched, Get, Put, Stored
 from dynamo_py.wire.messages import Message
@@ -63,6 +69,10 @@ class Forwarding:
                 self._in_flight.note_answer(node, error)
                 (silent if error.outcome == "unknown" else unreached).append(node)
                 continue
+            except DynamoError as error:
+                if silent and isinstance(first, Put):  # One of them may have carried it out.
+                    error.outcome = "unknown"
+                raise
             if not isinstance(reply, Stored if isinstance(first, Put) else Fetched):
                 kind, asked = type(reply).__name__, type(first).__name__.lower()
                 raise ProtocolError(f"a {asked} was answered by a {kind}", outcome="unknown")

@@ -396,6 +396,16 @@ async def test_a_put_that_fails_after_a_silent_forwarding_has_an_unknown_outcome
     assert caught.value.outcome == outcome
 
 
+@pytest.mark.parametrize(("first", "outcome"), [(LOST, "unknown"), (REFUSED, "not_applied")])
+async def test_a_refusal_by_the_next_primary_does_not_speak_for_a_silent_one(
+    outsider, first, outcome, autojump_clock
+):
+    outsider.links.answers.update({0: first, 1: Overloaded("too much")})
+    with pytest.raises(Overloaded) as caught:
+        await outsider.put()
+    assert caught.value.outcome == outcome
+
+
 @pytest.mark.parametrize(("first", "doubted"), [(LOST, 1), (REFUSED, 0)])
 async def test_a_node_that_may_have_an_unread_forwarded_put_is_noted(
     outsider, first, doubted, autojump_clock
