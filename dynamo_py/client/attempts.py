@@ -39,7 +39,7 @@ _INFORMATIVE = (QuorumNotMet, StorageError, Overloaded, DeadlineExceeded, NodeUn
 """The most informative kind first: "two of three replicas are gone" before "this one refused"."""
 
 
-def repeated(message: Message, attempt: int, age_s: float) -> Message:
+def as_attempt(message: Message, attempt: int, age_s: float) -> Message:
     """``message`` marked as a repetition of attempts that may have been carried out."""
     if isinstance(message, Put | OverwriteMany):
         return msgspec.structs.replace(message, attempt=attempt, age_ms=math.ceil(age_s * 1000))

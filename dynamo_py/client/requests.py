@@ -17,10 +17,10 @@ from dynamo_py.client.arguments import OPEN, ClientSecurity
 from dynamo_py.client.attempts import (
     CHANGING,
     are_final,
+    as_attempt,
     final_error,
     more_informative,
     no_node_answered,
-    repeated,
 )
 from dynamo_py.client.copies import FirstTwoEqual
 from dynamo_py.client.node_stats import NodeStats
@@ -431,7 +431,7 @@ class RemoteRequests:
                         await self._ask_room(address, size_bytes, wait_s)
                         now = self.monotonic()
                         wait_s = deadline - now  # It is not cut off to be sent to another node.
-                    its_attempt = repeated(message, attempt, now - begun) if attempt else message
+                    its_attempt = as_attempt(message, attempt, now - begun) if attempt else message
                     answer = self._answer()
                     self._request(address, its_attempt, wait_s, now, measured, answer)
                     reply = await answer.wait()

@@ -11,8 +11,9 @@ Knows nothing of what the requests mean: `put` and `get` do.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
+from itertools import repeat
 from typing import NamedTuple, Protocol, TypeAlias, TypeVar
 
 from dynamo_py.cluster.view import ClusterView
@@ -20,6 +21,7 @@ from dynamo_py.coordinator.peers import Peers
 from dynamo_py.coordinator.slow_requests import SlowRequests, Timeline
 from dynamo_py.errors import DynamoError
 from dynamo_py.net.link import OnReply
+from dynamo_py.net.signal import Latch
 from dynamo_py.net.timers import Timer, Timers
 from dynamo_py.observability.unexpected_errors import OnUnexpected, refusal
 from dynamo_py.runtime.environment import Clock, NoPhases, Phases
@@ -36,6 +38,29 @@ OnOutcome: TypeAlias = Callable[[Message | DynamoError], None]
 """Called once with a request's outcome. After `PlacementChanged` it has to be begun again."""
 
 _Waiting = list[tuple[ReplicaGets | ReplicaPuts, OnReply]]
+
+
+class Outcomes(dict[int, Message | DynamoError]):
+    """What became of the requests of a batch, by number, for a task that waits for all."""
+
+    def __init__(self, awaited: int) -> None:
+        super().__init__()
+        self._awaited = awaited
+        self._are_complete = Latch()
+
+    def answers(self, numbers: Iterable[int]) -> list[OnOutcome]:
+        """For each of these requests the call that takes its outcome."""
+        return list(map(partial, repeat(self._take), numbers))
+
+    def _take(self, number: int, outcome: Message | DynamoError) -> None:
+        self[number] = outcome
+        if len(self) == self._awaited:
+            self._are_complete.set()
+
+    async def wait(self) -> None:
+        """Wait until all are there."""
+        if self._awaited:
+            await self._are_complete.wait()
 
 
 class Pace(Protocol):

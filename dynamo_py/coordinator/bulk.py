@@ -8,10 +8,8 @@ from __future__ import annotations
 
 import struct
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import partial
+from collections.abc import Iterable, Iterator, Sequence
 from hashlib import blake2b
-from itertools import repeat
 from typing import NamedTuple
 
 import msgspec
@@ -20,9 +18,9 @@ from dynamo_py.causality import NOTHING_SEEN, Context, decode_record, encode_con
 from dynamo_py.cluster.buckets import apply_read_defaults
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.config import VALUE_BYTES_MAX
-from dynamo_py.coordinator.batch import OnOutcome
+from dynamo_py.coordinator.batch import OnOutcome, Outcomes
 from dynamo_py.coordinator.bucket_kinds import check_sorted
-from dynamo_py.coordinator.coordinator import Coordinator, KeyRequest
+from dynamo_py.coordinator.coordinator import ALONE_AT_ONCE, Coordinator
 from dynamo_py.coordinator.peers import PlacementChanged
 from dynamo_py.coordinator.put import PutRequest
 from dynamo_py.coordinator.quorum import needs_of_get
@@ -34,10 +32,9 @@ from dynamo_py.errors import (
     StorageError,
     without_frames,
 )
-from dynamo_py.net.signal import Latch
 from dynamo_py.replica.writes import Write
 from dynamo_py.ring import is_sorted, partition_of, position_of
-from dynamo_py.runtime.lifetimes import in_parallel
+from dynamo_py.runtime.lifetimes import for_each
 from dynamo_py.wire.client.buckets import is_strong
 from dynamo_py.wire.client.values import (
     VALUES_MAX,
@@ -56,9 +53,6 @@ from dynamo_py.wire.failures import to_message
 from dynamo_py.wire.keys import SEPARATOR, split_routing_key
 from dynamo_py.wire.messages import Message
 
-ALONE_AT_ONCE = 16
-"""How many values that cannot go with others are written at once."""
-
 Outcome = Message | DynamoError
 
 
@@ -69,29 +63,6 @@ class _Portion(NamedTuple):
     put: Put
     """That of the first of them."""
     numbers: list[int]
-
-
-class Outcomes(dict[int, Outcome]):
-    """What became of some requests, by number."""
-
-    def __init__(self, awaited: int) -> None:
-        super().__init__()
-        self._awaited = awaited
-        self._are_complete = Latch()
-
-    def answers(self, numbers: Iterable[int]) -> list[OnOutcome]:
-        """For each of these requests the call that takes its outcome."""
-        return list(map(partial, repeat(self._take), numbers))
-
-    def _take(self, number: int, outcome: Outcome) -> None:
-        self[number] = outcome
-        if len(self) == self._awaited:
-            self._are_complete.set()
-
-    async def wait(self) -> None:
-        """Wait until all are there."""
-        if self._awaited:
-            await self._are_complete.wait()
 
 
 def raise_if_refused(outcomes: Iterable[object]) -> None:
@@ -111,9 +82,8 @@ def raise_if_refused(outcomes: Iterable[object]) -> None:
 class BulkWriter:
     """Carries out `OverwriteMany`, and deletes the pages of scans."""
 
-    def __init__(self, coordinator: Coordinator, monotonic: Callable[[], float]) -> None:
+    def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
-        self._monotonic = monotonic
         self._deletes = 0
         """How many pages of keys were deleted."""
 
@@ -127,7 +97,7 @@ class BulkWriter:
             raise InvalidRequest(f"{len(values)} values at once: at most {VALUES_MAX}")
         portions = list(_portions(self._coordinator.view, message))
         found = await self._read(message, portions, deadline)
-        if self._monotonic() >= deadline:
+        if not self._coordinator.left_s(deadline):
             raise DeadlineExceeded("the time was up before anything was written")
         outcomes = await self._write(message, portions, found, deadline)
         stored: list[Stored | None] = [
@@ -139,17 +109,14 @@ class BulkWriter:
             raise_if_refused(outcomes.values())
         interrupted = {n for n, each in outcomes.items() if isinstance(each, PlacementChanged)}
         alone = [n for n in range(len(values)) if n not in outcomes or n in interrupted]
-        waiting = iter(alone)
 
-        async def overwrite_in_turn() -> None:
-            for number in waiting:
-                # A change of the placement may have left the record on some replica.
-                attempt = message.attempt + (number in interrupted)
-                put = _put(message, values[number], attempt)
-                outcomes[number] = await self._overwrite_alone(put, deadline)
+        async def overwrite_alone(number: int) -> None:
+            # A change of the placement may have left the record on some replica.
+            put = _put(message, values[number], message.attempt + (number in interrupted))
+            outcomes[number] = await self._overwrite_alone(put, deadline)
 
         if alone:
-            await in_parallel(overwrite_in_turn, min(ALONE_AT_ONCE, len(alone)))
+            await for_each(alone, overwrite_alone, at_once=ALONE_AT_ONCE)
         return _answer(outcomes[number] for number in range(len(values)))
 
     async def delete(self, scan: Scan, page: ScanPage, *, deadline: float) -> ScanPage:
@@ -212,8 +179,8 @@ class BulkWriter:
         ]
 
     def _begin(self, puts: Sequence[PutRequest], deadline: float) -> None:
-        wait_s = max(0.0, deadline - self._monotonic())
-        self._coordinator.puts.begin(self._coordinator.view, puts, wait_s=wait_s)
+        coordinator = self._coordinator
+        coordinator.puts.begin(coordinator.view, puts, wait_s=coordinator.left_s(deadline))
 
     def _suffices_alone(self, portion: _Portion) -> bool:
         """Whether this node's own copy is all that a get of these keys asks for."""
@@ -228,22 +195,10 @@ class BulkWriter:
         self, message: OverwriteMany, portions: Sequence[_Portion], deadline: float
     ) -> dict[int, Outcome]:
         """What a quorum has of the keys for which this node's own copy does not suffice."""
-        asked = [
-            (portion.partition, number)
-            for portion in portions
-            if not self._suffices_alone(portion)
-            for number in portion.numbers
-        ]
-        found = Outcomes(len(asked))
-        answers = found.answers(number for _, number in asked)
-        gets = [
-            KeyRequest(partition, Get(message.values[number].key, Quorum(), message.ring), answer)
-            for (partition, number), answer in zip(asked, answers, strict=True)
-        ]
-        if gets:
-            self._coordinator.begin(gets, wait_s=max(0.0, deadline - self._monotonic()))
-        await found.wait()
-        return found
+        asked = [n for each in portions if not self._suffices_alone(each) for n in each.numbers]
+        gets = [Get(message.values[number].key, Quorum(), message.ring) for number in asked]
+        found = await self._coordinator.get_all(gets, deadline=deadline)
+        return dict(zip(asked, found, strict=True))
 
     async def _write(
         self,
@@ -267,8 +222,7 @@ class BulkWriter:
                 puts += self._requests(partition, put, values, contexts, answers)
         self._begin(puts, deadline)
         await written.wait()
-        refused = {n: each for n, each in failed.items() if not isinstance(each, PlacementChanged)}
-        return refused | written
+        return failed | written
 
     async def _overwrite_alone(self, put: Put, deadline: float) -> Outcome:
         try:

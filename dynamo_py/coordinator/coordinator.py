@@ -7,15 +7,17 @@ and scans.
 Gets, and most puts, begin at once, in batches: `Coordinator.begin`. A put that must wait for
 something first has a task, in `Coordinator.carry_out`: one that is forwarded, one that depends on
 what is stored, and one that is not the first attempt of its write, since no dot is issued for a
-write of which a quorum knows an earlier attempt.
+write of which a quorum knows an earlier attempt. That is also the only place where a request is
+begun again that has met another placement.
 """
 
 from __future__ import annotations
 
 import random
 from collections.abc import Callable, Collection, Sequence
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple, TypeAlias, cast
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from dynamo_py.causality import EMPTY, decode_context, decode_record, encode_context
@@ -27,8 +29,8 @@ from dynamo_py.config import (
     CoordinatorConfig,
     NodeConfig,
 )
-from dynamo_py.coordinator.ballots import HeldBallots
-from dynamo_py.coordinator.batch import OnOutcome, Surroundings
+from dynamo_py.coordinator.ballots import Ballot, HeldBallots
+from dynamo_py.coordinator.batch import OnOutcome, Outcomes, Surroundings
 from dynamo_py.coordinator.bucket_kinds import (
     check_scan,
     check_sorted,
@@ -49,12 +51,14 @@ from dynamo_py.errors import (
     NodeUnavailable,
     Outcome,
     WrongState,
+    without_frames,
 )
 from dynamo_py.net.links import Links
 from dynamo_py.net.signal import AwaitedReply
 from dynamo_py.replica.proposals import Proposals
 from dynamo_py.replica.replica import Replica
 from dynamo_py.replica.writes import Write
+from dynamo_py.runtime.lifetimes import for_each
 from dynamo_py.wire.client.values import Copy, Fetched, Get, GetCopy, Put, Quorum, Scan, Stored
 from dynamo_py.wire.keys import split_routing_key
 from dynamo_py.wire.levels import LEVEL_WITH_FIELDS
@@ -63,6 +67,8 @@ from dynamo_py.wire.peer.replicas import ReplicaPut
 
 BEGINNINGS_MAX = 5
 """How often a request is begun while the placement changes under it."""
+ALONE_AT_ONCE = 16
+"""Of many requests that cannot go as a batch, so many are carried out at once."""
 SETTLED_WITHIN_S = 5.0
 """How long a key may take whose proposal was left undecided."""
 
@@ -76,6 +82,17 @@ class KeyRequest(NamedTuple):
     partition: int
     message: Message
     answer: OnOutcome
+
+
+class _Awaited(Struct):
+    """A request that a task waits for, as its last beginning has left it."""
+
+    message: Message
+    deadline: float
+    is_forwarded: bool
+    """Whether this node is to coordinate it if it is a primary, though another comes first."""
+    ballot: Ballot | None = None
+    """Under which it was proposed, in a strong bucket."""
 
 
 class Coordinator:
@@ -260,87 +277,97 @@ class Coordinator:
         ``is_forwarded`` says that another node sent a put on, ``was_begun`` that `begin` has begun
         it already.
         """
-        if isinstance(message, GetOrPut) and message.is_decided:
-            return await self._decide(
-                message, deadline, is_forwarded=is_forwarded, was_begun=was_begun
-            )
-        began_s = self._monotonic()
+        request, began_s = _Awaited(message, deadline, is_forwarded), self._monotonic()
         for earlier in range(was_begun, BEGINNINGS_MAX):
+            if earlier and isinstance(request.message, Put):
+                # That beginning may have left its record on some replica.
+                request.message = repeated(request.message, 1, self._monotonic() - began_s)
+                began_s = self._monotonic()
             try:
-                match message:
-                    case Put():
-                        put = message
-                        if earlier:  # That beginning may have left its record on some replica.
-                            put = repeated(message, earlier, self._monotonic() - began_s)
-                        return await self._put(put, deadline, is_forwarded)
-                    case Scan():
-                        check_scan(message, self._view())
-                        return await self._scans.scan(self._view(), message, deadline=deadline)
-                    case _:
-                        return await self._get(message, deadline)
+                return await self._carry_out_once(request)
             except PlacementChanged:
                 continue
             except DynamoError as error:
-                if earlier and isinstance(message, Put):
-                    error.outcome = "unknown"
-                raise
-        raise NodeUnavailable("the ring is changing: try again")
-
-    async def _get(self, get: Message, deadline: float) -> Message:
-        partition = self.batch_partition(get)
-        assert partition is not None, "a get"
-        reply = AwaitedReply()
-        wait_s = max(0.0, deadline - self._monotonic())
-        self.begin([KeyRequest(partition, get, reply)], wait_s=wait_s)
-        return await reply.wait()
-
-    async def _decide(
-        self, message: GetOrPut, deadline: float, *, is_forwarded: bool, was_begun: bool
-    ) -> Message:
-        """The answer to a get or put of a strong bucket.
-
-        The key's first primary that is up coordinates, or the one that it was forwarded to.
-        """
-        began_s, first, ballot = self._monotonic(), message, None
-        for earlier in range(was_begun, BEGINNINGS_MAX):
-            if earlier and isinstance(first, Put):
-                message = repeated(first, earlier, self._monotonic() - began_s)
-            view = self._view()
-            partition = view.partition_of(message.key)
-            request = self._strong_request(view, partition, message, _ignore)
-            is_here = is_forwarded and view.me in view.route(partition).primaries
-            if not (is_here or _decides(view, partition)):
-                asked = await self._forwarding.ask_primaries(view, partition, message, deadline)
-                if asked.reply is not None:
-                    return asked.reply
-                is_forwarded = True  # No other one has answered.
-                if asked.silent:
-                    first = message = asked.message
-                    request = self._strong_request(view, partition, message, _ignore)
-                if view.me not in view.route(partition).primaries:
-                    raise NodeUnavailable(
-                        "no primary of this key has answered: ask again",
-                        outcome="unknown" if earlier or asked.silent else "not_applied",
-                    )
-            assert self.strong is not None
-            try:
-                ballot = await self.strong.ballots.hold(
-                    partition, deadline=deadline, refused=ballot
-                )
-                return await self.strong.carry_out(view, request, ballot, deadline=deadline)
-            except PlacementChanged:
-                continue
-            except DynamoError as error:
-                if isinstance(message, Put) and message.attempt:
-                    error.outcome = "unknown"
+                if isinstance(request.message, Put) and request.message.attempt:
+                    error.outcome = "unknown"  # An earlier attempt may have been carried out.
                 raise
         outcome: Outcome = "unknown" if isinstance(message, Put) else "not_applied"
         raise NodeUnavailable("the ring is changing: try again", outcome=outcome)
 
+    async def _carry_out_once(self, request: _Awaited) -> Message:
+        view, deadline = self._view(), request.deadline
+        match request.message:
+            case Scan() as scan:
+                check_scan(scan, view)
+                return await self._scans.scan(view, scan, deadline=deadline)
+            case Get() | Put() as message if message.is_decided:
+                return await self._decide(view, message, request)
+            case Put() as put:
+                return await self._put(view, put, deadline, request.is_forwarded)
+            case get:
+                assert isinstance(get, Get)
+                reply = AwaitedReply()
+                asked = KeyRequest(view.partition_of(get.key), get, reply)
+                self.begin([asked], wait_s=self.left_s(deadline))
+                return await reply.wait()
+
+    async def get_all(self, gets: Sequence[Get], *, deadline: float) -> list[Fetched | DynamoError]:
+        """The outcome of each get: in one batch, but for those that need `carry_out`."""
+        partitions = [self.batch_partition(get) for get in gets]
+        together = {n: partition for n, partition in enumerate(partitions) if partition is not None}
+        found = Outcomes(len(together))
+        batch = zip(together.items(), found.answers(together), strict=True)
+        requests = [KeyRequest(partition, gets[n], answer) for (n, partition), answer in batch]
+        self.begin(requests, wait_s=self.left_s(deadline))
+        await found.wait()
+
+        async def get_alone(number: int) -> None:
+            try:
+                found[number] = await self.carry_out(gets[number], deadline=deadline)
+            except DynamoError as error:
+                found[number] = without_frames(error)
+
+        numbers = range(len(gets))
+        alone = [n for n in numbers if n not in found or isinstance(found[n], PlacementChanged)]
+        if alone:
+            await for_each(alone, get_alone, at_once=ALONE_AT_ONCE)
+        return cast("list[Fetched | DynamoError]", [found[number] for number in numbers])
+
+    def left_s(self, deadline: float) -> float:
+        """The seconds until ``deadline``; 0 after it."""
+        return max(0.0, deadline - self._monotonic())
+
+    async def _decide(self, view: ClusterView, message: GetOrPut, request: _Awaited) -> Message:
+        """The answer to a get or put of a strong bucket.
+
+        The key's first primary that is up coordinates, or the one that it was forwarded to.
+        """
+        partition, deadline = view.partition_of(message.key), request.deadline
+        is_primary = view.me in view.route(partition).primaries
+        proposed = self._strong_request(view, partition, message, _ignore)
+        if not ((is_primary and request.is_forwarded) or _decides(view, partition)):
+            asked = await self._forwarding.ask_primaries(view, partition, message, deadline)
+            if asked.reply is not None:
+                return asked.reply
+            request.is_forwarded = True  # No other one has answered.
+            if asked.silent:
+                request.message = asked.message
+                proposed = self._strong_request(view, partition, asked.message, _ignore)
+            if not is_primary:
+                raise NodeUnavailable(
+                    "no primary of this key has answered: ask again",
+                    outcome="unknown" if asked.silent else "not_applied",
+                )
+        assert self.strong is not None
+        hold = self.strong.ballots.hold
+        request.ballot = await hold(partition, deadline=deadline, refused=request.ballot)
+        return await self.strong.carry_out(view, proposed, request.ballot, deadline=deadline)
+
     # --- who coordinates a put --------------------------------------------------------------------
 
-    async def _put(self, put: Put, deadline: float, is_forwarded: bool) -> Stored:
-        view = self._view()
+    async def _put(
+        self, view: ClusterView, put: Put, deadline: float, is_forwarded: bool
+    ) -> Stored:
         _check(put, view)
         put = apply_put_defaults(view.buckets.properties_of_key(put.key), put)
         partition = view.partition_of(put.key)

@@ -18,22 +18,20 @@ import trio
 from dynamo_py.causality import decode_record
 from dynamo_py.cluster.buckets import apply_read_defaults, is_last_write_wins
 from dynamo_py.cluster.view import ClusterView
-from dynamo_py.coordinator.coordinator import Coordinator, KeyRequest
-from dynamo_py.coordinator.peers import Peers, PlacementChanged
+from dynamo_py.coordinator.coordinator import Coordinator
+from dynamo_py.coordinator.peers import Peers
 from dynamo_py.coordinator.quorum import needs_of_get
 from dynamo_py.errors import DynamoError, InvalidRequest
-from dynamo_py.net.signal import AwaitedReply
 from dynamo_py.replica.index import (
     entry_of,
     indexed_fields,
     split_entry,
     terms_in,
 )
-from dynamo_py.runtime.environment import Clock
 from dynamo_py.storage.engine import KeyRange
 from dynamo_py.wire.client.buckets import BucketProperties, is_strong
 from dynamo_py.wire.client.finding import Find, FoundPage
-from dynamo_py.wire.client.values import Fetched, Get, Scan, ScanPage
+from dynamo_py.wire.client.values import Get, Scan, ScanPage
 from dynamo_py.wire.keys import SEPARATOR, split_routing_key
 from dynamo_py.wire.levels import LEVEL_WITH_INDEX
 from dynamo_py.wire.messages import Message
@@ -117,11 +115,10 @@ class _Answers:
 class FindCoordinator:
     """Answers `Find` on one node."""
 
-    def __init__(self, peers: Peers, clock: Clock, coordinator: Coordinator) -> None:
+    def __init__(self, peers: Peers, coordinator: Coordinator) -> None:
         """``coordinator`` carries out gets and scans."""
         self._peers = peers
-        self._monotonic = clock.monotonic
-        self._wall_ms = clock.wall_ms
+        self._wall_ms = coordinator.wall_ms
         self._coordinator = coordinator
 
     async def find(self, asked: Find, *, deadline: float) -> FoundPage:
@@ -160,7 +157,10 @@ class FindCoordinator:
                 break
             some = waiting[begin : begin + READ_TOGETHER]
             gets = [Get(asked.bucket + key, asked.quorum, 0) for key in some]
-            for get, fetched in zip(gets, await self._get(gets, deadline), strict=True):
+            outcomes = await self._coordinator.get_all(gets, deadline=deadline)
+            for get, fetched in zip(gets, outcomes, strict=True):
+                if isinstance(fetched, DynamoError):
+                    raise fetched
                 is_degraded |= fetched.degraded
                 if fetched.record:
                     positions = match.positions(get.key, fetched.record, now_ms)
@@ -175,27 +175,6 @@ class FindCoordinator:
             now_ms,
             is_degraded,
         )
-
-    async def _get(self, gets: Sequence[Get], deadline: float) -> list[Fetched]:
-        """The merged records of some keys, read together where that is possible."""
-        coordinator, replies = self._coordinator, [AwaitedReply() for _ in gets]
-        begun = {
-            number: KeyRequest(partition, get, replies[number])
-            for number, get in enumerate(gets)
-            if (partition := coordinator.batch_partition(get)) is not None
-        }
-        coordinator.begin(list(begun.values()), wait_s=max(0.0, deadline - self._monotonic()))
-        found: list[Fetched] = []
-        for number, get in enumerate(gets):
-            try:
-                if number not in begun:
-                    raise PlacementChanged
-                fetched = await replies[number].wait()
-            except PlacementChanged:
-                fetched = await coordinator.carry_out(get, deadline=deadline)
-            assert isinstance(fetched, Fetched)
-            found.append(fetched)
-        return found
 
     async def _sources(
         self, view: ClusterView, asked: Find, match: _Match, deadline: float
@@ -213,7 +192,7 @@ class FindCoordinator:
             asked.reverse,
             view.placement.whole_digest,
         )
-        wait_s = max(0.0, deadline - self._monotonic())
+        wait_s = self._coordinator.left_s(deadline)
         answers.ask(self._peers, message, wait_s=wait_s / 2)
         with trio.move_on_after(wait_s / 2):
             await answers.decided.wait()

@@ -13,7 +13,6 @@ as nobody else writes to it: else it is looked at again.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from hashlib import blake2b
 
 from msgspec.structs import replace
@@ -30,8 +29,9 @@ from dynamo_py.causality import (
     timestamp_at,
 )
 from dynamo_py.cluster.buckets import apply_write_defaults
-from dynamo_py.coordinator.bulk import ALONE_AT_ONCE, Outcome, Outcomes, raise_if_refused
-from dynamo_py.coordinator.coordinator import Coordinator, KeyRequest
+from dynamo_py.coordinator.batch import Outcomes
+from dynamo_py.coordinator.bulk import Outcome, raise_if_refused
+from dynamo_py.coordinator.coordinator import ALONE_AT_ONCE, Coordinator
 from dynamo_py.coordinator.put import PutRequest
 from dynamo_py.errors import (
     ConditionFailed,
@@ -54,7 +54,7 @@ from dynamo_py.wire.client.backups import (
     SavedValue,
 )
 from dynamo_py.wire.client.buckets import is_strong
-from dynamo_py.wire.client.values import VALUES_MAX, Fetched, Get, Put, Quorum, Stored
+from dynamo_py.wire.client.values import VALUES_MAX, Get, Put, Quorum
 from dynamo_py.wire.failures import to_message
 
 LOOKS_MAX = 5
@@ -64,13 +64,8 @@ LOOKS_MAX = 5
 class Restorer:
     """Carries out `RestoreMany`."""
 
-    def __init__(
-        self,
-        coordinator: Coordinator,
-        monotonic: Callable[[], float],
-    ) -> None:
+    def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
-        self._monotonic = monotonic
         self._wall_ms = coordinator.wall_ms
 
     async def restore(self, message: RestoreMany, *, deadline: float) -> RestoredMany:
@@ -80,9 +75,7 @@ class Restorer:
         outcomes: dict[int, int | DynamoError] = {}
         left = dict(enumerate(message.saved))
         for _ in range(LOOKS_MAX):
-            outcomes |= await self._restore_strong(left, message, deadline)
-            if others := {n: saved for n, saved in left.items() if not is_strong(saved.key)}:
-                outcomes |= await self._restore(others, message, deadline)
+            outcomes |= await self._restore(left, message, deadline)
             changed = {n for n in left if isinstance(outcomes[n], ConditionFailed)}
             left = {n: left[n] for n in changed}
             if not left:
@@ -99,107 +92,76 @@ class Restorer:
         self, saved: dict[int, SavedKey], message: RestoreMany, deadline: float
     ) -> dict[int, int | DynamoError]:
         """Look at these keys once, and write those that are to change."""
-        view = self._coordinator.view
-        partitions = {number: view.partition_of(each.key) for number, each in saved.items()}
+        gets = [Get(each.key, Quorum(), message.ring) for each in saved.values()]
+        found = await self._coordinator.get_all(gets, deadline=deadline)
         outcomes: dict[int, int | DynamoError] = {}
-        writes: dict[int, Write] = {}
-        for number, found in (await self._read(saved, partitions, message, deadline)).items():
-            if isinstance(found, DynamoError):
-                outcomes[number] = found
+        writes: dict[int, tuple[bytes, Write]] = {}
+        for (number, each), fetched in zip(saved.items(), found, strict=True):
+            if isinstance(fetched, DynamoError):
+                outcomes[number] = fetched
                 continue
-            assert isinstance(found, Fetched), "a get is answered by nothing else"
-            record = EMPTY if found.record is None else decode_record(found.record)
-            wanted = _alive(saved[number].values, self._wall_ms())
-            kept = self._kept(saved[number], wanted, record, message)
+            record = EMPTY if fetched.record is None else decode_record(fetched.record)
+            wanted = _alive(each.values, self._wall_ms())
+            kept = self._kept(each, wanted, record, message)
             if kept is None:
-                writes[number] = _write(saved[number].write_id, wanted, record, message.since)
+                writes[number] = each.key, _write(each.write_id, wanted, record, message.since)
             else:
                 outcomes[number] = kept
-        written = Outcomes(len(writes))
+        strong = {n: writes.pop(n) for n, (key, _) in list(writes.items()) if is_strong(key)}
+        written: dict[int, Outcome] = await self._write_together(writes, deadline)
+
+        async def decide(number: int) -> None:
+            written[number] = await self._write_strong(*strong[number], message.ring, deadline)
+
+        if strong:
+            await for_each(strong, decide, at_once=ALONE_AT_ONCE)
+        for number, outcome in written.items():
+            outcomes[number] = outcome if isinstance(outcome, DynamoError) else RESTORED
+        return outcomes
+
+    async def _write_together(
+        self, writes: dict[int, tuple[bytes, Write]], deadline: float
+    ) -> Outcomes:
+        """Write to each key, in one batch."""
+        view, written = self._coordinator.view, Outcomes(len(writes))
         properties_of = view.buckets.properties_of_key
         puts = [
             PutRequest(
-                partitions[number],
-                key := saved[number].key,
+                view.partition_of(key),
+                key,
                 write,
                 apply_write_defaults(properties_of(key), Quorum()),
                 answer,
             )
-            for (number, write), answer in zip(writes.items(), written.answers(writes), strict=True)
+            for (key, write), answer in zip(writes.values(), written.answers(writes), strict=True)
         ]
-        if puts:
-            wait_s = max(0.0, deadline - self._monotonic())
-            self._coordinator.puts.begin(view, puts, wait_s=wait_s)
+        self._coordinator.puts.begin(view, puts, wait_s=self._coordinator.left_s(deadline))
         await written.wait()
-        for number, outcome in written.items():
-            assert isinstance(outcome, Stored | DynamoError), "a put is answered by nothing else"
-            outcomes[number] = RESTORED if isinstance(outcome, Stored) else outcome
-        return outcomes
+        return written
 
-    async def _restore_strong(
-        self, saved: dict[int, SavedKey], message: RestoreMany, deadline: float
-    ) -> dict[int, int | DynamoError]:
-        """As `_restore` for those in strong buckets, of which each is decided by itself."""
-        outcomes: dict[int, int | DynamoError] = {}
-
-        async def restore(number: int) -> None:
-            outcomes[number] = await self._restore_one(saved[number], message, deadline)
-
-        strong = [number for number, each in saved.items() if is_strong(each.key)]
-        await for_each(strong, restore, at_once=ALONE_AT_ONCE)
-        return outcomes
-
-    async def _restore_one(
-        self, saved: SavedKey, message: RestoreMany, deadline: float
-    ) -> int | DynamoError:
-        try:
-            get = Get(saved.key, Quorum(), message.ring)
-            found = await self._coordinator.carry_out(get, deadline=deadline)
-            assert isinstance(found, Fetched), "a get is answered by nothing else"
-            record = EMPTY if found.record is None else decode_record(found.record)
-            now_ms = self._wall_ms()
-            wanted = _alive(saved.values, now_ms)
-            kept = self._kept(saved, wanted, record, message)
-            if kept is not None:
-                return kept
-            value, *others = wanted
-            if others:
-                raise InvalidRequest(
-                    "this key had siblings, and a strong bucket keeps none: restore it into another"
-                    " bucket"
-                )
-            put = Put(
-                saved.key,
-                value.value,
-                encode_context(_seen(record, message.since)),
-                _write_id(saved.write_id, 0, record),
-                0,
-                Quorum(),
-                message.ring,
-                ttl_ms=value.expires_ms - now_ms if value.expires_ms else 0,
-                fields=value.fields,
+    async def _write_strong(self, key: bytes, write: Write, ring: int, deadline: float) -> Outcome:
+        """Write to a key of a strong bucket, of which each is decided by itself."""
+        if write.siblings:
+            return InvalidRequest(
+                "this key had siblings, and a strong bucket keeps none: restore it into another"
+                " bucket"
             )
-            await self._coordinator.carry_out(put, deadline=deadline)
+        assert isinstance(write.context, Context)
+        put = Put(
+            key,
+            write.value,
+            encode_context(write.context),
+            write.write_id,
+            0,
+            Quorum(),
+            ring,
+            ttl_ms=max(1, write.expires_ms - self._wall_ms()) if write.expires_ms else 0,
+            fields=dict(write.fields),
+        )
+        try:
+            return await self._coordinator.carry_out(put, deadline=deadline)
         except DynamoError as error:
             return without_frames(error)
-        return RESTORED
-
-    async def _read(
-        self,
-        saved: dict[int, SavedKey],
-        partitions: dict[int, int],
-        message: RestoreMany,
-        deadline: float,
-    ) -> dict[int, Outcome]:
-        """What a quorum has of these keys."""
-        found = Outcomes(len(saved))
-        gets = [
-            KeyRequest(partitions[number], Get(each.key, Quorum(), message.ring), answer)
-            for (number, each), answer in zip(saved.items(), found.answers(saved), strict=True)
-        ]
-        self._coordinator.begin(gets, wait_s=max(0.0, deadline - self._monotonic()))
-        await found.wait()
-        return found
 
     def _kept(
         self, saved: SavedKey, wanted: list[SavedValue], held: Record, message: RestoreMany

@@ -129,7 +129,7 @@ class RequestHandlers:
             activity=self._activity,
             on_unexpected=self._on_unexpected,
             access_control=self._node.connections.access_control,
-            finder=FindCoordinator(self._peers, self._node.clock, self.coordinator),
+            finder=FindCoordinator(self._peers, self.coordinator),
         )
 
     def _peer_requests(self) -> PeerRequests:

@@ -181,7 +181,7 @@ class ClientRequests:
         self._not_serving = not_serving
         self._phases = phases
         self._coordinator = coordinator
-        self._bulk_writer = BulkWriter(coordinator, monotonic)
+        self._bulk_writer = BulkWriter(coordinator)
         self._finder = finder
         self._monotonic = monotonic
         self._ring_digest = ring_digest
@@ -539,9 +539,7 @@ class ClientRequests:
             case OverwriteMany():
                 return await self._bulk_writer.overwrite(message, deadline=deadline)
             case RestoreMany():
-                return await Restorer(self._coordinator, self._monotonic).restore(
-                    message, deadline=deadline
-                )
+                return await Restorer(self._coordinator).restore(message, deadline=deadline)
             case Scan():
                 return await self._scan(message, deadline)
             case Find():

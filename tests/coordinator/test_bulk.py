@@ -17,7 +17,7 @@ async def overwrite(world, values: dict[bytes, bytes], *, attempt: int = 0, firs
         NewValue(key, value, number.to_bytes(16, "big"))
         for number, (key, value) in enumerate(values.items(), first)
     ]
-    writer = BulkWriter(world.coordinator, trio.current_time)
+    writer = BulkWriter(world.coordinator)
     deadline = trio.current_time() + 5
     return await writer.overwrite(OverwriteMany(new, attempt, 0), deadline=deadline)
 
@@ -99,7 +99,7 @@ async def test_values_whose_placement_has_changed_are_written_by_the_new_one(
 async def test_a_key_that_is_named_twice_keeps_one_of_the_values(make_world, autojump_clock):
     world = make_world(nodes=1, n=1)
     new = [NewValue(b"b\0a", b"%d" % number, bytes([number]) * 16) for number in (1, 2)]
-    writer = BulkWriter(world.coordinator, trio.current_time)
+    writer = BulkWriter(world.coordinator)
     await writer.overwrite(OverwriteMany(new, 0, 0), deadline=trio.current_time() + 5)
     assert (await values_of(world, b"b\0a"))[-1:] == [b"2"]
 

@@ -130,7 +130,7 @@ async def test_an_index_is_rebuilt_where_a_release_without_it_has_written(cluste
         await bucket.overwrite("ann", {"city": "Lima"})
         await wait_indexed(cluster)
         node = cluster["n1"]
-        node.copies.replica.derive = lambda *change: ()
+        node.copies.replica._derive = lambda *change: ()
         node.copies.store._number_row = None
         await bucket.overwrite("ann", {"city": "Rome"})
     await cluster.stop("n1")
@@ -210,14 +210,14 @@ async def test_a_value_that_changes_while_it_is_looked_for_is_found(cluster, aft
         await index(store)
         bucket = store.bucket(BUCKET, codec="json")
         await bucket.overwrite("ann", {"city": "Rome"})
-        finder = node.requests._finder
-        get = finder._get
+        coordinator = node.handlers.coordinator
+        get = coordinator.get_all
 
-        async def change_and_get(*asked):
+        async def change_and_get(*asked, **options):
             await bucket.overwrite("ann", {"city": after})
-            return await get(*asked)
+            return await get(*asked, **options)
 
-        finder._get = change_and_get
+        coordinator.get_all = change_and_get
         assert await find(store, "city") == ["ann"]
         assert await find(store, "city", reverse=True) == ["ann"]
 

@@ -12,7 +12,7 @@ from functools import partial
 import pytest
 import trio
 
-from dynamo_py.client.attempts import repeated
+from dynamo_py.client.attempts import as_attempt
 from dynamo_py.client.bucket import Bucket, Store
 from dynamo_py.coordinator.strong import SETTLE_S
 from dynamo_py.errors import ConditionFailed, DynamoError, Locked, QuorumNotMet
@@ -107,7 +107,7 @@ def lose_first_answer(store: Store, meanwhile: Callable[[], Awaitable[object]]) 
         del requests.ask
         await requests.ask(message, timeout_s=timeout_s)
         await meanwhile()
-        return await requests.ask(repeated(message, 1, 0.1), timeout_s=timeout_s)
+        return await requests.ask(as_attempt(message, 1, 0.1), timeout_s=timeout_s)
 
     requests.ask = ask
 
