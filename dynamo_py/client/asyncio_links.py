@@ -7,11 +7,11 @@ import math
 import socket
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import ExitStack, suppress
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.net.handshake import Handshake, Incoming
-from dynamo_py.net.link import LinkCore, NoTimestamps
+from dynamo_py.net.link import LinkCore, LinkOwner
 from dynamo_py.net.outgoing_links import Cancel, Event, OutgoingLinks
 from dynamo_py.net.sockets import (
     CLIENT_READ_BYTES,
@@ -29,9 +29,6 @@ from dynamo_py.runtime.environment import ClockAndRandom, LookUp
 from dynamo_py.wire.client.cluster import GetRing
 from dynamo_py.wire.frames import HANDSHAKE_BYTES_MAX
 from dynamo_py.wire.handshake import HANDSHAKE_S
-
-if TYPE_CHECKING:
-    from dynamo_py.net.tls import TlsSession
 
 T = TypeVar("T")
 Connect = Callable[[str], Awaitable[socket.socket]]
@@ -89,30 +86,25 @@ async def shake_hands(connected: socket.socket, handshake: Handshake) -> Incomin
 
 
 class _Connection(asyncio.BufferedProtocol):
-    """What asyncio calls for one connection, and what `LinkCore` sends by."""
+    """What asyncio calls for one connection, and what its `link` sends by."""
 
     def __init__(
         self,
-        loop: asyncio.AbstractEventLoop,
         connected: socket.socket,
         remote: str,
-        session: TlsSession | None,
+        handshake: Handshake,
+        owner: LinkOwner,
     ) -> None:
-        """``session`` is for TLS, after its handshake."""
+        """``handshake`` has succeeded."""
         self.remote = remote
-        self.receive: Callable[[bytes], None]
-        """Called with what has arrived, and with ``b""`` once the connection has ended."""
-        self.fail: Callable[[DynamoError], None]
-        """Called if the connection must end, since what arrives cannot be read."""
-        self.on_writable: Callable[[], None] = lambda: None
-        self._loop = loop
+        self._loop = asyncio.get_running_loop()
         self._socket = connected
-        self._session = session
+        self._session = handshake.session
         self._transport: asyncio.Transport
         self._is_full = False
         # Kept, since asyncio would else allocate 256 KiB for each small message.
-        self._buffer = bytearray(CLIENT_READ_BYTES)
-        self._view = memoryview(self._buffer)
+        self._view = memoryview(bytearray(CLIENT_READ_BYTES))
+        self.link = _Link(self, handshake.incoming, owner)
 
     def send_later(self, call: Callable[[], None]) -> bool:
         """Have ``call`` called in the next iteration of the event loop."""
@@ -149,26 +141,22 @@ class _Connection(asyncio.BufferedProtocol):
         return self._view
 
     def buffer_updated(self, nbytes: int) -> None:
-        if self._session is None:
-            self.receive(bytes(self._view[:nbytes]))
-            return
+        arrived = self._view[:nbytes]
         try:
-            plain = self._session.decrypt(self._view[:nbytes])
+            if data := bytes(arrived) if self._session is None else self._session.decrypt(arrived):
+                self.link.receive(data)
         except DynamoError as error:
-            self.fail(error)
-            return
-        if plain:
-            self.receive(plain)
+            self.link.close_after(error)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self.receive(b"")
+        self.link.close(NodeUnavailable(f"{self.remote} closed the connection"))
 
     def pause_writing(self) -> None:
         self._is_full = True
 
     def resume_writing(self) -> None:
         self._is_full = False
-        self.on_writable()
+        self.link.write_more()
 
 
 class _Link(LinkCore):
@@ -176,51 +164,13 @@ class _Link(LinkCore):
 
     connection: _Connection
 
-    def __init__(
-        self,
-        connection: _Connection,
-        incoming: Incoming,
-        monotonic: Callable[[], float],
-        ended: asyncio.Future[None],
-    ) -> None:
-        """``ended`` is resolved when the link has ended."""
-        super().__init__(
-            connection,
-            incoming.decoder,
-            monotonic=monotonic,
-            timestamps=NoTimestamps(),
-            handle=lambda link, frame: None,  # Nodes ask nothing of clients.
-            transit_delay=incoming.transit_delay,
-            level=incoming.level,
-            probe=GetRing(),
-        )
-        self.ended = ended
-        self._is_blocked = False
-        connection.receive = self._take
-        connection.fail = self.close_after
-        connection.on_writable = self._on_writable
-
-    def _take(self, data: bytes) -> None:
-        if not data:
-            self.close(NodeUnavailable(f"{self.connection.remote} closed the connection"))
-            return
-        try:
-            self.receive(data)
-        except DynamoError as error:
-            self.close_after(error)
+    def __init__(self, connection: _Connection, incoming: Incoming, owner: LinkOwner) -> None:
+        super().__init__(connection, incoming, owner)
+        self.ended = asyncio.Event()
 
     def _end(self) -> None:
         self.connection.abort()
-        if not self.ended.done():
-            self.ended.set_result(None)
-
-    def _write_rest(self, *, is_about_to_wait: bool) -> None:
-        self._is_blocked = True
-
-    def _on_writable(self) -> None:
-        if self._is_blocked:
-            self._is_blocked = False
-            self.write_more()
+        self.ended.set()
 
 
 class AsyncioLinks(OutgoingLinks[_Link]):
@@ -245,12 +195,11 @@ class AsyncioLinks(OutgoingLinks[_Link]):
         ``handshake`` makes the one with the node there. The others are as in `OutgoingLinks`.
         """
         super().__init__(
-            environment.clock.monotonic,
+            LinkOwner(environment.clock.monotonic, probe=GetRing(), on_stale_ring=on_stale_ring),
             environment.random,
             look_up,
             on_lost=on_lost,
             on_refused=on_refused,
-            on_stale_ring=on_stale_ring,
         )
         self._loop = loop
         self._open = connect
@@ -283,16 +232,15 @@ class AsyncioLinks(OutgoingLinks[_Link]):
         with ExitStack() as on_failure:
             on_failure.callback(connected.close)
             handshake = self._handshake(address)
-            incoming = await shake_hands(connected, handshake)
-            connection = _Connection(self._loop, connected, address, handshake.session)
-            link = _Link(connection, incoming, self._monotonic, self._loop.create_future())
+            await shake_hands(connected, handshake)
+            connection = _Connection(connected, address, handshake, self._owner)
             await self._loop.create_connection(lambda: connection, sock=connected)
             on_failure.pop_all()
-        return link
+        return connection.link
 
     async def _run(self, link: _Link) -> None:
         try:
-            await link.ended
+            await link.ended.wait()
         finally:  # Also when the event loop ends, and nobody has closed the store.
             link.close(NodeUnavailable("this store was closed"))
 

@@ -12,7 +12,6 @@ from contextlib import ExitStack, suppress
 from contextvars import ContextVar
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING
 
 from dynamo_py.client.blocking_sockets import (
     RECEIVE_S,
@@ -27,16 +26,13 @@ from dynamo_py.client.waits import Wait
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.net.dialing import Dialer
 from dynamo_py.net.handshake import Handshake, Incoming, no_handshake
-from dynamo_py.net.link import SILENCE_STEP_S, LinkCore, NoTimestamps, OnReply
+from dynamo_py.net.link import SILENCE_STEP_S, LinkCore, LinkOwner, OnReply
 from dynamo_py.net.outgoing_links import PROBED_S, no_connection
 from dynamo_py.net.sockets import CONNECT_S, LOOK_UP_S, Endpoint
 from dynamo_py.runtime.environment import ClockAndRandom
 from dynamo_py.wire.client.cluster import GetRing
 from dynamo_py.wire.handshake import HANDSHAKE_S
 from dynamo_py.wire.messages import Message
-
-if TYPE_CHECKING:
-    pass
 
 IDLE_MAX = 64
 """How many connections to one node are kept while no call uses them."""
@@ -49,26 +45,8 @@ class _Link(LinkCore):
 
     connection: Socket
 
-    def __init__(
-        self,
-        connection: Socket,
-        incoming: Incoming,
-        monotonic: Callable[[], float],
-        on_stale_ring: Callable[[], None],
-    ) -> None:
-        super().__init__(
-            connection,
-            incoming.decoder,
-            monotonic=monotonic,
-            timestamps=NoTimestamps(),
-            handle=lambda link, frame: None,  # Nodes ask nothing of clients.
-            transit_delay=incoming.transit_delay,
-            level=incoming.level,
-            probe=GetRing(),
-        )
-        self.on_stale_ring = on_stale_ring
-        self.is_blocked = False
-        """Whether the socket has not taken all that is to be sent."""
+    def __init__(self, connection: Socket, incoming: Incoming, owner: LinkOwner) -> None:
+        super().__init__(connection, incoming, owner)
         self.has_timed_out = False
         """Whether a request on it was not answered in time."""
         self.unused_since_s = 0.0
@@ -91,8 +69,7 @@ class _Link(LinkCore):
 
     def serve(self, events: int) -> None:
         """Go on sending and receiving after ``events`` of the socket."""
-        if self.is_blocked and events & select.POLLOUT:
-            self.is_blocked = False
+        if events & select.POLLOUT:
             self.write_more()
         if events & ~select.POLLOUT:
             self.read()
@@ -113,9 +90,6 @@ class _Link(LinkCore):
         next_s = super().sweep(now)
         self.has_timed_out |= len(self._pending) < before
         return next_s
-
-    def _write_rest(self, *, is_about_to_wait: bool) -> None:
-        self.is_blocked = True
 
 
 class Call:
@@ -230,7 +204,9 @@ class Pool:
         self._handshake = handshake
         self._on_lost = on_lost
         self._on_refused = on_refused
-        self._on_stale_ring = on_stale_ring
+        self._owner = LinkOwner(
+            self.monotonic, probe=GetRing(), on_silent=self._doubt, on_stale_ring=on_stale_ring
+        )
         self._destinations: dict[str, _Destination] = {}
         self._sockets: set[socket.socket] = set()
         """Of all links, and of those that are being made."""
@@ -410,21 +386,18 @@ class Pool:
             left_s = min(ends_s - self.monotonic(), HANDSHAKE_S)
             incoming = shake_hands(connected, handshake, left_s, self.monotonic)
             on_failure.pop_all()
-        connection = Socket(connected, place, handshake.session)
-        link = _Link(connection, incoming, self.monotonic, self._on_stale_ring)
-        link.on_silent = partial(self._doubt, place, weakref.ref(link))
-        return link
+        return _Link(Socket(connected, place, handshake.session), incoming, self._owner)
 
     def _redial(self, address: str) -> None:
         """Connect again in a thread of its own."""
         with suppress(NodeUnavailable):  # It is noted, and a later call tries again.
             self.give_back(address, self.dial(address, CONNECT_S))
 
-    def _doubt(self, address: str, silent: weakref.ref[_Link]) -> None:
+    def _doubt(self, silent: _Link) -> None:
         """Close the unused links: what has silenced one, such as a firewall, may have all."""
         for destination in list(self._destinations.values()):
             self._drop_idle(destination)
-        in_background(partial(self._test, address, silent))
+        in_background(partial(self._test, silent.connection.remote, weakref.ref(silent)))
 
     def _test(self, address: str, silent: weakref.ref[_Link]) -> None:
         """End a link if its node answers on a new connection, but not on this one."""

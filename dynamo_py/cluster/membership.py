@@ -34,6 +34,7 @@ from dynamo_py.net.links import Links
 from dynamo_py.net.signal import Signal
 from dynamo_py.observability.log import get_logger
 from dynamo_py.runtime.environment import Environment
+from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.wire.levels import LEVEL_WITH_FORGETTING, UNKNOWN_LEVEL
 from dynamo_py.wire.peer.membership import GetTable, Gossip, Table
 
@@ -150,8 +151,8 @@ class Membership:
         """From `note_address`: the address, and the version of the published one before it."""
         self._hint_targets = HINT_TARGETS.absent
         self._work = Signal()
-        self._observers: list[Callable[[ClusterView], None]] = []
-        self.on_placement: Callable[[Placement], None] = lambda before: None
+        self._on_view: Subscribers[[ClusterView]] = Subscribers()
+        self.on_placement: Subscribers[[Placement]] = Subscribers()
         """Called with the placement from before, when the view has a new one."""
         self.is_placing = False
         """Whether there is a new placement of which not every part of the node has heard yet."""
@@ -171,15 +172,15 @@ class Membership:
         self._me, self._name = me, name
         self._addresses = addresses
         self.view = self._build()
-        state.on_change = self._on_state
-        state.on_decided = self._on_decided
+        state.on_change.subscribe(self._on_state)
+        state.on_decided.subscribe(self._on_decided)
         self._publish_digest()
 
     # --- the view -----------------------------------------------------------------------------
 
     def observe(self, observer: Callable[[ClusterView], None]) -> None:
         """Call ``observer`` with the present view now, and with each new one."""
-        self._observers.append(observer)
+        self._on_view.subscribe(observer)
         observer(self.view)
 
     @property
@@ -446,8 +447,7 @@ class Membership:
     def _notify(self) -> None:
         self._changed.set()
         self._changed = trio.Event()
-        for observer in self._observers:
-            observer(self.view)
+        self._on_view(self.view)
 
     def _build(self) -> ClusterView:
         state = self.state

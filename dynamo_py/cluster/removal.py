@@ -16,7 +16,7 @@ standing in its next handshake.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Collection, Iterable
 
 import trio
 
@@ -26,6 +26,7 @@ from dynamo_py.errors import DynamoError, NodeRemoved, WrongState
 from dynamo_py.net.incoming_links import IncomingLinks
 from dynamo_py.net.links import Links
 from dynamo_py.observability.log import get_logger
+from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.wire.handshake import removed_error
 from dynamo_py.wire.peer.membership import Table
 
@@ -54,7 +55,7 @@ class Removal:
         self._overruled: set[str] = set()
         """The addresses of removed nodes that have refused this one and have a lower standing."""
         self.standing = ""
-        self.on_final_refusal: Callable[[], object] = lambda: None
+        self.on_final_refusal: Subscribers[[]] = Subscribers()
         """Called when another node has refused this one as removed, so that this is stored."""
         self.left = trio.Event()
         """Set when this node has left the cluster by itself, and its process can end."""

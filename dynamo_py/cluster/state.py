@@ -7,7 +7,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from contextlib import suppress
 
 import msgspec
@@ -21,6 +21,7 @@ from dynamo_py.cluster.view import Placement
 from dynamo_py.errors import DynamoError, ProtocolError, StorageError
 from dynamo_py.replica.commits import commit
 from dynamo_py.replica.store import RowStore
+from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.wire.client.buckets import BucketEntry
 from dynamo_py.wire.peer.membership import AccessEntry, MemberEntry, Table, TableEntry
@@ -49,9 +50,9 @@ class ClusterState:
         """New entries of this node that are being written to disk, and are not applied yet."""
         table = OwnershipTable.unowned(stored.partitions).merged(stored.entries)
         self.placement = Placement(table, self.members.ring(table.owners, self.replicas))
-        self.on_change: Callable[[Placement], None] = lambda before: None
+        self.on_change: Subscribers[[Placement]] = Subscribers()
         """Called after each change, with the placement from before."""
-        self.on_decided: Callable[[Table], None] = lambda news: None
+        self.on_decided: Subscribers[[Table]] = Subscribers()
         """Called after each decision with its entries alone, to announce them."""
 
     @property

@@ -6,7 +6,8 @@ Each iteration goes through the same phases:
     begin     Begin the gets and puts of clients, which a coordinator carries out in batches.
     commit    Write the log, once for all that was stored meanwhile.
     send      Send what links have queued.
-    trio      Trio's tasks and deadlines have a turn, and new garbage is collected.
+    trio      Trio's tasks have a turn: timers, background work, new connections. When it ends,
+              what they have queued is sent, and new garbage is collected.
 
 Handlers leave work for a later phase. So the more arrives together, the less each request costs,
 and no task is woken for it: that would cost as much as the request's own work
@@ -15,18 +16,16 @@ and no task is woken for it: that would cost as much as the request's own work
 What has begun comes before what is new: no phase takes much longer than `PHASE_S`, though requests
 may still wait to be begun, and the next iteration reads first what other nodes have answered.
 
-All this is one task of trio's.
+All this is one task of trio's, and no other task runs a phase.
 """
 
 from __future__ import annotations
 
 import errno
-import math
 import selectors
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from contextvars import Context, copy_context
 from typing import TypeVar
 
 import outcome
@@ -37,8 +36,8 @@ from dynamo_py.net.real_clock import RealClock
 
 PHASE_S = 0.005
 """How long sockets are read, and how long requests are begun, before others have their turn."""
-READ_FIRST_S = 0.001
-"""How long `read_first` reads at most. To answer what it has read takes several times as long."""
+SMOOTHING = 8
+"""The time that it takes to begin a batch is averaged over about so many."""
 STAY_S = 0.005
 """How long the loop waits for sockets by itself before trio does, where it is alone: an iteration
 of trio's costs as much as a lone request."""
@@ -107,14 +106,16 @@ class EventLoop(trio.abc.Instrument):
         self.new_objects: NewObjects | None = None
         """Collects new garbage, in a process of our own."""
         self._now_s = RealClock.monotonic
-        self._context = Context()
-        """In which other tasks read: the one of `run`."""
         self._selector = selectors.DefaultSelector()
         self._readers: dict[int, _Reader] = {}
         """By file descriptor."""
         self._readable: dict[_Reader, None] = {}
         """Whose file has something to read, the one that waits for longest first."""
         self._to_begin: deque[_Left] = deque()
+        self._between_begins_s = 0.0
+        """How long a call of `_to_begin` has kept the next one waiting, on average."""
+        self._began_s: float | None = None
+        """When the last of them was made; None if no other waited then."""
         self._to_commit: deque[_Left] = deque()
         self._to_send: list[Callable[[], None]] = []
         self._current: _Reader | None = None
@@ -124,53 +125,66 @@ class EventLoop(trio.abc.Instrument):
         self._is_iterating = False
         """Whether calls can be left for a later phase."""
         self._idleness = _Idleness()
+        self._yielding = trio.Lock()
+        """Lets the tasks in `yield_to_requests` go on one by one."""
 
     # --- the phases -------------------------------------------------------------------------------
 
     async def run(self) -> None:
         """Go through the phases until `trio.run` ends."""
-        self._context = copy_context()
         epoll = self._selector.fileno()
         try:
-            with self._selector:
-                while True:
-                    self._iterate(PHASE_S, PHASE_S)
-                    if self._readable or self._to_begin:
-                        # Shielded: what has begun is ended even if `trio.run` is ending.
-                        await trio.lowlevel.cancel_shielded_checkpoint()
-                    elif self._finds_more():
-                        continue
-                    else:
-                        await trio.lowlevel.wait_readable(epoll)
-                    self._find_readable(0)
+            while True:
+                self.iteration += 1
+                self._is_iterating = True
+                self._read()
+                if self._to_begin:
+                    self._begin()
+                while self._to_commit:
+                    self._make(*self._to_commit.popleft())
+                self._is_iterating = False
+                self.send_now()
+                # Trio's turn, which ends with `before_io_wait`:
+                if self._readable or self._to_begin:
+                    # Shielded: what has begun is ended even if `trio.run` is ending.
+                    await trio.lowlevel.cancel_shielded_checkpoint()
+                elif self._finds_more():
+                    continue  # Trio has nothing to do.
+                else:
+                    await trio.lowlevel.wait_readable(epoll)
+                self._find_readable(0)
         finally:
             self._is_iterating = False
+            self._selector.close()
             for reader in self._readers.values():
                 reader.finish()
 
-    def _iterate(self, read_s: float, begin_s: float) -> None:
-        """Read for ``read_s`` seconds at most, then begin requests for ``begin_s``."""
-        self._is_iterating = True
-        self.iteration += 1
-        ends_s = self._now_s() + read_s
+    def _read(self) -> None:
+        ends_s = self._now_s() + PHASE_S
         while self._readable:
             reader = next(iter(self._readable))
             del self._readable[reader]
             self._make(reader, reader.read)
-            if self._now_s() >= ends_s:
-                break
-        ends_s = self._now_s() + begin_s
-        while self._to_begin:
-            self._make(*self._to_begin.popleft())
-            if self._now_s() >= ends_s:
-                break
-        while self._to_commit:
-            self._make(*self._to_commit.popleft())
-        self._is_iterating = False
-        self.send_now()
+            if self._readable and self._now_s() >= ends_s:
+                return
+
+    def _begin(self) -> None:
+        now_s = self._now_s()
+        ends_s = now_s + PHASE_S
+        while True:
+            if self._began_s is not None:
+                between_s = now_s - self._began_s
+                self._between_begins_s += (between_s - self._between_begins_s) / SMOOTHING
+            left = self._to_begin.popleft()
+            self._began_s = now_s if self._to_begin else None
+            self._make(*left)
+            if not self._to_begin or (now_s := self._now_s()) >= ends_s:
+                return
+
+    # --- trio's turn ------------------------------------------------------------------------------
 
     def before_io_wait(self, timeout: float) -> None:
-        """Trio's turn ends. Called by trio."""
+        """Send what tasks have queued, and collect new garbage. Trio calls it after its turn."""
         self.send_now()
         if self.new_objects is not None:
             self.new_objects.collect_if_due(self._now_s())
@@ -195,23 +209,33 @@ class EventLoop(trio.abc.Instrument):
         """Give trio its next turn at once, for a call that this thread has left to it."""
         self._idleness.ends_s = 0.0
 
-    def read_first(self) -> None:
-        """Read what has arrived, and answer it, before the calling task goes on.
+    async def yield_to_requests(self) -> None:
+        """Wait until what has arrived was read, and answered as far as that takes no waiting.
 
-        For work of about a millisecond for which nobody else should wait, as for new connections.
+        For work of about a millisecond for which no request should wait, as for a new connection.
+        Returns at once, without a checkpoint, if nothing has arrived.
         """
-        if not self._is_iterating and self._readers:
-            self._find_readable(0)
-            try:
-                self._context.run(self._iterate, READ_FIRST_S, math.inf)
-            except Exception as error:  # As in `run`; the calling task has no part in it.
-                _end_event_loop(error)
+        if self._has_arrived():
+            async with self._yielding:
+                iteration = self.iteration
+                while self._has_arrived():
+                    await trio.lowlevel.checkpoint()  # `run` is woken by what has arrived.
+                    if self.iteration != iteration:
+                        return
+
+    def _has_arrived(self) -> bool:
+        return bool(self._readers and self._selector.select(0))
 
     # --- work for a later phase -------------------------------------------------------------------
 
     def begin_later(self, call: Callable[[], None]) -> bool:
         """Have ``call`` begin requests in its turn. Returns False outside the first two phases."""
         return self._leave(self._to_begin, call)
+
+    @property
+    def begin_wait_s(self) -> float:
+        """How long a further call of `begin_later` would wait, as things have gone lately."""
+        return len(self._to_begin) * self._between_begins_s
 
     def commit_later(self, call: Callable[[], None]) -> bool:
         """Have ``call`` made once no more is begun. Returns False outside the phases."""
@@ -236,7 +260,7 @@ class EventLoop(trio.abc.Instrument):
                     call()
                 except Exception as error:
                     # Trio would only log it and drop this instrument, and nothing would be sent.
-                    _end_event_loop(error)
+                    trio.lowlevel.current_trio_token().run_sync_soon(_raise, error)
 
     # --- readers ----------------------------------------------------------------------------------
 
@@ -322,12 +346,8 @@ class EventLoop(trio.abc.Instrument):
             self._current = None
 
 
-def _end_event_loop(error: Exception) -> None:
-    """Have `trio.run` end with ``error``, whoever would catch that here."""
-    trio.lowlevel.current_trio_token().run_sync_soon(_raise, error)
-
-
 def _raise(error: Exception) -> None:
+    """Ends `trio.run` if trio calls it."""
     raise error
 
 

@@ -53,8 +53,10 @@ from dynamo_py.errors import (
     WrongState,
     without_frames,
 )
-from dynamo_py.net.transit_delay import SHORT_MS, TransitDelay, moment_ms
+from dynamo_py.net.handshake import Incoming
+from dynamo_py.net.transit_delay import SHORT_MS, moment_ms
 from dynamo_py.observability.log import get_logger
+from dynamo_py.observability.unexpected_errors import OnUnexpected, raise_again
 from dynamo_py.runtime.large_values import Segments
 from dynamo_py.runtime.process_limits import explanation, refusal_of
 from dynamo_py.wire.codec import decode_body, encode_body, encode_request
@@ -63,11 +65,9 @@ from dynamo_py.wire.frames import (
     OTHER_IDS_MAX,
     REPLY,
     Frame,
-    FrameDecoder,
     Skipped,
     encode_frame,
 )
-from dynamo_py.wire.levels import LEVEL
 from dynamo_py.wire.messages import Done, Failure, Message
 
 FLUSH_BYTES = 4 * 1024
@@ -159,19 +159,35 @@ class ByteSink(Protocol):
         ...
 
 
+class LinkOwner(NamedTuple):
+    """What links use of the node or client that has them, and what they tell it."""
+
+    monotonic: Callable[[], float]
+    timestamps: Timestamps = NoTimestamps()
+    handle: Callable[[Any, Frame], None] = lambda link, frame: None
+    """Called with each request that comes in, and its link; must not block."""
+    refusal: Callable[[], Refusal | None] = lambda: None
+    """Asked before each piece that arrives."""
+    sheds_load: bool = False
+    """Whether to refuse small requests that have waited here for half of their time. Where more
+    come in than can be served, all would be answered too late else."""
+    probe: Message | None = None
+    """A cheap request that every node answers; without it silence does not end a link."""
+    on_silent: Callable[[Any], None] = lambda link: None
+    """Called with a link whose probe has found no answer so far: others may be dead, too."""
+    on_stale_ring: Callable[[], None] = lambda: None
+    """Called when a reply says that the node has another ring than the request."""
+    on_unexpected: OnUnexpected = raise_again
+
+
 class LinkCore:
     """One end of a connection after the handshake, without the tasks that read and write.
 
     Whoever reads the connection passes the bytes to `receive`. Never waits.
     """
 
-    sheds_load = False
-    """Whether to refuse small requests that have waited here for half of their time. Where more
-    come in than can be served, all would be answered too late else."""
     shed = 0
-    """How many were refused so."""
-    node = b""
-    """The id of the node at the other end, once a handshake has told it."""
+    """How many requests were refused since they had waited for too long."""
     can_write_later = False
     """Whether `_write_rest` may be called while the connection takes more."""
     is_unread = False
@@ -179,30 +195,20 @@ class LinkCore:
     _arrived_bytes = 0
     """The size of the piece that arrived last."""
 
-    def __init__(
-        self,
-        connection: ByteSink,
-        decoder: FrameDecoder,
-        *,
-        monotonic: Callable[[], float],
-        timestamps: Timestamps,
-        handle: Callable[[Any, Frame], None],
-        transit_delay: TransitDelay | None = None,
-        level: int = LEVEL,
-        probe: Message | None = None,
-    ) -> None:
-        """``handle`` is called with each request that comes in; it must not block.
-
-        ``transit_delay`` has measured the handshake, which settled the ``level``.
-        ``probe`` is a cheap request that every node answers; without it silence does not end the
-        link.
-        """
+    def __init__(self, connection: ByteSink, incoming: Incoming, owner: LinkOwner) -> None:
+        """``incoming`` is what the handshake has settled."""
         self.connection = connection
-        self.level = level
-        self._decoder = decoder
-        self._monotonic = monotonic
-        self._timestamps = timestamps
-        self._handle = handle
+        self.level = incoming.level
+        self.node = incoming.node
+        """The id of the node at the other end, if the handshake has told it."""
+        self._decoder = incoming.decoder
+        self._transit_delay = incoming.transit_delay
+        self._owner = owner
+        # For each frame:
+        self._monotonic = owner.monotonic
+        self._timestamps = owner.timestamps
+        self._handle = owner.handle
+        self._asks_refusal = owner.refusal
         self._pending: dict[int, tuple[float, OnReply]] = {}
         """The deadline and the callback of each open request, by its id."""
         self._next_id = 1
@@ -212,16 +218,11 @@ class LinkCore:
         """Whether the last piece that arrived was no more than one frame: requests come singly."""
         self._is_scheduled = False
         """Whether what is queued will be sent without a further call of `_schedule`."""
-        self._is_writing = False
+        self.is_blocked = False
         """Whether it waits until the connection takes more: see `_write_rest`."""
         self._lost: DynamoError | None = None
-        self._transit_delay = transit_delay or TransitDelay()
-        self._probe = probe
         self._is_probing = False
         """Whether the probe is open."""
-        self.refusal: Callable[[], Refusal | None] = lambda: None  # Asked before each piece.
-        self.on_silent: Callable[[], None] = lambda: None
-        """Called when the probe has found no answer so far: other links may be dead, too."""
         self.received = 0
         """How many pieces have arrived."""
         self._received_before = 0
@@ -237,8 +238,6 @@ class LinkCore:
         self._batched_reply: Message = Done()
         self._batched_ids: list[int] = []
         """The requests that `_batched_reply` answers, for which no frame is queued yet."""
-        self.on_stale_ring: Callable[[], None] | None = None
-        """Called when a reply says that the node has another ring than the request."""
 
     # --- asking and answering: plain calls, from the event loop's thread ---------------------
 
@@ -383,12 +382,12 @@ class LinkCore:
             if waiting is not None:
                 error = DeadlineExceeded(f"{self.connection.remote} did not answer in time")
                 waiting[1](error)
-        if self._probe is not None:
+        if self._owner.probe is not None:
             self._judge_silence(now)
             # Also for a caller who has given up, and may ask again at once.
             self._was_waiting = bool(self._pending or overdue)
         next_s = min((deadline for deadline, _ in self._pending.values()), default=None)
-        if next_s is None or self._probe is None:
+        if next_s is None or self._owner.probe is None:
             return next_s
         return min(next_s, now + SILENCE_STEP_S)
 
@@ -404,7 +403,7 @@ class LinkCore:
         if self._silent_s >= SILENT_S:
             self.close(NodeUnavailable(f"{self.connection.remote} was silent for {SILENT_S:g} s"))
         elif self._silent_s >= DOUBT_AFTER_S > before_s:
-            self.on_silent()
+            self._owner.on_silent(self)
         elif self._silent_s >= PROBE_AFTER_S:
             self.probe()
 
@@ -424,9 +423,9 @@ class LinkCore:
 
     def probe(self) -> None:
         """Send a request that the other side answers at once, unless one is open."""
-        if self._probe is not None and not self._is_probing:
+        if self._owner.probe is not None and not self._is_probing:
             self._is_probing = True
-            self.request(self._probe, wait_s=SILENT_S, on_reply=self._on_probed)
+            self.request(self._owner.probe, wait_s=SILENT_S, on_reply=self._on_probed)
 
     def _on_probed(self, reply: Message | DynamoError) -> None:
         self._is_probing = False
@@ -442,7 +441,7 @@ class LinkCore:
         """Handle what has arrived; raises `ProtocolError` if it cannot be: then close the link."""
         self.received += 1
         if self._lost is None:  # Nothing that arrives after `close` is handled.
-            refusal = self.refusal()
+            refusal = self._asks_refusal()
             if refusal is None:
                 frames = self._decoder.feed(data)
             else:
@@ -479,8 +478,8 @@ class LinkCore:
                 frame = replace(frame, delay_ms=delay_ms)
             self._handle(self, frame)
             return
-        if frame.flags != REPLY and self.on_stale_ring is not None:
-            self.on_stale_ring()
+        if frame.flags != REPLY:
+            self._owner.on_stale_ring()
         if not frame.other_ids and frame.request_id not in self._pending:
             return  # The reply is late: `sweep` has ended the request.
         # Before the request is ended: if this is broken, `close` ends it with all others.
@@ -496,7 +495,7 @@ class LinkCore:
 
     def _is_to_be_shed(self, frame: Frame) -> bool:
         is_small = len(frame.body) < LARGE_VALUE_BYTES  # Larger ones were granted room.
-        return self.sheds_load and is_small and self._arrived_bytes >= PILED_UP_BYTES
+        return self._owner.sheds_load and is_small and self._arrived_bytes >= PILED_UP_BYTES
 
     def _is_wrongly_late(self, frame: Frame, error: DeadlineExceeded) -> bool:
         """Whether a request was refused as late that cannot have been: its time is not up yet."""
@@ -540,13 +539,13 @@ class LinkCore:
         if not self._is_scheduled:
             self._is_scheduled = True
             if not self.connection.send_later(self._flush):
-                self._is_writing = True
+                self.is_blocked = True
                 self._write_rest(is_about_to_wait=False)
 
     def _flush(self) -> None:
         """Send what the connection takes at once. The rest, or an error: see `_write_rest`."""
         try:
-            while not self._is_writing and (data := self._take_outbound()):
+            while not self.is_blocked and (data := self._take_outbound()):
                 sent = self.connection.send_now(data)
                 self._outbound_bytes -= sent
                 if sent < len(data):
@@ -554,7 +553,7 @@ class LinkCore:
                 # Else the kernel would take several MiB in a row.
                 is_much_left = self._outbound_bytes > SENT_AT_ONCE_BYTES
                 if sent < len(data) or (self.can_write_later and is_much_left):
-                    self._is_writing = True
+                    self.is_blocked = True
                     self._write_rest(is_about_to_wait=True)
                 elif not self._outbound:
                     self._is_scheduled = False
@@ -563,9 +562,10 @@ class LinkCore:
             self.close(out_of_memory(self.connection.remote, error))
 
     def write_more(self) -> None:
-        """Go on after `_write_rest`, since the connection takes more."""
-        self._is_writing = False
-        self._flush()
+        """Go on sending, since the connection takes more."""
+        if self.is_blocked:
+            self.is_blocked = False
+            self._flush()
 
     def _send_reply(self, frame: bytes) -> None:
         self._send(frame)
@@ -608,11 +608,10 @@ class LinkCore:
         """Called once, when the link ends."""
 
     def _write_rest(self, *, is_about_to_wait: bool) -> None:
-        """Have the queue sent as soon as the connection takes more.
+        """The link `is_blocked`: have the rest sent later, unless `write_more` is called anyway.
 
         ``is_about_to_wait`` says whether the event loop is about to wait for I/O.
         """
-        raise NotImplementedError
 
     def _check(self) -> None:
         assert self._outbound_bytes >= sum(map(len, self._outbound))

@@ -17,7 +17,7 @@ import trio
 
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.net.handshake import Handshake, shake_hands
-from dynamo_py.net.link import Timestamps
+from dynamo_py.net.link import LinkOwner, Timestamps
 from dynamo_py.net.outgoing_links import Cancel, Event, OutgoingLinks
 from dynamo_py.net.signal import AwaitedReply
 from dynamo_py.net.trio_link import Link
@@ -45,7 +45,7 @@ class Links(OutgoingLinks[Link]):
         on_made: Callable[[str], None] = lambda address: None,
         on_lost: Callable[[str], None] = lambda address: None,
         on_refused: Callable[[str, DynamoError], None] = lambda address, error: None,
-        on_stale_ring: Callable[[], None] | None = None,
+        on_stale_ring: Callable[[], None] = lambda: None,
         node_at: Callable[[str], bytes | None] = lambda address: None,
         on_welcome: Callable[[str, Welcome], None] = lambda address, welcome: None,
         shows_node: Callable[[Connection], bool] = lambda connection: True,
@@ -56,29 +56,31 @@ class Links(OutgoingLinks[Link]):
 
         ``on_welcome`` is called with the answer to it, and may raise the reason to refuse that.
         ``node_at`` returns the id of the node that must answer at an address, if it is known:
-        the address may have been given to another node since. ``handle`` is given the requests
-        that come in on these links. ``shows_node`` says whether the other side of a connection has
-        shown the certificate of a node of this cluster. ``probe`` is a request that shows whether a
-        silent link is alive (`Link`). The others are as in `OutgoingLinks`.
+        the address may have been given to another node since. ``shows_node`` says whether the other
+        side of a connection has shown the certificate of a node of this cluster. The others are as
+        in `OutgoingLinks` and `LinkOwner`.
         """
-        super().__init__(
+        owner = LinkOwner(
             environment.clock.monotonic,
+            timestamps,
+            handle,
+            probe=probe,
+            on_stale_ring=on_stale_ring,
+            on_unexpected=on_unexpected,
+        )
+        super().__init__(
+            owner,
             random.Random(environment.random.getrandbits(64)),
             lambda address: self._environment.look_up(address),
             on_made=on_made,
             on_lost=on_lost,
             on_refused=on_refused,
-            on_stale_ring=on_stale_ring,
-            on_unexpected=on_unexpected,
         )
         self._environment = environment
         self._hello = hello
-        self._timestamps = timestamps
-        self._handle = handle
         self._node_at = node_at
         self._on_welcome = on_welcome
         self._shows_node = shows_node
-        self._probe = probe
         self._nursery: trio.Nursery | None = None
         """Of `run`."""
         self._unstarted: list[Callable[[], Coroutine[Any, Any, None]]] = []
@@ -165,19 +167,7 @@ class Links(OutgoingLinks[Link]):
             with trio.CancelScope(shield=True):
                 await connection.aclose()
             raise
-        link = Link(
-            connection,
-            incoming.decoder,
-            monotonic=self._monotonic,
-            timestamps=self._timestamps,
-            handle=self._handle,
-            transit_delay=incoming.transit_delay,
-            level=incoming.level,
-            probe=self._probe,
-            on_unexpected=self._on_unexpected,
-        )
-        link.node = incoming.node
-        return link
+        return Link(connection, incoming, self._owner)
 
     async def _run(self, link: Link) -> None:
         await link.run()

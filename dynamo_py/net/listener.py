@@ -22,7 +22,7 @@ from dynamo_py.net.handshake import (
     encoded_refusal,
 )
 from dynamo_py.net.incoming_links import IncomingLinks
-from dynamo_py.net.link import Refusal, Timestamps
+from dynamo_py.net.link import LinkOwner, Refusal, Timestamps
 from dynamo_py.net.sockets import HandshakeRefused
 from dynamo_py.net.trio_link import Link
 from dynamo_py.observability.log import get_logger
@@ -68,22 +68,20 @@ class Listener:
     ) -> None:
         """``handle`` is called with each request that comes in; it must not block.
 
-        It can be replaced, for links that are made from then on.
-
         ``identity`` is called for each handshake, since a node learns its cluster's id while it
         listens. ``incoming_links`` is given the links of other nodes. A node for whose id
         ``is_removed`` is true is refused. ``on_hello`` is called with each `Hello` before it is
         answered, and may raise the reason to refuse it; ``check`` with its connection, before.
-        ``log_in`` is as in `answer_handshake`, ``refusal`` as in `LinkCore`.
+        ``log_in`` is as in `answer_handshake`, ``refusal`` as in `LinkOwner`.
         """
         self._log_in = log_in
-        self._refusal = refusal
         self._listening = listening
         self._role = role
         self._identity = identity
         self._monotonic = monotonic
-        self._timestamps = timestamps
-        self.handle = handle
+        self._owner = LinkOwner(
+            monotonic, timestamps, handle, refusal, role == CLIENT, on_unexpected=on_unexpected
+        )
         self._incoming_links = incoming_links or IncomingLinks()
         self._is_removed = is_removed
         self._on_hello = on_hello
@@ -101,6 +99,10 @@ class Listener:
         """Requests refused on links that have ended, since they had waited for too long."""
         self._failed = 0
         """Connections closed without a link for any other reason."""
+
+    def handle_new_links(self, handle: Callable[[Link, Frame], None]) -> None:
+        """Give ``handle`` the requests of the links that are made from now on."""
+        self._owner = self._owner._replace(handle=handle)
 
     def metrics(self) -> dict[str, float]:
         """The metrics by name."""
@@ -185,8 +187,6 @@ class Listener:
         return arrived
 
     def _note_failure(self, connection: Connection, error: Exception) -> None:
-        # A thousand may fail together, as those that have said nothing in time.
-        event_loop().read_first()
         if isinstance(error, Overloaded | HandshakeRefused):
             self._refused += 1
             log.warning("connection refused", remote=connection.remote, reason=error.message)
@@ -210,6 +210,8 @@ class Listener:
                 await self._run_link(connection, *accepted)
         except Exception as error:
             self._note_failure(connection, error)
+            # A thousand may fail together, as those that have said nothing in time.
+            await event_loop().yield_to_requests()
         finally:
             self._handshakes.pop(connection, None)
             self._admitted.discard(connection)
@@ -257,19 +259,7 @@ class Listener:
         return reason
 
     async def _run_link(self, connection: Connection, caller: Caller, incoming: Incoming) -> None:
-        link = Link(
-            connection,
-            incoming.decoder,
-            monotonic=self._monotonic,
-            timestamps=self._timestamps,
-            handle=self.handle,
-            transit_delay=incoming.transit_delay,
-            level=incoming.level,
-            on_unexpected=self._on_unexpected,
-        )
-        link.login = caller.login
-        link.refusal = self._refusal
-        link.sheds_load = self._role == CLIENT
+        link = Link(connection, incoming, self._owner, caller.login)
         if caller.node is not None:
             if self._is_removed(caller.node):  # It was removed during the handshake.
                 raise removed_error(self._identity().cluster, caller.name)

@@ -18,8 +18,8 @@ from typing import Any, Generic, Protocol, TypeVar
 
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.net.dialing import Dialer, HappyEyeballs
-from dynamo_py.net.link import SILENCE_STEP_S, LinkCore, OnReply
-from dynamo_py.observability.unexpected_errors import OnUnexpected, raise_again, refusal
+from dynamo_py.net.link import SILENCE_STEP_S, LinkCore, LinkOwner, OnReply
+from dynamo_py.observability.unexpected_errors import refusal
 from dynamo_py.runtime.environment import LookUp
 from dynamo_py.wire.messages import Message
 
@@ -73,29 +73,26 @@ class OutgoingLinks(Generic[L]):
 
     def __init__(
         self,
-        monotonic: Callable[[], float],
+        owner: LinkOwner,
         random: Random,
         look_up: LookUp,
         *,
         on_made: Callable[[str], None] = lambda address: None,
         on_lost: Callable[[str], None] = lambda address: None,
         on_refused: Callable[[str, DynamoError], None] = lambda address, error: None,
-        on_stale_ring: Callable[[], None] | None = None,
-        on_unexpected: OnUnexpected = raise_again,
     ) -> None:
         """``look_up`` finds the places of an address.
 
         ``on_made`` is called with an address when there is a link to it, ``on_lost`` when that is
         lost or cannot be made, and ``on_refused`` as well if a node has refused the handshake.
         """
-        self._monotonic = monotonic
+        self._owner = owner._replace(on_silent=self._doubt_all)
+        self._monotonic = owner.monotonic
         self._random = random
         self._look_up = look_up
         self._on_made = on_made
         self._on_lost = on_lost
         self._on_refused = on_refused
-        self._on_stale_ring = on_stale_ring
-        self._on_unexpected = on_unexpected
         self._destinations: dict[str, Destination[L]] = {}
         self._changed = self._event()
         """Set, and replaced, with each change of a destination."""
@@ -252,7 +249,6 @@ class OutgoingLinks(Generic[L]):
                 if destination.refusal is not None:
                     self._on_refused(address, error)
                 continue
-            link.on_stale_ring, link.on_silent = self._on_stale_ring, self._doubt_all
             destination.link = link
             destination.made(place)
             self._note_change(destination)
@@ -289,7 +285,7 @@ class OutgoingLinks(Generic[L]):
                 attempt.failed(error)
             except Exception as error:
                 attempt.failed(refusal())
-                self._on_unexpected(error)
+                self._owner.on_unexpected(error)
             else:
                 if is_over:
                     self._discard(link)
@@ -320,7 +316,7 @@ class OutgoingLinks(Generic[L]):
 
     # --- silence ---------------------------------------------------------------------------------
 
-    def _doubt_all(self) -> None:
+    def _doubt_all(self, silent: L) -> None:
         """Test every link: what has silenced one, such as a firewall, may have silenced all.
 
         Else a client would try one dead link after the other, until its time is up.

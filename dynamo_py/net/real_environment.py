@@ -280,7 +280,7 @@ class TcpListening:
         if self._accepted % ACCEPTED_AT_ONCE == 0:
             await trio.lowlevel.checkpoint()
         self._accepted += 1
-        event_loop().read_first()
+        await event_loop().yield_to_requests()
         while True:
             try:
                 for listening in self._sockets:

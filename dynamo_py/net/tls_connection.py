@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 
+import outcome
 import trio
 
 from dynamo_py.errors import DynamoError, NodeUnavailable, ProtocolError
@@ -142,13 +143,13 @@ class HandshakeTurns:
 
     async def _step(self, session: TlsSession, data: bytes) -> bool:
         async with self._steps:
-            if self._step_s < LONG_STEP_S:
-                event_loop().read_first()
-                try:
-                    return self._measured(session, data)
-                finally:  # To send the answer, or to end the connection, takes as long again.
-                    event_loop().read_first()
-            return await self._offload(partial(self._measured, session, data))
+            if self._step_s >= LONG_STEP_S:
+                return await self._offload(partial(self._measured, session, data))
+            await event_loop().yield_to_requests()
+            advanced = outcome.capture(self._measured, session, data)
+            # To send the answer, or to end the connection, takes as long again.
+            await event_loop().yield_to_requests()
+            return advanced.unwrap()
 
     def _measured(self, session: TlsSession, data: bytes) -> bool:
         is_first, began_s = not session.has_advanced, self._monotonic()

@@ -2,20 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 import trio
 
 from dynamo_py.errors import DynamoError, NodeUnavailable
-from dynamo_py.net.link import SENT_AT_ONCE_BYTES, LinkCore, Timestamps, out_of_memory
+from dynamo_py.net.handshake import Incoming
+from dynamo_py.net.link import SENT_AT_ONCE_BYTES, LinkCore, LinkOwner, out_of_memory
 from dynamo_py.net.signal import Signal
-from dynamo_py.net.transit_delay import TransitDelay
-from dynamo_py.observability.unexpected_errors import OnUnexpected, raise_again, refusal
+from dynamo_py.observability.unexpected_errors import refusal
 from dynamo_py.runtime.environment import Connection
-from dynamo_py.wire.frames import Frame, FrameDecoder
 from dynamo_py.wire.handshake import Login
-from dynamo_py.wire.levels import LEVEL
-from dynamo_py.wire.messages import Message
 
 READ_BYTES = 256 * 1024
 """How much is read from a connection at a time: many puts of some KB, or a few larger ones."""
@@ -26,34 +21,18 @@ class Link(LinkCore):
 
     connection: Connection
     can_write_later = True
-    login: Login | None = None
-    """Whose link it is, where clients show who they are."""
 
     def __init__(
         self,
         connection: Connection,
-        decoder: FrameDecoder,
-        *,
-        monotonic: Callable[[], float],
-        timestamps: Timestamps,
-        handle: Callable[[Link, Frame], None],
-        transit_delay: TransitDelay | None = None,
-        level: int = LEVEL,
-        probe: Message | None = None,
-        on_unexpected: OnUnexpected = raise_again,
+        incoming: Incoming,
+        owner: LinkOwner,
+        login: Login | None = None,
     ) -> None:
         """As `LinkCore`."""
-        super().__init__(
-            connection,
-            decoder,
-            monotonic=monotonic,
-            timestamps=timestamps,
-            handle=handle,
-            transit_delay=transit_delay,
-            level=level,
-            probe=probe,
-        )
-        self._on_unexpected = on_unexpected
+        super().__init__(connection, incoming, owner)
+        self.login = login
+        """Whose link it is, where clients show who they are."""
         self._scope = trio.CancelScope()
         self._wake = Signal()
         """Wakes `_write`."""
@@ -78,7 +57,7 @@ class Link(LinkCore):
             self.close(out_of_memory(self.connection.remote, error))
         except Exception as error:
             self.close(refusal())
-            self._on_unexpected(error)
+            self._owner.on_unexpected(error)
         else:
             self.close(NodeUnavailable(f"{self.connection.remote} closed the connection"))
 
@@ -92,7 +71,7 @@ class Link(LinkCore):
                     self._outbound_bytes -= len(data)
                     if self._outbound_bytes > SENT_AT_ONCE_BYTES:
                         await trio.lowlevel.checkpoint()
-                self._is_scheduled = self._is_writing = False
+                self._is_scheduled = self.is_blocked = False
         except NodeUnavailable as error:
             self.close(error)
         except MemoryError as error:

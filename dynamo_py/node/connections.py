@@ -103,7 +103,7 @@ class Connections:
         """Go on as a member of a cluster."""
         self.handshakes.join(membership, self.links, second_cluster)
         state, me = membership.state, membership.view.me
-        self.removal.on_final_refusal = lambda: state.merge([], [state.removal_of(me)])
+        self.removal.on_final_refusal.subscribe(lambda: state.merge([], [state.removal_of(me)]))
 
     async def run(self) -> None:
         """Keep the links, and end connections that may not stay, until cancelled."""
@@ -131,7 +131,7 @@ class Connections:
         handle = recorder().handler(handle)
         listening = self.ports.listening.get(role)
         if role in self._listeners:
-            self._listeners[role].handle = handle
+            self._listeners[role].handle_new_links(handle)
         elif listening is not None:
             is_for_clients, control = role == CLIENT, self.access_control
             clients_max = self._config.server.client_connections_max

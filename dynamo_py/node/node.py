@@ -208,7 +208,7 @@ class Node:
             on_left=self.removal.on_left,
             on_unexpected=self.unexpected_errors.note,
         )
-        self.copies.on_damage = self.background.on_damage
+        self.copies.on_damage.subscribe(self.background.on_damage)
         self.copies.proposals.open(state.partitions)
         self.handlers = RequestHandlers(self, peers, warnings)
         self.requests = self.handlers.clients
@@ -216,7 +216,7 @@ class Node:
         connections.join(self.membership, self._second_cluster)
         self.background.bootstrap.begin_what_is_missing()
         self.membership.observe(self._on_view)
-        self.membership.on_placement = self.background.on_placement
+        self.membership.on_placement.subscribe(self.background.on_placement)
 
     async def _finish(self) -> None:
         """Answer the requests in flight, refuse new ones, and announce that this node stops."""
@@ -229,8 +229,7 @@ class Node:
     # --- what concerns several parts ------------------------------------------------------------
 
     def _on_view(self, view: ClusterView) -> None:
-        self.copies.on_members(view.nodes.keys())
-        self.copies.index.properties_of_key = view.buckets.properties_of_key
+        self.copies.on_cluster(view.nodes.keys(), view.buckets)
         self.connections.on_view(view)
         if not view.names_below(LEVEL_WITH_LARGE_TABLE):
             # Before that, this node too may still have to go back to the older release.

@@ -211,7 +211,7 @@ class RequestHandlers:
         connections.listen(nursery, PEER, self.nodes.handle)
         if control is not None:
             sharing = AuditSharing(connections.links, self._view)
-            control.audit.share = sharing.add
+            control.audit.on_shared.subscribe(sharing.add)
             nursery.start_soon(sharing.run)
             nursery.start_soon(control.audit.run)
         connections.listen(nursery, CLIENT, self.clients.handle, self.clients.refusal)

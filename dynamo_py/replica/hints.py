@@ -28,6 +28,7 @@ from dynamo_py.config import HINT_BYTES_MAX
 from dynamo_py.errors import Damaged, DynamoError, Overloaded, ProtocolError, StorageError
 from dynamo_py.replica.store import OnCommit, RowStore
 from dynamo_py.runtime.process_limits import msgpack_encode
+from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.storage.engine import RowChange, Space
 
 AGE_STEP_MS = 10_000
@@ -119,18 +120,24 @@ class Hints:
     """All hints of one node. Belongs to the event loop's thread."""
 
     def __init__(
-        self, store: RowStore, *, wall_ms: Callable[[], int], bytes_max: int = HINT_BYTES_MAX
+        self,
+        store: RowStore,
+        *,
+        wall_ms: Callable[[], int],
+        bytes_max: int = HINT_BYTES_MAX,
+        on_dropped: Callable[[int], None] = lambda partition: None,
     ) -> None:
+        """``on_dropped`` is called with the partition of a hint that is deleted, or was damaged."""
         self._store = store
         self._wall_ms = wall_ms
         self.bytes_max = bytes_max
-        self._may_hold_any = not store.is_empty(Space.HINTS)
+        self.may_hold_any = not store.is_empty(Space.HINTS)
+        """Whether there may be a hint for some key. Most nodes have none, and look none up."""
         self._pending_bytes = 0
-        self.on_targets: Callable[[], None] = lambda: None
+        self.on_targets: Subscribers[[]] = Subscribers()
         """Called when the number of targets has changed, or hints have to be counted."""
-        self.on_dropped: Callable[[int], None] = lambda partition: None
-        """Called with the partition of a hint that is deleted, or was damaged."""
-        self.on_kept: Callable[[int, bytes], None] = lambda partition, key: None
+        self._on_dropped = on_dropped
+        self.on_kept: Subscribers[[int, bytes]] = Subscribers()
         """Called with partition and key when a hint was handed to the store."""
         self.refused = 0
         """Hints refused since the start because the store was full."""
@@ -140,29 +147,22 @@ class Hints:
         self._rows: dict[int, int] = {}
         """The number of hints by partition."""
         self._damaged: dict[tuple[int, bytes], None] = {}
-        self._counted_to: tuple[int, bytes] | None = (0, b"") if self._may_hold_any else None
+        self._counted_to: tuple[int, bytes] | None = (0, b"") if self.may_hold_any else None
         """Partition and key of the last hint that was counted; None: all are."""
 
     # --- reading -------------------------------------------------------------------------------
 
     def get(self, partition: int, key: bytes) -> Hint | None:
         """The key's hint. Raises `Damaged`."""
-        if not self._may_hold_any:
-            return None  # Saves a lookup on nodes that have never kept a hint.
         data = self._store.get(Space.HINTS, partition, key)
         return None if data is None else _readable(data)
-
-    @property
-    def may_hold_any(self) -> bool:
-        """Whether there may be a hint for some key."""
-        return self._may_hold_any
 
     def get_or_nothing(self, partition: int, key: bytes) -> Hint | None:
         """The key's hint; None also if it is damaged."""
         try:
-            return self.get(partition, key)
+            return self.get(partition, key) if self.may_hold_any else None
         except Damaged:
-            self.on_dropped(partition)
+            self._on_dropped(partition)
             return None
 
     def page(self, partition: int, start: bytes, limit: int) -> HintPage:
@@ -215,7 +215,7 @@ class Hints:
         data = encode_hint(hint)
         growth = len(data) - len(encode_hint(held)) if held else len(key) + len(data)
         self._refuse_if_full(growth)
-        self._may_hold_any = True
+        self.may_hold_any = True
         pending = max(0, growth)
         self._pending_bytes += pending
 
@@ -229,7 +229,7 @@ class Hints:
             raise
         if was_damaged:
             self.lost += 1
-            self.on_dropped(partition)
+            self._on_dropped(partition)
             self.recount()  # It may have been counted before it was damaged.
         self.on_kept(partition, key)
 
@@ -255,7 +255,7 @@ class Hints:
             self._replace(partition, key, held, hint, encode_hint(hint), _ignore)
         else:
             self._replace(partition, key, held, None, None, _ignore)
-            self.on_dropped(partition)
+            self._on_dropped(partition)
         return True
 
     def drop_damaged(self) -> int:
@@ -272,7 +272,7 @@ class Hints:
                 except DynamoError:
                     continue
                 dropped += 1
-                self.on_dropped(partition)
+                self._on_dropped(partition)
             del self._damaged[partition, key]
         self.lost += dropped
         if dropped:
@@ -402,7 +402,7 @@ class Hints:
         for each in self._backlogs.values():
             assert 0 < each.count == sum(each.ages.values()) == sum(each.partitions.values())
         assert all(count > 0 for count in self._rows.values())
-        assert self._may_hold_any or not self._backlogs
+        assert self.may_hold_any or not self._backlogs
 
 
 def _readable(data: bytes) -> Hint:

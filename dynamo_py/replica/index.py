@@ -22,7 +22,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import lru_cache
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 
 import cbor2
 import msgspec
@@ -133,18 +133,32 @@ def header_terms(name: str, content: bytes) -> Iterator[bytes]:
             yield term_of(text) or b""
 
 
+class Buckets(Protocol):
+    """What an index needs of `dynamo_py.cluster.buckets.BucketMap`."""
+
+    def properties_of_key(self, key: bytes) -> BucketProperties:
+        """The properties of the bucket of a routing key."""
+        ...
+
+
+class _NoBuckets:
+    """Until the node knows its cluster."""
+
+    def properties_of_key(self, key: bytes) -> BucketProperties:
+        return NO_PROPERTIES
+
+
 class Index:
     """Derives entries, and reads them. Belongs to the event loop's thread."""
 
     def __init__(self, store: RowStore, parts: IndexParts) -> None:
         self._store = store
         self.parts = parts
-        self.properties_of_key: Callable[[bytes], BucketProperties] = lambda key: NO_PROPERTIES
-        """The properties of the bucket of a routing key."""
+        self.buckets: Buckets = _NoBuckets()
 
     def changes(self, key: bytes, before: bytes | None, after: bytes | None) -> list[RowChange]:
         """What to store with a record that replaces another one; None: there is none."""
-        properties = self.properties_of_key(key)
+        properties = self.buckets.properties_of_key(key)
         if not (properties.indexed or _have_header_fields(before, after)):
             return []
         old, new = self.entries(key, before), self.entries(key, after)
@@ -165,7 +179,7 @@ class Index:
         if record is None:
             return set()
         bucket, _, own_key = key.partition(SEPARATOR)
-        fields = indexed_fields(self.properties_of_key(key))
+        fields = indexed_fields(self.buckets.properties_of_key(key))
         return {
             b"".join((bucket, SEPARATOR, name.encode(), SEPARATOR, entry_of(term, own_key)))
             for name, term in terms_in(fields, decode_record(record).siblings)

@@ -67,9 +67,9 @@ class Inspections:
         """By collector."""
         self._watched: dict[tuple[int, bytes], int] = {}
         """How many watches each key is in."""
-        self.is_regrouping: Callable[[], bool] = lambda: False
+        self.is_regrouping = False
         """Whether older records of keys in sorted buckets may lie in other partitions."""
-        hints.on_kept = self.note
+        hints.on_kept.subscribe(self.note)
 
     def note(self, partition: int, key: bytes) -> None:
         """Note that a copy, a hint or a proposal was stored, or is about to be."""
@@ -116,7 +116,7 @@ class Inspections:
             return KeyState(0, False, HINTED)
         if is_strong(key) and self._has_proposal(partition, key):
             return KeyState(0, False, UNDECIDED)
-        if is_sorted(key) and self.is_regrouping():
+        if is_sorted(key) and self.is_regrouping:
             return KeyState(0, False, REGROUPING)
         if pending != copy or key in watch.changed:
             return KeyState(0, False, CHANGING)

@@ -138,8 +138,12 @@ class Proposals:
         *,
         wall_ms: Callable[[], int],
         before_fields: Callable[[], None] = lambda: None,
+        on_accepted: Callable[[int, bytes], None] = lambda partition, key: None,
     ) -> None:
-        """``replica`` holds the copies. ``before_fields`` is that of `Replica`."""
+        """``replica`` holds the copies. ``before_fields`` is that of `Replica`.
+
+        ``on_accepted`` is called with partition and key of each proposal.
+        """
         self._store = store
         self._replica = replica
         self._wall_ms = wall_ms
@@ -150,8 +154,7 @@ class Proposals:
         self._partitions = 0
         self._promises: dict[int, Promise] = {}
         self._proposals: dict[Place, Proposal] = {}
-        self.on_accepted: Callable[[int, bytes], None] = lambda partition, key: None
-        """Called with partition and key of each proposal."""
+        self._on_accepted = on_accepted
         self._unneeded: list[RowChange] = []
         """Removes the rows of proposals that have become copies."""
 
@@ -411,7 +414,7 @@ class Proposals:
         self._submit([*more, *rows], on_commit)
         self._proposals |= accepted
         for place in accepted:
-            self.on_accepted(*place)
+            self._on_accepted(*place)
 
     def _number(self, partition: int, key: bytes) -> int:
         """The number of the newest record; 0 if there is none."""

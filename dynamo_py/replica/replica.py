@@ -55,6 +55,8 @@ OnChange = Callable[[int, bytes, bytes | None, bytes | None, int], None]
 before; 0 if it is not known."""
 OnRecord = Callable[[int, bytes, Record | None], None]
 """Called with partition, key, and the record after a change; None if the copy is gone."""
+Derive = Callable[[bytes, bytes | None, bytes | None], Sequence[RowChange]]
+"""Returns what else to store with a key's record that replaces another one."""
 
 
 class _Copy(msgspec.Struct, frozen=True, gc=False):
@@ -84,6 +86,7 @@ class Replica:
         on_damage: Callable[[int], None],
         on_change: OnChange | None = None,
         on_record: OnRecord | None = None,
+        derive: Derive | None = None,
         hint_bytes_max: int = HINT_BYTES_MAX,
         before_fields: Callable[[], None] = lambda: None,
     ) -> None:
@@ -100,10 +103,8 @@ class Replica:
         self._before_fields = before_fields
         self._on_change = on_change or _ignore_change
         self._on_record = on_record or _ignore_record
-        self.derive: Callable[[bytes, bytes | None, bytes | None], Sequence[RowChange]] = _nothing
-        """Returns what else to store with a key's record that replaces another one."""
+        self._derive = derive or _nothing
         self.mirror = WriteMirror()
-        self.hints = Hints(store, wall_ms=wall_ms, bytes_max=hint_bytes_max)
         self.records = RecordMaker(
             minter,
             clock,
@@ -111,7 +112,9 @@ class Replica:
             before_fields=before_fields,
             may_hold_hints=lambda: self.hints.may_hold_any,
         )
-        self.hints.on_dropped = self.records.note_loss
+        self.hints: Hints = Hints(
+            store, wall_ms=wall_ms, bytes_max=hint_bytes_max, on_dropped=self.records.note_loss
+        )
         self.conflicts = Conflicts()
 
     # --- reading -------------------------------------------------------------------------------
@@ -284,7 +287,7 @@ class Replica:
                 durable = True  # The copy may not be committed yet: `on_commit` waits for that.
             else:
                 changes.append(RowChange(Space.RECORDS, copy.partition, copy.key, copy.encoded))
-                changes += self.derive(copy.key, copy.held, copy.encoded)
+                changes += self._derive(copy.key, copy.held, copy.encoded)
                 changed.append(copy)
         written = ((copy.partition, copy.key, copy.encoded) for copy in copies)
         mirrored = self.mirror.mirrored(written, on_commit or _ignore)
@@ -317,7 +320,7 @@ class Replica:
             return False
         encoded = None if after is None else encode_record(after)
         change = RowChange(Space.RECORDS, partition, key, encoded)
-        self._store.submit((change, *self.derive(key, held, encoded)), _ignore)
+        self._store.submit((change, *self._derive(key, held, encoded)), _ignore)
         if after is None:
             self._minter.forget(key)
         self._on_change(partition, key, held, encoded, digest)
@@ -335,7 +338,7 @@ class Replica:
         if keys:
             self.records.note_loss(partition)
             gone = [RowChange(Space.RECORDS, partition, key, None) for key in keys]
-            gone += [each for key, held in page.rows for each in self.derive(key, held, None)]
+            gone += [each for key, held in page.rows for each in self._derive(key, held, None)]
             self._store.submit(gone, _ignore)
         for key, held in page.rows:
             self._on_change(partition, key, held, None, 0)

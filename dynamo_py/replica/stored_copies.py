@@ -9,7 +9,7 @@ from dynamo_py.causality import HybridClock, Minter, Record, decode_record
 from dynamo_py.config import NodeConfig
 from dynamo_py.errors import DynamoError
 from dynamo_py.replica.collection_candidates import CollectionCandidates, is_gone_at
-from dynamo_py.replica.index import ENTRIES, Index
+from dynamo_py.replica.index import ENTRIES, Buckets, Index
 from dynamo_py.replica.index_parts import IndexParts
 from dynamo_py.replica.inspections import Inspections
 from dynamo_py.replica.proposals import PROPOSAL, Proposals
@@ -17,6 +17,7 @@ from dynamo_py.replica.replica import Replica
 from dynamo_py.replica.trees import Trees
 from dynamo_py.ring import is_sorted
 from dynamo_py.runtime.environment import Environment
+from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.storage.committer import Committer
 from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.storage.node_storage import NodeStorage
@@ -45,15 +46,19 @@ class StoredCopies:
             on_failure=on_failure,
             is_delete=self._is_delete,
         )
-        self.on_damage: Callable[[int], None] = lambda partition: None
+        self.on_damage: Subscribers[[int]] = Subscribers()
         """Called with the partition of each damaged record that is found."""
-        self.on_sorted: Callable[[int, bytes], None] = lambda partition, key: None
+        self.on_sorted: Subscribers[[int, bytes]] = Subscribers()
         """Called with partition and key of each copy that is stored in a sorted bucket."""
-        self.trees = Trees(self.store, on_damage=lambda partition: self.on_damage(partition))
+        self.trees = Trees(self.store, on_damage=self.on_damage)
         after_ms = int(config.forget_after_s * 1000)
         self.candidates = CollectionCandidates(
             wall_ms=wall_ms, after_ms=after_ms, together_ms=2 * after_ms
         )
+        parts = IndexParts(
+            self.store, has_fields=storage.has_fields, number_batches=self.store.number_batches
+        )
+        self.index = Index(self.store, parts)
         self.replica = Replica(
             self.store,
             Minter(random.Random(environment.random.getrandbits(64))),
@@ -62,33 +67,30 @@ class StoredCopies:
             on_damage=self._on_damage,
             on_change=self.trees.note,
             on_record=self._on_record,
+            derive=self.index.changes,
             hint_bytes_max=config.hint_bytes,
-            before_fields=storage.allow_fields,
-        )
-        parts = IndexParts(
-            self.store, has_fields=storage.has_fields, number_batches=self.store.number_batches
-        )
-        self.index = Index(self.store, parts)
-        self.replica.derive = self.index.changes
-        self.proposals = Proposals(
-            self.store,
-            self.replica,
-            clock,
-            wall_ms=wall_ms,
             before_fields=storage.allow_fields,
         )
         self.replica.records.is_alone = True  # Until there is another member.
         self.inspections = Inspections(
             self.store, self.replica.hints, storage.engine.get, wall_ms=wall_ms
         )
-        self.proposals.on_accepted = self.inspections.note
+        self.proposals = Proposals(
+            self.store,
+            self.replica,
+            clock,
+            wall_ms=wall_ms,
+            before_fields=storage.allow_fields,
+            on_accepted=self.inspections.note,
+        )
 
     def is_empty(self) -> bool:
         """Whether there is no record and no hint, not even uncommitted ones."""
         return self.store.is_empty(Space.RECORDS) and self.store.is_empty(Space.HINTS)
 
-    def on_members(self, nodes: Collection[bytes]) -> None:
-        """``nodes`` are the members of the cluster from now on."""
+    def on_cluster(self, nodes: Collection[bytes], buckets: Buckets) -> None:
+        """These are the members of the cluster and the properties of its buckets from now on."""
+        self.index.buckets = buckets
         self.replica.records.is_alone &= len(nodes) == 1
         self.inspections.keep(nodes)
 

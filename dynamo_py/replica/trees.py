@@ -37,6 +37,7 @@ from dynamo_py.replica.range_digests import (
 )
 from dynamo_py.replica.store import RowStore
 from dynamo_py.ring import group_of, is_sorted
+from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.storage.engine import ALL_KEYS, Space
 
 PAGE_ROWS = 200
@@ -104,7 +105,7 @@ class Trees:
         self._trees: dict[int, _Tree] = {}
         self._unhashed: dict[tuple[int, bytes], DigestInSteps] = {}
         """The large records that their trees lack, by partition and key."""
-        self.on_wanted: Callable[[], None] = lambda: None
+        self.on_wanted: Subscribers[[]] = Subscribers()
         """Called when there is a tree to build."""
 
     # --- changes --------------------------------------------------------------------------------

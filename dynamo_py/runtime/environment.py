@@ -199,6 +199,11 @@ class Phases(Protocol):
         being read."""
         ...
 
+    @property
+    def begin_wait_s(self) -> float:
+        """How long a further call of `begin_later` would wait, as things have gone lately."""
+        ...
+
     def commit_later(self, call: Callable[[], None], /) -> bool:
         """As `begin_later`, for calls that are made once no more is begun."""
         ...
@@ -212,6 +217,7 @@ class NoPhases:
     """For environments that read each connection in a task of its own."""
 
     iteration = 0
+    begin_wait_s = 0.0
 
     def begin_later(self, call: Callable[[], None], /) -> bool:
         """Nothing is left for later."""

@@ -14,7 +14,7 @@ written once (`dynamo_py.observability.repeated_lines`), and texts are cut.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -25,6 +25,7 @@ from dynamo_py.observability.log import get_logger
 from dynamo_py.observability.printable import printable_json
 from dynamo_py.observability.repeated_lines import RepeatedLines
 from dynamo_py.runtime.environment import Clock, Offload
+from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.wire.client.buckets import SetBucket
 from dynamo_py.wire.client.members import ChangeMember, ClearChanges, CommitChanges, DrainNode
 from dynamo_py.wire.client.settings import SetConfig
@@ -69,7 +70,7 @@ class AuditLog:
         self._node = node
         self._clock = clock
         self._offload = offload
-        self.share: Callable[[bytes], None] = lambda line: None
+        self.on_shared: Subscribers[[bytes]] = Subscribers()
         """Called with each line that the other members are to write too."""
         self._pending: list[bytes] = []
         self._dropped = 0
@@ -147,7 +148,7 @@ class AuditLog:
         line = self._line(facts)
         self._append([line])
         if is_shared:
-            self.share(line)
+            self.on_shared(line)
 
     def _append(self, lines: Iterable[bytes]) -> None:
         self._pending += lines

@@ -44,7 +44,6 @@ from dynamo_py.runtime.environment import NoPhases, Phases
 from dynamo_py.runtime.process_limits import refusal_of
 from dynamo_py.server.access_control import REMOTE, AccessControl
 from dynamo_py.server.activity import ActivityMeter
-from dynamo_py.server.backlog import Backlog
 from dynamo_py.server.dispatch import TRACED, without_trace
 from dynamo_py.server.replica_requests import not_serving_yet
 from dynamo_py.server.upload_quota import UploadQuota
@@ -76,7 +75,7 @@ CLOSE_S = 3.0
 BATCH_MAX = 64
 """Requests of one batch: the event loop is theirs for some milliseconds."""
 
-BACKLOG_SHARE = 1 / 3
+WAIT_SHARE = 1 / 3
 """A request is refused on its arrival if it would wait for its turn for more than this share of its
 client's time. Less than the half after which it is refused when its turn comes: what is refused on
 arrival costs least."""
@@ -206,7 +205,6 @@ class ClientRequests:
         self._workers = Workers(self._serve_all)
         self._batches: dict[_BatchKind, list[_Job]] = {}
         """Requests that have arrived in this iteration of the event loop."""
-        self._backlog = Backlog(self._begin, phases, monotonic)
         self._copies_read = 0
         """The iteration of the event loop in which the last `GetCopy` has arrived."""
         self.shed = 0
@@ -372,8 +370,8 @@ class ClientRequests:
         error: DynamoError | None = None
         if self._count >= self._requests_max:
             error, wait_ms = self._refusal(), FOR_EVER_MS
-        elif (wait_s := self._backlog.wait_s) > SHORT_WAIT_S:
-            error, wait_ms = _MORE_THAN_SERVED, int(wait_s * 1000 / BACKLOG_SHARE)
+        elif (wait_s := self._phases().begin_wait_s) > SHORT_WAIT_S:
+            error, wait_ms = _MORE_THAN_SERVED, int(wait_s * 1000 / WAIT_SHARE)
         if error is None:
             return None
         skipped = Skipped(_REFUSED_UNREAD, wait_ms, LARGE_VALUE_BYTES, [])
@@ -436,7 +434,7 @@ class ClientRequests:
         batch = self._batches.get(kind)
         if batch is None:
             batch = self._batches[kind] = []
-            if not self._backlog.add(batch):
+            if not self._phases().begin_later(partial(self._begin, batch)):
                 self._workers.start(batch)
         batch.append(job)
         if len(batch) >= BATCH_MAX:

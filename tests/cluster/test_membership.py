@@ -221,7 +221,7 @@ async def test_properties_of_a_bucket_reach_all_members_and_move_nothing(cluster
     members = await cluster.start_all(3)
     placements: list[object] = []
     for member in members:
-        member.on_placement = placements.append
+        member.on_placement.subscribe(placements.append)
     cluster.network.loses_tables = True
     cluster.network.refusals_left = 2
     digests = {m.view.client_digest for m in members}
@@ -331,7 +331,7 @@ async def test_observers_get_each_view_before_on_placement_is_called(cluster, au
     views: list[Any] = []
     placements: list[Any] = []
     one.observe(views.append)
-    one.on_placement = lambda before: placements.append((before, one.view.placement))
+    one.on_placement.subscribe(lambda before: placements.append((before, one.view.placement)))
     before = one.state.placement
     assert views == [one.view]
     await one.state.decide([TableEntry(0, 0, 2, node(1))])

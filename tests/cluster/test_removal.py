@@ -104,7 +104,7 @@ async def test_any_other_refusal_is_logged_and_ends_nothing(removal, error, capl
 
 async def test_a_node_that_was_refused_for_good_has_that_stored(removal):
     told: list[bool] = []
-    removal.on_final_refusal = lambda: told.append(True)
+    removal.on_final_refusal.subscribe(lambda: told.append(True))
     removal.on_view(view_of(MEMBER))
     removal.on_refused("host:1", WrongState("another cluster"))
     assert told == []

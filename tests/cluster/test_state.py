@@ -54,7 +54,7 @@ async def test_a_damaged_row_is_an_error_and_not_a_new_disk(store):
 async def test_entries_of_other_nodes_are_applied_at_once(store, state):
     store.is_held = True
     changes = []
-    state.on_change = changes.append
+    state.on_change.subscribe(changes.append)
     before = state.placement
     assert state.merge([TableEntry(0, 0, 2, B)], [JOINER])
     assert state.table.owners == (B, A, A, A)
@@ -63,7 +63,7 @@ async def test_entries_of_other_nodes_are_applied_at_once(store, state):
 
 
 async def test_known_entries_change_nothing(store, state):
-    state.on_change = lambda before: pytest.fail("nothing has changed")
+    state.on_change.subscribe(lambda before: pytest.fail("nothing has changed"))
     assert not state.merge(state.table.entries, state.members.entries)
     assert not state.merge([], [])
     assert store.visible == {}
@@ -72,7 +72,7 @@ async def test_known_entries_change_nothing(store, state):
 async def test_entries_of_other_nodes_are_applied_even_if_the_store_refuses_them(store, state):
     store.refusal = DiskFull("no room")
     changes = []
-    state.on_change = changes.append
+    state.on_change.subscribe(changes.append)
     assert state.merge([], [JOINER])
     assert state.members.get(B) == JOINER
     assert len(changes) == 1
@@ -86,7 +86,7 @@ async def test_a_decision_is_on_disk_before_it_is_applied(store, state):
         row = load(store.restarted())
         on_disk_when_applied.append(row is not None and JOINER in row.members)
 
-    state.on_change = on_change
+    state.on_change.subscribe(on_change)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(lambda: state.decide(members=[JOINER]))
         await store.submitted.wait()
@@ -98,7 +98,8 @@ async def test_a_decision_is_on_disk_before_it_is_applied(store, state):
 
 async def test_a_decision_that_cannot_be_stored_changes_nothing(store, state):
     store.is_held = True
-    state.on_change = lambda before: pytest.fail("nothing has changed")
+    changes = []
+    state.on_change.subscribe(changes.append)
 
     async def decide() -> None:
         with pytest.raises(StorageError):
@@ -111,7 +112,7 @@ async def test_a_decision_that_cannot_be_stored_changes_nothing(store, state):
     assert state.table.owners == (A, A, A, A)
     assert state.members.get(B) is None
     store.is_held = False
-    state.on_change = lambda before: None
+    assert changes == []
     await state.decide([TableEntry(0, 0, 2, C)])
     found = load(store.restarted())
     assert found is not None
@@ -129,7 +130,7 @@ async def test_two_changes_at_once_are_both_on_disk_before_either_is_applied(sto
         is_applied = JOINER in state.members.entries
         on_disk.append(not is_applied or (row is not None and JOINER in row.members))
 
-    state.on_change = on_change
+    state.on_change.subscribe(on_change)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(lambda: state.decide(members=[JOINER]))
         await store.submitted.wait()
@@ -164,7 +165,7 @@ CARTS = BucketEntry("carts", 1, BucketProperties(r=1, codec="json"))
 async def test_properties_of_buckets_are_stored_and_move_nothing(store, state):
     digest, placement = state.digest(), state.placement
     changes = []
-    state.on_change = changes.append
+    state.on_change.subscribe(changes.append)
     assert state.merge([], [], [CARTS])
     assert not state.merge([], [], [CARTS])
     assert changes == [placement]

@@ -111,7 +111,7 @@ class FakeMembership:
         self.down: set[bytes] = set()
         self.view = self._seen()
         self.placements: list[Placement] = []
-        state.on_change = self._on_change
+        state.on_change.subscribe(self._on_change)
 
     def _on_change(self, before: Placement) -> None:
         if before is not self.state.placement:

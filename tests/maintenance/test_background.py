@@ -18,6 +18,7 @@ from dynamo_py.net.signal import Signal
 from dynamo_py.replica.collection_candidates import CollectionCandidates
 from dynamo_py.replica.trees import Trees
 from dynamo_py.replica.voting import VotingCopies
+from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.storage.engine import Space
 from dynamo_py.wire.client.cluster import Transfers
 from dynamo_py.wire.peer.transfers import CopyPartition
@@ -63,6 +64,7 @@ class World:
             index=empty_index(store),
             is_empty=lambda: False,
             inspections=SimpleNamespace(),
+            on_sorted=Subscribers(),
         )
         self.background = Background(
             NodeConfig(name="n0", data_dir="nowhere"),

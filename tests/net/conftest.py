@@ -11,12 +11,15 @@ import pytest
 import trio
 
 from dynamo_py.errors import DynamoError, NodeUnavailable, WrongState
-from dynamo_py.net.link import NoTimestamps, Timestamps
+from dynamo_py.net.handshake import Incoming
+from dynamo_py.net.link import LinkOwner, NoTimestamps, Timestamps
 from dynamo_py.net.sockets import CONNECT_S
+from dynamo_py.net.transit_delay import TransitDelay
 from dynamo_py.net.trio_link import Link
 from dynamo_py.runtime.environment import Certificate, Connection, Environment, Listening
 from dynamo_py.wire.frames import FRAME_BYTES_MAX, Frame, FrameDecoder
 from dynamo_py.wire.handshake import Identity
+from dynamo_py.wire.levels import LEVEL
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.membership import GetTable
 
@@ -199,16 +202,14 @@ async def inline(work):
 class Side:
     """One end of a link, with its connection and the requests that came in."""
 
-    def __init__(self, connection, timestamps) -> None:
+    def __init__(self, connection, timestamps, **owner) -> None:
         self.connection = connection
         self.requests: list[Frame] = []
         self.arrived = trio.Event()
         self.link = Link(
             connection,
-            FrameDecoder(frame_bytes_max=FRAME_BYTES_MAX),
-            monotonic=trio.current_time,
-            timestamps=timestamps,
-            handle=self._handle,
+            Incoming(FrameDecoder(frame_bytes_max=FRAME_BYTES_MAX), TransitDelay(), LEVEL),
+            LinkOwner(trio.current_time, timestamps, self._handle, **owner),
         )
 
     def _handle(self, link: Link, frame: Frame) -> None:
@@ -250,10 +251,13 @@ class Answers:
 
 
 @asynccontextmanager
-async def two_sides(*, timestamps: Timestamps | None = None):
-    """Both ends of one link, running while the body runs, and checked at its end."""
+async def two_sides(*, timestamps: Timestamps | None = None, **owner):
+    """Both ends of one link, running while the body runs, and checked at its end.
+
+    ``owner`` is for the `LinkOwner` of each.
+    """
     clock = timestamps or NoTimestamps()
-    ours, theirs = (Side(connection, clock) for connection in connection_pair())
+    ours, theirs = (Side(connection, clock, **owner) for connection in connection_pair())
     async with trio.open_nursery() as nursery:
         nursery.start_soon(ours.link.run)
         nursery.start_soon(theirs.link.run)

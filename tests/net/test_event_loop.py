@@ -6,7 +6,6 @@ import math
 import socket
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from contextvars import ContextVar
 from functools import partial
 from traceback import format_exception
 
@@ -62,28 +61,57 @@ async def test_every_readable_socket_is_read_until_its_own_end(pairs: list[Pair]
     assert read == [[b"1", b"2", b"3", b"", b"ended"]] * len(pairs)
 
 
-async def test_a_task_has_what_has_arrived_read_before_it_goes_on(pairs: list[Pair]):
-    caller: ContextVar[str] = ContextVar("caller", default="")
-    done: list[object] = []
+async def test_what_has_arrived_is_answered_before_each_task_that_yields_to_it(pairs: list[Pair]):
+    ours, theirs = pairs[0]
+    done: list[str] = []
+
+    def read_once() -> None:
+        theirs.recv(100)
+        assert event_loop().commit_later(partial(done.append, "answered"))
+
+    async def work() -> None:
+        await event_loop().yield_to_requests()
+        done.append("worked")
+        ours.send(b"x")
+
+    watch(theirs, read_once)
+    with trio.testing.assert_no_checkpoints():
+        await event_loop().yield_to_requests()  # Nothing has arrived.
+    ours.send(b"x")
+    async with trio.open_nursery() as nursery:
+        for _ in range(20):
+            nursery.start_soon(work)
+    assert done[:40] == ["answered", "worked"] * 20
+
+
+async def test_a_task_that_yields_goes_on_when_what_had_arrived_is_closed(pairs: list[Pair]):
+    ours, theirs = pairs[0]
+    watch(theirs, lambda: None)
+    watch(pairs[1][1], lambda: None)
+    ours.send(b"x")
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(event_loop().yield_to_requests)
+        await trio.lowlevel.checkpoint()
+        event_loop().notify_closing(theirs.fileno())
+
+
+async def test_the_wait_for_a_begin_is_estimated_by_those_before(pairs: list[Pair]):
+    loop, now_s, waits_s = event_loop(), [0.0], []
+    loop._now_s = lambda: now_s[0]
+
+    def begin() -> None:
+        waits_s.append(loop.begin_wait_s)
+        now_s[0] += 1.0
 
     def read_once() -> bool:
-        event_loop().read_first()  # Not again.
-        assert event_loop().commit_later(partial(done.append, "commit"))
-        assert event_loop().begin_later(partial(done.append, "begin"))
-        done.append((pairs[0][1].recv(100), caller.get()))
-        return True
+        for _ in range(100):
+            loop.begin_later(begin)
+        assert loop.begin_wait_s == 0, "nothing is known yet of how long one takes"
+        return False
 
-    event_loop().read_first()  # There is nothing yet.
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(event_loop().read_each, pairs[0][1].fileno(), read_once)
-        await trio.testing.wait_all_tasks_blocked()
-        caller.set("a task that has much to do")
-        event_loop().read_first()
-        assert done == []
-        pairs[0][0].send(b"x")
-        event_loop().read_first()
-        assert done == [(b"x", ""), "begin", "commit"]
-        nursery.cancel_scope.cancel()
+    pairs[0][0].send(b"x")
+    await loop.read_each(pairs[0][1].fileno(), read_once)
+    assert waits_s[-11:] == pytest.approx(range(10, -1, -1), rel=0.01)
 
 
 async def test_a_reader_cancelled_by_another_reads_nothing_more(pairs: list[Pair]):
@@ -329,22 +357,6 @@ def test_an_error_in_a_watched_read_ends_the_event_loop_and_calls_finish(pairs: 
     with pytest.raises(trio.TrioInternalError) as raised:
         trio.run(main)
     assert finished == [True]
-    assert "ZeroDivisionError" in "".join(format_exception(raised.value))
-
-
-def test_an_error_in_a_watched_read_ends_the_event_loop_whichever_task_reads_first(
-    pairs: list[Pair],
-):
-    async def main() -> None:
-        event_loop().watch(pairs[0][1].fileno(), lambda: 1 / 0, finish=lambda: None)
-        await trio.testing.wait_all_tasks_blocked()
-        pairs[0][0].send(b"x")
-        with suppress(Exception):
-            event_loop().read_first()
-        await trio.sleep_forever()
-
-    with pytest.raises(trio.TrioInternalError) as raised:
-        trio.run(main)
     assert "ZeroDivisionError" in "".join(format_exception(raised.value))
 
 

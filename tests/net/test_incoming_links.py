@@ -10,14 +10,17 @@ import trio
 import trio.testing
 
 from dynamo_py.errors import NodeUnavailable
+from dynamo_py.net.handshake import Incoming
 from dynamo_py.net.incoming_links import IncomingLinks
-from dynamo_py.net.link import NoTimestamps
+from dynamo_py.net.link import LinkOwner, NoTimestamps
 from dynamo_py.net.links import Links
 from dynamo_py.net.listener import Listener
+from dynamo_py.net.transit_delay import TransitDelay
 from dynamo_py.net.trio_link import Link
 from dynamo_py.wire.codec import encode_body
 from dynamo_py.wire.frames import FRAME_BYTES_MAX, FrameDecoder, encode_frame
 from dynamo_py.wire.handshake import PEER, Identity, hello_from_peer
+from dynamo_py.wire.levels import LEVEL
 from dynamo_py.wire.messages import Done
 from dynamo_py.wire.peer.membership import GetTable
 
@@ -54,10 +57,8 @@ def test_links_of_chosen_nodes_are_closed(new_pair):
 def _idle_link(connection) -> Link:
     return Link(
         connection,
-        FrameDecoder(frame_bytes_max=FRAME_BYTES_MAX),
-        monotonic=lambda: 0.0,
-        timestamps=NoTimestamps(),
-        handle=lambda link, frame: None,
+        Incoming(FrameDecoder(frame_bytes_max=FRAME_BYTES_MAX), TransitDelay(), LEVEL),
+        LinkOwner(lambda: 0.0, handle=lambda link, frame: None),
     )
 
 
@@ -99,10 +100,8 @@ async def test_a_request_that_arrives_on_a_closed_link_is_not_handled():
     connection, handled = LateConnection(), []
     connection.link = Link(
         connection,
-        FrameDecoder(frame_bytes_max=FRAME_BYTES_MAX),
-        monotonic=trio.current_time,
-        timestamps=NoTimestamps(),
-        handle=lambda link, frame: handled.append(frame),
+        Incoming(FrameDecoder(frame_bytes_max=FRAME_BYTES_MAX), TransitDelay(), LEVEL),
+        LinkOwner(trio.current_time, handle=lambda link, frame: handled.append(frame)),
     )
     await connection.link.run()
     assert handled == []

@@ -205,8 +205,7 @@ async def test_requests_carry_the_hybrid_timestamp_and_news_the_time_itself(link
 async def test_a_reply_with_the_stale_ring_flag_calls_on_stale_ring(linked, new_answers):
     stale: list[str] = []
     answers = new_answers()
-    async with linked() as (ours, theirs):
-        ours.link.on_stale_ring = lambda: stale.append("stale")
+    async with linked(on_stale_ring=lambda: stale.append("stale")) as (ours, theirs):
         ours.ask(answers, 1)
         ours.ask(answers, 2)
         await theirs.wait_requests(2)
@@ -295,8 +294,7 @@ async def test_old_requests_are_refused_if_they_piled_up_but_not_those_of_a_slow
     monkeypatch.setattr(link, "PILED_UP_BYTES", piled_up_bytes)
     has_piled_up = piled_up_bytes == 1
     answers = new_answers()
-    async with linked() as (ours, theirs):
-        theirs.link.sheds_load = True
+    async with linked(sheds_load=True) as (ours, theirs):
         ours.ask(answers, "first")
         await theirs.wait_requests(1)
         ours.connection.hold()
@@ -332,8 +330,7 @@ async def test_requests_are_refused_by_their_head_where_too_many_arrive(linked, 
         return link.Refusal(skipped, too_many, refused.append)
 
     answers = new_answers()
-    async with linked() as (ours, theirs):
-        theirs.link.refusal = refusal
+    async with linked(refusal=refusal) as (ours, theirs):
         ours.ask(answers, "impatient", wait_s=5.0)
         ours.ask(answers, "impatient too", wait_s=5.0)
         ours.ask(answers, "patient", wait_s=20.0)

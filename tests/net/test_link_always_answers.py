@@ -11,9 +11,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dynamo_py.errors import DynamoError, NodeUnavailable
-from dynamo_py.net.link import NoTimestamps
+from dynamo_py.net.handshake import Incoming
+from dynamo_py.net.link import LinkOwner
+from dynamo_py.net.transit_delay import TransitDelay
 from dynamo_py.net.trio_link import Link
 from dynamo_py.wire.frames import FRAME_BYTES_MAX, REPLY, Frame, FrameDecoder, encode_frame
+from dynamo_py.wire.levels import LEVEL
 from dynamo_py.wire.messages import Done, Message
 from dynamo_py.wire.peer.membership import GetTable
 
@@ -47,13 +50,10 @@ class Run:
         self.other = self._link(theirs, lambda link, frame: self.received.append(frame))
 
     def _link(self, connection, handle: Callable[[Link, Frame], None]) -> Link:
-        decoder = FrameDecoder(frame_bytes_max=FRAME_BYTES_MAX)
         return Link(
             connection,
-            decoder,
-            monotonic=trio.current_time,
-            timestamps=NoTimestamps(),
-            handle=handle,
+            Incoming(FrameDecoder(frame_bytes_max=FRAME_BYTES_MAX), TransitDelay(), LEVEL),
+            LinkOwner(trio.current_time, handle=handle),
         )
 
     def request(self, wait_s: float, then: Callable[[], None] = lambda: None) -> None:

@@ -10,11 +10,14 @@ import trio
 import trio.testing
 
 from dynamo_py.errors import NodeUnavailable
-from dynamo_py.net.link import FLUSH_BYTES, SENT_AT_ONCE_BYTES, NoTimestamps
+from dynamo_py.net.handshake import Incoming
+from dynamo_py.net.link import FLUSH_BYTES, SENT_AT_ONCE_BYTES, LinkOwner
 from dynamo_py.net.real_environment import TcpTransport
+from dynamo_py.net.transit_delay import TransitDelay
 from dynamo_py.net.trio_link import Link
 from dynamo_py.runtime.lifetimes import background
 from dynamo_py.wire.frames import FRAME_BYTES_MAX, FrameDecoder
+from dynamo_py.wire.levels import LEVEL
 from dynamo_py.wire.messages import Done
 from dynamo_py.wire.peer.membership import Gossip
 
@@ -32,10 +35,11 @@ async def two_links():
         made.append(
             Link(
                 connection,
-                FrameDecoder(frame_bytes_max=FRAME_BYTES_MAX),
-                monotonic=trio.current_time,
-                timestamps=NoTimestamps(),
-                handle=lambda link, frame: link.reply(frame, Gossip(frame.body)),
+                Incoming(FrameDecoder(frame_bytes_max=FRAME_BYTES_MAX), TransitDelay(), LEVEL),
+                LinkOwner(
+                    trio.current_time,
+                    handle=lambda link, frame: link.reply(frame, Gossip(frame.body)),
+                ),
             )
         )
     async with background() as nursery:

@@ -129,7 +129,7 @@ async def test_an_unexpected_error_in_a_handshake_ends_that_connection_alone(new
             raise faults.pop()
 
     async with new_world() as world:
-        world.links._on_unexpected = unexpected.append
+        world.links._owner = world.links._owner._replace(on_unexpected=unexpected.append)
         world.links._on_welcome = look_at
         await world.server.start()
         with pytest.raises(NodeUnavailable, match="unexpected error"):

@@ -19,11 +19,14 @@ import trio
 
 import dynamo_py
 from dynamo_py.errors import DynamoError, InvalidRequest
-from dynamo_py.net.link import NoTimestamps
+from dynamo_py.net.handshake import Incoming
+from dynamo_py.net.link import LinkOwner
+from dynamo_py.net.transit_delay import TransitDelay
 from dynamo_py.net.trio_link import Link
 from dynamo_py.wire.client.values import Quorum
 from dynamo_py.wire.codec import decode_body, encode_body
 from dynamo_py.wire.frames import FRAME_BYTES_MAX, Frame, FrameDecoder
+from dynamo_py.wire.levels import LEVEL
 from dynamo_py.wire.peer.membership import Gossip
 
 VECTORS = json.loads((Path(__file__).parents[1] / "vectors" / "wire.json").read_text())
@@ -143,10 +146,10 @@ async def test_no_message_meets_an_unexpected_error(tmp_path, caplog):
                 for frame in odd_frames(draw):
                     link = Link(
                         Sink(),
-                        FrameDecoder(frame_bytes_max=FRAME_BYTES_MAX),
-                        monotonic=trio.current_time,
-                        timestamps=NoTimestamps(),
-                        handle=handle,
+                        Incoming(
+                            FrameDecoder(frame_bytes_max=FRAME_BYTES_MAX), TransitDelay(), LEVEL
+                        ),
+                        LinkOwner(trio.current_time, handle=handle),
                     )
                     with suppress(DynamoError):
                         link._receive_frame(frame)

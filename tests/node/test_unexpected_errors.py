@@ -98,7 +98,7 @@ async def test_a_background_read_that_meets_a_bug_is_refused_and_the_node_goes_o
 
 async def test_a_bug_amid_a_new_placement_ends_the_node(embedded):
     node = embedded.node
-    node.membership.on_placement = fail
+    node.membership.on_placement.subscribe(fail)
     with pytest.raises(Bug) as caught:
         node.membership.state.merge_entries([TableEntry(0, 0, 99, node.view.me)])
     with pytest.raises(Bug):

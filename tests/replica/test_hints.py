@@ -43,7 +43,7 @@ class World:
     def reopened(self, *, bytes_max: int = 1024**2) -> Hints:
         """The hints after a restart."""
         self.hints = Hints(self.store, wall_ms=lambda: self.now_ms, bytes_max=bytes_max)
-        self.hints.on_targets = self._on_targets
+        self.hints.on_targets.subscribe(self._on_targets)
         return self.hints
 
     def _on_targets(self) -> None:

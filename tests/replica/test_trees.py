@@ -84,7 +84,7 @@ def home(make_node) -> Home:
 def test_a_tree_is_built_once_it_is_asked_for(home):
     home.merge(b"b\0a", 1)
     calls = []
-    home.trees.on_wanted = lambda: calls.append(True)
+    home.trees.on_wanted.subscribe(lambda: calls.append(True))
     assert home.trees.unbuilt() == []
     assert home.trees.size(P) == (0, 0)
     assert home.trees.tree(P) is None
@@ -123,7 +123,7 @@ def test_large_records_are_hashed_in_steps_and_count_like_others(notes):
     rows: dict[bytes, bytes] = {}
     trees = Trees(Rows(rows), on_damage=lambda partition: None)
     wanted = []
-    trees.on_wanted = lambda: wanted.append(P)
+    trees.on_wanted.subscribe(lambda: wanted.append(P))
     trees.want(P)
     for number, (what, key, size_bytes) in enumerate(notes):
         if what == "build":

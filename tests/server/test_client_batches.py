@@ -15,7 +15,7 @@ from dynamo_py.errors import (
     NodeUnavailable,
     QuorumNotMet,
 )
-from dynamo_py.server.client_requests import BACKLOG_SHARE, BATCH_MAX
+from dynamo_py.server.client_requests import SHORT_WAIT_S, WAIT_SHARE
 from dynamo_py.wire.client.cluster import GetStatus
 from dynamo_py.wire.client.values import Get, Put, Quorum, Stored
 from dynamo_py.wire.codec import NUMBERS
@@ -144,26 +144,15 @@ async def test_a_local_caller_gets_an_error_when_the_node_stops(closed_door, aut
         serving.cancel_scope.cancel()
 
 
-async def test_a_request_that_would_wait_too_long_is_refused_unread(door, autojump_clock):
-    door.requests.set_requests_max(1000)
-    begins = door.phases.begins = []
-    door.coordinator.partition = 3
+async def test_a_request_that_would_wait_too_long_is_refused_unread(door):
+    door.phases.begin_wait_s = SHORT_WAIT_S
     assert door.requests.refusal() is None
-    for number in range(4 * BATCH_MAX):
-        door.send(put(), number, wait_ms=60_000)
-    assert door.requests.refusal() is None, "nothing is known yet of how long a batch takes"
-    for begin in begins[:2]:
-        begin()
-        await trio.sleep(1)
-    begins[2]()  # One batch is left, and each has taken a second.
+    door.phases.begin_wait_s = 0.5
     refusal = door.requests.refusal()
     assert refusal.answer.kind == "Overloaded"
-    wait_s = refusal.skipped.wait_ms / 1000 * BACKLOG_SHARE
-    assert 0 < wait_s < 1
+    assert refusal.skipped.wait_ms / 1000 * WAIT_SHARE == pytest.approx(0.5)
     refusal.note(7)
     assert door.in_flight_and_shed()[1] == 7
-    begins[3]()
-    assert door.requests.refusal() is None
 
 
 async def test_beyond_the_bound_requests_about_keys_are_refused_unread(door):

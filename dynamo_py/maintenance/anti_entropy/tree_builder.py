@@ -24,7 +24,7 @@ class TreeBuilder:
         self._throttle = throttle
         self._wanted = Signal()
         self._built = trio.Event()
-        trees.on_wanted = self._wanted.set
+        trees.on_wanted.subscribe(self._wanted.set)
 
     async def run(self) -> None:
         """Build each tree that is wanted, until cancelled."""

@@ -108,7 +108,7 @@ class HintDelivery:
         """Whether to pause before targets are replaced again."""
         self._confirmed = 0
         self._failed = 0
-        self._hints.on_targets = self.notify
+        self._hints.on_targets.subscribe(self.notify)
 
     def notify(self) -> None:
         """Look for work: a node may be up again, or there may be a hint for a new target."""

@@ -47,7 +47,7 @@ class Cleanup:
         self._view = anti_entropy.view
         self._receiver = receiver
         self._proposals = proposals
-        receiver.on_abandoned = self.recheck_all
+        receiver.on_abandoned.subscribe(self.recheck_all)
         self._work = Signal()
         self._replaced: dict[int, int] = {}
         """By partition, the root hash of this copy when another node took its place."""

@@ -26,6 +26,7 @@ from dynamo_py.net.signal import Signal
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.commits import commit
 from dynamo_py.replica.store import RowStore
+from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.wire.client.cluster import TransferFigures
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.transfers import ConfirmCopy, CopyConfirmed, CopyPartition, CopyProgress
@@ -101,7 +102,7 @@ class TransferReceiver:
         self._to_confirm: deque[Callable[[], Awaitable[None]]] = deque()
         self._started_s = self._monotonic()
         self._work = Signal()
-        self.on_abandoned: Callable[[], None] = lambda: None
+        self.on_abandoned: Subscribers[[]] = Subscribers()
         """Called when no node asks for some copy any more, so that it can be removed."""
 
     # --- requests from senders ------------------------------------------------------------------

@@ -56,9 +56,9 @@ class Regrouping:
         self._partitions: set[int] = set()
         """Those that are still to be searched."""
         self._rows_read = 0
-        self._is_searched = False
-        copies.on_sorted = self.note
-        copies.inspections.is_regrouping = lambda: not self._is_searched
+        self._inspections = copies.inspections
+        self._inspections.is_regrouping = True
+        copies.on_sorted.subscribe(self.note)
 
     def notify(self) -> None:
         """Look again whether all members know groups."""
@@ -68,7 +68,7 @@ class Regrouping:
         """A copy of a key in a sorted bucket was stored."""
         if partition not in self._partitions and self._view().partition_of(key) != partition:
             self._partitions.add(partition)
-            self._is_searched = False
+            self._inspections.is_regrouping = True
             self._work.set()
 
     async def run(self) -> None:
@@ -93,7 +93,7 @@ class Regrouping:
                 partition = self._partitions.pop()
                 for prefix in SORTED:
                     await self._search_range(partition, with_prefix(prefix), moved)
-            self._is_searched = True
+            self._inspections.is_regrouping = False
         except DynamoError:
             self._partitions.add(partition)
             raise

@@ -17,6 +17,7 @@ from dynamo_py.maintenance.ownership_transfer import cleanup
 from dynamo_py.maintenance.ownership_transfer.cleanup import CHECK_S, REMOVED_ROWS, RETRY_S, Cleanup
 from dynamo_py.maintenance.throttle import Throttle
 from dynamo_py.replica.trees import Trees
+from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.storage.engine import RowPage, Space
 from dynamo_py.storage.row_cache import RowCache
 from proposals import NO_PROPOSALS
@@ -76,6 +77,7 @@ class Holder:
         self.receiving: set[int] = set()
         self.is_recently_started = False
         receiver = SimpleNamespace(
+            on_abandoned=Subscribers(),
             is_receiving=self.receiving.__contains__,
             is_recently_started=lambda: self.is_recently_started,
         )

@@ -98,7 +98,7 @@ class Receiver:
         self.receiver = TransferReceiver(
             cast(Any, self.anti_entropy), cast(Any, self.store), NO_PROPOSALS
         )
-        self.receiver.on_abandoned = self._on_abandoned
+        self.receiver.on_abandoned.subscribe(self._on_abandoned)
         self.answers: list[Any] = []
         """The answers to `CopyPartition`."""
         self._nursery = nursery

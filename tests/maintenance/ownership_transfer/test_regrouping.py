@@ -10,6 +10,7 @@ import trio.testing
 
 from dynamo_py.maintenance.ownership_transfer.regrouping import PAGE_ROWS, RETRY_S, Regrouping
 from dynamo_py.maintenance.throttle import Throttle
+from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.wire.levels import LEVEL_WITH_SORTED
 from single_steps import merge_one
 
@@ -21,9 +22,11 @@ class Searching:
 
     def __init__(self, home) -> None:
         self.home = home
-        copies = SimpleNamespace(replica=home.replica, inspections=SimpleNamespace())
+        copies = SimpleNamespace(
+            replica=home.replica, inspections=SimpleNamespace(), on_sorted=Subscribers()
+        )
         self.regrouping = Regrouping(cast(Any, copies), Throttle(), lambda: home.view)
-        self.is_regrouping = copies.inspections.is_regrouping
+        self.is_regrouping = lambda: copies.inspections.is_regrouping
 
     def put(self, partition: int, *keys: bytes) -> None:
         for key in keys:

@@ -218,7 +218,7 @@ async def large_owner(make_owner, autojump_clock) -> Any:
     made = make_owner([0, 1] * 8)
     made.set_target(dict.fromkeys(range(0, 16, 2), 3))
     made.changes = []
-    made.state.on_decided = lambda news: made.changes.append(len(news.entries))
+    made.state.on_decided.subscribe(lambda news: made.changes.append(len(news.entries)))
     return made
 
 
