@@ -32,7 +32,7 @@ class BackupError(WrongState):
     """A backup cannot be taken, checked or restored as it is."""
 
 
-class Base64(msgspec.Struct):
+class Base64(msgspec.Struct, forbid_unknown_fields=True):
     """Bytes that are no text."""
 
     base64: bytes

@@ -25,21 +25,14 @@ from dynamo_py.backup.format import (
 )
 from dynamo_py.backup.places import BackupPlace, read_document, write
 from dynamo_py.backup.reading import rows_of
-from dynamo_py.client.bulk import by_node
+from dynamo_py.backup.sending import MESSAGE_S, in_batches, restore_keys
+from dynamo_py.client.bulk import IN_FLIGHT_MAX
 from dynamo_py.client.requests import Requests, ask_for
 from dynamo_py.client.whole_buckets import PAGE_KEYS, WorkProgress, delete_keys, in_all_partitions
 from dynamo_py.errors import DynamoError
 from dynamo_py.wire.client.backups import ABSENT, RestoreMany, SavedKey, SavedValue
 from dynamo_py.wire.client.values import MAJORITY, VALUES_MAX, Quorum, Scan
-from dynamo_py.wire.failures import to_error
 from dynamo_py.wire.keys import bucket_prefix
-
-IN_FLIGHT_MAX = 8
-"""Messages that the client waits for at once."""
-BATCH_S = 10.0
-"""How long one message may take before it is sent again."""
-PAUSE_S = 0.5
-"""Before keys are sent again that a node could not restore."""
 
 
 class RestoreProgress(msgspec.Struct):
@@ -170,52 +163,26 @@ class Restoration:
     async def _now(self) -> int:
         """A node's hybrid timestamp."""
         message = RestoreMany([], self._requests.ring_digest, is_trial=True)
-        return (await ask_for(self._requests, message, timeout_s=BATCH_S)).now
+        return (await ask_for(self._requests, message, timeout_s=MESSAGE_S)).now
 
     async def _send(
         self, file: BackupFile, progress: RestoreProgress, *, is_trial: bool = False
     ) -> None:
-        requests = self._requests
-        batches = by_node(requests, self._saved(file, progress.run), self._place_of)
+        requests, wait_s = self._requests, self._wait_s
+        batches = in_batches(requests, self._saved(file, progress.run))
 
         async def send_in_turn() -> None:
             for batch in batches:
-                await self._send_batch(batch, progress.since, is_trial=is_trial)
+                outcomes = await restore_keys(
+                    requests, batch, since=progress.since, is_trial=is_trial, wait_s=wait_s
+                )
+                for outcome in outcomes.values():
+                    if isinstance(outcome, DynamoError):
+                        raise outcome
+                    self._outcomes[outcome] += 1
                 self._on_progress(self._outcomes.total())
 
         await requests.in_parallel(send_in_turn, IN_FLIGHT_MAX)
-
-    def _place_of(self, saved: SavedKey) -> tuple[int, int]:
-        size_bytes = len(saved.key) + sum(len(value.value) for value in saved.values)
-        return self._requests.partition_of(saved.key), size_bytes
-
-    async def _send_batch(self, batch: list[SavedKey], since: int, *, is_trial: bool) -> None:
-        """Send keys until each has an outcome; raises what is no matter of waiting."""
-        requests = self._requests
-        ends_s = requests.monotonic() + self._wait_s
-        while batch:
-            left: list[SavedKey] = []
-            failures: list[DynamoError] = []
-            for its in by_node(requests, batch, self._place_of):  # Owners may have changed.
-                message = RestoreMany(its, requests.ring_digest, since, is_trial)
-                try:
-                    reply = await ask_for(requests, message, timeout_s=BATCH_S)
-                except DynamoError as failure:
-                    failures.append(failure)
-                    left += its
-                    continue
-                failures += map(to_error, reply.failures)
-                self._outcomes.update(each for each in reply.outcomes if each is not None)
-                outcomes = zip(its, reply.outcomes, strict=True)
-                left += [saved for saved, outcome in outcomes if outcome is None]
-            if len(left) < len(batch):
-                ends_s = requests.monotonic() + self._wait_s
-            for error in failures:
-                if not error.retryable or requests.monotonic() >= ends_s:
-                    raise error
-            batch = left
-            if batch:
-                await requests.pause(PAUSE_S)
 
     # --- deleting ---------------------------------------------------------------------------------
 
@@ -223,7 +190,7 @@ class Restoration:
         """Delete the keys that were not written since this restoration began."""
         for prefix in self.target.prefixes:
             await delete_keys(
-                self._requests, prefix, self.target.has, until=since, timeout_s=BATCH_S
+                self._requests, prefix, self.target.has, until=since, timeout_s=MESSAGE_S
             )
 
 
@@ -232,7 +199,7 @@ async def check_may_write(requests: Requests, buckets: Iterable[str]) -> None:
     saved = [SavedKey(bucket_prefix(bucket) + b"key", 0, bytes(16), []) for bucket in buckets]
     for start in range(0, len(saved), VALUES_MAX):
         message = RestoreMany(saved[start : start + VALUES_MAX], 0, is_trial=True)
-        await ask_for(requests, message, timeout_s=BATCH_S)
+        await ask_for(requests, message, timeout_s=MESSAGE_S)
 
 
 async def are_there(requests: Requests, keys: Iterable[bytes]) -> bool:
@@ -243,7 +210,7 @@ async def are_there(requests: Requests, keys: Iterable[bytes]) -> bool:
     saved = [SavedKey(key, 0, bytes(16), [SavedValue(b"", 0, {})]) for key in keys]
     for start in range(0, len(saved), VALUES_MAX):
         message = RestoreMany(saved[start : start + VALUES_MAX], 0, is_trial=True)
-        if ABSENT in (await ask_for(requests, message, timeout_s=BATCH_S)).outcomes:
+        if ABSENT in (await ask_for(requests, message, timeout_s=MESSAGE_S)).outcomes:
             return False
     return True
 
@@ -259,7 +226,7 @@ async def count_keys(requests: Requests, scope: Scope) -> int:
             while start is not None:
                 quorum = Quorum(MAJORITY)
                 scan = Scan(partition, prefix, start, PAGE_KEYS, quorum, requests.ring_digest)
-                page = await ask_for(requests, scan, timeout_s=BATCH_S)
+                page = await ask_for(requests, scan, timeout_s=MESSAGE_S)
                 total += sum(map(scope.has, page.keys))
                 start = page.next_start
 

@@ -194,7 +194,7 @@ def _run(
 
     unit = ledger.unit
     if ledger.done.end:
-        note(f"going on after {counted(ledger.done.stored + ledger.done.rejected, unit)}")
+        note(f"going on after {counted(ledger.done.rows, unit)}")
     with progress_line(f"importing {ledger.path}") as show:
         importer = Importer(
             ledger,
@@ -205,9 +205,11 @@ def _run(
             on_done=lambda done: show(f"{counted(done.stored, unit)} stored"),
         )
         done = with_store(settings, importer.run, timeout_s=None)
-    if not done.stored + done.rejected:
+    if not done.rows:
         raise AnswerIsNo(f"{ledger.path} has no {unit}s to store: nothing was imported")
     document: dict[str, object] = {"stored": done.stored, "rejected": done.rejected}
+    if done.expired:
+        document["expired"] = done.expired
     if done.rejected:
         document["rejected_file"] = str(ledger.rejected_path)
         document["reasons"] = {reason: count for reason, (count, _) in done.reasons.items()}
@@ -216,6 +218,8 @@ def _run(
         yield f"{counted(done.stored, unit)} stored"
         if done.repeated:
             note(f"{done.repeated} of them had the key of a later one, which replaced them")
+        if done.expired:
+            note(f"{counted(done.expired, unit)} not stored, since their time to live is over")
         if done.rejected:
             note(f"{counted(done.rejected, unit)} not stored, see {ledger.rejected_path}")
         for reason, (count, first) in done.reasons.items():

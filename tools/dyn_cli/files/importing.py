@@ -12,17 +12,17 @@ from msgspec import Raw
 
 from dyn_cli.files.ledger import Done, Ledger, ReadRow
 from dyn_cli.files.rows import Entry, Fields, Row
-from dyn_cli.files.saved import UNREADABLE_ROW, Saved, bytes_of, check_readable, values_of
-from dyn_cli.files.storing import Storing
+from dyn_cli.files.saved import UNREADABLE_ROW, Saved, check_readable, values_of
+from dyn_cli.files.storing import store_entries
 from dyn_cli.key_options import DEFAULT_BUCKET
-from dynamo_py.backup.restoring import are_there
+from dynamo_py.backup.restoring import are_there, check_may_write
 from dynamo_py.causality.data_types import TYPE_FIELD
 from dynamo_py.client.bucket import Store
 from dynamo_py.client.bulk import by_node
 from dynamo_py.client.requests import Requests
 from dynamo_py.client.values import codec_named
-from dynamo_py.errors import InvalidRequest
-from dynamo_py.wire.client.backups import SavedValue
+from dynamo_py.errors import DynamoError, InvalidRequest
+from dynamo_py.wire.client.backups import EXPIRED, SavedValue
 
 IN_FLIGHT_MAX = 8
 """Messages that are stored at once, of up to 128 keys or one large value each."""
@@ -86,7 +86,7 @@ class Importer:
         requests: Any = store._requests
         is_there = await are_there(requests, self._ledger.done.samples.values())
         self._ledger.begin(requests.cluster_id, restart=not is_there)
-        done, storing = self._ledger.done, Storing(store, wait_s=self._wait_s)
+        done = self._ledger.done
         rows = self._source.rows(done.end, done.line)
         if (row := next(rows, None)) is not None:
             buckets = {self._bucket_of(row)}
@@ -94,8 +94,8 @@ class Importer:
             del row  # It may be large.
             if self._bucket is None and not done.run:
                 buckets |= self._source.buckets()
-            await storing.begin(sorted(buckets), done.began, done.run)
-            done.began, done.run = storing.began, storing.run
+            await check_may_write(requests, sorted(buckets))
+            done.run = done.run or requests.write_id()
             self._ledger.save()
             batches = by_node(
                 requests,
@@ -105,7 +105,7 @@ class Importer:
 
             async def store_in_turn() -> None:
                 while (batch := await self._next(batches, requests)) is not None:
-                    await self._store(batch, storing, requests)
+                    await self._store(batch, store, requests)
                     self._note_if_due(requests)
 
             await requests.in_parallel(store_in_turn, IN_FLIGHT_MAX)
@@ -140,7 +140,7 @@ class Importer:
             await requests.pause(PAUSE_S)
         return next(batches, None)
 
-    async def _store(self, batch: list[Entry], storing: Storing, requests: Requests) -> None:
+    async def _store(self, batch: list[Entry], store: Store, requests: Requests) -> None:
         """Store what no later row replaces, once no earlier row with the same key is in flight."""
         keys = {entry.routing_key for entry in batch}
         while not keys.isdisjoint(self._in_flight):
@@ -154,17 +154,20 @@ class Importer:
         size_bytes = sum(entry.size_bytes for entry in entries.values())
         self._in_flight.update(entries)
         self._bytes_in_flight += size_bytes
-        refused = await storing.store(entries)
+        run = self._ledger.done.run
+        outcomes = await store_entries(store, entries.values(), run, wait_s=self._wait_s)
         self._bytes_in_flight -= size_bytes
         self._in_flight.difference_update(entries)
         samples = self._ledger.done.samples
         for key, read in reads.items():
-            if key not in refused and not any(each.expires_ms for each in entries[key].values):
+            if isinstance(outcome := outcomes[key], DynamoError):
+                read.reason = outcome.message
+            elif outcome == EXPIRED:
+                read.has_expired = True
+            elif not any(each.expires_ms for each in entries[key].values):
                 samples[entries[key].bucket] = key
             read.entry = None
             read.row = read.row._replace(content="")  # It may be large.
-            if key in refused:
-                read.reason = refused[key].message
 
     # --- from a row to a key ----------------------------------------------------------------------
 
@@ -184,7 +187,7 @@ class Importer:
                 if TYPE_FIELD not in value.fields:
                     check_readable(value.value, codec)
         elif isinstance(content, Saved):
-            entry = Entry(bucket, bytes_of(content.key), values_of(content, codec))
+            entry = Entry(bucket, content.key_bytes, values_of(content, codec))
         else:
             key, data = _cells(content, self._columns, codec)
             entry = Entry(bucket, key, [SavedValue(data, 0, {})])

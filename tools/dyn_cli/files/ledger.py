@@ -30,6 +30,7 @@ class Done(msgspec.Struct):
     end: int | str = 0
     line: int = 1
     stored: int = 0
+    expired: int = 0
     rejected: int = 0
     rejected_bytes: int = 0
     """The length of the file of rejected rows."""
@@ -37,11 +38,16 @@ class Done(msgspec.Struct):
     """Why rows were rejected: how many for each reason, and the first of them."""
     repeated: int = 0
     """Rows whose key a later one close to them has too."""
-    began: int = 0
     run: bytes = b""
+    """Tells this import from others, in all runs of the command."""
     samples: dict[str, bytes] = {}
     """A routing key of each bucket, of those that are stored."""
     plan: Plan | None = None
+
+    @property
+    def rows(self) -> int:
+        """How many rows are done, whatever became of them."""
+        return self.stored + self.expired + self.rejected
 
 
 class ReadRow(msgspec.Struct, eq=False):
@@ -51,7 +57,8 @@ class ReadRow(msgspec.Struct, eq=False):
     entry: Entry | None = None
     """What is to be stored of it; None: it is done."""
     reason: str = ""
-    """Why it is not stored."""
+    """Why it is rejected."""
+    has_expired: bool = False
 
 
 class Ledger:
@@ -107,12 +114,15 @@ class Ledger:
             return
         rejected: list[tuple[Row, str]] = []
         for _ in range(count):
-            row, _, reason = msgspec.structs.astuple(self._rows.popleft())
+            row, _, reason, has_expired = msgspec.structs.astuple(self._rows.popleft())
             if reason:
                 rejected.append((row, reason))
+            elif has_expired:
+                done.expired += 1
+            else:
+                done.stored += 1
         if row.end is not None:
             done.end, done.line = row.end, row.line + (row.text.count(b"\n") or 1)
-        done.stored += count - len(rejected)
         done.rejected += len(rejected)
         if rejected:
             done.rejected_bytes = self._add_rejected(rejected)

@@ -22,6 +22,7 @@ import cbor2
 import msgspec
 from msgspec import UNSET, Raw, UnsetType
 
+from dynamo_py.backup.format import Base64, Data, bytes_of, data_of
 from dynamo_py.causality import SiblingWithFields, decode_record
 from dynamo_py.causality.data_types import (
     DATA_TYPES,
@@ -52,15 +53,6 @@ def are_exported(columns: Collection[str]) -> bool:
     return {*COLUMNS[:4]} <= {*columns} <= {*COLUMNS}
 
 
-class Base64(msgspec.Struct, forbid_unknown_fields=True):
-    """Bytes that are no text."""
-
-    base64: bytes
-
-
-Data = str | Base64
-
-
 class Saved(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):
     """A key with its values. Further values of the key are in ``siblings``, without a key."""
 
@@ -79,6 +71,11 @@ class Saved(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):
     """Named fields, such as the content type."""
     siblings: list[Saved] = []
 
+    @property
+    def key_bytes(self) -> bytes:
+        """The key; a number as its digits."""
+        return bytes_of(str(self.key) if isinstance(self.key, int) else self.key)
+
 
 _encode = msgspec.json.Encoder().encode
 _check_json = msgspec.json.Decoder(Raw).decode
@@ -93,19 +90,6 @@ def from_line(line: bytes) -> Saved:
 def to_line(saved: Saved) -> bytes:
     """``saved`` as JSON, without a line break."""
     return _encode(saved)
-
-
-def data_of(data: bytes) -> Data:
-    """``data`` as it stands in JSON."""
-    try:
-        return data.decode()
-    except UnicodeDecodeError:
-        return Base64(data)
-
-
-def bytes_of(data: Data | int) -> bytes:
-    """What `data_of` was given; a number as its digits."""
-    return data.base64 if isinstance(data, Base64) else str(data).encode()
 
 
 # --- from the store -------------------------------------------------------------------------------

@@ -129,3 +129,19 @@ def test_an_import_may_go_to_another_bucket(filled, dyn_cli, store):
     dyn_cli("export", "all.csv", "--bucket", "raw")
     assert dyn_cli("import", "all.csv", "--bucket", "copy").status == 0
     assert store.bucket("copy").get("text").one() == b"apples"
+
+
+def test_the_last_of_rows_with_one_key_counts_however_far_apart(dyn_cli, store, tmp_path):
+    others = [{"key": f"other {number}", "text": ""} for number in range(3000)]
+    rows = [{"key": "k", "counter": 1}, *others, {"key": "k", "counter": 2}]
+    (tmp_path / "twice.jsonl").write_text("".join(f"{json.dumps(row)}\n" for row in rows))
+    assert dyn_cli("import", "twice.jsonl", "--bucket", "twice").status == 0
+    assert store.bucket("twice").counter("k").value() == 2
+
+
+def test_rows_that_have_expired_are_not_counted_as_stored(dyn_cli, store, tmp_path):
+    rows = [{"key": "old", "text": "a", "expires_ms": 1}, {"key": "new", "text": "b"}]
+    (tmp_path / "old.jsonl").write_text("".join(f"{json.dumps(row)}\n" for row in rows))
+    ran = dyn_cli("import", "old.jsonl", "--bucket", "old", "--json")
+    assert (ran.status, ran.document) == (0, {"stored": 1, "expired": 1, "rejected": 0})
+    assert list(store.bucket("old").scan()) == ["new"]
