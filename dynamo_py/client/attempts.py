@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 
 import msgspec
@@ -19,7 +18,7 @@ from dynamo_py.wire.client.backups import RestoreMany
 from dynamo_py.wire.client.buckets import SetBucket
 from dynamo_py.wire.client.members import ChangeMember, ClearChanges, CommitChanges
 from dynamo_py.wire.client.users import ChangeGrant, ChangeUser
-from dynamo_py.wire.client.values import OverwriteMany, Put
+from dynamo_py.wire.client.values import OverwriteMany, Put, repeated
 from dynamo_py.wire.messages import Message
 
 CHANGING = (
@@ -42,7 +41,7 @@ _INFORMATIVE = (QuorumNotMet, StorageError, Overloaded, DeadlineExceeded, NodeUn
 def as_attempt(message: Message, attempt: int, age_s: float) -> Message:
     """``message`` marked as a repetition of attempts that may have been carried out."""
     if isinstance(message, Put | OverwriteMany):
-        return msgspec.structs.replace(message, attempt=attempt, age_ms=math.ceil(age_s * 1000))
+        return repeated(message, attempt, age_s)
     if isinstance(message, ChangeMember | CommitChanges | ChangeUser | ChangeGrant):
         return msgspec.structs.replace(message, attempt=attempt)
     return message

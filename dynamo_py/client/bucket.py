@@ -18,7 +18,7 @@ from dynamo_py.causality.data_types import DataType
 from dynamo_py.client import strong
 from dynamo_py.client.admin import Admin
 from dynamo_py.client.bulk import VALUE_BYTES_MAX as BULK_VALUE_BYTES_MAX
-from dynamo_py.client.bulk import NumberedValue, overwrite_in_bulk
+from dynamo_py.client.bulk import Attempted, NumberedValue, overwrite_in_bulk
 from dynamo_py.client.data_types import Counter, MapOf, SetOf, TypedKey
 from dynamo_py.client.finding import ANY, Finding, find_message
 from dynamo_py.client.foreign_names import (
@@ -304,11 +304,23 @@ class Bucket:
         Also replaces values that the codec cannot read. Of clients that overwrite a key at the same
         time the last one wins; on two sides of a network split both values stay, as siblings.
         """
-        left = Countdown(self._requests, timeout)
+        return await self._overwrite(key, value, ttl, timeout)
+
+    async def _overwrite(
+        self, key: Key, value: Any, ttl: TtlLike, timeout_s: float, earlier: Attempted | None = None
+    ) -> Stored:
+        left = Countdown(self._requests, timeout_s)
         data, lifetime_ms = self._encoded(value), ttl_ms(ttl)
         seen = b"" if self._is_strong else context_bytes(await self._seen(key, left()))
         return await self._write(
-            key, data, seen, wire.Quorum(), left(), ttl_ms=lifetime_ms, replaces_all=True
+            key,
+            data,
+            seen,
+            wire.Quorum(),
+            left(),
+            ttl_ms=lifetime_ms,
+            replaces_all=True,
+            earlier=earlier,
         )
 
     @answers_to(WRITING)
@@ -569,19 +581,27 @@ class Bucket:
 
         by_key, left = cast(Mapping[Key, Any], values), Countdown(self._requests, timeout)
 
-        async def overwrite(key: Key) -> Stored:
-            return await self.overwrite(key, by_key[key], ttl=ttl, timeout=left())
+        in_bulk = await self._overwrite_in_bulk(by_key, ttl, left)
+        found = {key: each for key, each in in_bulk.items() if not isinstance(each, Attempted)}
 
-        found = await self._overwrite_in_bulk(by_key, ttl, left)
+        async def overwrite(key: Key) -> Stored:
+            earlier = cast(Attempted | None, in_bulk.get(key))
+            try:
+                return await self._overwrite(key, by_key[key], ttl, left(), earlier)
+            except DynamoError as error:
+                if earlier is not None:
+                    error.outcome = "unknown"
+                raise
+
         found |= await self._for_each([key for key in by_key if key not in found], overwrite)
         return _all_stored({key: found[key] for key in by_key})
 
     async def _overwrite_in_bulk(
         self, values: Mapping[Key, Any], ttl: TtlLike, left: Countdown
-    ) -> dict[Key, Stored | DynamoError]:
+    ) -> dict[Key, Stored | DynamoError | Attempted]:
         """Overwrite keys that can go together, in the order in which nodes store them.
 
-        Returns their results or errors. The keys that are missing are to be written one by one.
+        Returns their outcomes, as `overwrite_in_bulk` does.
         """
         if len(values) < 2 or self._is_strong:
             return {}
@@ -664,8 +684,9 @@ class Bucket:
         ttl_ms: int = 0,
         replaces_all: bool = False,
         is_change: bool = False,
+        earlier: Attempted | None = None,
     ) -> Stored:
-        write_id = self._requests.write_id()
+        write_id = self._requests.write_id() if earlier is None else earlier.write_id
         message = wire.Put(
             self._key(key),
             data,
@@ -679,6 +700,8 @@ class Bucket:
             if_unchanged=is_change or (self._is_strong and not replaces_all),
             replaces_all=replaces_all,
         )
+        if earlier is not None:
+            message = wire.repeated(message, 1, self._requests.monotonic() - earlier.began_s)
         try:
             reply = await self._requests.ask(message, timeout_s=timeout)
         except ConditionFailed as error:

@@ -30,31 +30,48 @@ class NumberedValue(NamedTuple):
     new: NewValue
 
 
+class Attempted(NamedTuple):
+    """A write that may have been carried out: it is to be repeated, not begun again."""
+
+    write_id: bytes
+    began_s: float
+
+
 async def overwrite_in_bulk(
     requests: Requests, writes: Iterable[NumberedValue], *, ttl_ms: int, left: Countdown
-) -> dict[int, Stored | DynamoError]:
+) -> dict[int, Stored | DynamoError | Attempted]:
     """Store each value in place of all that its key has; returns the outcomes, by number.
 
-    Some are missing, and are to be written one by one: another node may take them, or this one if
-    they come alone. ``writes`` are read as they are needed. ``left`` is the time that the call has.
+    Those that are missing or `Attempted` are to be written one by one: another node may take them,
+    or this one if they come alone. ``writes`` are read as they are needed. ``left`` is the time
+    that the call has.
     """
-    outcomes: dict[int, Stored | DynamoError] = {}
+    outcomes: dict[int, Stored | DynamoError | Attempted] = {}
     batches = by_node(requests, writes, _place_of)
+
+    def note(write: NumberedValue, error: DynamoError, began_s: float, *, is_final: bool) -> None:
+        if is_final:
+            outcomes[write.number] = error
+        elif error.outcome == "unknown":
+            outcomes[write.number] = Attempted(write.new.write_id, began_s)
 
     async def send_in_turn() -> None:
         for batch in batches:
-            values = [write.new for write in batch]
+            values, began_s = [write.new for write in batch], requests.monotonic()
             message = OverwriteMany(values, 0, requests.ring_digest, ttl_ms)
             try:
                 reply = await ask_for(requests, message, timeout_s=left())
-                failures = map(to_error, reply.failures)
-                for write, stored in zip(batch, reply.stored, strict=True):
-                    outcome = next(failures) if stored is None else stored
-                    if isinstance(outcome, Stored) or not outcome.retryable:
-                        outcomes[write.number] = outcome
             except DynamoError as error:
-                if error.retryable:  # All nodes were tried, until the time was up.
-                    outcomes.update((write.number, error) for write in batch)
+                for write in batch:  # If it is retryable, all nodes were tried.
+                    note(write, error, began_s, is_final=error.retryable)
+                continue
+            failures = map(to_error, reply.failures)
+            for write, stored in zip(batch, reply.stored, strict=True):
+                if stored is None:
+                    failure = next(failures)
+                    note(write, failure, began_s, is_final=not failure.retryable)
+                else:
+                    outcomes[write.number] = stored
 
     await requests.in_parallel(send_in_turn, IN_FLIGHT_MAX)
     return outcomes

@@ -117,6 +117,9 @@ class BulkWriter:
 
         if alone:
             await for_each(alone, overwrite_alone, at_once=ALONE_AT_ONCE)
+        for number, outcome in outcomes.items():
+            if isinstance(outcome, DynamoError) and (message.attempt or number in interrupted):
+                outcome.outcome = "unknown"  # An earlier attempt may have been carried out.
         return _answer(outcomes[number] for number in range(len(values)))
 
     async def delete(self, scan: Scan, page: ScanPage, *, deadline: float) -> ScanPage:

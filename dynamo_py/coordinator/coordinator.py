@@ -38,7 +38,7 @@ from dynamo_py.coordinator.bucket_kinds import (
 )
 from dynamo_py.coordinator.copies import own_copy
 from dynamo_py.coordinator.earlier_writes import EarlierWrites
-from dynamo_py.coordinator.forwarding import Forwarding, repeated
+from dynamo_py.coordinator.forwarding import Forwarding
 from dynamo_py.coordinator.get import GetCoordinator, GetRequest, OwnCopies
 from dynamo_py.coordinator.peers import PlacementChanged
 from dynamo_py.coordinator.put import PutCoordinator, PutRequest
@@ -59,7 +59,17 @@ from dynamo_py.replica.proposals import Proposals
 from dynamo_py.replica.replica import Replica
 from dynamo_py.replica.writes import Write
 from dynamo_py.runtime.lifetimes import for_each
-from dynamo_py.wire.client.values import Copy, Fetched, Get, GetCopy, Put, Quorum, Scan, Stored
+from dynamo_py.wire.client.values import (
+    Copy,
+    Fetched,
+    Get,
+    GetCopy,
+    Put,
+    Quorum,
+    Scan,
+    Stored,
+    repeated,
+)
 from dynamo_py.wire.keys import split_routing_key
 from dynamo_py.wire.levels import LEVEL_WITH_FIELDS
 from dynamo_py.wire.messages import Message

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
 from typing import NamedTuple
-
-from msgspec.structs import replace
 
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.in_flight import InFlight
@@ -18,7 +15,7 @@ from dynamo_py.errors import (
     StorageError,
 )
 from dynamo_py.net.links import Links
-from dynamo_py.wire.client.values import Fetched, Get, Put, Stored
+from dynamo_py.wire.client.values import Fetched, Get, Put, Stored, repeated
 from dynamo_py.wire.messages import Message
 
 FORWARD_S = 1.0
@@ -80,9 +77,3 @@ class Forwarding:
         if isinstance(first, Put) and (first.attempt or silent):
             message = repeated(first, len(silent), self._monotonic() - began_s)
         return Asked(None, message, unreached, silent)
-
-
-def repeated(put: Put, more: int, passed_s: float) -> Put:
-    """``put`` after so many ``more`` attempts, and so many seconds later."""
-    age_ms = put.age_ms + math.ceil(passed_s * 1000)
-    return replace(put, attempt=put.attempt + more, age_ms=age_ms)

@@ -12,7 +12,6 @@ waits.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Awaitable, Callable
 from functools import partial
 
@@ -60,6 +59,7 @@ from dynamo_py.wire.client.values import (
     Quorum,
     Scan,
     ScanPage,
+    repeated,
 )
 from dynamo_py.wire.codec import NUMBERS, decode_body
 from dynamo_py.wire.failures import to_message
@@ -517,9 +517,7 @@ class ClientRequests:
         """The message. A repeated put gets an age that includes its way here and its wait."""
         message = job.message
         if isinstance(message, Put | OverwriteMany) and (message.attempt or job.was_begun):
-            waited_ms = math.ceil((self._monotonic() - job.began_s) * 1000)
-            age_ms = message.age_ms + job.delay_ms + waited_ms
-            return msgspec.structs.replace(message, age_ms=age_ms)
+            return repeated(message, 0, job.delay_ms / 1000 + self._monotonic() - job.began_s)
         return message
 
     async def _carry_out(self, message: Message, job: _Job) -> Message:

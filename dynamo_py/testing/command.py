@@ -57,8 +57,8 @@ ONE_RUN = (
         "--workloads",
         type=click.Choice(["standard", *MIXES]),
         default="standard",
-        help="what clients do: a mix of everything; strong buckets and locks alone; or pages of"
-        " groups, and finds by a field, alone",
+        help="what clients do: a mix of everything; strong buckets and locks alone; pages of"
+        " groups, and finds by a field; or backups, restorations and bulk writes",
     ),
 )
 MANY_RUNS = (

@@ -329,6 +329,19 @@ def pause(injector: FaultInjector) -> Course:
         host.resume()
 
 
+@fault("memory")
+def short_memory(injector: FaultInjector) -> Course:
+    """One node is short of memory: it refuses the requests of clients, also forwarded ones."""
+    host = injector.running()
+    node = host.node
+    if node is None or not node.has_cluster or node.requests.why_closed:
+        return
+    node.note_shortage("this node is short of memory")
+    yield f"short of memory: {host.name}"
+    if host.node is node:
+        node.note_shortage("")
+
+
 @fault("crash", ended="started", excludes=COPY)
 def crash(injector: FaultInjector) -> Course:
     """One node crashes, and restarts later."""

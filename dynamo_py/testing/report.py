@@ -16,7 +16,7 @@ class StandardRun:
     ``duration_s`` is virtual time. ``faults`` is "none", "bounded" (only what the store promises to
     survive), "unbounded", or a list of kinds: "split,crash,pause". ``operations_per_s`` is the load
     of all clients together, in virtual time. ``workloads`` is a mix of everything, "strong" buckets
-    and locks alone, or pages "listed" by groups and fields alone.
+    and locks alone, pages "listed" by groups and fields, or the "bulk" of backups and imports.
     """
 
     seed: int
@@ -25,7 +25,7 @@ class StandardRun:
     faults: str = "bounded"
     clients: int = 8
     operations_per_s: float = 20.0
-    workloads: Literal["standard", "strong", "listed"] = "standard"
+    workloads: Literal["standard", "strong", "listed", "bulk"] = "standard"
 
 
 @dataclass(frozen=True, slots=True)

@@ -398,6 +398,21 @@ async def test_a_value_that_another_node_may_take_is_sent_again_alone(lists, mem
     assert [put.key for put in puts(memory)] == [b"lists\0b"]
 
 
+async def test_a_value_that_may_have_been_stored_stays_one_write(lists, memory):
+    def lose_answer(message: Message) -> None:
+        if isinstance(message, wire.Put) and message.key.endswith(b"b"):
+            outcome = "not_applied" if message.attempt else "unknown"
+            raise NodeUnavailable("no answer", outcome=outcome)
+
+    memory.before = lose_answer
+    with pytest.raises(SomeFailed) as caught:
+        await lists.overwrite_many({"a": [1], "b": [2]})
+    assert caught.value.errors["b"].outcome == "unknown"
+    bulk = [message for message in memory.asked if isinstance(message, OverwriteMany)]
+    write_ids = {value.key: value.write_id for message in bulk for value in message.values}
+    assert [(put.write_id, put.attempt) for put in puts(memory)] == [(write_ids[b"lists\0b"], 1)]
+
+
 async def test_nodes_that_know_no_bulk_writes_get_single_ones(lists, memory):
     def refuse_bulk(message: Message) -> None:
         if isinstance(message, OverwriteMany):

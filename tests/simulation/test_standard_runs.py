@@ -19,7 +19,7 @@ OPERATIONS_MIN = 50
 """A run with fewer tests little. Where it has a `rescue`, the cluster is down for most of it."""
 FEW_KINDS = [
     (1, "split,one-way,isolation,majorities,loss,delay"),
-    (1, "slow,pause,crash,full,sync"),
+    (1, "slow,pause,crash,memory,full,sync"),
     (1, "wipe,damage,rollback,rot,log,crash"),
     (1, "join,leave,replace,crash"),
     (2, "remove,rescue,join,split"),
@@ -70,6 +70,12 @@ def faults_of(run: StandardRun) -> int:
     assert not violations, f"{violations}\nrepeat: {replay_command(run)}"
     assert report.acknowledged > OPERATIONS_MIN
     return len(report.timeline)
+
+
+@pytest.mark.parametrize("seed", [107, pytest.param(126, marks=pytest.mark.long)])
+def test_bulk_writes_and_backups_break_no_promise(seed):
+    faults = "split,isolation,one-way,pause,memory,crash,slow,full,majorities"
+    assert faults_of(StandardRun(seed, duration_s=30.0, faults=faults, workloads="bulk"))
 
 
 @pytest.mark.long

@@ -107,7 +107,7 @@ async def test_a_fault_does_not_begin_beside_one_that_it_excludes(course, autoju
 def test_every_node_answers_while_a_copy_of_its_directory_runs():
     others = {name for name, kind in KINDS.items() if kind.excludes != "copy"}
     assert others == {
-        *("loss", "delay", "firewall", "slow", "full", "rot", "jump", "drift"),
+        *("memory", "loss", "delay", "firewall", "slow", "full", "rot", "jump", "drift"),
         *("join", "leave", "copy"),
     }
 

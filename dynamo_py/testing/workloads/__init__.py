@@ -9,6 +9,7 @@ import random
 from typing import NamedTuple
 
 from dynamo_py.testing.workloads.blind import Blind
+from dynamo_py.testing.workloads.bulk import BackedUp, NewKeys
 from dynamo_py.testing.workloads.carts import Carts
 from dynamo_py.testing.workloads.counters import Counters
 from dynamo_py.testing.workloads.data_types import DataTypes
@@ -80,7 +81,12 @@ def listed_mix() -> list[Weighted]:
     return [Weighted(8, SortedRegisters()), Weighted(8, IndexedRegisters())]
 
 
-MIXES = {"strong": strong_mix, "listed": listed_mix}
+def bulk_mix() -> list[Weighted]:
+    """What backups, restorations and imports do, alone."""
+    return [Weighted(6, BackedUp()), Weighted(3, NewKeys()), Weighted(1, NewKeys("strong/new"))]
+
+
+MIXES = {"strong": strong_mix, "listed": listed_mix, "bulk": bulk_mix}
 """What clients may do in place of the standard mix."""
 
 

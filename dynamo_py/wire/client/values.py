@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple
+import math
+from typing import Final, NamedTuple, TypeVar
+
+from msgspec.structs import replace
 
 from dynamo_py.wire.client.buckets import is_strong
 from dynamo_py.wire.messages import (
@@ -299,3 +302,12 @@ class OverwriteMany(Request[StoredMany], frozen=True):
     def keys(self) -> Scopes:
         """The keys that it writes to."""
         return tuple(value.key for value in self.values)
+
+
+W = TypeVar("W", bound=Put | OverwriteMany)
+
+
+def repeated(write: W, more: int, passed_s: float) -> W:
+    """``write`` after so many ``more`` attempts, and so many seconds later."""
+    age_ms = write.age_ms + math.ceil(passed_s * 1000)
+    return replace(write, attempt=write.attempt + more, age_ms=age_ms)
