@@ -119,6 +119,14 @@ class Context(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_field
             self.seen if attempt in self.seen else with_one_more(self.seen, attempt),
         )
 
+    def before(self, write_id: bytes) -> Context:
+        """What a write may supersede with this context: nothing, if that has seen the write itself.
+
+        Such a context was read between two attempts. An attempt that superseded the earlier one
+        would supersede the whole write, itself too.
+        """
+        return NOTHING_SEEN if has_attempt_of(self.seen, write_id) else self
+
     def is_canonical(self) -> bool:
         """Whether this is the canonical form of its content. Only bytes from outside can differ.
 
@@ -150,6 +158,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
         if context.vector == self.vector and self._gone_leave(self.siblings, context.seen):
             # The usual case: a client overwrites the one value that it has read.
             return Record(self.vector.with_dot(write.dot), (write,), self.retired, context.seen)
+        context = context.before(write.write_id)
         vector = self.vector.merge(context.vector).with_dot(write.dot)
         covered_ids = self._covered_ids(context)
         gone = [s for s in self.siblings if s.write_id in covered_ids]
@@ -160,9 +169,6 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
         if not (gone or context.seen):
             return Record(vector, siblings, self.retired, self.superseded)
         attempts = {*self.superseded, *context.seen}
-        if has_attempt_of(context.seen, write.write_id):
-            # The client has seen this write, and repeats it on purpose: it is not superseded.
-            attempts = {a for a in attempts if write_ids_of([a]) != {write.write_id}}
         return _remembering(vector, siblings, self.retired, attempts, gone)
 
     def left_by(self, context: Context) -> list[Sibling]:

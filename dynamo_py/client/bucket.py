@@ -701,7 +701,7 @@ class Bucket:
             replaces_all=replaces_all,
         )
         if earlier is not None:
-            message = wire.repeated(message, 1, self._requests.monotonic() - earlier.began_s)
+            message = earlier.again(message, self._requests.monotonic())
         try:
             reply = await self._requests.ask(message, timeout_s=timeout)
         except ConditionFailed as error:

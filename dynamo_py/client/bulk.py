@@ -5,10 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple, TypeVar
 
+from msgspec.structs import replace
+
+from dynamo_py.causality import decode_context, encode_context
 from dynamo_py.client.requests import Countdown, Requests, ask_for
 from dynamo_py.config import LARGE_VALUE_BYTES
 from dynamo_py.errors import DynamoError
-from dynamo_py.wire.client.values import VALUES_MAX, NewValue, OverwriteMany, Stored
+from dynamo_py.wire.client.values import VALUES_MAX, NewValue, OverwriteMany, Put, Stored, repeated
 from dynamo_py.wire.failures import to_error
 
 VALUE_BYTES_MAX = 16 * 1024
@@ -35,6 +38,12 @@ class Attempted(NamedTuple):
 
     write_id: bytes
     began_s: float
+
+    def again(self, put: Put, now_s: float) -> Put:
+        """``put``, which has this write id, as a further attempt."""
+        # Nodes before release 0.3 would let it supersede itself.
+        context = encode_context(decode_context(put.context).before(self.write_id))
+        return repeated(replace(put, context=context), 1, now_s - self.began_s)
 
 
 async def overwrite_in_bulk(

@@ -138,6 +138,15 @@ def test_a_put_repeated_through_a_copy_that_knew_nothing_does_not_come_back(node
     assert values_in(copy_of(node)) == {b"w"}
 
 
+def test_a_put_that_is_repeated_with_the_context_of_its_first_attempt_stays(node, make_node):
+    """As in a bulk write, which reads the key before each attempt."""
+    other = make_node(2)
+    first = put(other, b"v", 1)
+    put(node, b"v", 1, context=first.context, retried=True)
+    merge(node, first.encoded)
+    assert values_in(copy_of(node)) == {b"v"}
+
+
 def test_a_context_covers_all_attempts_of_a_write_on_every_replica(node, make_node):
     """The node that takes the client's next put has met another attempt than the client."""
     other = make_node(2)

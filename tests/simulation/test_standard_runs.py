@@ -72,7 +72,7 @@ def faults_of(run: StandardRun) -> int:
     return len(report.timeline)
 
 
-@pytest.mark.parametrize("seed", [107, pytest.param(126, marks=pytest.mark.long)])
+@pytest.mark.parametrize("seed", [105, pytest.param(126, marks=pytest.mark.long)])
 def test_bulk_writes_and_backups_break_no_promise(seed):
     faults = "split,isolation,one-way,pause,memory,crash,slow,full,majorities"
     assert faults_of(StandardRun(seed, duration_s=30.0, faults=faults, workloads="bulk"))
