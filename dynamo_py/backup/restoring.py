@@ -25,7 +25,7 @@ from dynamo_py.backup.format import (
 )
 from dynamo_py.backup.places import BackupPlace, read_document, write
 from dynamo_py.backup.reading import rows_of
-from dynamo_py.backup.sending import MESSAGE_S, in_batches, restore_keys
+from dynamo_py.backup.sending import MESSAGE_S, hybrid_time, in_batches, restore_keys
 from dynamo_py.client.bulk import IN_FLIGHT_MAX
 from dynamo_py.client.requests import Requests, ask_for
 from dynamo_py.client.whole_buckets import PAGE_KEYS, WorkProgress, delete_keys, in_all_partitions
@@ -100,7 +100,7 @@ class Restoration:
         With ``replaces`` also delete those that are not in the backup.
         """
         progress = self._earlier() or RestoreProgress(
-            self._requests.write_id(), await self._now() if self._replaces else 0
+            self._requests.write_id(), await hybrid_time(self._requests) if self._replaces else 0
         )
         self._note(progress)  # Before the first write: the next run finds keys there.
         self._outcomes = Counter(progress.outcomes)
@@ -159,11 +159,6 @@ class Restoration:
         return Row(self._rename_to, row.key, row.values) if self._rename_to else row
 
     # --- writing ----------------------------------------------------------------------------------
-
-    async def _now(self) -> int:
-        """A node's hybrid timestamp."""
-        message = RestoreMany([], self._requests.ring_digest, is_trial=True)
-        return (await ask_for(self._requests, message, timeout_s=MESSAGE_S)).now
 
     async def _send(
         self, file: BackupFile, progress: RestoreProgress, *, is_trial: bool = False

@@ -76,6 +76,12 @@ async def restore_keys(
     return await until_done(requests, {each.key: each for each in saved}, send, wait_s=wait_s)
 
 
+async def hybrid_time(requests: Requests) -> int:
+    """A node's hybrid timestamp."""
+    message = RestoreMany([], requests.ring_digest, is_trial=True)
+    return (await ask_for(requests, message, timeout_s=MESSAGE_S)).now
+
+
 def in_batches(requests: Requests, saved: Iterable[SavedKey]) -> Iterator[list[SavedKey]]:
     """``saved`` in batches for one message each."""
     return by_node(requests, saved, partial(_place_of, requests))

@@ -12,7 +12,7 @@ from contextlib import suppress
 import msgspec
 
 from dynamo_py.client.requests import Requests, ask_for
-from dynamo_py.errors import ConditionFailed, DynamoError, WrongState
+from dynamo_py.errors import ConditionFailed, DynamoError, QuorumNotMet, WrongState
 from dynamo_py.wire.client import values as wire
 from dynamo_py.wire.client.buckets import CountKeys, is_strong
 
@@ -27,6 +27,8 @@ MAJORITY = wire.Quorum(wire.MAJORITY)
 RECORDS_PAGE_KEYS = 200
 RECORDS_PAGE_S = 10.0
 """How long a page of whole records may take before it is asked for again."""
+BEHIND_PAUSE_S = 1.0
+"""How long it takes at most until a page is read again whose replicas were down or behind."""
 
 
 class BucketSize(msgspec.Struct):
@@ -121,7 +123,7 @@ class RecordPages:
                     self.is_degraded |= page.degraded
                     self._waits_until_s = requests.monotonic() + self._wait_s
                     return page
-            await requests.pause(1.0)
+            await requests.pause(BEHIND_PAUSE_S)
 
     @property
     def _is_over(self) -> bool:
@@ -149,10 +151,15 @@ async def delete_keys(
     So a value that comes in meanwhile and was not found survives. ``until`` is as in `Scan`.
     An empty prefix stands for the keys of all buckets of which ``is_wanted`` says so. Returns how
     many were deleted.
+
+    Replicas that are behind are waited for, for ``timeout_s`` seconds. After that what they have is
+    deleted, and `QuorumNotMet` says that keys may be left.
     """
+    doubtful: set[int] = set()
 
     async def delete(partition: int, progress: WorkProgress) -> None:
         start: bytes | None = b""
+        waits_until_s = requests.monotonic() + timeout_s
         while start is not None:
             message = wire.Scan(
                 partition,
@@ -183,9 +190,24 @@ async def delete_keys(
             # reached too few.
             if page.keys:
                 await requests.in_parallel(delete_in_turn, min(DELETES_AT_ONCE, len(page.keys)))
+            if not page.degraded:
+                waits_until_s = requests.monotonic() + timeout_s
+            elif not doubtful and requests.monotonic() < waits_until_s:
+                await requests.pause(BEHIND_PAUSE_S)
+                continue
+            else:
+                doubtful.add(partition)
             start = page.next_start
 
-    return (await in_all_partitions(requests, delete, on_progress)).keys
+    deleted = (await in_all_partitions(requests, delete, on_progress)).keys
+    if doubtful:
+        raise QuorumNotMet(
+            f"keys may be left in {len(doubtful)} of {requests.partitions} partitions, where too"
+            " few replicas have caught up: do it again after"
+            " `dyn-cli cluster wait --for hints,sync`",
+            required=2,
+        )
+    return deleted
 
 
 async def _delete(requests: Requests, key: bytes, context: bytes, timeout_s: float) -> None:

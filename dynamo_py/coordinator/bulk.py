@@ -150,6 +150,7 @@ class BulkWriter:
             page.next_start,
             [page.contexts[n] for n in left],
             deleted=len(keys) - len(left),
+            degraded=page.degraded,
         )
 
     def _requests(

@@ -179,10 +179,10 @@ async def test_a_bucket_comes_back_with_its_type(make_cluster, tmp_path, scope):
 async def test_what_was_restored_stays_where_the_first_nodes_clock_is_ahead(
     cluster, tmp_path, monkeypatch, name
 ):
-    async def ahead(self, now=restoring.Restoration._now) -> int:
-        return await now(self) + timestamp_at(5000)
+    async def ahead(requests, now=restoring.hybrid_time) -> int:
+        return await now(requests) + timestamp_at(5000)
 
-    monkeypatch.setattr(restoring.Restoration, "_now", ahead)
+    monkeypatch.setattr(restoring, "hybrid_time", ahead)
     place = Folder(tmp_path / "backup")
     await cluster.start("n1")
     async with cluster.store_at("n1") as store:

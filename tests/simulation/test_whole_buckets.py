@@ -10,6 +10,7 @@ import pytest
 import trio
 
 from dynamo_py.client.whole_buckets import BucketSize, RecordPages
+from dynamo_py.errors import QuorumNotMet
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.client.values import Scan
 from dynamo_py.wire.keys import routing_key
@@ -168,40 +169,60 @@ def test_many_keys_are_overwritten_at_once_while_nodes_crash_and_return():
     Simulation(seed=1, nodes=4).run(main)
 
 
+async def hold_in_hints(sim: Simulation) -> trio.Event:
+    """Store a cart of which its primaries hear only once the event is set."""
+    view, key = sim.nodes[1].view, routing_key("carts", "ann")
+    partition = view.partition_of(key)
+    numbers = {node.view.me: number for number, node in sim.nodes.items()}
+    primaries = [numbers[node] for node in view.route(partition).primaries]
+    may_deliver = trio.Event()
+    for number in sim.nodes.keys() - set(primaries):
+        delivery = sim.nodes[number].background.hint_delivery
+
+        async def deliver_later(target, deliver=delivery._deliver) -> None:
+            await may_deliver.wait()
+            await deliver(target)
+
+        delivery._deliver = deliver_later
+    for number in primaries:
+        sim.pause(number)
+    await trio.sleep(20.0)  # Until they are known to be down, and their links are closed.
+    await sim.store.bucket("carts").put("ann", b"apples", timeout=30)
+    for number in primaries:
+        sim.crash(number)
+        sim.restart(number)
+    await trio.sleep(10.0)  # Until they serve.
+
+    return may_deliver
+
+
+async def set_soon(event: trio.Event) -> None:
+    await trio.sleep(3.0)
+    event.set()
+
+
 @pytest.mark.parametrize("is_delivered", [True, False])
 def test_a_backup_waits_for_what_hints_hold_or_says_that_it_may_lack_it(is_delivered) -> None:
     async def main(sim: Simulation) -> None:
-        view, key = sim.nodes[1].view, routing_key("carts", "ann")
-        partition = view.partition_of(key)
-        numbers = {node.view.me: number for number, node in sim.nodes.items()}
-        primaries = [numbers[node] for node in view.route(partition).primaries]
-        may_deliver = trio.Event()
-        for number in sim.nodes.keys() - set(primaries):
-            delivery = sim.nodes[number].background.hint_delivery
-
-            async def deliver_later(target, deliver=delivery._deliver) -> None:
-                await may_deliver.wait()
-                await deliver(target)
-
-            delivery._deliver = deliver_later
-        for number in primaries:
-            sim.pause(number)
-        await trio.sleep(20.0)  # Until they are known to be down, and their links are closed.
-        await sim.store.bucket("carts").put("ann", b"apples", timeout=30)
-        for number in primaries:
-            sim.crash(number)
-            sim.restart(number)
-        await trio.sleep(10.0)  # Until they serve.
-
-        async def deliver_soon() -> None:
-            await trio.sleep(3.0)
-            if is_delivered:
-                may_deliver.set()
-
+        may_deliver, key = await hold_in_hints(sim), routing_key("carts", "ann")
         pages = RecordPages(sim.store._requests, wait_s=20.0)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(deliver_soon)
-            page = await pages.read(partition, b"", b"")
+            if is_delivered:
+                nursery.start_soon(set_soon, may_deliver)
+            page = await pages.read(sim.nodes[1].view.partition_of(key), b"", b"")
         assert (page.keys, pages.is_degraded) == (([key], False) if is_delivered else ([], True))
+
+    Simulation(nodes=5).run(main)
+
+
+def test_a_drop_waits_for_what_hints_hold_or_says_that_keys_may_be_left() -> None:
+    async def main(sim: Simulation) -> None:
+        may_deliver = await hold_in_hints(sim)
+        with pytest.raises(QuorumNotMet, match="keys may be left"):
+            await sim.store.admin.drop_bucket("carts")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(set_soon, may_deliver)
+            assert await sim.store.admin.drop_bucket("carts", timeout=20) == 1
+        assert await keys_of(sim, "carts") == []
 
     Simulation(nodes=5).run(main)

@@ -9,7 +9,7 @@ import random
 from typing import NamedTuple
 
 from dynamo_py.testing.workloads.blind import Blind
-from dynamo_py.testing.workloads.bulk import BackedUp, NewKeys
+from dynamo_py.testing.workloads.bulk import BackedUp, NewKeys, ReplacedKeys
 from dynamo_py.testing.workloads.carts import Carts
 from dynamo_py.testing.workloads.counters import Counters
 from dynamo_py.testing.workloads.data_types import DataTypes
@@ -83,7 +83,13 @@ def listed_mix() -> list[Weighted]:
 
 def bulk_mix() -> list[Weighted]:
     """What backups, restorations and imports do, alone."""
-    return [Weighted(6, BackedUp()), Weighted(3, NewKeys()), Weighted(1, NewKeys("strong/new"))]
+    return [
+        Weighted(10, BackedUp()),
+        Weighted(5, NewKeys()),
+        Weighted(1, NewKeys("strong/new")),
+        Weighted(3, ReplacedKeys()),
+        Weighted(1, ReplacedKeys("strong/replaced")),
+    ]
 
 
 MIXES = {"strong": strong_mix, "listed": listed_mix, "bulk": bulk_mix}

@@ -7,9 +7,9 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import count
 
-from dynamo_py.backup.sending import restore_keys
+from dynamo_py.backup.sending import hybrid_time, restore_keys
 from dynamo_py.client.results import Fetched, fetched
-from dynamo_py.client.whole_buckets import RecordPages
+from dynamo_py.client.whole_buckets import RecordPages, delete_keys
 from dynamo_py.errors import DynamoError, SomeFailed
 from dynamo_py.testing.checkers import Checker
 from dynamo_py.testing.history import Outcome
@@ -22,7 +22,7 @@ from dynamo_py.testing.workloads.workload import (
     outcome_of,
 )
 from dynamo_py.wire.client import values as wire
-from dynamo_py.wire.client.backups import SavedKey, SavedValue
+from dynamo_py.wire.client.backups import RESTORED, SAME, SavedKey, SavedValue
 from dynamo_py.wire.client.buckets import STRONG
 from dynamo_py.wire.keys import bucket_prefix, routing_key, split_routing_key
 
@@ -30,6 +30,8 @@ BACKUPS_SHARE = 0.4
 KEYS_MAX = 6
 """Keys of one step."""
 SIBLINGS_MAX = 3
+GROUPS = 4
+"""Each client has so many sets of keys that it replaces."""
 
 
 class BackedUp(Listed):
@@ -98,17 +100,8 @@ class NewKeys(Workload):
             self.statistics.count(each.outcome)
 
     async def _restore(self, client: Client, new: dict[str, _NewKey]) -> None:
-        requests = client.store._requests
-        saved = [
-            SavedKey(
-                routing_key(self.name, key),
-                0,
-                requests.write_id(),
-                [SavedValue(value, 0, {}) for value in each.values],
-            )
-            for key, each in new.items()
-        ]
-        outcomes = await restore_keys(requests, saved, wait_s=TIMEOUT_S)
+        saved = [_saved(client, self.name, key, each.values) for key, each in new.items()]
+        outcomes = await restore_keys(client.store._requests, saved, wait_s=TIMEOUT_S)
         for sent, each in zip(saved, new.values(), strict=True):
             if not isinstance(outcomes[sent.key], DynamoError):
                 each.outcome = Outcome.ACKNOWLEDGED
@@ -126,7 +119,7 @@ class NewKeys(Workload):
     async def read_final(self, read: FinalReader) -> None:
         """Reads the values of each key."""
         for key, each in self._keys.items():
-            each.final = sorted(sibling.value for sibling in (await read(self.name, key)).siblings)
+            each.final = await _final_values(read, self.name, key)
 
     def violations(self, checkers: Iterable[Checker], *, is_lossless: bool) -> list[str]:
         """The keys with values that are lost, doubled, or there although they were refused."""
@@ -140,3 +133,92 @@ class NewKeys(Workload):
                     f" {each.final}"
                 )
         return sorted(found)
+
+
+@dataclass(slots=True)
+class _Replaced:
+    """What is known of a key that one client writes and drops, one call after the other."""
+
+    wanted: list[bytes] = field(default_factory=list)
+    """The values of the last call, if that has stored them."""
+    readable: set[bytes] = field(default_factory=set)
+    """Values that were stored so that every later read finds them, or what has replaced them."""
+    dropped: set[bytes] = field(default_factory=set)
+    final: list[bytes] = field(default_factory=list)
+
+
+class ReplacedKeys(Workload):
+    """Each client's own keys: overwritten in bulk, dropped, and restored in place of what there is.
+
+    What the last call has stored is there, once. What was dropped stays away.
+    """
+
+    def __init__(self, name: str = "replaced") -> None:
+        super().__init__(name)
+        self._keys: dict[str, _Replaced] = {}
+        self._numbers = count()
+
+    async def step(self, client: Client) -> None:
+        """Makes one call for some keys of ``client``."""
+        prefix = f"{client.name}-{client.random.randrange(GROUPS)}/"
+        keys = {f"{prefix}{number}": _Replaced() for number in range(KEYS_MAX)}
+        keys = {key: self._keys.setdefault(key, new) for key, new in keys.items()}
+        for each in keys.values():
+            each.wanted = []
+        call = client.random.choice((self._overwrite, self._overwrite, self._restore, self._drop))
+        await self.settle(call(client, prefix, keys), lambda outcome: None)
+
+    def _new_value(self) -> bytes:
+        return b"%d" % next(self._numbers)
+
+    async def _overwrite(self, client: Client, prefix: str, keys: dict[str, _Replaced]) -> None:
+        values = {key: self._new_value() for key in keys}
+        stored = await client.store.bucket(self.name).overwrite_many(values, timeout=TIMEOUT_S)
+        for key, each in keys.items():
+            each.wanted = [values[key]]
+            if not stored[key].degraded:
+                each.readable.add(values[key])
+
+    async def _restore(self, client: Client, prefix: str, keys: dict[str, _Replaced]) -> None:
+        requests = client.store._requests
+        since = await hybrid_time(requests)
+        siblings = range(1 if self.name.startswith(STRONG) else SIBLINGS_MAX)
+        values = {key: [self._new_value() for _ in siblings] for key in keys}
+        saved = [_saved(client, self.name, key, each) for key, each in values.items()]
+        outcomes = await restore_keys(requests, saved, since=since, wait_s=TIMEOUT_S)
+        for sent, (key, each) in zip(saved, keys.items(), strict=True):
+            if outcomes[sent.key] in (RESTORED, SAME):
+                each.wanted = values[key]
+
+    async def _drop(self, client: Client, prefix: str, keys: dict[str, _Replaced]) -> None:
+        begin = bucket_prefix(self.name) + prefix.encode()
+        await delete_keys(client.store._requests, begin, timeout_s=TIMEOUT_S)
+        for each in keys.values():
+            each.dropped |= each.readable
+
+    async def read_final(self, read: FinalReader) -> None:
+        """Reads the values of each key."""
+        for key, each in self._keys.items():
+            each.final = await _final_values(read, self.name, key)
+
+    def violations(self, checkers: Iterable[Checker], *, is_lossless: bool) -> list[str]:
+        """The keys with values that are lost, doubled, or back after they were dropped."""
+        found = []
+        for key, each in self._keys.items():
+            has = f"{self.name}: {key} has {each.final}"
+            if len(set(each.final)) < len(each.final):
+                found.append(f"{has}, a value twice")
+            if is_lossless and not set(each.wanted) <= set(each.final):
+                found.append(f"{has}, and was given {each.wanted}")
+            if is_lossless and (back := each.dropped.intersection(each.final)):
+                found.append(f"{has}, though {sorted(back)} was dropped")
+        return sorted(found)
+
+
+def _saved(client: Client, bucket: str, key: str, values: list[bytes]) -> SavedKey:
+    saved = [SavedValue(value, 0, {}) for value in values]
+    return SavedKey(routing_key(bucket, key), 0, client.store._requests.write_id(), saved)
+
+
+async def _final_values(read: FinalReader, bucket: str, key: str) -> list[bytes]:
+    return sorted(sibling.value for sibling in (await read(bucket, key)).siblings)
