@@ -11,7 +11,7 @@ it follows from the `StandardRun`, so the same one gives the same `Report`.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TypeAlias
@@ -43,6 +43,7 @@ from dynamo_py.testing.monitors.reserve import ReserveMonitor
 from dynamo_py.testing.randomness import Streams
 from dynamo_py.testing.report import Report, StandardRun
 from dynamo_py.testing.simulation import Simulation
+from dynamo_py.testing.small_bounds import small_bounds
 from dynamo_py.testing.workloads import (
     MIXES,
     Client,
@@ -89,7 +90,10 @@ FOUNDING = "founding"
 TLS = "tls"
 """No fault: all connections are encrypted in runs that name it."""
 
-FAULT_KINDS = (*KINDS, FOUNDING, TLS)
+SMALL = "small"
+"""No fault: runs that name it have `dynamo_py.testing.small_bounds`."""
+
+FAULT_KINDS = (*KINDS, FOUNDING, TLS, SMALL)
 """What ``faults`` of a `StandardRun` may name."""
 
 
@@ -119,7 +123,8 @@ def run_standard(run: StandardRun) -> Report:
         sim.start_hosts = partial(start_with_crashes, generator=founding)
     chosen = MIXES.get(run.workloads)
     mix = chosen() if chosen else standard_mix(data_types=has_data_types)
-    return sim.run(lambda _: _Execution(sim, run, kinds, mix).run_all())
+    with small_bounds() if SMALL in kinds else nullcontext():
+        return sim.run(lambda _: _Execution(sim, run, kinds, mix).run_all())
 
 
 def kinds_in(faults: str) -> Sequence[str]:
@@ -127,7 +132,7 @@ def kinds_in(faults: str) -> Sequence[str]:
     if faults == NONE:
         return ()
     if faults in (BOUNDED, UNBOUNDED):
-        return [kind for kind in FAULT_KINDS if kind not in (MACHINE, TLS)]
+        return [kind for kind in FAULT_KINDS if kind not in (MACHINE, TLS, SMALL)]
     kinds = [kind.strip() for kind in faults.split(",")]
     unknown = [kind for kind in kinds if kind not in FAULT_KINDS]
     if unknown:

@@ -9,10 +9,10 @@ import pytest
 from dynamo_py.net.link import LinkCore
 from dynamo_py.testing.logs import LOGGERS, silence_logs
 from dynamo_py.testing.report import StandardRun, replay_command
-from dynamo_py.testing.standard import FAULT_KINDS, TLS, run_standard
+from dynamo_py.testing.standard import FAULT_KINDS, SMALL, TLS, run_standard
 from dynamo_py.wire.frames import FRAME_BYTES_MAX, FrameDecoder
 
-ALONE = [kind for kind in FAULT_KINDS if kind != TLS]
+ALONE = [kind for kind in FAULT_KINDS if kind not in (TLS, SMALL)]
 """Each kind by itself: in a mix few faults of one kind happen, and others may hide what they do."""
 SEEDS_ALONE = (1, 2, 3)
 OPERATIONS_MIN = 50
@@ -27,6 +27,7 @@ FEW_KINDS = [
     (3, "copy,jump,drift,firewall,loss"),
     (2, "founder,older,founding,pause,sleep,address"),
     (1, "machine,tls,split,crash"),
+    (1, "small,split,crash,join,leave,wipe"),
     (2, "older,jump"),
     (26, "jump"),
     (23, "founding,wipe,rollback,isolation,rescue"),

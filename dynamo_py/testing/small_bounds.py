@@ -1,0 +1,70 @@
+"""Bounds so small that the few keys of a run fill many pages, messages and ranges.
+
+Otherwise no copy of a run has more than one page, and no value is large. What real clusters do all
+the time would never meet a fault.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from importlib import import_module
+
+SMALL_BOUNDS: dict[str, dict[str, int]] = {
+    "config": {"LARGE_VALUE_BYTES": 2048},
+    "client.bulk": {"VALUES_MAX": 3},
+    "client.finding": {"PAGE_KEYS_FIRST": 2, "PAGE_KEYS": 2},
+    "client.scanning": {"PAGE_KEYS_FIRST": 2, "PAGE_KEYS": 2},
+    "coordinator.find": {"LIMIT_MAX": 2, "SCANNED_KEYS": 2, "READ_TOGETHER": 1},
+    "coordinator.scan": {"LIMIT_MAX": 2, "READ_AHEAD_ROWS": 3},
+    "maintenance.anti_entropy.exchange": {
+        "SMALL_RECORDS": 1,
+        "KNOWN_MAX": 3,
+        "FETCH_KEYS_MAX": 2,
+        "PUSHES_MAX": 2,
+        "PAGE_ROWS": 3,
+        "MERGES_MAX": 2,
+    },
+    "maintenance.anti_entropy.leaf_reader": {"PAGE_ROWS": 3, "PAGES_MAX": 2, "ROWS_MAX": 3},
+    "maintenance.hinted_handoff.delivery": {"PAGE_ROWS": 2},
+    "maintenance.index_builder": {"ROWS_AT_ONCE": 3},
+    "maintenance.ownership_transfer.cleanup": {"REMOVED_ROWS": 3},
+    "maintenance.recovery.discard": {"ROWS_AT_ONCE": 3},
+    "maintenance.tombstones.collector": {"KEYS_MAX": 2},
+    "replica.hash_tree": {"STEP_BYTES": 1024},
+    "replica.hints": {"COUNT_ROWS": 2},
+    "replica.proposals": {"LOAD_ROWS": 2},
+    "replica.range_digests": {"RANGE_KEYS": 2, "LARGE_COPY_KEYS": 6, "RANGES_MAX": 3},
+    "replica.replica": {"LOOKED_UP_TOGETHER": 2},
+    "replica.trees": {"PAGE_ROWS": 3},
+    "server.exchange_requests": {"RECORDS_BYTES_MAX": 100},
+    "storage.pending": {"BATCH_CHANGES_MAX": 2},
+    "wire.peer.replicas": {"BATCH_BYTES_MAX": 200},
+}
+"""By module of `dynamo_py`."""
+_IMPORTED = {"LARGE_VALUE_BYTES", "BATCH_BYTES_MAX", "RANGE_KEYS", "LARGE_COPY_KEYS", "RANGES_MAX"}
+"""Those that other modules import."""
+
+
+@contextmanager
+def small_bounds() -> Iterator[None]:
+    """Have all of this process use `SMALL_BOUNDS` while the body runs."""
+    with ExitStack() as stack:
+        for path, bounds in SMALL_BOUNDS.items():
+            home = import_module(f"dynamo_py.{path}")
+            for name, small in bounds.items():
+                usual = getattr(home, name)
+                others = _importers(name, usual) if name in _IMPORTED else []
+                for module in {home, *others}:
+                    stack.callback(setattr, module, name, usual)
+                    setattr(module, name, small)
+        yield
+
+
+def _importers(name: str, value: object) -> list[object]:
+    return [
+        module
+        for path, module in sys.modules.items()
+        if path.startswith("dynamo_py.") and vars(module).get(name) is value
+    ]

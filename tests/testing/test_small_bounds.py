@@ -1,0 +1,35 @@
+"""Small bounds hold wherever a bound is used, and only for as long as they are asked for."""
+
+from __future__ import annotations
+
+from dynamo_py.coordinator import put
+from dynamo_py.maintenance.anti_entropy import exchange
+from dynamo_py.storage import pending
+from dynamo_py.testing.report import StandardRun
+from dynamo_py.testing.small_bounds import small_bounds
+from dynamo_py.testing.standard import run_standard
+
+
+def bounds() -> tuple[int, ...]:
+    return put.BATCH_BYTES_MAX, exchange.LARGE_VALUE_BYTES, pending.BATCH_BYTES_MAX
+
+
+def test_they_reach_modules_that_import_a_bound_but_not_another_of_its_name():
+    usual = bounds()
+    with small_bounds():
+        assert bounds() == (200, 2048, usual[2])
+    assert bounds() == usual
+
+
+def test_copies_of_a_short_run_are_compared_as_large_ones_are(monkeypatch):
+    compared = []
+    repair_ranges = exchange._Exchange._repair_ranges
+
+    async def note(self, roots):
+        compared.append(roots)
+        await repair_ranges(self, roots)
+
+    monkeypatch.setattr(exchange._Exchange, "_repair_ranges", note)
+    run = StandardRun(3, duration_s=10.0, faults="small,split,crash,wipe", workloads="bulk")
+    assert run_standard(run).violations == ()
+    assert compared
