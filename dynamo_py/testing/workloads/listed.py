@@ -7,6 +7,7 @@ gets holds for pages: nothing acknowledged is missing, and nothing deleted comes
 from __future__ import annotations
 
 import json
+from collections import Counter
 from collections.abc import Iterable
 
 from dynamo_py.client.results import Fetched
@@ -97,6 +98,17 @@ class IndexedRegisters(Listed):
     def __init__(self, name: str = "indexed", *, keys_count: int = 6) -> None:
         super().__init__(name, keys_count=keys_count)
         self._is_indexed = False
+        self._putting: Counter[str] = Counter()
+        self._put_until_s: dict[str, float] = {}
+
+    async def put(self, client: Client, key: str, *, context: Seen | None) -> Seen | None:
+        """As `Registers.put`; notes until when the key was written."""
+        self._putting[key] += 1
+        try:
+            return await super().put(client, key, context=context)
+        finally:
+            self._putting[key] -= 1
+            self._put_until_s[key] = client.now()
 
     async def step(self, client: Client) -> None:
         """Takes one action; at first, has the field indexed."""
@@ -131,5 +143,11 @@ class IndexedRegisters(Listed):
         for name, each in found.items():
             if asked and kind not in [json.loads(value)["kind"] for value in each.values]:
                 self._wrong.append(f"{client.name} found {name} by {kind}, which it does not have")
-        absent = () if asked else set(self.keys) - found.keys()
+        # Between two pages a put may move its key past the cursor.
+        at_rest = {
+            each
+            for each in self.keys
+            if not self._putting[each] and self._put_until_s.get(each, began_s) <= began_s
+        }
+        absent = () if asked else at_rest - found.keys()
         self._note_page(client, found, absent, began_s, degraded=page.degraded)
