@@ -28,10 +28,10 @@ from dynamo_py.errors import DynamoError
 from dynamo_py.http.exchange import (
     Handler,
     HttpError,
+    HttpRequest,
+    HttpResponse,
     PlainHandler,
-    Request,
     Respond,
-    Response,
 )
 from dynamo_py.http.failures import response_to
 from dynamo_py.http.routes import HttpRoute
@@ -309,11 +309,13 @@ class _Routes(_Observing):
         )
         return observed, parameters
 
-    async def _handle(self, route: HttpRoute, handler: Handler, request: Request) -> Response:
+    async def _handle(
+        self, route: HttpRoute, handler: Handler, request: HttpRequest
+    ) -> HttpResponse:
         span = self._span(route, request)
         if span is None:
             return await handler(request)
-        answer: Response | Exception = HttpError(503, "cancelled")
+        answer: HttpResponse | Exception = HttpError(503, "cancelled")
         try:
             with trace.use_span(span, record_exception=False, set_status_on_exception=False):
                 answer = await handler(request)
@@ -325,21 +327,21 @@ class _Routes(_Observing):
             _end_http(span, answer)
 
     def _handle_plain(
-        self, route: HttpRoute, handler: PlainHandler, request: Request, respond: Respond
+        self, route: HttpRoute, handler: PlainHandler, request: HttpRequest, respond: Respond
     ) -> None:
         span = self._span(route, request)
         if span is None:
             handler(request, respond)
             return
 
-        def responded(answer: Response | Exception) -> None:
+        def responded(answer: HttpResponse | Exception) -> None:
             _end_http(span, answer)
             respond(answer)
 
         with trace.use_span(span):
             handler(request, responded)
 
-    def _span(self, route: HttpRoute, request: Request) -> Span | None:
+    def _span(self, route: HttpRoute, request: HttpRequest) -> Span | None:
         if "traceparent" not in request.headers:
             return None
         return self._tracer.start_span(
@@ -350,12 +352,12 @@ class _Routes(_Observing):
         )
 
 
-def _end_http(span: Span, answer: Response | Exception) -> None:
+def _end_http(span: Span, answer: HttpResponse | Exception) -> None:
     """End the span of a request. Only what the node could not do is an error of the node."""
     if isinstance(answer, DynamoError | HttpError):
         status = response_to(answer).status
     else:
-        status = answer.status if isinstance(answer, Response) else 500
+        status = answer.status if isinstance(answer, HttpResponse) else 500
     span.set_attribute("http.response.status_code", status)
     if status >= 500:
         span.set_attribute("error.type", str(status))

@@ -15,7 +15,7 @@ from opentelemetry.sdk.trace.sampling import ALWAYS_OFF, ParentBased
 
 import dynamo_py
 from dynamo_py.errors import NodeUnavailable
-from dynamo_py.http.exchange import HttpError, Request
+from dynamo_py.http.exchange import HttpError, HttpRequest
 from dynamo_py.http.routes import Routes
 from dynamo_py.observability import tracing
 from dynamo_py.opentelemetry import instrument, uninstrument
@@ -113,7 +113,7 @@ async def test_an_error_over_http_is_named_by_its_status(recorded):
     routes = Routes()
     routes.add("GET", "/", fail)
     route, _ = tracing.recorder().routes(routes).find("GET", ())
-    request = Request("GET", (), headers={"traceparent": f"00-{7:032x}-{9:016x}-01"})
+    request = HttpRequest("GET", (), headers={"traceparent": f"00-{7:032x}-{9:016x}-01"})
     errors = [NodeUnavailable("it is down"), ValueError("a bug"), HttpError(404, "not found")]
     for error in errors:
         with pytest.raises(type(error)):

@@ -101,6 +101,8 @@ This page is written by `python tools/api_reference.py`: change the docstrings, 
 """
 NEXT = "\n# ---\n"
 """Stands between signatures while they are formatted, and in the page where one belongs."""
+EARLIER_NAME = re.compile(r"\s+`+(\w+)`+ is an earlier name of `+\w+`+\.")
+"""What a docstring says of an argument that still works, and that the page does not show."""
 
 Documented = Any
 """A `griffe.Object` or an alias of one. Its kind says which attributes it has."""
@@ -178,10 +180,13 @@ class _Page:
 
     def _call_or_constant(self, found: Documented, title: str, level: str) -> Iterator[str]:
         self._names.add(title)
-        self._signatures.append(_signature(found))
+        signature, text = _signature(found), _text(found)
+        for name in EARLIER_NAME.findall(text):
+            signature = re.sub(rf"\b{name}: [^,]+, ", "", signature)
+        self._signatures.append(signature)
         yield f"{level} {title}"
         yield NEXT
-        yield _text(found)
+        yield EARLIER_NAME.sub("", text)
 
     def _with_links(self, text: str) -> str:
         """The text, with a link from each name in backticks that the page describes."""

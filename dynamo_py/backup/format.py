@@ -54,7 +54,7 @@ class Value(msgspec.Struct, omit_defaults=True):
     """Named fields, such as the content type."""
 
 
-class Row(msgspec.Struct):
+class BackupRow(msgspec.Struct):
     """A key and its values, oldest first."""
 
     bucket: str
@@ -177,7 +177,7 @@ class SavedSettings(msgspec.Struct):
 
 
 _encode = msgspec.json.Encoder().encode
-_rows = msgspec.json.Decoder(Row)
+_rows = msgspec.json.Decoder(BackupRow)
 
 
 def data_of(data: bytes) -> Data:
@@ -193,7 +193,7 @@ def bytes_of(data: Data) -> bytes:
     return data.encode() if isinstance(data, str) else data.base64
 
 
-def row_of(routing_key: bytes, record: bytes) -> Row:
+def row_of(routing_key: bytes, record: bytes) -> BackupRow:
     """The line for an encoded record that has a value."""
     bucket, _, key = routing_key.partition(SEPARATOR)
     values = [
@@ -207,15 +207,15 @@ def row_of(routing_key: bytes, record: bytes) -> Row:
         )
         for sibling in decode_record(record).values(0)
     ]
-    return Row(bucket.decode(), data_of(key), values)
+    return BackupRow(bucket.decode(), data_of(key), values)
 
 
-def lines_of(rows: Iterable[Row]) -> bytes:
+def lines_of(rows: Iterable[BackupRow]) -> bytes:
     """``rows`` as lines of a file."""
     return b"".join(_encode(row) + b"\n" for row in rows)
 
 
-def row_from(line: bytes) -> Row:
+def row_from(line: bytes) -> BackupRow:
     """The row in a line; raises `BackupError`."""
     try:
         return _rows.decode(line)

@@ -16,8 +16,8 @@ from dynamo_py.backup.format import (
     UNFINISHED,
     BackupError,
     BackupFile,
+    BackupRow,
     Manifest,
-    Row,
     SavedSettings,
     row_from,
 )
@@ -81,7 +81,7 @@ def _digest(opened: IO[bytes]) -> str:
     return found.hexdigest()
 
 
-def rows_of(place: BackupPlace, file: BackupFile) -> Iterator[Row]:
+def rows_of(place: BackupPlace, file: BackupFile) -> Iterator[BackupRow]:
     """The keys in a file of records, one after the other."""
     with place.open(file.name) as opened:
         lines = zstandard.ZstdDecompressor().stream_reader(opened, read_across_frames=True)

@@ -17,8 +17,8 @@ import msgspec
 from dynamo_py.backup.format import (
     BackupError,
     BackupFile,
+    BackupRow,
     Manifest,
-    Row,
     Scope,
     bytes_of,
     document,
@@ -155,8 +155,8 @@ class Restoration:
                     self._samples[row.bucket] = saved.key
                 yield saved
 
-    def _renamed(self, row: Row) -> Row:
-        return Row(self._rename_to, row.key, row.values) if self._rename_to else row
+    def _renamed(self, row: BackupRow) -> BackupRow:
+        return BackupRow(self._rename_to, row.key, row.values) if self._rename_to else row
 
     # --- writing ----------------------------------------------------------------------------------
 
@@ -229,7 +229,7 @@ async def count_keys(requests: Requests, scope: Scope) -> int:
     return total
 
 
-def _saved_key(row: Row, run: bytes) -> SavedKey:
+def _saved_key(row: BackupRow, run: bytes) -> SavedKey:
     key = row.routing_key
     return SavedKey(
         key,

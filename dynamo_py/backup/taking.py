@@ -59,7 +59,7 @@ class Taken(NamedTuple):
     keys: int
 
 
-class Source(NamedTuple):
+class SourceCluster(NamedTuple):
     """The cluster that is backed up."""
 
     name: str
@@ -86,7 +86,7 @@ class Backup:
         requests: Requests,
         place: BackupPlace,
         scope: Scope,
-        source: Source,
+        source: SourceCluster,
         *,
         now: Callable[[], str],
         wait_s: float,

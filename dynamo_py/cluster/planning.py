@@ -18,7 +18,7 @@ from dynamo_py.wire.peer.membership import MemberEntry
 UNKNOWN = -1
 
 
-class Layout(msgspec.Struct, frozen=True):
+class ClusterLayout(msgspec.Struct, frozen=True):
     """Members and owners of tokens, before or after a change."""
 
     members: MemberMap
@@ -31,8 +31,8 @@ class Layout(msgspec.Struct, frozen=True):
 
 
 def plan_of(
-    before: Layout,
-    after: Layout,
+    before: ClusterLayout,
+    after: ClusterLayout,
     sizes: Mapping[int, int],
     *,
     staged: Sequence[str],
@@ -86,8 +86,8 @@ def _gained_copies(change: ring.Change) -> list[int]:
 
 def _node(
     entry: MemberEntry,
-    before: Layout,
-    after: Layout,
+    before: ClusterLayout,
+    after: ClusterLayout,
     held: Mapping[bytes, int],
     will_hold: Mapping[bytes, int],
 ) -> PlanNode:

@@ -23,7 +23,7 @@ import trio
 
 from dynamo_py.config import LARGE_VALUE_BYTES
 from dynamo_py.errors import DynamoError, NodeUnavailable
-from dynamo_py.http.exchange import TEXT, HttpError, Request, Response
+from dynamo_py.http.exchange import TEXT, HttpError, HttpRequest, HttpResponse
 from dynamo_py.http.identification import log_request
 from dynamo_py.http.parser import ParsedRequest, RequestParser, Stage
 from dynamo_py.http.responses import CONTINUE, LAST_CHUNK, chunk, encoded_head, http_date
@@ -77,7 +77,7 @@ class HttpConnection:
         self,
         connection: Connection,
         *,
-        serve: Callable[[HttpConnection, Request], None],
+        serve: Callable[[HttpConnection, HttpRequest], None],
         clock: Clock,
         start: Callable[..., Any],
         on_close: Callable[[], None],
@@ -236,13 +236,13 @@ class HttpConnection:
         self._closes_at_s = self.sweep_at_s = self._monotonic() + LINGER_S
         self._is_ending = self._has_client_ended
         body = f"{error.text}\n".encode()
-        response = Response(error.status, body, {"Content-Type": TEXT})
-        last = ParsedRequest(Request("", ()), is_last=True, takes_chunks=True)
+        response = HttpResponse(error.status, body, {"Content-Type": TEXT})
+        last = ParsedRequest(HttpRequest("", ()), is_last=True, takes_chunks=True)
         self._send(self._head(last, response, len(body)) + body)
 
     # --- responses --------------------------------------------------------------------------------
 
-    def respond(self, response: Response) -> None:
+    def respond(self, response: HttpResponse) -> None:
         """Answer the present request. The body is whole."""
         current, body = self._current, response.body
         assert current is not None, "asked"
@@ -259,7 +259,7 @@ class HttpConnection:
             self._send(body)
         self._finish(current)
 
-    async def respond_in_chunks(self, response: Response) -> None:
+    async def respond_in_chunks(self, response: HttpResponse) -> None:
         """Answer the present request with a body that comes in pieces, each sent at once."""
         current, body = self._current, response.body
         assert current is not None, "asked"
@@ -281,7 +281,7 @@ class HttpConnection:
         current.is_last |= not takes_chunks
         self._finish(current)
 
-    def _head(self, current: ParsedRequest, response: Response, length: int | None) -> bytes:
+    def _head(self, current: ParsedRequest, response: HttpResponse, length: int | None) -> bytes:
         request_id = current.request.id
         further = f"X-Request-Id: {request_id}\r\n" if request_id else ""
         if length is None and current.takes_chunks:

@@ -18,7 +18,7 @@ JSON = "application/json"
 _NOTHING: Mapping[str, str] = {}
 
 
-class Request(msgspec.Struct, eq=False):
+class HttpRequest(msgspec.Struct, eq=False):
     """One request, with its whole body."""
 
     method: str
@@ -40,7 +40,7 @@ class Request(msgspec.Struct, eq=False):
     """The client's ``X-Request-Id``, or a new one. The response and the log have it as well."""
 
 
-class Response(msgspec.Struct, eq=False):
+class HttpResponse(msgspec.Struct, eq=False):
     """The answer to a request.
 
     A body that comes in pieces is sent as they come, in chunks. ``headers`` is a dict, or pairs
@@ -67,14 +67,14 @@ class HttpError(Exception):
         self.headers = headers
 
 
-Handler = Callable[[Request], Awaitable[Response]]
-Respond = Callable[[Response | Exception], None]
-PlainHandler = Callable[[Request, Respond], None]
+Handler = Callable[[HttpRequest], Awaitable[HttpResponse]]
+Respond = Callable[[HttpResponse | Exception], None]
+PlainHandler = Callable[[HttpRequest, Respond], None]
 """A handler without a task: it calls the other one once, then or later, and never blocks. For what
 is asked for so often that a task for each request would cost too much."""
 
 
-def body_of(request: Request, kind: type[T]) -> T:
+def body_of(request: HttpRequest, kind: type[T]) -> T:
     """The body of a request, which must be JSON of this type."""
     try:
         return msgspec.json.decode(request.body, type=kind)
@@ -82,11 +82,11 @@ def body_of(request: Request, kind: type[T]) -> T:
         raise HttpError(400, f"the body is not what this path takes: {error}") from None
 
 
-def text_response(text: str, status: int = 200) -> Response:
+def text_response(text: str, status: int = 200) -> HttpResponse:
     """``text``, and a newline, as plain text."""
-    return Response(status, f"{text}\n".encode(), {"Content-Type": TEXT})
+    return HttpResponse(status, f"{text}\n".encode(), {"Content-Type": TEXT})
 
 
-def json_response(document: Any, status: int = 200) -> Response:
+def json_response(document: Any, status: int = 200) -> HttpResponse:
     """``document`` as JSON."""
-    return Response(status, msgspec.json.encode(document), {"Content-Type": JSON})
+    return HttpResponse(status, msgspec.json.encode(document), {"Content-Type": JSON})

@@ -18,7 +18,7 @@ from dynamo_py.errors import (
     TooManySiblings,
     WrongState,
 )
-from dynamo_py.http.exchange import TEXT, HttpError, Response
+from dynamo_py.http.exchange import TEXT, HttpError, HttpResponse
 
 _STATUS: tuple[tuple[type[DynamoError], int], ...] = (
     (InvalidRequest, 400),
@@ -36,10 +36,10 @@ _STATUS: tuple[tuple[type[DynamoError], int], ...] = (
 """The first kind that fits holds. Anything else is 500."""
 
 
-def response_to(error: DynamoError | HttpError) -> Response:
+def response_to(error: DynamoError | HttpError) -> HttpResponse:
     """``error`` as a response of plain text."""
     if isinstance(error, HttpError):
-        return Response(
+        return HttpResponse(
             error.status, f"{error.text}\n".encode(), {"Content-Type": TEXT, **error.headers}
         )
     status = next((status for kind, status in _STATUS if isinstance(error, kind)), 500)
@@ -47,4 +47,4 @@ def response_to(error: DynamoError | HttpError) -> Response:
     if error.retryable:
         wait_s = error.retry_after if isinstance(error, Overloaded) else 0
         headers["Retry-After"] = str(max(1, math.ceil(wait_s)))
-    return Response(status, f"{error.message}\n".encode(), headers)
+    return HttpResponse(status, f"{error.message}\n".encode(), headers)

@@ -18,7 +18,7 @@ from collections.abc import Callable, Collection, Mapping
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address, ip_address
 
-from dynamo_py.http.exchange import HttpError, Request
+from dynamo_py.http.exchange import HttpError, HttpRequest
 from dynamo_py.runtime.environment import Connection
 
 _READING = ("GET", "HEAD", "OPTIONS")
@@ -50,7 +50,7 @@ class Guard:
         self._is_read_only = is_read_only
         self._names = names
 
-    def check(self, request: Request, connection: Connection) -> None:
+    def check(self, request: HttpRequest, connection: Connection) -> None:
         """Raise `HttpError` 403 for a request that must not be served."""
         headers = request.headers
         # Over TLS a browser has compared the name with the node's certificate.

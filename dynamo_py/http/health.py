@@ -11,7 +11,7 @@ from collections.abc import Callable
 import msgspec
 
 from dynamo_py.http.descriptions import PAGE, STATUS
-from dynamo_py.http.exchange import Request, Respond, Response, json_response, text_response
+from dynamo_py.http.exchange import HttpRequest, HttpResponse, Respond, json_response, text_response
 from dynamo_py.http.resource import Resource, route
 from dynamo_py.http.rights import to_see_the_status
 from dynamo_py.observability import output
@@ -27,7 +27,7 @@ class Health(Resource):
     tag = "node"
 
     @route("GET", "/health", {200: PAGE})
-    def get_health(self, request: Request, respond: Respond) -> None:
+    def get_health(self, request: HttpRequest, respond: Respond) -> None:
         """Whether all is well."""
         node, reason = self.node, self.node.why_not_serving()
         if node.is_drained:
@@ -41,22 +41,22 @@ class Health(Resource):
             respond(text_response(f"ready{full}"))
 
     @route("GET", "/health/live", {200: PAGE})
-    def get_live(self, request: Request, respond: Respond) -> None:
+    def get_live(self, request: HttpRequest, respond: Respond) -> None:
         """Whether the process runs."""
         respond(text_response("live: the event loop runs"))
 
     @route("GET", "/health/ready", {200: PAGE})
-    def get_ready(self, request: Request, respond: Respond) -> None:
+    def get_ready(self, request: HttpRequest, respond: Respond) -> None:
         """Whether it takes requests."""
         respond(self._readiness())
 
-    def _readiness(self) -> Response:
+    def _readiness(self) -> HttpResponse:
         if reason := self.node.why_not_serving():
             return text_response(f"not ready: {reason}", 503)
         return text_response("ready: this node serves requests")
 
     @route("GET", "/status", {200: STATUS}, needs=to_see_the_status)
-    async def get_status(self, request: Request) -> Response:
+    async def get_status(self, request: HttpRequest) -> HttpResponse:
         """The cluster as this node sees it."""
         if not self.node.has_cluster:
             return self._readiness()
@@ -66,7 +66,7 @@ class Health(Resource):
         return json_response(msgspec.structs.asdict(status) | {"nodes": nodes})
 
     @route("GET", "/metrics", {200: PAGE})
-    async def get_metrics(self, request: Request) -> Response:
+    async def get_metrics(self, request: HttpRequest) -> HttpResponse:
         """Metrics for Prometheus."""
         node = self.node
         if not node.has_cluster:
@@ -78,7 +78,7 @@ class Health(Resource):
         return exposition(metrics, node.histograms())
 
 
-def _exposition() -> Callable[[dict[str, float], Histograms], Response]:
+def _exposition() -> Callable[[dict[str, float], Histograms], HttpResponse]:
     from dynamo_py.http.metrics import exposition
 
     return exposition

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from itertools import count
 
-from dynamo_py.http.exchange import Request
+from dynamo_py.http.exchange import HttpRequest
 from dynamo_py.observability.log import get_logger
 from dynamo_py.observability.printable import printable
 
@@ -24,7 +24,7 @@ class RequestIds:
         self._process = process
         self._numbers = count(1)
 
-    def of(self, request: Request) -> str:
+    def of(self, request: HttpRequest) -> str:
         """The request's ``X-Request-Id``, or a new one where it has none that can be logged."""
         given = request.headers.get("x-request-id")
         if given and len(given) <= ID_CHARACTERS_MAX and given.isascii() and given.isprintable():
@@ -32,12 +32,12 @@ class RequestIds:
         return f"{self._process}-{next(self._numbers)}"
 
 
-def log_request(event: str, request: Request, **facts: object) -> None:
+def log_request(event: str, request: HttpRequest, **facts: object) -> None:
     """Log something about a request, with its id."""
     path = path_of(request)
     log.warning(event, request=request.id, method=request.method, path=path, **facts)
 
 
-def path_of(request: Request) -> str:
+def path_of(request: HttpRequest) -> str:
     """The decoded path, shortened, as text for the log."""
     return printable("/" + "/".join(request.segments)[:PATH_CHARACTERS_MAX])

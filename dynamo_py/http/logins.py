@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 from dynamo_py.errors import PermissionDenied
 from dynamo_py.http.connection import HttpConnection
-from dynamo_py.http.exchange import HttpError, Request
+from dynamo_py.http.exchange import HttpError, HttpRequest
 from dynamo_py.runtime.environment import Connection
 from dynamo_py.server.access_control import AccessControl
 from dynamo_py.server.authentication import TOKEN_PREFIX
@@ -38,7 +38,7 @@ class Logins:
         self._is_required = is_required
         self._is_health_open = is_health_open
 
-    def find(self, http: HttpConnection, request: Request) -> bool:
+    def find(self, http: HttpConnection, request: HttpRequest) -> bool:
         """Set the request's user; returns False if that takes a `log_in`.
 
         Raises `HttpError` for a request that nobody may send without a login.
@@ -61,10 +61,10 @@ class Logins:
         request.user = None if login is None else login.user
         return True
 
-    def _is_open(self, request: Request) -> bool:
+    def _is_open(self, request: HttpRequest) -> bool:
         return "".join(request.segments[:1]) in HEALTH and self._is_health_open()
 
-    async def log_in(self, http: HttpConnection, request: Request) -> None:
+    async def log_in(self, http: HttpConnection, request: HttpRequest) -> None:
         """Check what the request shows, and set its user; raises `HttpError` 401 if it is wrong."""
         shown = request.headers["authorization"]
         try:

@@ -14,7 +14,7 @@ from prometheus_client.core import (
 )
 from prometheus_client.registry import Collector
 
-from dynamo_py.http.exchange import Response
+from dynamo_py.http.exchange import HttpResponse
 from dynamo_py.http.metric_texts import METRIC_TEXTS
 from dynamo_py.observability.histogram import BOUNDS_S, Histogram
 
@@ -24,12 +24,12 @@ PREFIX = "dynamo_"
 
 def exposition(
     metrics: Mapping[str, float], histograms: Mapping[str, Mapping[str, Histogram]]
-) -> Response:
+) -> HttpResponse:
     """The response with these metrics, and with the histograms of each operation."""
     registry = CollectorRegistry()
     registry.register(_Metrics(metrics))
     registry.register(_Histograms(histograms))
-    return Response(200, generate_latest(registry), {"Content-Type": CONTENT_TYPE_LATEST})
+    return HttpResponse(200, generate_latest(registry), {"Content-Type": CONTENT_TYPE_LATEST})
 
 
 class _Metrics(Collector):

@@ -18,7 +18,7 @@ from dynamo_py.http.descriptions import (
     as_json,
     schema_named,
 )
-from dynamo_py.http.exchange import Request, Response, json_response
+from dynamo_py.http.exchange import HttpRequest, HttpResponse, json_response
 from dynamo_py.http.resource import Resource, RouteDeclaration, route
 from dynamo_py.http.routes import Routes
 from dynamo_py.wire.client.cluster import NodeStatus, Status
@@ -31,7 +31,7 @@ class OpenApi(Resource):
     tag = "node"
 
     @route("GET", "/openapi.json", {200: DOCUMENT | {"description": "OpenAPI 3.1."}})
-    async def get_description(self, request: Request) -> Response:
+    async def get_description(self, request: HttpRequest) -> HttpResponse:
         """This description."""
         replicas = self.node.view.ring.replicas if self.node.has_cluster else 3
         return json_response(document_of(self.server.routes, replicas))

@@ -6,7 +6,7 @@ import base64
 import binascii
 from collections.abc import Mapping
 
-from dynamo_py.http.exchange import HttpError, Request
+from dynamo_py.http.exchange import HttpError, HttpRequest
 from dynamo_py.wire.client.values import ALL, MAJORITY, Quorum
 
 TIMEOUT_S = 5.0
@@ -85,7 +85,7 @@ def check_choices(query: Mapping[str, str]) -> None:
             raise HttpError(400, f"{name}={query[name]}: true or false")
 
 
-def context_of(request: Request, name: str = VCLOCK) -> bytes | None:
+def context_of(request: HttpRequest, name: str = VCLOCK) -> bytes | None:
     """The context in the header ``name``, which an earlier response had; None without one."""
     text = request.headers.get(name)
     if not text:

@@ -20,7 +20,7 @@ from httptools import (
 )
 
 from dynamo_py.config import BUCKET_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX
-from dynamo_py.http.exchange import HttpError, Request
+from dynamo_py.http.exchange import HttpError, HttpRequest
 
 TARGET_BYTES_MAX = 3 * (KEY_BYTES_MAX + BUCKET_BYTES_MAX) + 1024
 """The longest path with its query: any key and bucket, percent-encoded."""
@@ -53,7 +53,7 @@ class Stage(Enum):
 class ParsedRequest(msgspec.Struct, eq=False):
     """A whole request, and what the connection needs to know for its answer."""
 
-    request: Request
+    request: HttpRequest
     is_last: bool
     """Whether the connection is to be closed after the answer."""
     takes_chunks: bool
@@ -98,7 +98,9 @@ class RequestParser:
             return self._parsed(data)
         if data[line.end() :] == self._usual_head:
             segments, query = _parts_of(line[1])
-            request = Request("GET", segments, query, self._usual_headers, b"", None, self._remote)
+            request = HttpRequest(
+                "GET", segments, query, self._usual_headers, b"", None, self._remote
+            )
             return [ParsedRequest(request, False, True)]
         found = self._parsed(data)
         if len(found) == 1 and len(data) < USUAL_BYTES_MAX:
@@ -243,7 +245,7 @@ class RequestParser:
         if "upgrade" in headers and parser.should_upgrade() and _has_body(headers):
             return  # The body follows: see `_go_on_after_upgrade`.
         segments, query = _parts_of(self._target)
-        request = Request(
+        request = HttpRequest(
             parser.get_method().decode(),
             segments,
             query,

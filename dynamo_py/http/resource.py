@@ -25,7 +25,7 @@ from functools import wraps
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 
 from dynamo_py.client.requests import expected
-from dynamo_py.http.exchange import Request, Response
+from dynamo_py.http.exchange import HttpRequest, HttpResponse
 from dynamo_py.http.node_api import NodeApi
 from dynamo_py.http.parameters import read_quorum, timeout_s_of, write_quorum
 from dynamo_py.net.signal import AwaitedReply
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
 M = TypeVar("M", bound=Message)
 F = TypeVar("F", bound=Callable[..., Any])
-Needs = Callable[[NodeApi, Request], None]
+Needs = Callable[[NodeApi, HttpRequest], None]
 """Raises `PermissionDenied` for a request whose user may not send it (`dynamo_py.http.rights`)."""
 
 
@@ -68,8 +68,9 @@ def route(
 ) -> Callable[[F], F]:
     """Has a method of a `Resource` answer ``methods`` at ``paths``, each with spaces between.
 
-    It takes a `Request` and returns a `Response`. One that is asked for so often that a task for
-    each request would cost too much is a plain function, and also takes what it responds with.
+    It takes an `HttpRequest` and returns an `HttpResponse`. One that is asked for so often that a
+    task for each request would cost too much is a plain function, and also takes what it responds
+    with.
     """
 
     declaration = RouteDeclaration(
@@ -86,9 +87,9 @@ def route(
 
 def _checked(handler: F, needs: Needs) -> F:
     @wraps(handler)
-    async def check_and_answer(self: Resource, request: Request) -> Response:
+    async def check_and_answer(self: Resource, request: HttpRequest) -> HttpResponse:
         needs(self.node, request)
-        response: Awaitable[Response] = handler(self, request)
+        response: Awaitable[HttpResponse] = handler(self, request)
         return await response
 
     return cast(F, check_and_answer)
@@ -106,7 +107,12 @@ class Resource:
         self.server = server
 
     async def ask(
-        self, request: Request, message: Message, kind: type[M], *, timeout_s: float | None = None
+        self,
+        request: HttpRequest,
+        message: Message,
+        kind: type[M],
+        *,
+        timeout_s: float | None = None,
     ) -> M:
         """The node's answer to ``message``, as a native client of this user would get it.
 
@@ -117,12 +123,17 @@ class Resource:
         self.node.begin(message, timeout_s=wait_s, user=request.user, on_reply=reply)
         return expected(kind, await reply.wait(), message)
 
-    async def get(self, request: Request, key: bytes) -> Fetched:
+    async def get(self, request: HttpRequest, key: bytes) -> Fetched:
         """What a routing key holds."""
         return await self.ask(request, Get(key, read_quorum(request.query), 0), Fetched)
 
     async def put(
-        self, request: Request, key: bytes, value: bytes | None, context: bytes = b"", **more: Any
+        self,
+        request: HttpRequest,
+        key: bytes,
+        value: bytes | None,
+        context: bytes = b"",
+        **more: Any,
     ) -> Stored:
         """Stores ``value`` under a routing key; ``more`` are further fields of a `Put`."""
         write_id = self.node.environment.random.getrandbits(128).to_bytes(16, "big")

@@ -8,7 +8,7 @@ import zlib
 from functools import lru_cache
 from http import HTTPStatus
 
-from dynamo_py.http.exchange import Response
+from dynamo_py.http.exchange import HttpResponse
 
 CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
 LAST_CHUNK = b"0\r\n\r\n"
@@ -41,7 +41,9 @@ def http_date(seconds: int) -> str:
     return f"{day}, {at.tm_mday:02} {month} {at.tm_year:04} {time.strftime('%H:%M:%S', at)} GMT"
 
 
-def encoded_head(response: Response, date: str, *, length: int | None, further: str = "") -> bytes:
+def encoded_head(
+    response: HttpResponse, date: str, *, length: int | None, further: str = ""
+) -> bytes:
     """The status line and the headers, with the empty line after them.
 
     ``length`` is that of the body, None if it is not known. ``further`` are header lines.
@@ -56,7 +58,7 @@ def encoded_head(response: Response, date: str, *, length: int | None, further: 
     return f"{begin}\r\n{lines}{further}Date: {date}\r\n\r\n".encode("latin-1", "replace")
 
 
-def header_lines(response: Response) -> str:
+def header_lines(response: HttpResponse) -> str:
     """The headers of ``response``, each line with its end."""
     headers = response.headers
     pairs = headers.items() if isinstance(headers, dict) else headers
@@ -73,7 +75,7 @@ def chunk(data: bytes) -> bytes:
     return b"%x\r\n%b\r\n" % (len(data), data)
 
 
-def is_compressible(response: Response) -> bool:
+def is_compressible(response: HttpResponse) -> bool:
     """Whether some clients get the response in gzip, which it then says by ``Vary``."""
     lines = f"\n{header_lines(response)}".lower()
     if _PACKED.search(lines):
@@ -101,12 +103,12 @@ def takes_gzip(accepted: str) -> bool:
     return weights.get("gzip", weights.get("*", 0)) > 0
 
 
-def compressed(response: Response) -> Response:
+def compressed(response: HttpResponse) -> HttpResponse:
     """The response in gzip. Its ``ETag`` differs, since it stands for other bytes."""
     assert isinstance(response.body, bytes)
     lines = _TAG.sub(rf'\1{GZIP_TAG}"', header_lines(response))
     if response.status in _WITHOUT_BODY:
-        return Response(response.status, lines=lines)
+        return HttpResponse(response.status, lines=lines)
     packer = zlib.compressobj(1, wbits=zlib.MAX_WBITS + 16)
     body = packer.compress(response.body) + packer.flush()
-    return Response(response.status, body, lines=f"{lines}Content-Encoding: gzip\r\n")
+    return HttpResponse(response.status, body, lines=f"{lines}Content-Encoding: gzip\r\n")

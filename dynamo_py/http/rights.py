@@ -6,7 +6,7 @@ So does one that refuses a request for what it has read, such as the properties 
 from __future__ import annotations
 
 from dynamo_py.errors import DynamoError
-from dynamo_py.http.exchange import Request
+from dynamo_py.http.exchange import HttpRequest
 from dynamo_py.http.node_api import NodeApi
 from dynamo_py.server.access_control import AccessControl
 from dynamo_py.wire.client.cluster import GetStatus
@@ -14,19 +14,19 @@ from dynamo_py.wire.client.values import Get, Put, Quorum
 from dynamo_py.wire.messages import Message
 
 
-def check_as(message: Message, node: NodeApi, request: Request) -> None:
+def check_as(message: Message, node: NodeApi, request: HttpRequest) -> None:
     """Raise the `PermissionDenied` that ``message`` would get from this request's user."""
     control = _control_of(node)
     if control is not None and request.user is not None:
         control.admit(request.user, request.remote, message, _ignore)
 
 
-def to_see_the_status(node: NodeApi, request: Request) -> None:
+def to_see_the_status(node: NodeApi, request: HttpRequest) -> None:
     """The right to read the status of the cluster."""
     check_as(GetStatus(), node, request)
 
 
-def check_key(key: bytes, node: NodeApi, request: Request) -> None:
+def check_key(key: bytes, node: NodeApi, request: HttpRequest) -> None:
     """Raise `PermissionDenied` if this request's user may not read a key, or write it.
 
     ``key`` is a routing key; the method tells which right it takes.
@@ -37,7 +37,7 @@ def check_key(key: bytes, node: NodeApi, request: Request) -> None:
         check_as(Put(key, None, b"", bytes(16), 0, Quorum(), 0), node, request)
 
 
-def check_bucket(bucket: str, node: NodeApi, request: Request) -> None:
+def check_bucket(bucket: str, node: NodeApi, request: HttpRequest) -> None:
     """Raise `PermissionDenied` if this request's user may read no key of the bucket."""
     control = _control_of(node)
     if control is not None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dynamo_py.http.console.files import file_response
 from dynamo_py.http.descriptions import DOCUMENT, PAGE, answer, as_json
-from dynamo_py.http.exchange import TEXT, Request, Respond, Response, json_response
+from dynamo_py.http.exchange import TEXT, HttpRequest, HttpResponse, Respond, json_response
 from dynamo_py.http.resource import Resource, route
 from dynamo_py.http.rights import to_see_the_status
 
@@ -31,16 +31,16 @@ class Root(Resource):
     tag = "node"
 
     @route("GET", "/ping", {200: PAGE})
-    def ping(self, request: Request, respond: Respond) -> None:
+    def ping(self, request: HttpRequest, respond: Respond) -> None:
         """Whether the node answers."""
-        respond(Response(200, b"OK", {"Content-Type": TEXT}))
+        respond(HttpResponse(200, b"OK", {"Content-Type": TEXT}))
 
     @route(
         "GET",
         "/",
         {200: answer("Paths by their names.", as_json({"type": "object"}) | {"text/html": {}})},
     )
-    async def get_resources(self, request: Request) -> Response:
+    async def get_resources(self, request: HttpRequest) -> HttpResponse:
         """What a client of Riak finds here; for browsers the console."""
         if "text/html" in request.headers.get("accept", ""):
             return file_response("index.html", request)
@@ -52,7 +52,7 @@ class Root(Resource):
         {200: DOCUMENT | {"description": "Metrics by name."}},
         needs=to_see_the_status,
     )
-    async def get_stats(self, request: Request) -> Response:
+    async def get_stats(self, request: HttpRequest) -> HttpResponse:
         """The node's metrics."""
         metrics = self.node.metrics() if self.node.has_cluster else {}
         return json_response({"riak_kv_version": RIAK_VERSION, **metrics})

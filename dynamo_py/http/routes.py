@@ -7,7 +7,7 @@ from inspect import iscoroutinefunction
 from itertools import product
 from typing import NamedTuple, cast
 
-from dynamo_py.http.exchange import Handler, HttpError, PlainHandler, Response
+from dynamo_py.http.exchange import Handler, HttpError, HttpResponse, PlainHandler
 from dynamo_py.http.resource import Resource
 
 
@@ -104,7 +104,7 @@ class Routes:
 def _options(branch: _Branch, allowed: str) -> HttpRoute:
     """The route for OPTIONS where others end."""
     pattern = next(iter(branch.handlers.values())).pattern
-    answer = Response(204, headers={"Allow": allowed})
+    answer = HttpResponse(204, headers={"Allow": allowed})
     return HttpRoute(pattern, (), None, lambda _, respond: respond(answer))
 
 

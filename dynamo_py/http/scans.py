@@ -19,7 +19,7 @@ from dynamo_py.client.scanned import Found, Scanned
 from dynamo_py.client.scanning import BucketScan
 from dynamo_py.client.values import codec_named
 from dynamo_py.errors import UNREADABLE, DynamoError, InvalidRequest
-from dynamo_py.http.exchange import JSON, HttpError, Request, Response
+from dynamo_py.http.exchange import JSON, HttpError, HttpRequest, HttpResponse
 from dynamo_py.http.node_api import NodeApi
 from dynamo_py.http.parameters import timeout_s_of, whole_number
 from dynamo_py.http.riak.found import RiakValue, found_in
@@ -40,7 +40,7 @@ PIECE_BYTES = 64 * 1024
 class _Asking:
     """Where the scan of a request goes: to this node, as far as its user may read."""
 
-    def __init__(self, node: NodeApi, request: Request) -> None:
+    def __init__(self, node: NodeApi, request: HttpRequest) -> None:
         self._node = node
         self._user = request.user
         self._wait_s = timeout_s_of(request.query, PAGE_S)
@@ -58,7 +58,7 @@ class _Asking:
         await in_parallel(task, count)
 
 
-async def scan_response(node: NodeApi, request: Request, bucket: bytes) -> Response:
+async def scan_response(node: NodeApi, request: HttpRequest, bucket: bytes) -> HttpResponse:
     """What the parameters ask for, of the bucket whose routing keys begin with ``bucket``."""
     query = request.query
     prefix, start, stop = (key_of(query.get(name, "")) for name in ("prefix", "start", "stop"))
@@ -78,7 +78,7 @@ async def scan_response(node: NodeApi, request: Request, bucket: bytes) -> Respo
     first = await anext(pieces)  # An error of it has a status of its own.
     second = await anext(pieces, None)
     body = first if second is None else _joined(first, second, pieces)
-    return Response(200, body, {"Content-Type": JSON})
+    return HttpResponse(200, body, {"Content-Type": JSON})
 
 
 async def _joined(first: bytes, second: bytes, rest: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
@@ -108,7 +108,7 @@ async def _pieces(scan: Scanned) -> AsyncIterator[bytes]:
     yield text + b"]," + msgspec.json.encode({"cursor": scan.cursor, **end})[1:]
 
 
-def _is_true(request: Request, name: str) -> bool:
+def _is_true(request: HttpRequest, name: str) -> bool:
     wanted = request.query.get(name, "false")
     if wanted not in ("true", "false"):
         raise HttpError(400, f"{name}={wanted[:40]}: true or false")

@@ -15,7 +15,7 @@ import trio
 
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.http.connection import READ_BYTES, HttpConnection, Paused
-from dynamo_py.http.exchange import Handler, HttpError, Request, Response
+from dynamo_py.http.exchange import Handler, HttpError, HttpRequest, HttpResponse
 from dynamo_py.http.failures import response_to
 from dynamo_py.http.identification import RequestIds, log_request, path_of
 from dynamo_py.http.logins import Logins
@@ -46,7 +46,7 @@ log = logging.getLogger(__name__)
 class Check(Protocol):
     """Says which requests are served."""
 
-    def __call__(self, request: Request, connection: Connection, /) -> None:
+    def __call__(self, request: HttpRequest, connection: Connection, /) -> None:
         """Raise `HttpError` for one that is not."""
         ...
 
@@ -55,7 +55,7 @@ class _Job(NamedTuple):
     """A request that needs a task."""
 
     http: HttpConnection
-    request: Request
+    request: HttpRequest
     handler: Handler
 
 
@@ -206,7 +206,7 @@ class HttpServer:
 
     # --- requests ---------------------------------------------------------------------------------
 
-    def _serve(self, http: HttpConnection, request: Request) -> None:
+    def _serve(self, http: HttpConnection, request: HttpRequest) -> None:
         """Begin with a request. Called by the event loop: must neither block nor raise."""
         request.id = self._ids.of(request)
         try:
@@ -218,7 +218,7 @@ class HttpServer:
         except Exception as error:
             self._respond(http, request, error)
 
-    async def _log_in(self, http: HttpConnection, request: Request, logins: Logins) -> None:
+    async def _log_in(self, http: HttpConnection, request: HttpRequest, logins: Logins) -> None:
         """Begin with a request whose client shows something new."""
         try:
             await logins.log_in(http, request)
@@ -226,7 +226,7 @@ class HttpServer:
         except Exception as error:
             self._respond(http, request, error)
 
-    def _begin(self, http: HttpConnection, request: Request) -> None:
+    def _begin(self, http: HttpConnection, request: HttpRequest) -> None:
         """Hand a request to its handler; raises what that raises at once."""
         route, request.parameters = self.routes.find(request.method, request.segments)
         if route.plain is not None:
@@ -251,10 +251,10 @@ class HttpServer:
                 self._respond(http, request, error)
 
     def _respond(
-        self, http: HttpConnection, request: Request, answer: Response | Exception
+        self, http: HttpConnection, request: HttpRequest, answer: HttpResponse | Exception
     ) -> None:
         """Answer a request, whatever has come of it."""
-        response = answer if isinstance(answer, Response) else _response_to(answer, request)
+        response = answer if isinstance(answer, HttpResponse) else _response_to(answer, request)
         body = response.body
         assert isinstance(body, bytes), "whole"
         accepted = request.headers.get("accept-encoding", "")
@@ -266,11 +266,11 @@ class HttpServer:
         else:
             self._workers.start(_Job(http, request, partial(self._compress, response)))
 
-    async def _compress(self, response: Response, request: Request) -> Response:
+    async def _compress(self, response: HttpResponse, request: HttpRequest) -> HttpResponse:
         return await self._offload(partial(compressed, response))
 
 
-def _response_to(error: Exception, request: Request) -> Response:
+def _response_to(error: Exception, request: HttpRequest) -> HttpResponse:
     """The response for an error; the log has those that are the node's."""
     if not isinstance(error, HttpError | DynamoError):
         path = path_of(request)

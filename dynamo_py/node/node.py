@@ -18,8 +18,7 @@ from dynamo_py.causality import HybridClock
 from dynamo_py.cluster.address_book import AddressBook
 from dynamo_py.cluster.discovery import Discovery
 from dynamo_py.cluster.founder_election import Voter
-from dynamo_py.cluster.founding import FoundingContext as JoiningPeers
-from dynamo_py.cluster.founding import initial_cluster_state
+from dynamo_py.cluster.founding import FoundingContext, initial_cluster_state
 from dynamo_py.cluster.lasting_settings import ignored_settings
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.second_cluster import SecondCluster
@@ -154,7 +153,7 @@ class Node:
         before = self._storage.cluster_id
         voter = Voter(self.committer, self._storage.node_id, self.config.name)
         vote = partial(voter.handle, nursery)
-        peers = JoiningPeers(
+        peers = FoundingContext(
             self.links,
             voter,
             self.ports,

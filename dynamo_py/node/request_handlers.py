@@ -140,7 +140,7 @@ class RequestHandlers:
             reports={
                 GetNodeFacts: lambda asked: self.stats(),
                 GetHints: lambda asked: background.hint_delivery.report(),
-                GetSync: lambda asked: background.exchange_scheduler.report(asked.hurry),
+                GetSync: lambda asked: background.exchange_scheduler.report(asked.compare),
                 GetActivity: lambda asked: self._report_activity(),
             },
             config=self._settings.answer,

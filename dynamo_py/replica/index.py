@@ -55,7 +55,7 @@ _NUMBER = re.compile(rb"[+-]?\d+")
 _BETWEEN_TEXTS = re.compile(rb",\s")
 
 
-class Fields(NamedTuple):
+class IndexedFields(NamedTuple):
     """The fields of a bucket that are indexed."""
 
     codec: str
@@ -64,10 +64,10 @@ class Fields(NamedTuple):
     """Returns their values, and raises one of `UNREADABLE`."""
 
 
-NO_FIELDS: Final = Fields("", (), lambda value: ())
+NO_FIELDS: Final = IndexedFields("", (), lambda value: ())
 
 
-def indexed_fields(properties: BucketProperties) -> Fields:
+def indexed_fields(properties: BucketProperties) -> IndexedFields:
     """What the properties of a bucket have indexed."""
     if not properties.indexed:
         return NO_FIELDS
@@ -75,9 +75,9 @@ def indexed_fields(properties: BucketProperties) -> Fields:
 
 
 @lru_cache(maxsize=1024)
-def _fields(codec: str, names: tuple[str, ...]) -> Fields:
+def _fields(codec: str, names: tuple[str, ...]) -> IndexedFields:
     if codec == "cbor":
-        return Fields(codec, names, lambda value: _in_cbor(value, names))
+        return IndexedFields(codec, names, lambda value: _in_cbor(value, names))
     # Reads no more of a value than these fields.
     attributes = [f"field_{number}" for number in range(len(names))]
     kind = msgspec.defstruct(
@@ -87,7 +87,7 @@ def _fields(codec: str, names: tuple[str, ...]) -> Fields:
         gc=False,
     )
     decode = msgspec.json.Decoder(kind).decode
-    return Fields(codec, names, lambda value: msgspec.structs.astuple(decode(value)))
+    return IndexedFields(codec, names, lambda value: msgspec.structs.astuple(decode(value)))
 
 
 def _in_cbor(value: bytes, names: Sequence[str]) -> Iterable[object]:
@@ -95,7 +95,7 @@ def _in_cbor(value: bytes, names: Sequence[str]) -> Iterable[object]:
     return map(found.get, names) if isinstance(found, dict) else ()
 
 
-def terms_in(fields: Fields, siblings: Iterable[Sibling]) -> Iterator[tuple[str, bytes]]:
+def terms_in(fields: IndexedFields, siblings: Iterable[Sibling]) -> Iterator[tuple[str, bytes]]:
     """Each indexed field of some siblings, and a term that it has."""
     for sibling in siblings:
         if sibling.value is None:
@@ -133,7 +133,7 @@ def header_terms(name: str, content: bytes) -> Iterator[bytes]:
             yield term_of(text) or b""
 
 
-class Buckets(Protocol):
+class KnownBuckets(Protocol):
     """What an index needs of `dynamo_py.cluster.buckets.BucketMap`."""
 
     def properties_of_key(self, key: bytes) -> BucketProperties:
@@ -154,7 +154,7 @@ class Index:
     def __init__(self, store: RowStore, parts: IndexParts) -> None:
         self._store = store
         self.parts = parts
-        self.buckets: Buckets = _NoBuckets()
+        self.buckets: KnownBuckets = _NoBuckets()
 
     def changes(self, key: bytes, before: bytes | None, after: bytes | None) -> list[RowChange]:
         """What to store with a record that replaces another one; None: there is none."""

@@ -9,7 +9,7 @@ from dynamo_py.causality import HybridClock, Minter, Record, decode_record
 from dynamo_py.config import NodeConfig
 from dynamo_py.errors import DynamoError
 from dynamo_py.replica.collection_candidates import CollectionCandidates, is_gone_at
-from dynamo_py.replica.index import ENTRIES, Buckets, Index
+from dynamo_py.replica.index import ENTRIES, Index, KnownBuckets
 from dynamo_py.replica.index_parts import IndexParts
 from dynamo_py.replica.inspections import Inspections
 from dynamo_py.replica.proposals import PROPOSAL, Proposals
@@ -88,7 +88,7 @@ class StoredCopies:
         """Whether there is no record and no hint, not even uncommitted ones."""
         return self.store.is_empty(Space.RECORDS) and self.store.is_empty(Space.HINTS)
 
-    def on_cluster(self, nodes: Collection[bytes], buckets: Buckets) -> None:
+    def on_cluster(self, nodes: Collection[bytes], buckets: KnownBuckets) -> None:
         """These are the members of the cluster and the properties of its buckets from now on."""
         self.index.buckets = buckets
         self.replica.records.is_alone &= len(nodes) == 1

@@ -23,7 +23,7 @@ from dynamo_py.cluster.changes import MemberStatus, StateRequest
 from dynamo_py.cluster.loss import loss_without
 from dynamo_py.cluster.members import LEAVING, MEMBER, REMOVED, MemberMap
 from dynamo_py.cluster.membership import Membership
-from dynamo_py.cluster.planning import Layout, plan_of
+from dynamo_py.cluster.planning import ClusterLayout, plan_of
 from dynamo_py.coordinator.peers import Peers
 from dynamo_py.errors import InvalidRequest, WrongState
 from dynamo_py.observability.log import get_logger
@@ -217,8 +217,8 @@ class MemberRequests:
         sizes, silent = await self._sizes() if asked.is_sized else ({}, [])
         target = await self._target(owners, after)
         return plan_of(
-            Layout(members, owners, replicas),
-            Layout(after, target, replicas),
+            ClusterLayout(members, owners, replicas),
+            ClusterLayout(after, target, replicas),
             sizes,
             staged=changes.staged_changes(members),
             problem=await self._problem(members, after),

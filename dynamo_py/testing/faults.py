@@ -171,7 +171,7 @@ class Impossible(Exception):
 class Fault:
     """A fault that is in force."""
 
-    kind: Kind
+    kind: FaultKind
     text: str
     course: Course
 
@@ -181,7 +181,7 @@ class Fault:
 
 
 @dataclass(frozen=True, slots=True)
-class Kind:
+class FaultKind:
     """A kind of faults. Called, it begins one; returns None if that is impossible now."""
 
     name: str
@@ -191,7 +191,7 @@ class Kind:
     excludes: str = ""
     """The kind that does not happen at the same time."""
 
-    def is_excluded_by(self, other: Kind) -> bool:
+    def is_excluded_by(self, other: FaultKind) -> bool:
         """Whether one of the two excludes the other."""
         return self.name == other.excludes or other.name == self.excludes
 
@@ -203,17 +203,17 @@ class Kind:
             return None
 
 
-KINDS: dict[str, Kind] = {}
+KINDS: dict[str, FaultKind] = {}
 """All kinds of faults, by their names on the command line."""
 
 
 def fault(
     name: str, *, ended: str = "ended", excludes: str = ""
-) -> Callable[[Callable[[FaultInjector], Course]], Kind]:
-    """Adds a kind to `KINDS`; see `Kind`."""
+) -> Callable[[Callable[[FaultInjector], Course]], FaultKind]:
+    """Adds a kind to `KINDS`; see `FaultKind`."""
 
-    def declare(begin: Callable[[FaultInjector], Course]) -> Kind:
-        KINDS[name] = Kind(name, begin, ended, excludes)
+    def declare(begin: Callable[[FaultInjector], Course]) -> FaultKind:
+        KINDS[name] = FaultKind(name, begin, ended, excludes)
         return KINDS[name]
 
     return declare

@@ -24,7 +24,7 @@ class Outcome(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Write:
+class RecordedWrite:
     """One put or delete of one client, from its first attempt to its last."""
 
     key: str
@@ -49,7 +49,7 @@ class Write:
 
 
 @dataclass(frozen=True, slots=True)
-class Read:
+class RecordedRead:
     """One get that was answered."""
 
     key: str
@@ -69,6 +69,6 @@ class History:
     A key that is missing in ``final`` has no value.
     """
 
-    writes: list[Write] = field(default_factory=list)
-    reads: list[Read] = field(default_factory=list)
+    writes: list[RecordedWrite] = field(default_factory=list)
+    reads: list[RecordedRead] = field(default_factory=list)
     final: dict[str, frozenset[str]] = field(default_factory=dict)

@@ -75,7 +75,7 @@ class Trace(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Latency:
+class LinkDelay:
     """How long segments take, in seconds."""
 
     base_s: float = 0.000_2
@@ -105,12 +105,12 @@ class Network:
     """
 
     def __init__(
-        self, random_: random.Random, trace: Trace, *, latency: Latency | None = None
+        self, random_: random.Random, trace: Trace, *, latency: LinkDelay | None = None
     ) -> None:
         self.trace = trace
         self.events = Events()
         self.random = random_
-        self.latency = latency or Latency()
+        self.latency = latency or LinkDelay()
         self.addresses_of: Callable[[str], Sequence[str]] = lambda address: (address,)
         """Where ``host:port`` leads now; nowhere if its host is a name that is not known."""
         self._machines: dict[str, Machine] = {}

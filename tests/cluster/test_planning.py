@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 import ring
 from dynamo_py.cluster.changes import after_commit, claimants, owners_for_claim
 from dynamo_py.cluster.members import JOINING, MEMBER, REMOVED, MemberMap
-from dynamo_py.cluster.planning import Layout, plan_of
+from dynamo_py.cluster.planning import ClusterLayout, plan_of
 from dynamo_py.wire.client.members import Plan, PlanMove, PlanNode
 from dynamo_py.wire.peer.membership import MemberEntry
 
@@ -21,17 +21,20 @@ def entry(node: bytes, state: str = MEMBER, **fields) -> MemberEntry:
 
 def plan(
     members: MemberMap, owners: tuple[bytes, ...], replicas: int = 2, sizes=None
-) -> tuple[Plan, Layout, Layout]:
+) -> tuple[Plan, ClusterLayout, ClusterLayout]:
     after = after_commit(members)
     target = ring.claim(owners_for_claim(owners, after), claimants(after), replicas)
-    layouts = Layout(members, owners, replicas), Layout(after, target, replicas)
+    layouts = ClusterLayout(members, owners, replicas), ClusterLayout(after, target, replicas)
     made = plan_of(*layouts, sizes or {}, staged=["staged"], problem="problem", silent=["silent"])
     return made, *layouts
 
 
 def test_a_plan_lists_nodes_and_moves():
     members = MemberMap([entry(A, zone="z"), entry(B, JOINING, staged=MEMBER)])
-    before, after = Layout(members, (A, A), 1), Layout(after_commit(members), (A, B), 1)
+    before, after = (
+        ClusterLayout(members, (A, A), 1),
+        ClusterLayout(after_commit(members), (A, B), 1),
+    )
     made = plan_of(before, after, {0: 10, 1: 32}, staged=["b joins"], problem="", silent=[])
     assert made == Plan(
         ["b joins"],
@@ -54,7 +57,10 @@ def test_a_plan_lists_nodes_and_moves():
 
 def test_an_unknown_size_is_not_counted_as_0():
     members = MemberMap([entry(A), entry(B, JOINING, staged=MEMBER)])
-    before, after = Layout(members, (A, A), 1), Layout(after_commit(members), (A, B), 1)
+    before, after = (
+        ClusterLayout(members, (A, A), 1),
+        ClusterLayout(after_commit(members), (A, B), 1),
+    )
     made = plan_of(before, after, {0: 10}, staged=[], problem="", silent=[])
     assert (made.bytes, made.unsized, made.moves[0].bytes) == (0, 1, -1)
     assert [(node.bytes, node.bytes_after) for node in made.nodes] == [(-1, 10), (0, -1)]

@@ -11,7 +11,7 @@ import click
 
 import dynamo_py
 import setting_tables
-from dyn_cli.failures import Status
+from dyn_cli.failures import ExitStatus
 from dyn_cli.main import cli
 from dyn_cli.node_run import run as node_run
 from dynamo_py import errors
@@ -131,7 +131,7 @@ def test_the_section_of_a_command_names_its_options():
 
 def test_each_exit_status_stands_there():
     said = re.findall(r"^\| ([\d, ]+) \|", text_of("COMMANDS.md"), re.M)
-    assert sorted(int(number) for row in said for number in row.split(",")) == sorted(Status)
+    assert sorted(int(number) for row in said for number in row.split(",")) == sorted(ExitStatus)
 
 
 # --- CONFIGURATION.md -----------------------------------------------------------------------------

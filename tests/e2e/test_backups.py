@@ -17,7 +17,7 @@ import dynamo_py
 from backups import ALL, back_up, backup_to, restoration
 from dyn_cli.dev.temporary import temporary_cluster
 from dynamo_py.backup import taking
-from dynamo_py.backup.format import Row, bytes_of
+from dynamo_py.backup.format import BackupRow, bytes_of
 from dynamo_py.backup.places import Folder
 from dynamo_py.backup.reading import faults_in, read_manifest, rows_of
 from dynamo_py.backup.settings import restore_settings, saved_settings
@@ -111,7 +111,7 @@ class Waiting(Folder):
             await trio.sleep(0.005)
 
 
-def content_of(row: Row) -> object:
+def content_of(row: BackupRow) -> object:
     """What readers see of a key."""
     (first, *others), kind = row.values, row.values[0].fields.get(TYPE_FIELD)
     if kind is not None:

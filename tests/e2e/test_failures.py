@@ -11,7 +11,7 @@ import trio
 
 import dynamo_py
 from dynamo_py.testing.checkers.registers import check_no_phantoms, check_nothing_lost
-from dynamo_py.testing.history import History, Outcome, Write
+from dynamo_py.testing.history import History, Outcome, RecordedWrite
 
 TASKS = 64
 PUTS = int(os.environ.get("DYNAMO_TEST_PUTS", "4000"))
@@ -22,7 +22,7 @@ DETECTED_S = 20.0
 """Much longer than nodes take to notice that another one is dead or back."""
 
 
-async def read_and_put(bucket: dynamo_py.Bucket, key: str, name: str, client: str) -> Write:
+async def read_and_put(bucket: dynamo_py.Bucket, key: str, name: str, client: str) -> RecordedWrite:
     """Replace what is found under the key by ``name``; the write with its outcome."""
     began_s = trio.current_time()
     saw: frozenset[str] = frozenset()
@@ -34,7 +34,7 @@ async def read_and_put(bucket: dynamo_py.Bucket, key: str, name: str, client: st
         stored = await bucket.put(key, name.encode(), context=found)
         outcome, is_degraded = Outcome.ACKNOWLEDGED, stored.degraded
     ended_s = trio.current_time()
-    return Write(key, name, False, saw, client, began_s, ended_s, outcome, is_degraded)
+    return RecordedWrite(key, name, False, saw, client, began_s, ended_s, outcome, is_degraded)
 
 
 def names(found: dynamo_py.Fetched) -> frozenset[str]:

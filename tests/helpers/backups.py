@@ -6,7 +6,7 @@ from dynamo_py.backup.format import Scope
 from dynamo_py.backup.reading import read_manifest
 from dynamo_py.backup.restoring import Restoration
 from dynamo_py.backup.settings import saved_settings
-from dynamo_py.backup.taking import Backup, Source
+from dynamo_py.backup.taking import Backup, SourceCluster
 
 ALL = Scope()
 WAIT_S = 20.0
@@ -15,7 +15,7 @@ WAIT_S = 20.0
 
 def backup_to(place, store, scope=ALL, **named):
     requests = store._requests
-    source = Source(requests.cluster, requests.cluster_id, "0")
+    source = SourceCluster(requests.cluster, requests.cluster_id, "0")
     return Backup(requests, place, scope, source, now=lambda: "now", wait_s=WAIT_S, **named)
 
 

@@ -20,7 +20,7 @@ from dynamo_py.http.connection import (
     HttpConnection,
     Paused,
 )
-from dynamo_py.http.exchange import Response
+from dynamo_py.http.exchange import HttpResponse
 from dynamo_py.net.timers import Timers
 from dynamo_py.server.upload_quota import UploadQuota
 
@@ -95,7 +95,7 @@ async def http(client, clock, asked, nursery):
 
 async def test_an_answer_has_its_length_and_date(http, client):
     http.receive(GET % 1)
-    http.respond(Response(200, b"hello", {"X-Name": "a\r\nSet-Cookie: b"}))
+    http.respond(HttpResponse(200, b"hello", {"X-Name": "a\r\nSet-Cookie: b"}))
     assert client.read == (
         b"HTTP/1.1 200 OK\r\nX-Name: a Set-Cookie: b\r\nCache-Control: no-cache\r\n"
         b"Content-Length: 5\r\n"
@@ -106,9 +106,9 @@ async def test_an_answer_has_its_length_and_date(http, client):
 async def test_requests_that_came_together_are_answered_one_after_the_other(http, client, asked):
     http.receive(GET % 1 + GET % 2)
     assert asked == ["1"]
-    http.respond(Response(200, b"first"))
+    http.respond(HttpResponse(200, b"first"))
     assert asked == ["1", "2"]
-    http.respond(Response(200, b"second"))
+    http.respond(HttpResponse(200, b"second"))
     assert client.read.index(b"first") < client.read.index(b"second")
 
 
@@ -116,7 +116,7 @@ async def test_a_client_that_sends_on_without_an_answer_is_not_read(http):
     with pytest.raises(Paused):
         http.receive(b"".join(GET % i for i in range(PIPELINED_MAX + 2)))
     while not http.is_idle:
-        http.respond(Response())
+        http.respond(HttpResponse())
     assert http.resumed.is_set
 
 
@@ -125,7 +125,7 @@ async def test_the_next_request_waits_until_the_client_has_read_the_last_answer(
 ):
     client.room = 10
     http.receive(GET % 1 + GET % 2)
-    http.respond(Response(200, bytes(100_000)))
+    http.respond(HttpResponse(200, bytes(100_000)))
     await trio.testing.wait_all_tasks_blocked()
     assert asked == ["1"]
     client.room = 1 << 30
@@ -142,11 +142,11 @@ async def test_a_slow_answer_is_logged_but_not_the_wait_for_the_request(
     http.receive((GET % 1)[:20])
     clock.now_s += 2 * SLOW_S
     http.receive((GET % 1)[20:])
-    http.respond(Response())
+    http.respond(HttpResponse())
     assert not caplog.records
     http.receive(GET % 2)
     clock.now_s += 2 * SLOW_S
-    http.respond(Response())
+    http.respond(HttpResponse())
     assert f"slow request request='' method=GET path=/2 seconds={2 * SLOW_S}" in caplog.text
 
 
@@ -154,7 +154,7 @@ async def test_continue_is_sent_once_earlier_requests_are_answered(http, client,
     head = b"PUT /2 HTTP/1.1\r\nHost: h\r\nExpect: 100-continue\r\nContent-Length: 1\r\n\r\n"
     http.receive(GET % 1 + head)
     assert b"100 Continue" not in client.read
-    http.respond(Response())
+    http.respond(HttpResponse())
     assert client.read.endswith(b"HTTP/1.1 100 Continue\r\n\r\n")
     http.receive(b"a")
     assert asked == ["1", "2"]
@@ -162,7 +162,7 @@ async def test_continue_is_sent_once_earlier_requests_are_answered(http, client,
 
 async def test_head_gets_the_length_without_the_body(http, client):
     http.receive(b"HEAD /1 HTTP/1.1\r\nHost: h\r\n\r\n")
-    http.respond(Response(200, b"hello"))
+    http.respond(HttpResponse(200, b"hello"))
     assert b"Content-Length: 5\r\n" in client.read
     assert client.read.endswith(b"\r\n\r\n")
 
@@ -178,7 +178,7 @@ async def pieces():
 )
 async def test_a_body_in_pieces_comes_in_chunks_or_ends_the_connection(http, client, version, end):
     http.receive(b"GET /1 HTTP/%b\r\nHost: h\r\n\r\n" % version)
-    await http.respond_in_chunks(Response(200, pieces()))
+    await http.respond_in_chunks(HttpResponse(200, pieces()))
     assert client.read.endswith(end)
     await trio.testing.wait_all_tasks_blocked()
     assert http.is_closed == (version == b"1.0")
@@ -186,7 +186,7 @@ async def test_a_body_in_pieces_comes_in_chunks_or_ends_the_connection(http, cli
 
 async def test_a_request_that_cannot_be_read_is_answered_before_the_end(http, client, clock):
     http.receive(GET % 1 + b"nonsense\r\n\r\n" + GET % 2)
-    http.respond(Response(200, b"first"))
+    http.respond(HttpResponse(200, b"first"))
     assert client.read.count(b"HTTP/1.1 ") == 2
     assert b"Connection: close" in client.read
     assert client.is_told_the_end, "it need not wait until the connection is closed"
@@ -199,18 +199,18 @@ async def test_a_request_that_cannot_be_read_is_answered_before_the_end(http, cl
 async def test_who_shows_no_login_has_less_time_for_the_next_request(http, client, clock):
     for status, idle_s in ((401, UNAUTHENTICATED_S), (200, IDLE_S)):
         http.receive(GET % 1)
-        http.respond(Response(status))
+        http.respond(HttpResponse(status))
         http.sweep(clock.now_s + idle_s)
         assert not http.is_closed
     http.receive(GET % 1)
-    http.respond(Response(401))
+    http.respond(HttpResponse(401))
     http.sweep(clock.now_s + UNAUTHENTICATED_S + 1)
     assert http.is_closed
 
 
 async def test_a_connection_ends_on_which_nothing_is_answered_without_encryption(http, client):
     http.receive(GET % 1)
-    http.respond(Response(426))
+    http.respond(HttpResponse(426))
     assert b"Connection: close" in client.read
     await trio.testing.wait_all_tasks_blocked()
     assert http.is_closed
@@ -220,7 +220,7 @@ async def test_a_slow_head_is_refused_and_a_silent_client_left_after_a_while(htt
     http.receive(GET % 1)
     clock.now_s = 1000
     http.sweep(clock.now_s)  # The node's own time is not the client's.
-    http.respond(Response())
+    http.respond(HttpResponse())
     http.sweep(clock.now_s + IDLE_S)
     assert not http.is_closed
     http.receive(b"GET / HT")
@@ -237,7 +237,7 @@ async def test_a_slow_head_is_refused_on_time_whenever_it_has_begun(http, client
                 http.sweep(clock.now_s)
 
     http.receive(GET % 1)
-    http.respond(Response())
+    http.respond(HttpResponse())
     client.read = b""
     wait(idle_s)
     http.receive(b"GET / HT")
@@ -316,18 +316,18 @@ async def test_a_large_body_is_read_once_there_is_room_for_it(client, clock, ask
     assert not second.resumed.is_set
     first.receive(bytes(900_000))
     assert asked == ["1"]
-    first.respond(Response())
+    first.respond(HttpResponse())
     assert second.resumed.is_set
     assert client.read.count(b"100 Continue") == 2
     second.receive(bytes(900_000))
-    second.respond(Response())
+    second.respond(HttpResponse())
     room._check()
 
 
 async def test_a_connection_whose_client_does_not_read_is_closed(http, client, autojump_clock):
     client.room = 0
     http.receive(GET % 1)
-    http.respond(Response(200, b"hello"))
+    http.respond(HttpResponse(200, b"hello"))
     await trio.sleep(WRITE_S + 1)
     assert http.is_closed
 
@@ -336,7 +336,7 @@ async def test_a_client_that_has_sent_all_still_gets_its_answer(http, client):
     http.receive(GET % 1)
     http.client_ended()
     assert not http.is_closed
-    http.respond(Response(200, b"hello"))
+    http.respond(HttpResponse(200, b"hello"))
     assert client.is_told_the_end  # At once, though trio may have its turn later.
     await trio.testing.wait_all_tasks_blocked()
     assert client.read.endswith(b"hello")
@@ -351,7 +351,7 @@ async def test_a_connection_ends_with_its_last_answer_once_the_client_sends_no_m
     client.send_later = lambda call: flushes.append(call) or True
     http.receive(request_)
     if http._current is not None:
-        http.respond(Response(200, b"hello"))
+        http.respond(HttpResponse(200, b"hello"))
     http.client_ended()  # Before the answer was sent.
     flushes[0]()
     await trio.testing.wait_all_tasks_blocked()
@@ -365,7 +365,7 @@ async def test_a_lost_connection_ends_a_body_that_goes_on(http, nursery):
         yield b""
 
     http.receive(GET % 1)
-    nursery.start_soon(http.respond_in_chunks, Response(200, endless()))
+    nursery.start_soon(http.respond_in_chunks, HttpResponse(200, endless()))
     await trio.testing.wait_all_tasks_blocked()
     http.client_ended()
     assert http.is_closed
@@ -377,6 +377,6 @@ async def test_a_lost_connection_is_closed_while_the_rest_is_sent(http, client):
 
     client.room, client.send_all = 0, fail
     http.receive(GET % 1)
-    http.respond(Response(200, b"hello"))
+    http.respond(HttpResponse(200, b"hello"))
     await trio.testing.wait_all_tasks_blocked()
     assert http.is_closed

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from dynamo_py.http.exchange import HttpError, Request
+from dynamo_py.http.exchange import HttpError, HttpRequest
 from dynamo_py.http.guard import Guard
 
 HERE, ELSEWHERE = "127.0.0.1:5", "10.1.2.3:5"
@@ -19,7 +19,7 @@ def is_served(method, remote=HERE, *, writable=False, closed=False, encrypted=Fa
         is_read_only=lambda: closed,
         names=lambda: ("db.example.com",),
     )
-    request = Request(method, ("k",), headers=headers, remote=remote)
+    request = HttpRequest(method, ("k",), headers=headers, remote=remote)
     try:
         guard.check(request, SimpleNamespace(is_encrypted=encrypted))
     except HttpError as error:
@@ -78,7 +78,7 @@ def test_nobody_is_served_by_a_name_that_a_public_site_may_have(agent):
 
 def test_the_refusal_names_the_setting_that_lets_a_name_in():
     guard = Guard(is_writable=lambda: True, names=set)
-    request = Request("GET", ("k",), headers={"host": "db.example.com:7702"}, remote=HERE)
+    request = HttpRequest("GET", ("k",), headers={"host": "db.example.com:7702"}, remote=HERE)
     with pytest.raises(HttpError) as caught:
         guard.check(request, SimpleNamespace(is_encrypted=False))
     assert "set http.names=db.example.com" in caught.value.text

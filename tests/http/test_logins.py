@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from dynamo_py.errors import PermissionDenied
-from dynamo_py.http.exchange import HttpError, Request
+from dynamo_py.http.exchange import HttpError, HttpRequest
 from dynamo_py.http.logins import Logins
 from dynamo_py.runtime.environment import Certificate
 from dynamo_py.wire.handshake import Login
@@ -52,7 +52,7 @@ def connected(*, encrypted=True, certificate=None):
 async def user_of(control, http, path="buckets", *, required=True, open_health=True, shown=None):
     logins = Logins(control, is_required=lambda: required, is_health_open=lambda: open_health)
     headers = {} if shown is None else {"authorization": shown}
-    request = Request("GET", (path,), headers=headers)
+    request = HttpRequest("GET", (path,), headers=headers)
     if not logins.find(http, request):
         await logins.log_in(http, request)
     return request.user

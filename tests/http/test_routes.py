@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import pytest
 
-from dynamo_py.http.exchange import HttpError, Response
+from dynamo_py.http.exchange import HttpError, HttpResponse
 from dynamo_py.http.routes import Routes
 
 
 async def keys(request):
-    return Response()
+    return HttpResponse()
 
 
 async def one(request):
-    return Response()
+    return HttpResponse()
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ import trio
 import trio.testing
 
 from dynamo_py.errors import Overloaded
-from dynamo_py.http.exchange import HttpError, Response, text_response
+from dynamo_py.http.exchange import HttpError, HttpResponse, text_response
 from dynamo_py.http.responses import is_compressible
 from dynamo_py.http.routes import Routes
 from dynamo_py.http.server import SWEEP_S, SWEPT_AT_ONCE, HttpServer
@@ -30,9 +30,9 @@ async def handle(request):
         case ["broken"]:
             raise ValueError("oops")
         case ["large"]:
-            return Response(200, LARGE, {"ETag": '"a"'})
+            return HttpResponse(200, LARGE, {"ETag": '"a"'})
         case ["endless"]:
-            return Response(200, bytes(32 * 1024 * 1024))
+            return HttpResponse(200, bytes(32 * 1024 * 1024))
     return text_response("hello")
 
 
@@ -123,7 +123,7 @@ async def test_a_large_body_is_compressed_for_clients_that_ask_for_it():
 )
 def test_compressed_content_is_not_compressed_again(header, expected):
     name, _, value = header.partition(": ")
-    assert is_compressible(Response(200, b"", {name: value})) is expected
+    assert is_compressible(HttpResponse(200, b"", {name: value})) is expected
 
 
 async def test_silent_connections_do_not_keep_a_probe_waiting():

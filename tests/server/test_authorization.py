@@ -112,7 +112,7 @@ REQUESTS: dict[str, list[Message]] = {
     "read on everything": [
         GetStatus(),
         GetHints(),
-        GetSync(hurry=False),
+        GetSync(compare=False),
         GetTransfers(),
         GetPlan(),
         GetLoss([]),

@@ -56,7 +56,7 @@ SYNC = Sync([PairSync(1, "n1", "n2", 0, 0, "")], [])
 REPORTS = {
     GetNodeFacts: lambda asked: FACTS,
     GetHints: lambda asked: HINTS,
-    GetSync: lambda asked: SYNC if asked.hurry else Sync([], []),
+    GetSync: lambda asked: SYNC if asked.compare else Sync([], []),
     GetActivity: lambda asked: ACTIVITY,
 }
 

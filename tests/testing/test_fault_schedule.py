@@ -11,7 +11,7 @@ import trio
 
 from dynamo_py.testing import fault_schedule as schedule_module
 from dynamo_py.testing.fault_schedule import ACTIVE_MAX, FaultSchedule
-from dynamo_py.testing.faults import KINDS, FaultInjector, Kind
+from dynamo_py.testing.faults import KINDS, FaultInjector, FaultKind
 
 
 class Course:
@@ -25,12 +25,12 @@ class Course:
         self.at_work = 0
         self.at_once_max = 0
         made_up = (
-            Kind("made-up", self.begin, "over"),
-            Kind("impossible", self.refuse),
-            Kind("endless", self.begin, ended=""),
-            Kind("ordered", self.begin_task),
-            Kind("copy", self.begin),
-            Kind("split", self.begin, excludes="copy"),
+            FaultKind("made-up", self.begin, "over"),
+            FaultKind("impossible", self.refuse),
+            FaultKind("endless", self.begin, ended=""),
+            FaultKind("ordered", self.begin_task),
+            FaultKind("copy", self.begin),
+            FaultKind("split", self.begin, excludes="copy"),
         )
         monkeypatch.setattr(schedule_module, "KINDS", {kind.name: kind for kind in made_up})
         victim = SimpleNamespace(copy_disk=self.copy)

@@ -12,9 +12,9 @@ from trio.testing import wait_all_tasks_blocked
 from dynamo_py.errors import NodeUnavailable
 from dynamo_py.net.sockets import UNACKED_S
 from dynamo_py.testing import network as network_module
-from dynamo_py.testing.network import BACKLOG, WINDOW_BYTES, Latency, Network
+from dynamo_py.testing.network import BACKLOG, WINDOW_BYTES, LinkDelay, Network
 
-EVEN = Latency(base_s=0.001, jitter_s=0.0, spike_share=0.0)
+EVEN = LinkDelay(base_s=0.001, jitter_s=0.0, spike_share=0.0)
 LOST = "the connection to .* was lost"
 
 
@@ -37,7 +37,7 @@ class Notes:
 class World:
     """A network with the hosts n1, which connects, and n2, which listens."""
 
-    def __init__(self, seed: int, latency: Latency | None) -> None:
+    def __init__(self, seed: int, latency: LinkDelay | None) -> None:
         self.notes = Notes()
         self.network = Network(random.Random(seed), self.notes, latency=latency)
         self.n1 = self.network.transport("n1")
@@ -71,7 +71,7 @@ class World:
 
 
 @asynccontextmanager
-async def running(*, seed: int = 1, latency: Latency | None = None):
+async def running(*, seed: int = 1, latency: LinkDelay | None = None):
     world = World(seed, latency)
     async with trio.open_nursery() as nursery:
         await world.listen()

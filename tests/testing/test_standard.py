@@ -8,7 +8,7 @@ import trio
 from dynamo_py.errors import InvalidRequest
 from dynamo_py.replica.replica import Replica
 from dynamo_py.testing import standard
-from dynamo_py.testing.faults import KINDS, FaultInjector, Kind
+from dynamo_py.testing.faults import KINDS, FaultInjector, FaultKind
 from dynamo_py.testing.final_state import ownership_of
 from dynamo_py.testing.monitors.durability import DurabilityMonitor
 from dynamo_py.testing.monitors.ownership import OwnershipMonitor
@@ -93,7 +93,7 @@ def test_a_cluster_that_does_not_converge_again_is_a_violation(monkeypatch):
         injector.sim.network.block([pair for pair in injector.pairs if "n1" in pair])
         yield "isolated for ever"
 
-    monkeypatch.setitem(KINDS, "isolation", Kind("isolation", isolate_for_ever))
+    monkeypatch.setitem(KINDS, "isolation", FaultKind("isolation", isolate_for_ever))
     report = run(faults="isolation", duration_s=8.0)
     assert "30 s after the end of all faults: not converged" in report.violations
 
@@ -105,7 +105,7 @@ def test_a_cluster_without_a_running_node_is_a_violation(monkeypatch):
             host.disk.full = True
         yield "full for ever"
 
-    monkeypatch.setitem(KINDS, "full", Kind("full", fill_for_ever))
+    monkeypatch.setitem(KINDS, "full", FaultKind("full", fill_for_ever))
     report = run(faults="full", duration_s=8.0)
     assert "no node has come up again" in report.violations
     assert "n1 does not start: no room left to write" in " ".join(report.violations)

@@ -27,13 +27,13 @@ import click
 import trio
 
 from dyn_cli.bench.measuring import measure
-from dyn_cli.bench.plans import Plan
-from dyn_cli.bench.results import Row
+from dyn_cli.bench.plans import LoadPlan
+from dyn_cli.bench.results import ResultRow
 from dyn_cli.bench.servers import cpu_s, servers_of
 from dyn_cli.bench.workloads import WORKLOADS
 from dyn_cli.dev.cluster import DevCluster
 from dyn_cli.dev.temporary import temporary_cluster, until_signal
-from dyn_cli.failures import Status
+from dyn_cli.failures import ExitStatus
 
 RATE_PER_S = 200.0
 """Gets and puts of others, while backups are taken."""
@@ -45,7 +45,7 @@ IDLE_CORES = 0.1
 """What all nodes together use at most while they have nothing to do."""
 
 
-class Taken(NamedTuple):
+class CommandCost(NamedTuple):
     """What a command has taken, in all its runs."""
 
     seconds: float
@@ -53,7 +53,9 @@ class Taken(NamedTuple):
     runs: int
 
 
-def run(arguments: Sequence[str], cluster: DevCluster, kill_after_s: Sequence[float]) -> Taken:
+def run(
+    arguments: Sequence[str], cluster: DevCluster, kill_after_s: Sequence[float]
+) -> CommandCost:
     """Run a command of `dyn-cli` to its end; before that kill it after each of these times."""
     command = _command(arguments, cluster)
     began_s, memory_mb, runs = time.monotonic(), 0.0, 0
@@ -72,12 +74,14 @@ def run(arguments: Sequence[str], cluster: DevCluster, kill_after_s: Sequence[fl
         else:  # It ended before it was to be killed.
             status, kill_s = process.returncode, None
         # One that was killed once it was done does not write over what it has made.
-        is_there = status == Status.REFUSED and runs > 1 and arguments[0] in ("backup", "export")
+        is_there = (
+            status == ExitStatus.REFUSED and runs > 1 and arguments[0] in ("backup", "export")
+        )
         if not status or is_there:
             break
         if kill_s is None:
             raise SystemExit(f"dyn-cli {' '.join(arguments)} has failed")
-    return Taken(time.monotonic() - began_s, memory_mb, runs)
+    return CommandCost(time.monotonic() - began_s, memory_mb, runs)
 
 
 def _command(arguments: Sequence[str], cluster: DevCluster) -> list[str]:
@@ -98,7 +102,7 @@ def _nodes_cpu_s(cluster: DevCluster) -> float:
     return sum(cpu_s(server.pid) for server in servers_of(cluster))
 
 
-async def measure_others(cluster: DevCluster, plan: Plan, turns: int) -> None:
+async def measure_others(cluster: DevCluster, plan: LoadPlan, turns: int) -> None:
     """Measure gets and puts in turns, alone and beside backups, and print what these add."""
     ratios = []
     for turn in range(1, turns + 1):
@@ -119,7 +123,7 @@ async def measure_others(cluster: DevCluster, plan: Plan, turns: int) -> None:
     click.echo(f"others wait {median(ratios):.2f} times as long beside a backup (p99)")
 
 
-def _p99_ms(row: Row) -> float:
+def _p99_ms(row: ResultRow) -> float:
     return row.latency.percentiles_ms["99"]
 
 
@@ -135,7 +139,7 @@ async def compare(records: int, value_bytes: int, nodes: int, kills: int, turns:
 
     with TemporaryDirectory(prefix="backup-") as directory:
         folder, file = f"{directory}/backup", f"{directory}/rows.jsonl"
-        plan = Plan(
+        plan = LoadPlan(
             workload=WORKLOADS["a"],
             records=records,
             sample=min(records, SAMPLE),
@@ -157,7 +161,7 @@ async def compare(records: int, value_bytes: int, nodes: int, kills: int, turns:
             await run_killed(("import", file, "--bucket", "imported"), cluster, loaded.seconds)
 
 
-def _show(name: str, taken: Taken, loaded: Taken) -> None:
+def _show(name: str, taken: CommandCost, loaded: CommandCost) -> None:
     ratio = taken.seconds / loaded.seconds
     click.echo(
         f"{name:8}{taken.seconds:8.1f} s{ratio:7.2f} times the load{taken.memory_mb:8.0f} MB"

@@ -12,8 +12,8 @@ import click
 
 from bench.ratios import ratios
 from dyn_cli.bench.measuring import measure
-from dyn_cli.bench.plans import Plan
-from dyn_cli.bench.results import Row
+from dyn_cli.bench.plans import LoadPlan
+from dyn_cli.bench.results import ResultRow
 from dyn_cli.bench.servers import servers_of
 from dyn_cli.bench.workloads import WORKLOADS
 from dyn_cli.dev.temporary import temporary_cluster, until_signal
@@ -22,14 +22,14 @@ from dynamo_py.net.event_loop import run_alone
 
 async def compare(turns: int, in_flight: int, seconds: float, port: int | None) -> None:
     """Measure, and print a line for each workload."""
-    found: defaultdict[str, list[tuple[Row, Row]]] = defaultdict(list)
+    found: defaultdict[str, list[tuple[ResultRow, ResultRow]]] = defaultdict(list)
     async with (
         temporary_cluster(first_port=port) as plain,
         temporary_cluster(first_port=port, is_secure=True) as secure,
     ):
         for turn in range(1, turns + 1):
             for name in ("put", "get"):
-                plan = Plan(
+                plan = LoadPlan(
                     workload=WORKLOADS[name],
                     records=2000,
                     in_flight=in_flight,

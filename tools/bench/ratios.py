@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from statistics import median
 
-from dyn_cli.bench.results import FIGURES, Row
+from dyn_cli.bench.results import FIGURES, ResultRow
 
 
-def ratios(name: str, pairs: Sequence[tuple[Row, Row]]) -> str:
+def ratios(name: str, pairs: Sequence[tuple[ResultRow, ResultRow]]) -> str:
     """A line with the medians of the second rows' figures divided by the first ones'."""
 
-    def times(figure: Callable[[Row], float]) -> str:
+    def times(figure: Callable[[ResultRow], float]) -> str:
         return f"{median(figure(after) / figure(before) for before, after in pairs):.2f}"
 
     return (
@@ -21,11 +21,11 @@ def ratios(name: str, pairs: Sequence[tuple[Row, Row]]) -> str:
     )
 
 
-def _client_us(row: Row) -> float:
+def _client_us(row: ResultRow) -> float:
     """The client's CPU for an operation."""
     return FIGURES["client µs"][0](row) or 0.0
 
 
-def _servers_us(row: Row) -> float:
+def _servers_us(row: ResultRow) -> float:
     """The servers' CPU for an operation."""
     return FIGURES["servers µs"][0](row) or 0.0

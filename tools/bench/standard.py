@@ -13,8 +13,8 @@ from pathlib import Path
 import click
 
 from dyn_cli.bench.measuring import measure
-from dyn_cli.bench.plans import Plan
-from dyn_cli.bench.results import Results, Row, show, summary, this_machine, write
+from dyn_cli.bench.plans import LoadPlan
+from dyn_cli.bench.results import ResultRow, Results, show, summary, this_machine, write
 from dyn_cli.bench.servers import servers_of
 from dyn_cli.bench.workloads import WORKLOADS
 from dyn_cli.dev.temporary import temporary_cluster, until_signal
@@ -24,16 +24,16 @@ from dynamo_py.net.event_loop import run_alone
 WARM_UP_S = 0.5
 
 
-def standard_set() -> list[Plan]:
+def standard_set() -> list[LoadPlan]:
     """The loads of one turn."""
-    put, get = (partial(Plan, workload=WORKLOADS[name]) for name in ("put", "get"))
+    put, get = (partial(LoadPlan, workload=WORKLOADS[name]) for name in ("put", "get"))
     plans = [each(in_flight=in_flight) for in_flight in (1, 16, 64, 256) for each in (put, get)]
     plans += [each(is_separate=True) for each in (put, get)]
     plans += [each(value_bytes=1024) for each in (put, get)]
     plans += [each(value_bytes=65_536, in_flight=16, records=500) for each in (put, get)]
-    plans += [Plan(workload=WORKLOADS[name]) for name in "abcdf"]
-    plans.append(Plan(workload=WORKLOADS["e"], in_flight=4))
-    plans.append(Plan(workload=WORKLOADS["a"], rate_per_s=500.0))
+    plans += [LoadPlan(workload=WORKLOADS[name]) for name in "abcdf"]
+    plans.append(LoadPlan(workload=WORKLOADS["e"], in_flight=4))
+    plans.append(LoadPlan(workload=WORKLOADS["a"], rate_per_s=500.0))
     return plans
 
 
@@ -56,7 +56,7 @@ def main(seconds: float, turns: int, output: Path) -> None:
     print_text(f"all figures: {output}")
 
 
-async def _measure(seconds: float, turns: int) -> list[Row]:
+async def _measure(seconds: float, turns: int) -> list[ResultRow]:
     rows = []
     async with temporary_cluster() as cluster:
         for turn in range(1, turns + 1):

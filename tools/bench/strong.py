@@ -15,8 +15,8 @@ import trio
 
 from bench.ratios import ratios
 from dyn_cli.bench.measuring import measure
-from dyn_cli.bench.plans import Plan
-from dyn_cli.bench.results import Row
+from dyn_cli.bench.plans import LoadPlan
+from dyn_cli.bench.results import ResultRow
 from dyn_cli.bench.servers import servers_of
 from dyn_cli.bench.workloads import WORKLOADS
 from dyn_cli.dev.temporary import temporary_cluster, until_signal
@@ -61,13 +61,13 @@ async def compare_one_key(store: Store, turns: int, seconds: float) -> None:
 
 async def compare(turns: int, in_flight: int, seconds: float) -> None:
     """Measure, and print a line for each workload."""
-    found: defaultdict[str, list[tuple[Row, Row]]] = defaultdict(list)
+    found: defaultdict[str, list[tuple[ResultRow, ResultRow]]] = defaultdict(list)
     async with temporary_cluster() as cluster:
         for turn in range(1, turns + 1):
             for name in ("put", "get"):
                 rows = {}
                 for bucket in BUCKETS if turn % 2 else reversed(BUCKETS):
-                    plan = Plan(
+                    plan = LoadPlan(
                         workload=WORKLOADS[name],
                         records=2000,
                         in_flight=in_flight,

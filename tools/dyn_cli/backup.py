@@ -10,9 +10,9 @@ import click
 
 from dyn_cli.command import Settings, command, usage_error
 from dyn_cli.connection import with_store_in_trio
-from dyn_cli.failures import AnswerIsNo, OutputFailed, Refused, Status, TimedOut
+from dyn_cli.failures import AnswerIsNo, ExitStatus, OutputFailed, Refused, TimedOut
 from dyn_cli.key_options import checked_bucket, checked_bucket_if_any
-from dyn_cli.output import Answer, Table, counted, note, table_text
+from dyn_cli.output import Answer, TextTable, counted, note, table_text
 from dyn_cli.terminal import progress_line
 
 if TYPE_CHECKING:
@@ -112,7 +112,7 @@ def backup(
         has = f"bucket {missing[0]} has" if missing else "there are"
         begin = f" that begin with {prefix}" if prefix else ""
         note(f"{has} no keys{begin}: is that its name?")
-        return answer._replace(status=Status.ANSWER_IS_NO)
+        return answer._replace(status=ExitStatus.ANSWER_IS_NO)
     return answer
 
 
@@ -123,14 +123,14 @@ async def _take(
 
     from dynamo_py import __version__
     from dynamo_py.backup.settings import saved_settings
-    from dynamo_py.backup.taking import Backup, Source
+    from dynamo_py.backup.taking import Backup, SourceCluster
 
     requests: Any = store._requests
     run = Backup(
         requests,
         place,
         scope,
-        Source(requests.cluster, requests.cluster_id, __version__),
+        SourceCluster(requests.cluster, requests.cluster_id, __version__),
         now=lambda: datetime.now(UTC).isoformat(timespec="seconds"),
         wait_s=settings.timeout_s or WAIT_S,
         on_progress=on_progress,
@@ -159,7 +159,7 @@ def _answer(manifest: Manifest, done: str) -> Answer:
     return Answer(
         {"buckets": keys, "keys": total, "began": manifest.began, "degraded": manifest.degraded},
         (
-            *([Table(("bucket", "keys"), list(keys.items()))] if keys else ()),
+            *([TextTable(("bucket", "keys"), list(keys.items()))] if keys else ()),
             f"{counted(total, 'key')} {done}, as of {manifest.began} or later",
         ),
     )
@@ -175,7 +175,7 @@ def _check(place: BackupPlace) -> Answer:
     if faults := _faults(place, manifest):
         text = f"this backup cannot be restored as a whole: {_named(faults)}"
         return Answer(
-            {"faults": [fault._asdict() for fault in faults]}, (text,), Status.ANSWER_IS_NO
+            {"faults": [fault._asdict() for fault in faults]}, (text,), ExitStatus.ANSWER_IS_NO
         )
     return _answer(manifest, "can be restored")
 

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from dyn_cli.command import Group, Settings, usage_error
+from dyn_cli.command import CommandGroup, Settings, usage_error
 from dyn_cli.connection import ask, with_store, with_store_in_trio
 from dyn_cli.failures import AnswerIsNo, Refused
 from dyn_cli.key_options import checked_bucket, quorum
 from dyn_cli.options import seconds
-from dyn_cli.output import PROGRAM, Answer, Table, counted, note, size
+from dyn_cli.output import PROGRAM, Answer, TextTable, counted, note, size
 from dyn_cli.terminal import progress_line, progress_text
 
 if TYPE_CHECKING:
@@ -32,7 +32,7 @@ SUGGEST_S = 5.0
 _bucket = click.argument("bucket", callback=checked_bucket)
 
 
-@click.group("bucket", cls=Group)
+@click.group("bucket", cls=CommandGroup)
 def bucket_commands() -> None:
     """Show and change the default options of buckets.
 
@@ -60,7 +60,7 @@ def list_buckets(settings: Settings, is_all: bool) -> Answer:
     found = {name: each for name, each in every.items() if any(asdict(each).values())}
     document = {"buckets": [_document(*each) for each in found.items()]}
     rows = [(name, *asdict(each).values()) for name, each in found.items()]
-    table = Table(("bucket", *PROPERTIES), rows)
+    table = TextTable(("bucket", *PROPERTIES), rows)
     return Answer(document, (table if found else "no bucket has properties",))
 
 
@@ -86,11 +86,11 @@ def _all_buckets(properties: dict[str, BucketProperties], sizes: BucketSizes) ->
     ]
     documents = [_document(name, its) | structs.asdict(held) for name, held, its in found]
 
-    def text() -> Iterator[str | Table]:
+    def text() -> Iterator[str | TextTable]:
         rows = [
             (name, each.keys, size(each.bytes), *asdict(its).values()) for name, each, its in found
         ]
-        table = Table(("bucket", "keys", "size", *PROPERTIES), rows)
+        table = TextTable(("bucket", "keys", "size", *PROPERTIES), rows)
         yield table if found else "no bucket has keys or properties"
         if sizes.uncounted_partitions:
             partitions = counted(sizes.uncounted_partitions, "partition")

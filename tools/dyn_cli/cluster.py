@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING
 
 import click
 
-from dyn_cli.command import Group, LazyCommands, Settings
-from dyn_cli.output import Answer, Table, known
+from dyn_cli.command import CommandGroup, LazyCommands, Settings
+from dyn_cli.output import Answer, TextTable, known
 from dyn_cli.waiting import CONDITIONS, wait_for
 
 if TYPE_CHECKING:
     from dynamo_py.client.bucket import Store
-    from dynamo_py.wire.client.cluster import Status as ClusterStatus
+    from dynamo_py.wire.client.cluster import Status
 
 ELSEWHERE = LazyCommands(
     {
@@ -33,7 +33,7 @@ SHOWN = ("name", "address", "zone", "machine", "weight", "membership", "state")
 FIGURES = ("tokens", "bytes", "keys", "hints")
 
 
-@click.group("cluster", cls=Group, commands=ELSEWHERE)
+@click.group("cluster", cls=CommandGroup, commands=ELSEWHERE)
 def cluster_commands() -> None:
     """Show the cluster's state, and add or remove nodes."""
 
@@ -54,7 +54,7 @@ async def status(store: Store, timeout_s: float) -> Answer:
     return Answer(_document(found), _text(found))
 
 
-def _document(found: ClusterStatus) -> dict[str, object]:
+def _document(found: Status) -> dict[str, object]:
     """Stats of nodes that do not answer are null."""
     return {
         "cluster": found.cluster,
@@ -71,13 +71,13 @@ def _document(found: ClusterStatus) -> dict[str, object]:
     }
 
 
-def _text(found: ClusterStatus) -> Iterator[str | Table]:
+def _text(found: Status) -> Iterator[str | TextTable]:
     agreement = "converged" if found.converged else "not converged"
     yield f"cluster {found.cluster}, table version {found.table_version}, {agreement}"
     has_machines = any(node.machine for node in found.nodes)
     columns = [name for name in (*SHOWN, *FIGURES) if name != "machine" or has_machines]
     rows = [[getattr(node, name) for name in columns] for node in found.nodes]
-    yield Table(columns, [["?" if cell == -1 else cell for cell in row] for row in rows])
+    yield TextTable(columns, [["?" if cell == -1 else cell for cell in row] for row in rows])
     if len({node.release for node in found.nodes if node.release}) > 1:
         older = ", ".join(node.name for node in found.nodes if node.release == found.release)
         yield f"of release {found.release}: {older}; upgrade them as well"

@@ -162,7 +162,7 @@ class Command(_WithCommonOptions):
         return print_answer(found, settings.is_json) if isinstance(found, Answer) else found
 
 
-class Group(_WithCommonOptions, click.Group):
+class CommandGroup(_WithCommonOptions, click.Group):
     """A command that has subcommands."""
 
     command_class = Command
@@ -177,12 +177,12 @@ class Group(_WithCommonOptions, click.Group):
         return super().resolve_command(ctx, args)
 
 
-Group.group_class = Group
+CommandGroup.group_class = CommandGroup
 command = partial(click.command, cls=Command)
 
 
 class LazyCommands(UserDict[str, Any]):
-    """The commands of a `Group` by name: each is ``MODULE:COMMAND`` until it is looked up.
+    """The commands of a `CommandGroup` by name: each is ``MODULE:COMMAND`` until it is looked up.
 
     So none waits for the modules of the others. Help texts, completion and suggestions look up all.
     """

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 
 import click
 
-from dyn_cli.command import Group, Settings, usage_error
+from dyn_cli.command import CommandGroup, Settings, usage_error
 from dyn_cli.connection import ask
-from dyn_cli.output import Answer, Table
+from dyn_cli.output import Answer, TextTable
 from dyn_cli.security.required import REQUIRED, SETTING, confirm_required
 
 if TYPE_CHECKING:
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from dynamo_py.wire.client.settings import Config
 
 
-@click.group("config", cls=Group)
+@click.group("config", cls=CommandGroup)
 def config_commands() -> None:
     """Show and change the settings of running nodes."""
 
@@ -41,7 +41,7 @@ async def get_config(store: Store, timeout_s: float, node: str) -> Answer:
         (each.name, _text(each.value), _text(each.default), each.set_by, each.change)
         for each in found.settings
     ]
-    table = Table(("setting", "value", "default", "set by", "change"), rows)
+    table = TextTable(("setting", "value", "default", "set by", "change"), rows)
     return Answer(_document(found), (f"node {found.node}", table))
 
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from dyn_cli.command import command
 from dyn_cli.key_options import one_key
-from dyn_cli.output import Answer, Table, shown, typed
+from dyn_cli.output import Answer, TextTable, shown, typed
 
 if TYPE_CHECKING:
     from dynamo_py.client.bucket import Store
@@ -64,7 +64,7 @@ async def _group(store: Store, group: bytes) -> dict[str, object]:
 
 def _text(
     bucket: str, key: bytes, found: Explanation, group: dict[str, object] | None
-) -> Iterator[str | Table]:
+) -> Iterator[str | TextTable]:
     yield f"key        {typed(key)} in bucket {bucket}"
     if group is not None:
         figures = [f"about {group['keys']:,} keys"] if group["keys"] else []
@@ -77,7 +77,7 @@ def _text(
         yield f"decides    {found.coordinator}"
         yield f"undecided  {', '.join(found.undecided) or 'nothing'}"
     yield ""
-    yield Table(
+    yield TextTable(
         ("node", "role", "state", "holds", "votes", "siblings", "dots", "hint for"),
         [
             (

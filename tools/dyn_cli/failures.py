@@ -13,7 +13,7 @@ import click
 from dyn_cli.suggestions import OPTIONS
 
 
-class Status(IntEnum):
+class ExitStatus(IntEnum):
     """The exit statuses of `dyn-cli`."""
 
     DONE = 0
@@ -36,7 +36,7 @@ class Status(IntEnum):
 class Failed(Exception):
     """A command did not succeed. ``kind`` is the error's ``type`` in JSON."""
 
-    status, kind = Status.REFUSED, "WrongState"
+    status, kind = ExitStatus.REFUSED, "WrongState"
 
     @property
     def message(self) -> str:
@@ -59,25 +59,25 @@ def no_answer(server: str, error: Exception) -> Refused:
 class TimedOut(Failed):
     """The condition that the command waited for was not met in time."""
 
-    status, kind = Status.NO_QUORUM_OR_TIMED_OUT, "DeadlineExceeded"
+    status, kind = ExitStatus.NO_QUORUM_OR_TIMED_OUT, "DeadlineExceeded"
 
 
 class AnswerIsNo(Failed):
     """The command worked, and the answer to its question is no."""
 
-    status, kind = Status.ANSWER_IS_NO, "NotFound"
+    status, kind = ExitStatus.ANSWER_IS_NO, "NotFound"
 
 
 class SeveralValues(Failed):
     """One value was asked for, and the key has several."""
 
-    status, kind = Status.ANSWER_IS_NO, "SiblingsFound"
+    status, kind = ExitStatus.ANSWER_IS_NO, "SiblingsFound"
 
 
 class OutputFailed(Failed):
     """The output could not be written, as on a full disk."""
 
-    status, kind = Status.INPUT_OUTPUT, "OutputFailed"
+    status, kind = ExitStatus.INPUT_OUTPUT, "OutputFailed"
 
 
 class OutputClosed(Exception):
@@ -85,27 +85,27 @@ class OutputClosed(Exception):
 
 
 _STATUS_BY_ERROR = (
-    ("SiblingsFound", Status.ANSWER_IS_NO),
-    ("NodeUnavailable", Status.NO_NODE_ANSWERED),
-    ("ProtocolError", Status.NO_NODE_ANSWERED),
-    ("QuorumNotMet", Status.NO_QUORUM_OR_TIMED_OUT),
-    ("DeadlineExceeded", Status.NO_QUORUM_OR_TIMED_OUT),
-    ("DynamoError", Status.REFUSED),
+    ("SiblingsFound", ExitStatus.ANSWER_IS_NO),
+    ("NodeUnavailable", ExitStatus.NO_NODE_ANSWERED),
+    ("ProtocolError", ExitStatus.NO_NODE_ANSWERED),
+    ("QuorumNotMet", ExitStatus.NO_QUORUM_OR_TIMED_OUT),
+    ("DeadlineExceeded", ExitStatus.NO_QUORUM_OR_TIMED_OUT),
+    ("DynamoError", ExitStatus.REFUSED),
 )
 """Class names of `dynamo_py.errors` with their statuses; the first match counts."""
 
 
-def status_of(error: BaseException) -> Status:
+def status_of(error: BaseException) -> ExitStatus:
     """The exit status for an exception that ended a command."""
     match error:
         case Failed():
             return error.status
         case click.ClickException():
-            return Status.USAGE
+            return ExitStatus.USAGE
         case KeyboardInterrupt() | click.Abort():
-            return Status.INTERRUPTED
+            return ExitStatus.INTERRUPTED
         case OutputClosed():
-            return Status.OUTPUT_CLOSED
+            return ExitStatus.OUTPUT_CLOSED
     from dynamo_py import errors
 
     for name, status in _STATUS_BY_ERROR:
@@ -113,10 +113,10 @@ def status_of(error: BaseException) -> Status:
             return status
     match error:
         case OSError():
-            return Status.INPUT_OUTPUT
+            return ExitStatus.INPUT_OUTPUT
         case ImportError():
-            return Status.REFUSED
-    return Status.INTERNAL_ERROR
+            return ExitStatus.REFUSED
+    return ExitStatus.INTERNAL_ERROR
 
 
 def document_of(error: BaseException) -> dict[str, object]:

@@ -6,12 +6,11 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from dyn_cli.command import command
-from dyn_cli.output import Answer, Table, counted, known, size, span
+from dyn_cli.output import Answer, TextTable, counted, known, size, span
 
 if TYPE_CHECKING:
     from dynamo_py.client.bucket import Store
-    from dynamo_py.wire.client.cluster import HintFigures
-    from dynamo_py.wire.client.cluster import Status as ClusterStatus
+    from dynamo_py.wire.client.cluster import HintFigures, Status
 
 
 @command("hints")
@@ -49,7 +48,7 @@ async def hints(store: Store, timeout_s: float) -> Answer:
     return Answer(document, _text(found))
 
 
-def _text(found: HintFigures) -> Iterator[str | Table]:
+def _text(found: HintFigures) -> Iterator[str | TextTable]:
     unknown = _unknown(found)
     if found.kept:
         rows = [
@@ -59,7 +58,9 @@ def _text(found: HintFigures) -> Iterator[str | Table]:
             )
             for kept in found.kept
         ]
-        yield Table(("holder", "for", "hints", "size", "oldest", "per minute", "time left"), rows)
+        yield TextTable(
+            ("holder", "for", "hints", "size", "oldest", "per minute", "time left"), rows
+        )
     elif not unknown:
         yield "no node holds hints"
     yield from unknown
@@ -76,7 +77,7 @@ def _unknown(found: HintFigures) -> list[str]:
     return counting + [f"{name} does not answer: its hints are not known" for name in found.silent]
 
 
-async def pending_hints(store: Store, status: ClusterStatus) -> list[str]:
+async def pending_hints(store: Store, status: Status) -> list[str]:
     """What is missing until no node holds hints, one reason an item."""
     found = await store.admin.hints()
     pending = _unknown(found)

@@ -9,8 +9,7 @@ from dyn_cli.output import counted
 
 if TYPE_CHECKING:
     from dynamo_py.client.bucket import Store
-    from dynamo_py.wire.client.cluster import PairSync, Sync
-    from dynamo_py.wire.client.cluster import Status as ClusterStatus
+    from dynamo_py.wire.client.cluster import PairSync, Status, Sync
 
 EXAMPLES_MAX = 3
 """How many problems are listed while waiting; the progress counts all pairs."""
@@ -34,7 +33,7 @@ class InSync:
         self.left: list[PairSync] = []
         """The pairs that are not known to be equal yet."""
 
-    async def pending(self, store: Store, status: ClusterStatus) -> list[str]:
+    async def pending(self, store: Store, status: Status) -> list[str]:
         """What is missing until the condition holds; empty once it does."""
         import trio
 

@@ -13,7 +13,7 @@ import click
 from dyn_cli.command import Settings, command
 from dyn_cli.connection import GRACE_S, with_store
 from dyn_cli.data_types import bytes_of, document_of
-from dyn_cli.failures import AnswerIsNo, Refused, SeveralValues, Status
+from dyn_cli.failures import AnswerIsNo, ExitStatus, Refused, SeveralValues
 from dyn_cli.key_options import (
     CONTEXT,
     DEFAULT_BUCKET,
@@ -89,7 +89,7 @@ async def get(
         "degraded": found.degraded,
         "replied": found.replied,
     }
-    status = Status.DONE if found.exists else Status.ANSWER_IS_NO
+    status = ExitStatus.DONE if found.exists else ExitStatus.ANSWER_IS_NO
     return Answer(document, _value(bucket, key, found, values), status)
 
 

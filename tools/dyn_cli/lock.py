@@ -89,10 +89,10 @@ def lock(
         wait = ttl * (1 + DRIFT) + 4 * POLL_S_MAX
     wait = min(wait, settings.timeout_s or math.inf)
     with connect(*settings.nodes) as store, store.lock(name, ttl=ttl, wait=wait) as lease:
-        return Program(program, lease, ttl_s=ttl).run()
+        return LockedProgram(program, lease, ttl_s=ttl).run()
 
 
-class Program:
+class LockedProgram:
     """A command that runs while a lock is held."""
 
     def __init__(self, arguments: Sequence[str], lease: Lease, *, ttl_s: float) -> None:

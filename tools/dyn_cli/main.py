@@ -12,8 +12,15 @@ from collections.abc import Sequence
 
 import click
 
-from dyn_cli.command import Group, LazyCommands
-from dyn_cli.failures import OutputClosed, OutputFailed, Status, document_of, message_of, status_of
+from dyn_cli.command import CommandGroup, LazyCommands
+from dyn_cli.failures import (
+    ExitStatus,
+    OutputClosed,
+    OutputFailed,
+    document_of,
+    message_of,
+    status_of,
+)
 from dyn_cli.options import separated
 from dyn_cli.output import PROGRAM, close_output, note, print_json, speaker
 
@@ -29,7 +36,7 @@ _SECURITY = {
 COMMANDS = LazyCommands(
     {
         "dev": "dyn_cli.dev.commands:dev_commands",
-        "node": Group("node", commands=LazyCommands(_NODE), help="Run a node of a cluster."),
+        "node": CommandGroup("node", commands=LazyCommands(_NODE), help="Run a node of a cluster."),
         "set": "dyn_cli.keys:set_value",
         "get": "dyn_cli.keys:get",
         "put": "dyn_cli.keys:put",
@@ -52,7 +59,7 @@ COMMANDS = LazyCommands(
         "check": "dyn_cli.repair:check",
         "cluster": "dyn_cli.cluster:cluster_commands",
         "config": "dyn_cli.config:config_commands",
-        "security": Group(
+        "security": CommandGroup(
             "security",
             commands=LazyCommands(_SECURITY),
             help="Make certificates, and say who may do what.",
@@ -62,7 +69,9 @@ COMMANDS = LazyCommands(
 )
 
 
-@click.group(cls=Group, commands=COMMANDS, context_settings={"help_option_names": ["--help", "-h"]})
+@click.group(
+    cls=CommandGroup, commands=COMMANDS, context_settings={"help_option_names": ["--help", "-h"]}
+)
 @click.version_option(package_name="dynamo-py", prog_name=PROGRAM)
 def cli() -> None:
     """Run and operate a cluster, and read and write its keys.
@@ -90,9 +99,9 @@ def run(arguments: Sequence[str], program: click.Group = cli, name: str = PROGRA
     speaker[0] = name
     try:
         status = program.main(list(arguments), prog_name=name, standalone_mode=False)
-        return int(status or Status.DONE)
+        return int(status or ExitStatus.DONE)
     except SystemExit:  # Only click raises it: the reader of a help text has gone.
-        return Status.OUTPUT_CLOSED
+        return ExitStatus.OUTPUT_CLOSED
     except (Exception, KeyboardInterrupt, BaseExceptionGroup) as error:
         cause = _unwrapped(error)
         _report(cause, arguments)
@@ -109,13 +118,13 @@ def _report(error: BaseException, arguments: Sequence[str]) -> None:
         from dynamo_py.observability.printable import printable_lines
 
         click.echo(printable_lines("".join(traceback.format_exception(error))), err=True)
-    if status in (Status.OUTPUT_CLOSED, Status.INPUT_OUTPUT):
+    if status in (ExitStatus.OUTPUT_CLOSED, ExitStatus.INPUT_OUTPUT):
         close_output()
-    if status is Status.OUTPUT_CLOSED:
+    if status is ExitStatus.OUTPUT_CLOSED:
         return
     if isinstance(error, _HELP_WANTED):
         click.echo(error.format_message(), err=True)
-    elif _wants_json(arguments) and status is not Status.INPUT_OUTPUT:
+    elif _wants_json(arguments) and status is not ExitStatus.INPUT_OUTPUT:
         try:
             print_json(document_of(error))
         except (OutputClosed, OutputFailed):
@@ -127,7 +136,7 @@ def _report(error: BaseException, arguments: Sequence[str]) -> None:
 
 def _no_node_text(error: BaseException) -> str:
     """Why no node could be reached, and what to do about it; empty for other errors."""
-    if status_of(error) is not Status.NO_NODE_ANSWERED:
+    if status_of(error) is not ExitStatus.NO_NODE_ANSWERED:
         return ""
     from dynamo_py.errors import NodeUnavailable
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from dyn_cli.command import Settings, command, usage_error
-from dyn_cli.failures import Status, status_of
+from dyn_cli.failures import ExitStatus, status_of
 from dyn_cli.node_settings import config_of
 from dyn_cli.setting_options import with_setting_options
 
@@ -61,7 +61,7 @@ def run(settings: Settings, /, config_file: Path | None, **given: Any) -> int:
             raise usage_error(error.message) from None
         return run_nodes(configs)
     process.run(config)
-    return Status.DONE
+    return ExitStatus.DONE
 
 
 def _offer_security(config: NodeConfig) -> None:
@@ -113,7 +113,7 @@ def run_nodes(configs: Sequence[NodeConfig]) -> int:
     except DynamoError as error:
         get_logger("dynamo_py.node.process").error("node has to end", reason=error.message)
         return status_of(error)
-    return Status.DONE
+    return ExitStatus.DONE
 
 
 def _warn_of_missing_nodes(config: NodeConfig) -> None:

@@ -16,7 +16,7 @@ from typing import NamedTuple, TextIO
 
 import click
 
-from dyn_cli.failures import OutputClosed, OutputFailed, Status
+from dyn_cli.failures import ExitStatus, OutputClosed, OutputFailed
 
 PROGRAM = "dyn-cli"
 speaker = [PROGRAM]
@@ -31,7 +31,7 @@ _ESCAPES = {"\\": "\\\\", "'": "\\'", "\n": "\\n", "\t": "\\t", "\r": "\\r"}
 _BYTE_UNITS = ("B", "KiB", "MiB", "GiB", "TiB")
 
 
-class Table(NamedTuple):
+class TextTable(NamedTuple):
     """A table with aligned columns."""
 
     columns: Sequence[str]
@@ -45,11 +45,11 @@ class Answer(NamedTuple):
     """
 
     document: object
-    text: Iterable[str | bytes | Table]
-    status: Status = Status.DONE
+    text: Iterable[str | bytes | TextTable]
+    status: ExitStatus = ExitStatus.DONE
 
 
-def print_answer(answer: Answer, is_json: bool) -> Status:
+def print_answer(answer: Answer, is_json: bool) -> ExitStatus:
     """Print it in the form that the user wants; returns the exit status."""
     if is_json:
         print_json(answer.document)
@@ -57,7 +57,7 @@ def print_answer(answer: Answer, is_json: bool) -> Status:
     for part in answer.text:
         if isinstance(part, bytes):
             print_bytes(part)
-        elif isinstance(part, Table):
+        elif isinstance(part, TextTable):
             print_table(*part)
         else:
             print_text(part)
@@ -118,11 +118,13 @@ def table_text(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
     return "\n".join(line.rstrip() for line in captured.get().splitlines())
 
 
-def text_of(parts: Iterable[str | Table]) -> str:
+def text_of(parts: Iterable[str | TextTable]) -> str:
     """The text of an answer as `print_answer` prints it."""
     from dynamo_py.observability.printable import printable
 
-    lines = (table_text(*part) if isinstance(part, Table) else printable(part) for part in parts)
+    lines = (
+        table_text(*part) if isinstance(part, TextTable) else printable(part) for part in parts
+    )
     return "\n".join(lines)
 
 

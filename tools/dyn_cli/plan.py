@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from dyn_cli.command import command
 from dyn_cli.membership import CHANGE_S
-from dyn_cli.output import Answer, Table, counted, known, size
+from dyn_cli.output import Answer, TextTable, counted, known, size
 
 if TYPE_CHECKING:
     from dynamo_py.client.bucket import Store
@@ -52,7 +52,7 @@ async def plan(store: Store, timeout_s: float) -> Answer:
     return Answer(document, _text(found))
 
 
-def _text(found: Plan) -> Iterator[str | Table]:
+def _text(found: Plan) -> Iterator[str | TextTable]:
     yield from (f"staged: {change}" for change in found.staged)
     if not found.staged:
         running = "a change is in progress" if found.moves else "nothing has to move"
@@ -66,7 +66,7 @@ def _text(found: Plan) -> Iterator[str | Table]:
         )
         for node in found.nodes
     ]
-    yield Table(("node", "zone", "weight", "membership", "tokens", "size of replicas"), nodes)
+    yield TextTable(("node", "zone", "weight", "membership", "tokens", "size of replicas"), nodes)
     if found.moves:
         yield f"{counted(len(found.moves), 'token')} to move:"
         moves: defaultdict[tuple[str, str], list[int]] = defaultdict(list)
@@ -76,7 +76,7 @@ def _text(found: Plan) -> Iterator[str | Table]:
             (*pair, len(each), size(-1 if min(each) < 0 else sum(each)))
             for pair, each in sorted(moves.items())
         ]
-        yield Table(("from", "to", "tokens", "size"), rows)
+        yield TextTable(("from", "to", "tokens", "size"), rows)
     if found.copies:
         unsized = f", plus {found.unsized} of unknown size" if found.unsized else ""
         copies = counted(found.copies, "partition copy", "partition copies")

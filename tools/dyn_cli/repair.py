@@ -13,7 +13,7 @@ import click
 
 from dyn_cli.command import Settings, command
 from dyn_cli.connection import with_store_in_trio
-from dyn_cli.failures import AnswerIsNo, Status
+from dyn_cli.failures import AnswerIsNo, ExitStatus
 from dyn_cli.in_sync import InSync, described
 from dyn_cli.options import Number
 from dyn_cli.output import Answer, counted
@@ -21,8 +21,7 @@ from dyn_cli.waiting import ASK_AGAIN_S, wait_for
 
 if TYPE_CHECKING:
     from dynamo_py.client.bucket import Store
-    from dynamo_py.wire.client.cluster import PairSync
-    from dynamo_py.wire.client.cluster import Status as ClusterStatus
+    from dynamo_py.wire.client.cluster import PairSync, Status
 
 CHECK_S = 10.0
 """How long `check` waits for copies that differ at first, where there is no ``--timeout``."""
@@ -80,7 +79,7 @@ def check(settings: Settings, node: str | None) -> Answer:
     found = with_store_in_trio(
         settings, lambda store: _check(store, node, timeout_s), timeout_s=None
     )
-    status = Status.DONE if found.in_sync and not found.reasons else Status.ANSWER_IS_NO
+    status = ExitStatus.DONE if found.in_sync and not found.reasons else ExitStatus.ANSWER_IS_NO
     return Answer(_document(found), _text(found), status)
 
 
@@ -105,7 +104,7 @@ async def _check(store: Store, node: str | None, timeout_s: float) -> Checked:
 
 
 def _reasons(
-    node: str, status: ClusterStatus, pairs: Sequence[PairSync], left: Sequence[PairSync]
+    node: str, status: Status, pairs: Sequence[PairSync], left: Sequence[PairSync]
 ) -> list[str]:
     """Why ``node`` should not be stopped, one reason an item."""
     reasons = []

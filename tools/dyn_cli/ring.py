@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from dyn_cli.command import command
-from dyn_cli.output import Answer, Table
+from dyn_cli.output import Answer, TextTable
 
 if TYPE_CHECKING:
     from dynamo_py.client.bucket import Store
@@ -47,7 +47,7 @@ async def ring(store: Store, timeout_s: float) -> Answer:
     return Answer(document, _text(found))
 
 
-def _text(found: Ring) -> Iterator[str | Table]:
+def _text(found: Ring) -> Iterator[str | TextTable]:
     total = len(found.owners)
     yield f"cluster {found.cluster}: {total} tokens, each key on {found.replicas} nodes"
     by_name = sorted(enumerate(found.nodes), key=lambda pair: pair[1].name)
@@ -57,7 +57,7 @@ def _text(found: Ring) -> Iterator[str | Table]:
         count = found.owners.count(index)
         share = f"{count / total:.1%}"
         rows.append((symbols.get(index, ""), node.name, node.zone, node.state, count, share))
-    yield Table(("", "name", "zone", "state", "tokens", "share"), rows)
+    yield TextTable(("", "name", "zone", "state", "tokens", "share"), rows)
     if len(found.nodes) > len(SYMBOLS):
         return  # There are not enough letters. --json has the owners.
     yield ""

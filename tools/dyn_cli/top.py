@@ -12,7 +12,7 @@ import click
 from dyn_cli.command import REQUEST_TIMEOUT_S, Settings, command
 from dyn_cli.connection import with_store_in_trio
 from dyn_cli.options import SECONDS
-from dyn_cli.output import Answer, Table, is_terminal, shown, size, span, text_of, typed
+from dyn_cli.output import Answer, TextTable, is_terminal, shown, size, span, text_of, typed
 from dyn_cli.terminal import ask_until, screen
 
 if TYPE_CHECKING:
@@ -143,7 +143,7 @@ def _group(routing: bytes) -> dict[str, object]:
 # --- for people -----------------------------------------------------------------------------------
 
 
-def _text(found: Activity) -> Iterator[str | Table]:
+def _text(found: Activity) -> Iterator[str | TextTable]:
     from dynamo_py.client.activity import busiest, busiest_groups, highest, latest_slow
 
     nodes = found.nodes
@@ -152,7 +152,7 @@ def _text(found: Activity) -> Iterator[str | Table]:
         rows.append(_node_row(_stats("all", nodes)))
     rows += [(name, "no answer", *[""] * 6) for name in found.silent]
     columns = ("node", "gets/s", "half", "p99", "puts/s", "half", "p99", "in flight")
-    yield from ("requests", Table(columns, rows))
+    yield from ("requests", TextTable(columns, rows))
     large = ((key, size(count)) for key, count in highest(node.large for node in nodes))
     slow = [_slow_row(node, each) for node, each in latest_slow(nodes)]
     busy_groups = ((group, _rate(n)) for group, n in busiest_groups(nodes))
@@ -165,16 +165,18 @@ def _text(found: Activity) -> Iterator[str | Table]:
         ("keys with several values", _keys("values", highest(node.siblings for node in nodes))),
         (
             "slow requests",
-            Table(("took", "ago", "node", "request", "bucket", "key", "longest"), slow[:ROWS_MAX]),
+            TextTable(
+                ("took", "ago", "node", "request", "bucket", "key", "longest"), slow[:ROWS_MAX]
+            ),
         ),
     ):
         if table.rows:
             yield from ("", title, table)
 
 
-def _keys(unit: str, found: Iterable[tuple[bytes, object]], what: str = "key") -> Table:
+def _keys(unit: str, found: Iterable[tuple[bytes, object]], what: str = "key") -> TextTable:
     rows = [(figure, *_typed(key)) for key, figure in found]
-    return Table((unit, "bucket", what), rows[:ROWS_MAX])
+    return TextTable((unit, "bucket", what), rows[:ROWS_MAX])
 
 
 def _typed(routing: bytes) -> tuple[str, str]:

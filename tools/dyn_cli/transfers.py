@@ -12,7 +12,7 @@ from dyn_cli.command import Settings, command
 from dyn_cli.connection import ask, with_store_in_trio
 from dyn_cli.output import (
     Answer,
-    Table,
+    TextTable,
     counted,
     is_terminal,
     print_json,
@@ -25,8 +25,7 @@ from dyn_cli.terminal import ask_until, screen
 
 if TYPE_CHECKING:
     from dynamo_py.client.bucket import Store
-    from dynamo_py.wire.client.cluster import Status as ClusterStatus
-    from dynamo_py.wire.client.cluster import TransferFigures, Transfers
+    from dynamo_py.wire.client.cluster import Status, TransferFigures, Transfers
 
 COPIED = "copied"
 """The state of a partition that is copied, and whose token has yet to change its owner."""
@@ -97,7 +96,7 @@ def eta_s(each: TransferFigures) -> float | None:
     return None if per_second is None else max(0, each.bytes_total - each.bytes) / per_second
 
 
-def _table(found: Transfers) -> Table:
+def _table(found: Transfers) -> TextTable:
     rows = []
     for each in found.transfers:
         per_second, left_s = rate(each), eta_s(each)
@@ -109,10 +108,12 @@ def _table(found: Transfers) -> Table:
                 *("?" if left_s is None else span(left_s), each.state),
             )
         )
-    return Table(("partition", "from", "to", "keys", "size", "rate", "time left", "state"), rows)
+    return TextTable(
+        ("partition", "from", "to", "keys", "size", "rate", "time left", "state"), rows
+    )
 
 
-def _text(found: Transfers) -> Iterator[str | Table]:
+def _text(found: Transfers) -> Iterator[str | TextTable]:
     if found.transfers:
         yield _table(found)
     yield from _outside_the_table(found)
@@ -139,7 +140,7 @@ def _outside_the_table(found: Transfers) -> list[str]:
     return tokens + cleaning + silent
 
 
-async def pending_changes(store: Store, status: ClusterStatus) -> list[str]:
+async def pending_changes(store: Store, status: Status) -> list[str]:
     """What is missing until all changes of members are complete, one reason an item."""
     joining = [
         f"{node.name} is waiting to join" for node in status.nodes if node.membership == "joining"
@@ -208,7 +209,7 @@ def _lines(found: Transfers, pending: list[str]) -> Iterator[str]:
     yield from [f"waiting: {reason}" for reason in pending] or [NONE_RUNNING]
 
 
-def _progress(found: Transfers, pending: list[str]) -> Iterator[str | Table]:
+def _progress(found: Transfers, pending: list[str]) -> Iterator[str | TextTable]:
     yield from (f"waiting: {reason}" for reason in pending)
     if found.transfers:
         yield from ("", _table(found))

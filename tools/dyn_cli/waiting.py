@@ -16,7 +16,7 @@ from dyn_cli.transfers import pending_changes
 
 if TYPE_CHECKING:
     from dynamo_py.client.bucket import Store
-    from dynamo_py.wire.client.cluster import Status as ClusterStatus
+    from dynamo_py.wire.client.cluster import Status
 
 ASK_AGAIN_S = 0.2
 CONVERGED = "converged"
@@ -24,11 +24,11 @@ HINTS = "hints"
 SYNC = "sync"
 TRANSFERS = "transfers"
 
-Pending: TypeAlias = "Callable[[Store, ClusterStatus], Awaitable[list[str]]]"
+Pending: TypeAlias = "Callable[[Store, Status], Awaitable[list[str]]]"
 """Asks what is missing until a condition holds, one reason an item; no item: it holds."""
 
 
-async def _pending_agreement(store: Store, found: ClusterStatus) -> list[str]:
+async def _pending_agreement(store: Store, found: Status) -> list[str]:
     return [] if found.converged else list(found.waiting_for) or ["the members do not agree yet"]
 
 
@@ -75,9 +75,9 @@ class Waiting:
         self.pending = pending
         self._show(f"waiting: {pending}")
 
-    async def until_met(self, store: Store) -> ClusterStatus:
+    async def until_met(self, store: Store) -> Status:
         """Wait until one round of questions finds every condition met; that round's status."""
-        found: ClusterStatus
+        found: Status
 
         async def is_met() -> bool:
             nonlocal found
@@ -91,7 +91,7 @@ class Waiting:
         return found
 
 
-def wait_for(settings: Settings, conditions: Sequence[Pending]) -> ClusterStatus:
+def wait_for(settings: Settings, conditions: Sequence[Pending]) -> Status:
     """Show progress until all ``conditions`` hold; raises `TimedOut`."""
     with progress_line("connecting", without_terminal=note) as show:
         waiting = Waiting(conditions, show)

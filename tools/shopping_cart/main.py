@@ -9,7 +9,7 @@ from collections.abc import Sequence
 import click
 
 from dyn_cli import main as dyn_cli
-from dyn_cli.command import Group, Settings
+from dyn_cli.command import CommandGroup, Settings
 from dyn_cli.failures import AnswerIsNo
 from dyn_cli.options import Number
 from dyn_cli.output import Answer
@@ -31,7 +31,7 @@ _customer = click.argument("customer", callback=_checked_text)
 _item = click.argument("item", callback=_checked_text)
 
 
-@click.group(cls=Group, context_settings={"help_option_names": ["--help", "-h"]})
+@click.group(cls=CommandGroup, context_settings={"help_option_names": ["--help", "-h"]})
 def cli() -> None:
     """Fill customers' shopping carts.
 

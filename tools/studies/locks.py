@@ -32,7 +32,7 @@ MB = 1e6
 LEFT_MB_MAX = 10.0
 
 
-class Size(NamedTuple):
+class Footprint(NamedTuple):
     """What a node uses, in bytes."""
 
     disk: int
@@ -40,7 +40,7 @@ class Size(NamedTuple):
     """That which belongs to no file."""
 
 
-def size_of(cluster: DevCluster) -> Size:
+def size_of(cluster: DevCluster) -> Footprint:
     """What the only node of ``cluster`` uses; raises `Failed` if it has ended."""
     ((server,), (node,)) = servers_of(cluster), cluster.nodes
     seen, disk = used(server.pid), 0
@@ -49,7 +49,7 @@ def size_of(cluster: DevCluster) -> Size:
     for file in cluster.directory.data_of(node).iterdir():
         with suppress(FileNotFoundError):  # Segments of the log come and go.
             disk += file.stat().st_size
-    return Size(disk, seen.anonymous_bytes)
+    return Footprint(disk, seen.anonymous_bytes)
 
 
 async def take(store: Store, count: int, names: int) -> None:

@@ -185,7 +185,7 @@ class _Result(msgspec.Struct, frozen=True):
     failing: list[_Failing]
 
 
-class Finding(msgspec.Struct, frozen=True):
+class MutantFinding(msgspec.Struct, frozen=True):
     """The result of the seeds for one bug, or for the unchanged code."""
 
     name: str
@@ -206,12 +206,14 @@ class Finding(msgspec.Struct, frozen=True):
         return not self.trouble and (self.found > 0) is self.is_planted
 
 
-def look_for(mutant: Mutant, options: Sequence[str], run_many: RunMany, *, root: Path) -> Finding:
+def look_for(
+    mutant: Mutant, options: Sequence[str], run_many: RunMany, *, root: Path
+) -> MutantFinding:
     """Plant ``mutant`` in a copy of the packages in ``root``, and run seeds with these options.
 
     One that has a test is looked for by that alone.
     """
-    nothing = Finding(mutant.name, bool(mutant.change))
+    nothing = MutantFinding(mutant.name, bool(mutant.change))
     arguments = ["dynamo_py.testing", "many", "--json", *options, "--faults", mutant.faults]
     arguments += ["--workloads", mutant.workloads]
     with copy_of(root) as folder:
@@ -235,13 +237,13 @@ def look_for(mutant: Mutant, options: Sequence[str], run_many: RunMany, *, root:
     )
 
 
-def _try_test(mutant: Mutant, run_many: RunMany, folder: Path) -> Finding:
+def _try_test(mutant: Mutant, run_many: RunMany, folder: Path) -> MutantFinding:
     """Run the test of ``mutant`` on the packages of ``folder``."""
     settings = ("-q", "--tb=no", "-pno:cacheprovider", "-c", str(ROOT / "pyproject.toml"))
     printed = run_many(["pytest", *settings, str(ROOT / mutant.test)], folder).decode()
     failed = [line for line in printed.splitlines() if line.startswith("FAILED")]
     shown_by = failed[0].rpartition("::")[2] if failed else ""
-    return Finding(mutant.name, bool(mutant.change), 1, len(failed), violation=shown_by)
+    return MutantFinding(mutant.name, bool(mutant.change), 1, len(failed), violation=shown_by)
 
 
 # --- the program ------------------------------------------------------------------------------
@@ -275,7 +277,7 @@ def main(
     options = ["--count", f"{count}", "--from", f"{first}", "--duration", f"{duration:g}"]
     options += ["--processes", f"{processes}", "--run-limit", str(RUN_WALL_S_MAX)]
     options += ["--stop-at-first"] if stop_at_first else []
-    findings: list[Finding] = []
+    findings: list[MutantFinding] = []
     for mutant in (*compared, *mutants):
         findings.append(look_for(mutant, options, run_many, root=ROOT))
         click.echo(line_of(findings[-1]))
@@ -283,14 +285,14 @@ def main(
     sys.exit(not all(finding.is_as_wanted for finding in findings))
 
 
-def line_of(finding: Finding) -> str:
+def line_of(finding: MutantFinding) -> str:
     """A row of the table: name, failing seeds, the first of them, and its violation."""
     share = "-" if finding.trouble else f"{finding.found} of {finding.seeds}"
     what = shorten(finding.trouble or finding.violation, SHOWN_MAX, placeholder="…")
     return f"{finding.name:<40}  {share:>9}  {finding.seed or '-':>6}  {what}".rstrip()
 
 
-def verdict_of(findings: Sequence[Finding]) -> str:
+def verdict_of(findings: Sequence[MutantFinding]) -> str:
     """The last line."""
     planted = [finding for finding in findings if finding.is_planted]
     missed = [finding.name for finding in planted if not finding.is_as_wanted]

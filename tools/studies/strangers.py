@@ -88,13 +88,13 @@ def _kinds(authorities: str) -> dict[str, _Kind]:
     return {
         "plain text": _Kind(b"hello?\r\n\r\n"),
         "HTTP": _Kind(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n"),
-        "a greeting without TLS": _Kind(HELLO),
+        "a handshake without TLS": _Kind(HELLO),
         "TLS without a credential": _Kind(HELLO, context=context),
         "an expired certificate": showing(own, -1),
         "a foreign certificate": showing(Authority.create("foreign", now), 1),
         # What follows a recorded ClientHello fits no other session, so any record does.
         "replayed TLS": _Kind(hello + b"\x17\x03\x03\x00\x40" + bytes(64)),
-        "half a TLS greeting": _Kind(hello[:100], SILENT_S),
+        "half a TLS handshake": _Kind(hello[:100], SILENT_S),
         "silence": _Kind(b"", SILENT_S),
     }
 

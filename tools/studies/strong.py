@@ -61,7 +61,7 @@ NEXT_S_MAX = {KILLED: 1.5, FROZEN: 5.0}
 T = TypeVar("T")
 
 
-class Failure(NamedTuple):
+class NodeFailure(NamedTuple):
     """A node was killed or frozen."""
 
     kind: str
@@ -110,7 +110,7 @@ class Answers(Recorder):
         else:
             self.errors[f"{type(error).__name__}: {error.message}"] += 1
 
-    def next_s(self, failure: Failure) -> float:
+    def next_s(self, failure: NodeFailure) -> float:
         """After which time each key had a request answered that was sent after the failure.
 
         Infinite if one had none.
@@ -123,13 +123,13 @@ class Answers(Recorder):
 
 
 async def _fail_in_turn(
-    cluster: DevCluster, numbers: Iterable[int], failures: list[Failure]
+    cluster: DevCluster, numbers: Iterable[int], failures: list[NodeFailure]
 ) -> None:
     """Kill one node after the other, then freeze them, and so on, until cancelled."""
     moments = random.Random(1)
     for kind, number in cycle(product((KILLED, FROZEN), numbers)):
         await trio.sleep(STEADY_S)
-        failures.append(Failure(kind, trio.current_time()))
+        failures.append(NodeFailure(kind, trio.current_time()))
         await (cluster.kill(number) if kind == KILLED else cluster.pause(number))
         await trio.sleep(moments.uniform(*AWAY_S))
         await (cluster.start(number) if kind == KILLED else cluster.resume(number))
@@ -147,7 +147,7 @@ async def _change_members(cluster: DevCluster, store: Store) -> None:
 
 
 async def _load(
-    cluster: DevCluster, workloads: Iterable[Workload], seconds: float, failures: list[Failure]
+    cluster: DevCluster, workloads: Iterable[Workload], seconds: float, failures: list[NodeFailure]
 ) -> None:
     """Run the clients for ``seconds`` on steady members, and as long while these change."""
     async with AsyncExitStack() as stack:
@@ -177,7 +177,7 @@ async def _load(
 
 
 async def _study(minutes: float, directory: Path | None) -> tuple[Objective, ...]:
-    answers, failures = Answers(), list[Failure]()
+    answers, failures = Answers(), list[NodeFailure]()
     record_by(answers)
     registers = StrongRegisters(keys_count=KEYS)
     workloads = (registers, Locks())

@@ -14,7 +14,7 @@ import trio
 from dynamo_py.errors import InvalidRequest
 from dynamo_py.http.console.requests import place_of
 from dynamo_py.http.descriptions import DOCUMENT
-from dynamo_py.http.exchange import Request, Response, json_response
+from dynamo_py.http.exchange import HttpRequest, HttpResponse, json_response
 from dynamo_py.http.node_api import NodeApi
 from dynamo_py.http.resource import Resource, route
 from dynamo_py.http.riak.names import key_of as key_bytes
@@ -88,7 +88,7 @@ class Browser(Resource):
         self._listings: dict[tuple[str | None, str, str], _Listing] = {}
 
     @route("GET", "/console/data/buckets", {200: DOCUMENT}, query="prefix cursor")
-    async def console_buckets(self, request: Request) -> Response:
+    async def console_buckets(self, request: HttpRequest) -> HttpResponse:
         """A page of buckets.
 
         It is complete once ``looked`` is 1; until then the browser has to ask for it again.
@@ -114,7 +114,7 @@ class Browser(Resource):
             listing.patience_s *= 2
         return json_response({"user": request.user, **listing.document()})
 
-    def _listing(self, request: Request) -> _Listing:
+    def _listing(self, request: HttpRequest) -> _Listing:
         prefix, cursor = (request.query.get(name, "") for name in ("prefix", "cursor"))
         now_s, key = self._monotonic(), (request.user, prefix, cursor)
         kept = self._listings.pop(key, None)
@@ -127,7 +127,7 @@ class Browser(Resource):
         return kept
 
     @route("GET", "/console/data/keys", {200: DOCUMENT}, query="bucket prefix cursor")
-    async def console_keys(self, request: Request) -> Response:
+    async def console_keys(self, request: HttpRequest) -> HttpResponse:
         """A page of keys.
 
         They are in the order of the ring.
@@ -160,7 +160,7 @@ class Browser(Resource):
         )
 
     async def _scan(
-        self, request: Request, partitions: range, begin: bytes, start: bytes, limit: int
+        self, request: HttpRequest, partitions: range, begin: bytes, start: bytes, limit: int
     ) -> list[ScanPage]:
         """A page of each partition's keys. In the first one it begins at ``start``."""
         pages: dict[int, ScanPage] = {}

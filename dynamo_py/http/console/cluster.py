@@ -20,7 +20,7 @@ from dynamo_py.http.console.summary import (
 )
 from dynamo_py.http.console.words import counted
 from dynamo_py.http.descriptions import DOCUMENT
-from dynamo_py.http.exchange import Request, Response, json_response
+from dynamo_py.http.exchange import HttpRequest, HttpResponse, json_response
 from dynamo_py.http.resource import route
 from dynamo_py.maintenance.anti_entropy.scheduler import NOT_COMPARED
 from dynamo_py.wire.client.cluster import (
@@ -50,11 +50,11 @@ class ClusterPage(ConsolePage):
     """The stats of the whole cluster."""
 
     @route("GET", "/console/data/cluster", {200: DOCUMENT})
-    async def console_cluster(self, request: Request) -> Response:
+    async def console_cluster(self, request: HttpRequest) -> HttpResponse:
         """The members and what they do."""
         return json_response({"user": request.user, **await self._document(request)})
 
-    async def _document(self, request: Request) -> dict[str, Any]:
+    async def _document(self, request: HttpRequest) -> dict[str, Any]:
         """All that the view shows, except the ring."""
         if not self.node.has_cluster:
             summary = starting(self.node.why_not_serving(), self.node.exposure)
@@ -89,7 +89,7 @@ class ClusterPage(ConsolePage):
         }
 
     @route("GET", "/console/data/ring", {200: DOCUMENT})
-    async def console_ring(self, request: Request) -> Response:
+    async def console_ring(self, request: HttpRequest) -> HttpResponse:
         """Who owns which token.
 
         It is the same as long as ``ring`` in the answer about the cluster is.
@@ -98,7 +98,7 @@ class ClusterPage(ConsolePage):
         names = [node.name for node in ring.nodes]
         return json_response({"ring": f"{ring.digest:x}", "nodes": names, "owners": ring.owners})
 
-    async def _situation(self, request: Request) -> Situation:
+    async def _situation(self, request: HttpRequest) -> Situation:
         """Ask only for what the status calls for: each answer costs all nodes some work."""
         get = partial(self.ask_lately, request)
         status = await get(GetStatus(), Status, age_s=STATUS_AGE_S)
@@ -114,7 +114,7 @@ class ClusterPage(ConsolePage):
             status,
             hints,
             await get(GetTransfers(), Transfers, age_s=moving_age_s),
-            await get(GetSync(hurry=False), Sync, age_s=REST_AGE_S),
+            await get(GetSync(compare=False), Sync, age_s=REST_AGE_S),
             loss,
             staged_changes(self.node.view.members),
             self.node.exposure,

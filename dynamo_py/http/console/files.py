@@ -8,7 +8,7 @@ from importlib.resources import files
 from typing import NamedTuple
 
 from dynamo_py.http.descriptions import DONE, answer
-from dynamo_py.http.exchange import HttpError, Request, Response
+from dynamo_py.http.exchange import HttpError, HttpRequest, HttpResponse
 from dynamo_py.http.resource import Resource, route
 
 _TYPES = {
@@ -42,19 +42,19 @@ class StaticFiles(Resource):
             304: DONE,
         },
     )
-    async def get_console_file(self, request: Request) -> Response:
+    async def get_console_file(self, request: HttpRequest) -> HttpResponse:
         """A file of the page."""
         return file_response(request.parameters["file"], request)
 
 
-def file_response(name: str, request: Request) -> Response:
+def file_response(name: str, request: HttpRequest) -> HttpResponse:
     """A file; raises `HttpError` 404 if there is none of this name."""
     found = _files().get(name)
     if found is None:
         raise HttpError(404, "the console has no such file")
     headers = {**_HEADERS, "ETag": found.tag, "Content-Type": _TYPES[name.rpartition(".")[2]]}
     is_known = found.tag in request.headers.get("if-none-match", "").replace("-gzip", "")
-    return Response(304 if is_known else 200, found.body, headers)
+    return HttpResponse(304 if is_known else 200, found.body, headers)
 
 
 class _File(NamedTuple):

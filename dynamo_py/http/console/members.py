@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 from dynamo_py.http.descriptions import DOCUMENT
-from dynamo_py.http.exchange import Request, Response, body_of, json_response
+from dynamo_py.http.exchange import HttpRequest, HttpResponse, body_of, json_response
 from dynamo_py.http.resource import Resource, route
 from dynamo_py.wire.client.members import (
     REMOVE,
@@ -45,7 +45,7 @@ class Members(Resource):
     tag = "console"
 
     @route("GET", "/console/data/plan", {200: DOCUMENT})
-    async def console_plan(self, request: Request) -> Response:
+    async def console_plan(self, request: HttpRequest) -> HttpResponse:
         """What planned changes move.
 
         Or what a committed one has yet to move.
@@ -56,24 +56,24 @@ class Members(Resource):
         return json_response(found | {"nodes": nodes, "moves": _moves(plan)})
 
     @route("POST", "/console/data/stage", {200: DOCUMENT}, body=PlannedChange)
-    async def console_stage(self, request: Request) -> Response:
+    async def console_stage(self, request: HttpRequest) -> HttpResponse:
         """Plan a change of members."""
         change = body_of(request, PlannedChange)
         message = ChangeMember(change.kind, change.node, change.other, is_staged=True)
         return await self._changed(request, message)
 
     @route("POST", "/console/data/commit", {200: DOCUMENT})
-    async def console_commit(self, request: Request) -> Response:
+    async def console_commit(self, request: HttpRequest) -> HttpResponse:
         """Begin the planned changes."""
         return await self._changed(request, CommitChanges())
 
     @route("POST", "/console/data/clear", {200: DOCUMENT})
-    async def console_clear(self, request: Request) -> Response:
+    async def console_clear(self, request: HttpRequest) -> HttpResponse:
         """Discard the planned changes."""
         return await self._changed(request, ClearChanges())
 
     @route("POST", "/console/data/drain", {200: DOCUMENT}, query="node")
-    async def console_drain(self, request: Request) -> Response:
+    async def console_drain(self, request: HttpRequest) -> HttpResponse:
         """Take a node out of service.
 
         Until it is restarted. Further calls return the progress.
@@ -84,7 +84,7 @@ class Members(Resource):
         return json_response({"delivering": drained.delivering, "left": left})
 
     @route("GET", "/console/data/loss", {200: DOCUMENT}, query="kind node")
-    async def console_loss(self, request: Request) -> Response:
+    async def console_loss(self, request: HttpRequest) -> HttpResponse:
         """What a change would lose.
 
         As shares of all keys; `Loss` explains them.
@@ -95,7 +95,7 @@ class Members(Resource):
         names = ("gone", "newest", "touched")
         return json_response({name: getattr(loss, name) / loss.partitions for name in names})
 
-    async def _changed(self, request: Request, message: Message) -> Response:
+    async def _changed(self, request: HttpRequest, message: Message) -> HttpResponse:
         changed = await self.ask(request, message, Changed, timeout_s=ANSWER_S)
         return json_response({"done": changed.done, "staged": changed.staged})
 

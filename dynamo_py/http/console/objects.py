@@ -27,7 +27,7 @@ from dynamo_py.config import LAST_WRITE_WINS
 from dynamo_py.errors import InvalidRequest, WrongState
 from dynamo_py.http.console import data_types
 from dynamo_py.http.descriptions import DOCUMENT
-from dynamo_py.http.exchange import Request, Response, body_of, json_response
+from dynamo_py.http.exchange import HttpRequest, HttpResponse, body_of, json_response
 from dynamo_py.http.resource import Resource, route
 from dynamo_py.http.riak.bucket_types import data_type_in
 from dynamo_py.http.riak.fields import CONTENT_ENCODING, CONTENT_TYPE
@@ -45,7 +45,7 @@ TEXT_BYTES_MAX = 256 * 1024
 HEX_BYTES_MAX = 4096
 
 
-class Edit(msgspec.Struct, forbid_unknown_fields=True):
+class ObjectEdit(msgspec.Struct, forbid_unknown_fields=True):
     """A value that replaces the siblings which the page has shown."""
 
     context: str
@@ -66,7 +66,7 @@ class ObjectPage(Resource):
     tag = "console"
 
     @route("GET", "/console/data/object", {200: DOCUMENT}, query="bucket key")
-    async def console_object(self, request: Request) -> Response:
+    async def console_object(self, request: HttpRequest) -> HttpResponse:
         """A key with its siblings.
 
         Tombstones are included.
@@ -116,13 +116,13 @@ class ObjectPage(Resource):
         bucket_type, found, _ = bucket.partition("/")
         return data_type_in(self.node.view.buckets, bucket_type) if found else None
 
-    @route("PUT", "/console/data/object", {200: DOCUMENT}, query="bucket key", body=Edit)
-    async def console_put(self, request: Request) -> Response:
+    @route("PUT", "/console/data/object", {200: DOCUMENT}, query="bucket key", body=ObjectEdit)
+    async def console_put(self, request: HttpRequest) -> HttpResponse:
         """Store in place of siblings.
 
         A text is written as the bucket's codec writes it.
         """
-        key, edit = self._key(request), body_of(request, Edit)
+        key, edit = self._key(request), body_of(request, ObjectEdit)
         value, fields = None, {}
         if edit.like:
             found = await self.get(request, key)
@@ -139,16 +139,16 @@ class ObjectPage(Resource):
             raise InvalidRequest("there is nothing to store: send a text, or name a value")
         return _done(await self.put(request, key, value, _seen(edit), fields=fields))
 
-    @route("POST", "/console/data/delete", {200: DOCUMENT}, query="bucket key", body=Edit)
-    async def console_delete(self, request: Request) -> Response:
+    @route("POST", "/console/data/delete", {200: DOCUMENT}, query="bucket key", body=ObjectEdit)
+    async def console_delete(self, request: HttpRequest) -> HttpResponse:
         """Delete what was seen."""
-        key, edit = self._key(request), body_of(request, Edit)
+        key, edit = self._key(request), body_of(request, ObjectEdit)
         return _done(await self.put(request, key, None, _seen(edit)))
 
     @route(
         "POST", "/console/data/change", {200: DOCUMENT}, query="bucket key", body=data_types.Step
     )
-    async def console_change(self, request: Request) -> Response:
+    async def console_change(self, request: HttpRequest) -> HttpResponse:
         """Change a counter, set or map."""
         key, step = self._key(request), body_of(request, data_types.Step)
         if step.remove is not None and self._only_type(split_routing_key(key)[0]) == "gset":
@@ -157,7 +157,7 @@ class ObjectPage(Resource):
         return _done(await self.put(request, key, change, data_type=step.data_type))
 
     @route("GET", "/console/data/explain", {200: DOCUMENT}, query="bucket key")
-    async def console_explain(self, request: Request) -> Response:
+    async def console_explain(self, request: HttpRequest) -> HttpResponse:
         """Where a key lives.
 
         Which nodes should have it, which have it, and what differs.
@@ -172,7 +172,7 @@ class ObjectPage(Resource):
             }
         )
 
-    def _key(self, request: Request) -> bytes:
+    def _key(self, request: HttpRequest) -> bytes:
         """The routing key of a request, whose user may do with it what is asked for."""
         key = routing_key_of(request.query.get("bucket", ""), request.query.get("key", ""))
         check_key(key, self.node, request)
@@ -186,7 +186,7 @@ class ObjectPage(Resource):
         return codec_named(name) if name else RAW
 
 
-def _seen(edit: Edit) -> bytes:
+def _seen(edit: ObjectEdit) -> bytes:
     """The context that came with what the page has shown."""
     try:
         return base64.b64decode(edit.context, validate=True)
@@ -194,7 +194,7 @@ def _seen(edit: Edit) -> bytes:
         raise InvalidRequest("not a context: pass the one that came with the key") from None
 
 
-def _done(stored: Stored) -> Response:
+def _done(stored: Stored) -> HttpResponse:
     """What the page says of a write."""
     hinted = [pair._asdict() for pair in stored.hinted]
     return json_response({"acked": stored.acked, "hinted": hinted, "siblings": stored.siblings})

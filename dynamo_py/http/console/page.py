@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TypeVar
 
-from dynamo_py.http.exchange import Request
+from dynamo_py.http.exchange import HttpRequest
 from dynamo_py.http.node_api import NodeApi
 from dynamo_py.http.resource import Resource
 from dynamo_py.http.server import HttpServer
@@ -25,7 +25,7 @@ class ConsolePage(Resource):
         self._kept: dict[tuple[str | None, str], tuple[float, Message]] = {}
 
     async def ask_lately(
-        self, request: Request, message: Message, kind: type[M], *, age_s: float
+        self, request: HttpRequest, message: Message, kind: type[M], *, age_s: float
     ) -> M:
         """As `ask`; the answer may be ``age_s`` old."""
         key, now_s = (request.user, repr(message)), self.node.environment.clock.monotonic()

@@ -17,7 +17,7 @@ from dynamo_py.client.activity import (
 )
 from dynamo_py.http.console.page import ConsolePage
 from dynamo_py.http.descriptions import DOCUMENT
-from dynamo_py.http.exchange import Request, Response, json_response
+from dynamo_py.http.exchange import HttpRequest, HttpResponse, json_response
 from dynamo_py.http.resource import route
 from dynamo_py.wire.client.activity import PAST_STEP_S, Activity, GetActivity, NodeActivity
 from dynamo_py.wire.keys import SEPARATOR
@@ -30,7 +30,7 @@ class RequestsPage(ConsolePage):
     """Requests, errors, and the keys that stand out."""
 
     @route("GET", "/console/data/requests", {200: DOCUMENT})
-    async def console_requests(self, request: Request) -> Response:
+    async def console_requests(self, request: HttpRequest) -> HttpResponse:
         """Requests and their latencies."""
         found = await self.ask_lately(request, GetActivity(), Activity, age_s=AGE_S)
         return json_response(_document(found))

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from dynamo_py.cluster.buckets import BucketMap
 from dynamo_py.http.descriptions import DONE, PROPERTIES, SET_PROPERTIES
-from dynamo_py.http.exchange import HttpError, Request, Response, json_response
+from dynamo_py.http.exchange import HttpError, HttpRequest, HttpResponse, json_response
 from dynamo_py.http.resource import Resource, route
 from dynamo_py.http.riak.names import DEFAULT_TYPE, FIRST_TYPES, bucket_of, require_type, view_of
 from dynamo_py.http.riak.operations import IN_STORE
@@ -32,7 +32,7 @@ class BucketTypes(Resource):
     tag = "properties"
 
     @route("GET", _PATH, {200: PROPERTIES})
-    async def get_type(self, request: Request) -> Response:
+    async def get_type(self, request: HttpRequest) -> HttpResponse:
         """The properties of a bucket type."""
         view, name = view_of(self.node), request.parameters["type"]
         require_type(self.node, request, name)
@@ -43,7 +43,7 @@ class BucketTypes(Resource):
         return json_response({"props": {"active": True, **document}})
 
     @route("PUT", _PATH, {204: DONE}, body=SET_PROPERTIES)
-    async def set_type(self, request: Request) -> Response:
+    async def set_type(self, request: HttpRequest) -> HttpResponse:
         """Change properties of a bucket type, or make it."""
         view, name = view_of(self.node), request.parameters["type"]
         if name == DEFAULT_TYPE:
@@ -60,7 +60,7 @@ class BucketTypes(Resource):
         if change.resolver is None:
             change = replace(change, resolver=held.resolver)
         await self.ask(request, change, Message)
-        return Response(204)
+        return HttpResponse(204)
 
 
 def _check(wanted: dict[str, Any], kept: dict[str, Any], *, is_new: bool) -> None:

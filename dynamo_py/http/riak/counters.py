@@ -7,7 +7,7 @@ import re
 from dynamo_py.causality.data_types import AMOUNT_MAX, Operation, encode_change
 from dynamo_py.cluster.buckets import is_last_write_wins
 from dynamo_py.http.descriptions import COUNT, DONE, NUMBER, READ, WRITE
-from dynamo_py.http.exchange import TEXT, HttpError, Request, Response
+from dynamo_py.http.exchange import TEXT, HttpError, HttpRequest, HttpResponse
 from dynamo_py.http.parameters import check_choices, is_chosen
 from dynamo_py.http.resource import Resource, route
 from dynamo_py.http.riak.data_types import state_in
@@ -26,7 +26,7 @@ class CounterRoutes(Resource):
     tag = "data types"
 
     @route("GET", PATH, {200: COUNT}, query=READ)
-    async def get_counter(self, request: Request) -> Response:
+    async def get_counter(self, request: HttpRequest) -> HttpResponse:
         """The value of a counter."""
         state = state_in(await self.get(request, self._key(request)), _COUNTER)
         if state is None:
@@ -34,14 +34,14 @@ class CounterRoutes(Resource):
         return _number(state.amount())
 
     @route("POST", PATH, {200: COUNT, 204: DONE}, query=f"{WRITE} returnvalue", body=NUMBER)
-    async def add_to_counter(self, request: Request) -> Response:
+    async def add_to_counter(self, request: HttpRequest) -> HttpResponse:
         """Add a number, which may be negative."""
         key = self._key(request)
         change = encode_change(Operation(amounts={"": _amount_in(request.body)}))
         amount = (await self.put(request, key, change, data_type=_COUNTER)).amount
-        return _number(amount) if is_chosen(request.query, "returnvalue") else Response(204)
+        return _number(amount) if is_chosen(request.query, "returnvalue") else HttpResponse(204)
 
-    def _key(self, request: Request) -> bytes:
+    def _key(self, request: HttpRequest) -> bytes:
         check_choices(request.query)
         bucket = place_of(self.node, request).native
         key = routing_key(bucket, key_of(request.parameters["key"]))
@@ -60,5 +60,5 @@ def _amount_in(body: bytes) -> int:
     raise HttpError(400, f"the body must be a whole number up to {AMOUNT_MAX}")
 
 
-def _number(value: int) -> Response:
-    return Response(200, str(value).encode(), {"Content-Type": TEXT})
+def _number(value: int) -> HttpResponse:
+    return HttpResponse(200, str(value).encode(), {"Content-Type": TEXT})

@@ -18,7 +18,7 @@ from dynamo_py.http.descriptions import (
     READ,
     WRITE,
 )
-from dynamo_py.http.exchange import JSON, HttpError, Request, Response, json_response
+from dynamo_py.http.exchange import JSON, HttpError, HttpRequest, HttpResponse, json_response
 from dynamo_py.http.parameters import check_choices, is_chosen
 from dynamo_py.http.resource import Resource, route
 from dynamo_py.http.riak.bucket_types import data_type_in
@@ -42,7 +42,7 @@ class DataTypeRoutes(Resource):
         {200: DATA_TYPE, 301: PAGE, 404: NO_DATA_TYPE},
         query=f"{READ} include_context",
     )
-    async def get_data_type(self, request: Request) -> Response:
+    async def get_data_type(self, request: HttpRequest) -> HttpResponse:
         """A counter, set or map."""
         data_type, key = self._place(request)
         check_choices(request.query)
@@ -58,12 +58,12 @@ class DataTypeRoutes(Resource):
         query=f"{WRITE} returnbody include_context",
         body=OPERATION,
     )
-    async def change_data_type(self, request: Request) -> Response:
+    async def change_data_type(self, request: HttpRequest) -> HttpResponse:
         """Change a counter, set or map."""
         return await self._change(request, is_shown=is_chosen(request.query, "returnbody"))
 
     @route("POST", PATH, {201: MADE, 301: PAGE}, query=WRITE, body=OPERATION)
-    async def change_new_data_type(self, request: Request) -> Response:
+    async def change_new_data_type(self, request: HttpRequest) -> HttpResponse:
         """Make a change to a new counter, set or map.
 
         Clients read a body with a 201, whether they have asked for one or not.
@@ -72,9 +72,9 @@ class DataTypeRoutes(Resource):
         request.parameters = {**request.parameters, "key": name}
         done = await self._change(request, is_shown=True)
         where = _path(*request.segments, name)
-        return Response(201, done.body, {**dict(done.headers), "Location": where})
+        return HttpResponse(201, done.body, {**dict(done.headers), "Location": where})
 
-    def _place(self, request: Request) -> tuple[str, bytes]:
+    def _place(self, request: HttpRequest) -> tuple[str, bytes]:
         """The data type, and the routing key; raises `HttpError` where there is none."""
         parameters = request.parameters
         bucket = place_of(self.node, request).native
@@ -91,7 +91,7 @@ class DataTypeRoutes(Resource):
             raise HttpError(403, "data types need a bucket with allow_mult=true")
         return data_type, key
 
-    async def _change(self, request: Request, *, is_shown: bool) -> Response:
+    async def _change(self, request: HttpRequest, *, is_shown: bool) -> HttpResponse:
         data_type, key = self._place(request)
         if request.headers.get("content-type", JSON).partition(";")[0].strip() != JSON:
             raise HttpError(406, f"Content-Type: an operation is {JSON}")
@@ -100,14 +100,14 @@ class DataTypeRoutes(Resource):
         change = encode_change(change_in(request.body, data_type))
         stored = await self.put(request, key, change, data_type=in_store)
         if not is_shown:
-            return Response(204)
+            return HttpResponse(204)
         if data_type == "counter":
             return json_response({"type": data_type, "value": stored.amount})
         try:
             state = state_in(await self.get(request, key), in_store) or TypeState()
         except DynamoError:
             # The change is made. An error would have the client make it again.
-            return Response(204)
+            return HttpResponse(204)
         return json_response(document_of(state, data_type, has_context=_has_context(request)))
 
 
@@ -131,5 +131,5 @@ def _path(*segments: str) -> str:
     return "".join(f"/{quote(each, safe='', errors='surrogateescape')}" for each in segments)
 
 
-def _has_context(request: Request) -> bool:
+def _has_context(request: HttpRequest) -> bool:
     return request.query.get("include_context") != "false"

@@ -16,7 +16,7 @@ from dynamo_py.client.results import dot_text
 from dynamo_py.client.values import value_of
 from dynamo_py.cluster.buckets import is_last_write_wins
 from dynamo_py.errors import UNREADABLE
-from dynamo_py.http.exchange import TEXT, Request, Response
+from dynamo_py.http.exchange import TEXT, HttpRequest, HttpResponse
 from dynamo_py.http.responses import GZIP_TAG, clean, http_date, weights_in
 from dynamo_py.http.riak import fields
 from dynamo_py.http.riak.conditions import has_conditions, refusal
@@ -97,7 +97,7 @@ class RiakObject:
         return max((value.modified_s for value in self.values), default=0)
 
     def refusal(
-        self, request: Request, *, is_read: bool, value: RiakValue | None = None
+        self, request: HttpRequest, *, is_read: bool, value: RiakValue | None = None
     ) -> int | None:
         """As `dynamo_py.http.riak.conditions.refusal`; about one ``value``, or all."""
         if not has_conditions(request.headers):
@@ -105,7 +105,7 @@ class RiakObject:
         headers, about = request.headers, value or self
         return refusal(headers, tag=about.tag, modified_s=about.modified_s, is_read=is_read)
 
-    def response(self, request: Request, up: str) -> Response:
+    def response(self, request: HttpRequest, up: str) -> HttpResponse:
         """The response to a get, or to a write that is answered with what there is then.
 
         ``up`` is the path of the bucket.
@@ -119,25 +119,25 @@ class RiakObject:
         if not values:
             if self.is_deleted:
                 lines += "X-Riak-Deleted: true\r\n"
-            return Response(404, b"not found\n", {"Content-Type": TEXT}, lines)
+            return HttpResponse(404, b"not found\n", {"Content-Type": TEXT}, lines)
         if len(values) == 1:
             value = values[0]
             status = self.refusal(request, is_read=True, value=value) or 200
             lines += f'{value.lines}ETag: "{value.tag}"\r\n{_link(value, up)}{_ALWAYS}'
-            return Response(status, b"" if status == 412 else value.body, lines=lines)
+            return HttpResponse(status, b"" if status == 412 else value.body, lines=lines)
         status = self.refusal(request, is_read=True) or 300
         modified = http_date(self.modified_s)
         lines += f'ETag: "{self.tag}"\r\nLast-Modified: {modified}\r\n'
         lines += "Vary: Accept, Accept-Encoding\r\n"
         if status == 412:
-            return Response(status, lines=lines)
+            return HttpResponse(status, lines=lines)
         if _prefers_multipart(request):
             boundary = f"sibling-{self.tag}"
             kind = f"multipart/mixed; boundary={boundary}"
             body = b"".join(_parts(values, boundary, up))
-            return Response(status, body, {"Content-Type": kind}, lines)
+            return HttpResponse(status, body, {"Content-Type": kind}, lines)
         tags = "".join(f"{value.tag}\n" for value in values)
-        return Response(status, f"Siblings:\n{tags}".encode(), {"Content-Type": TEXT}, lines)
+        return HttpResponse(status, f"Siblings:\n{tags}".encode(), {"Content-Type": TEXT}, lines)
 
 
 def found_in(reply: Fetched, properties: BucketProperties) -> RiakObject:
@@ -238,7 +238,7 @@ def _link(value: RiakValue, up: str) -> str:
     return f'Link: {value.links}{", " if value.links else ""}<{up}>; rel="up"\r\n'
 
 
-def _prefers_multipart(request: Request) -> bool:
+def _prefers_multipart(request: HttpRequest) -> bool:
     """Whether the client likes ``multipart/mixed`` no less than text.
 
     A get has to name it. Who writes, and asks for what there is then, gets it unless he refuses it.

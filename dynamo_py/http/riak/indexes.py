@@ -22,7 +22,7 @@ from dynamo_py.causality import SiblingWithFields, decode_record
 from dynamo_py.client.requests import expected
 from dynamo_py.errors import UNREADABLE, DynamoError
 from dynamo_py.http.descriptions import FOUND
-from dynamo_py.http.exchange import JSON, HttpError, Request, Response, json_response
+from dynamo_py.http.exchange import JSON, HttpError, HttpRequest, HttpResponse, json_response
 from dynamo_py.http.parameters import check_choices, is_chosen, timeout_s_of, whole_number
 from dynamo_py.http.resource import route
 from dynamo_py.http.riak import fields
@@ -68,7 +68,7 @@ class Indexes(Lists):
     """Answers queries from this node's view of all partitions."""
 
     @route("GET", _PATHS, {200: FOUND}, query=_QUERY)
-    async def query_index(self, request: Request) -> Response:
+    async def query_index(self, request: HttpRequest) -> HttpResponse:
         """The keys whose values have an index entry."""
         return await self._query(request)
 
@@ -78,11 +78,11 @@ class Indexes(Lists):
         {200: FOUND},
         query=f"{_QUERY} return_terms term_regex",
     )
-    async def query_index_range(self, request: Request) -> Response:
+    async def query_index_range(self, request: HttpRequest) -> HttpResponse:
         """The keys whose values have an index entry between two, both included."""
         return await self._query(request)
 
-    async def _query(self, request: Request) -> Response:
+    async def _query(self, request: HttpRequest) -> HttpResponse:
         bucket = place_of(self.node, request).native
         query = query_in(request)
         search = _Search(query, bucket_prefix(bucket))
@@ -93,11 +93,11 @@ class Indexes(Lists):
         if is_chosen(request.query, "stream"):
             check_as(search.message(0, b""), self.node, request)
             kind = f"multipart/mixed; boundary={_BOUNDARY}"
-            return Response(200, _streamed(search, pages), {"Content-Type": kind})
+            return HttpResponse(200, _streamed(search, pages), {"Content-Type": kind})
         results = await _all(search, pages)
         return json_response(_results(query, results) | _continuation(query, results))
 
-    async def _found(self, request: Request, search: _Search) -> AsyncIterator[list[Entry]]:
+    async def _found(self, request: HttpRequest, search: _Search) -> AsyncIterator[list[Entry]]:
         """The results, from the nodes' indexes."""
         wait_s, start = timeout_s_of(request.query, LIST_S), search.start
         while start is not None:
@@ -135,7 +135,7 @@ class Query(NamedTuple):
         return self.regex is None or self.regex.matches(text_of(term))  # type: ignore[arg-type]
 
 
-def query_in(request: Request) -> Query:
+def query_in(request: HttpRequest) -> Query:
     """The query of a request; raises `HttpError` 400."""
     parameters, asked = request.parameters, request.query
     field = parameters["field"].lower()

@@ -12,7 +12,7 @@ from dynamo_py.client.requests import expected
 from dynamo_py.errors import DynamoError
 from dynamo_py.http import scans
 from dynamo_py.http.descriptions import BUCKETS, KEYS
-from dynamo_py.http.exchange import JSON, HttpError, Request, Response, json_response
+from dynamo_py.http.exchange import JSON, HttpError, HttpRequest, HttpResponse, json_response
 from dynamo_py.http.parameters import timeout_s_of
 from dynamo_py.http.resource import Resource, route
 from dynamo_py.http.riak.names import (
@@ -46,7 +46,7 @@ class Lists(Resource):
     tag = "lists"
 
     @route("GET", "/buckets /types/{type}/buckets /riak", {200: BUCKETS}, query="buckets timeout")
-    async def list_buckets(self, request: Request) -> Response:
+    async def list_buckets(self, request: HttpRequest) -> HttpResponse:
         """The buckets.
 
         Those of a type that have keys.
@@ -72,7 +72,7 @@ class Lists(Resource):
         {200: KEYS},
         query=f"keys timeout {scans.PARAMETERS}",
     )
-    async def list_keys(self, request: Request) -> Response:
+    async def list_keys(self, request: HttpRequest) -> HttpResponse:
         """The keys of a bucket.
 
         With a range, a limit, a cursor or values: the `items` of a page, in order within a group.
@@ -97,7 +97,7 @@ class Lists(Resource):
 
     async def pages(
         self,
-        request: Request,
+        request: HttpRequest,
         message: Callable[[int, bytes], Message],
         found_in: Callable[[Message, Message], tuple[Iterable[Found], bytes | None]],
     ) -> AsyncIterator[list[Found]]:
@@ -123,7 +123,7 @@ class Lists(Resource):
             yield found
 
 
-def _wanted(request: Request, field: str) -> str | None:
+def _wanted(request: HttpRequest, field: str) -> str | None:
     """Which list is asked for: ``true``, ``stream``, or none."""
     wanted = request.query.get(field)
     if wanted not in (None, "true", "stream", "false"):
@@ -131,9 +131,9 @@ def _wanted(request: Request, field: str) -> str | None:
     return wanted
 
 
-async def _listed(field: str, wanted: str | None, pages: AsyncIterator[list[str]]) -> Response:
+async def _listed(field: str, wanted: str | None, pages: AsyncIterator[list[str]]) -> HttpResponse:
     if wanted == "stream":
-        return Response(200, _streamed(field, pages), {"Content-Type": JSON})
+        return HttpResponse(200, _streamed(field, pages), {"Content-Type": JSON})
     if wanted != "true":
         return json_response({field: []})
     return json_response({field: [name async for page in pages for name in page]})

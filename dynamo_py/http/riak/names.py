@@ -13,7 +13,7 @@ from urllib.parse import quote
 
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.errors import InvalidRequest, NodeUnavailable
-from dynamo_py.http.exchange import HttpError, Request
+from dynamo_py.http.exchange import HttpError, HttpRequest
 from dynamo_py.http.node_api import NodeApi
 from dynamo_py.http.rights import check_bucket
 from dynamo_py.wire.client.buckets import LAST_ALONE, SORTED, STRONG, TYPE_END
@@ -63,7 +63,7 @@ class RiakBucket(NamedTuple):
     """What the paths of its objects begin with."""
 
 
-def place_of(node: NodeApi, request: Request) -> RiakBucket:
+def place_of(node: NodeApi, request: HttpRequest) -> RiakBucket:
     """The bucket of a request, by the segments that its route names; raises as `require_type`."""
     bucket_type = request.parameters.get("type", DEFAULT_TYPE)
     if bucket_type != DEFAULT_TYPE:
@@ -78,12 +78,12 @@ def _place(bucket: str, bucket_type: str) -> RiakBucket:
     return RiakBucket(bucket, native, bucket_prefix(native), path)
 
 
-def to_read_the_bucket(node: NodeApi, request: Request) -> None:
+def to_read_the_bucket(node: NodeApi, request: HttpRequest) -> None:
     """The right to read some key of a bucket."""
     check_bucket(place_of(node, request).native, node, request)
 
 
-def require_type(node: NodeApi, request: Request, bucket_type: str) -> None:
+def require_type(node: NodeApi, request: HttpRequest, bucket_type: str) -> None:
     """Raise `HttpError` 404 for a bucket type that does not exist.
 
     Raises `PermissionDenied` first where the user may read no bucket of that type: whether there is

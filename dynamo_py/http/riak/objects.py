@@ -18,7 +18,7 @@ from dynamo_py.http.descriptions import (
     VALUE_BODY,
     WRITE,
 )
-from dynamo_py.http.exchange import HttpError, Request, Respond, Response, json_response
+from dynamo_py.http.exchange import HttpError, HttpRequest, HttpResponse, Respond, json_response
 from dynamo_py.http.parameters import (
     ANY,
     TIMEOUT_S,
@@ -62,7 +62,7 @@ class Objects(Resource):
         query=f"{READ} vtag",
         headers="If-Match If-None-Match",
     )
-    def get_object(self, request: Request, respond: Respond) -> None:
+    def get_object(self, request: HttpRequest, respond: Respond) -> None:
         """One value, or all of its siblings."""
         query = request.query
         place = place_of(self.node, request)
@@ -76,7 +76,12 @@ class Objects(Resource):
         self.node.begin(message, timeout_s=timeout_s, user=request.user, on_reply=on_reply)
 
     def _respond(
-        self, request: Request, key: bytes, up: str, respond: Respond, reply: Message | DynamoError
+        self,
+        request: HttpRequest,
+        key: bytes,
+        up: str,
+        respond: Respond,
+        reply: Message | DynamoError,
     ) -> None:
         if isinstance(reply, DynamoError):
             respond(reply)
@@ -92,11 +97,11 @@ class Objects(Resource):
     def _found(self, key: bytes, reply: Fetched) -> RiakObject:
         return found_in(reply, self.node.view.buckets.properties_of_key(key))
 
-    async def _read(self, request: Request, key: bytes) -> RiakObject:
+    async def _read(self, request: HttpRequest, key: bytes) -> RiakObject:
         return self._found(key, await self.get(request, key))
 
     @route("GET", " ".join(f"{path}/preflist" for path in _PATHS.split()[:2]), {200: NODES})
-    async def get_preflist(self, request: Request) -> Response:
+    async def get_preflist(self, request: HttpRequest) -> HttpResponse:
         """The nodes that should have a key."""
         place = place_of(self.node, request)
         asked = Explain(prefixed_key(place.prefix, key_of(request.parameters["key"])))
@@ -117,7 +122,7 @@ class Objects(Resource):
         headers="X-Riak-Vclock If-Match If-None-Match",
         body=VALUE_BODY,
     )
-    async def store_object(self, request: Request) -> Response:
+    async def store_object(self, request: HttpRequest) -> HttpResponse:
         """Store a value in place of what `X-Riak-Vclock` covers."""
         key = key_of(request.parameters["key"])
         return await self._store(request, key, status=200)
@@ -129,7 +134,7 @@ class Objects(Resource):
         query=WRITE,
         body=VALUE_BODY,
     )
-    async def store_new_object(self, request: Request) -> Response:
+    async def store_new_object(self, request: HttpRequest) -> HttpResponse:
         """Store a value under a key that nobody has."""
         key = self.new_key().encode()
         response = await self._store(request, key, status=201)
@@ -138,7 +143,7 @@ class Objects(Resource):
         response.status, response.headers = 201, {**dict(response.headers), "Location": path}
         return response
 
-    async def _store(self, request: Request, name: bytes, *, status: int) -> Response:
+    async def _store(self, request: HttpRequest, name: bytes, *, status: int) -> HttpResponse:
         place, query = place_of(self.node, request), request.query
         key = prefixed_key(place.prefix, name)
         fields = fields_of(request)
@@ -161,7 +166,7 @@ class Objects(Resource):
                 raise HttpError(412, error.message) from None
             raise
         if not is_chosen(query, "returnbody"):
-            return Response(204)
+            return HttpResponse(204)
         stored = (await self._read(request, key)).response(_without_conditions(request), place.path)
         if stored.status == 200:
             stored.status = status if stored.body else 204
@@ -174,7 +179,7 @@ class Objects(Resource):
         query=WRITE,
         headers="X-Riak-Vclock",
     )
-    async def delete_object(self, request: Request) -> Response:
+    async def delete_object(self, request: HttpRequest) -> HttpResponse:
         """Delete what `X-Riak-Vclock` covers; without it, what there is."""
         prefix = place_of(self.node, request).prefix
         key = prefixed_key(prefix, key_of(request.parameters["key"]))
@@ -188,7 +193,7 @@ class Objects(Resource):
                     raise HttpError(404, "not found")
                 context = found.context
         await self.put(request, key, None, context, replaces_all=takes_any)
-        return Response(204)
+        return HttpResponse(204)
 
     async def _check_readable(self, value: bytes, bucket: str, codec: str) -> None:
         """Raise `HttpError` for a value that programs which use the bucket's codec cannot read."""
@@ -202,7 +207,7 @@ class Objects(Resource):
             text = f"bucket {bucket} holds {codec.upper()}, which this value is not"
             raise HttpError(400, text) from None
 
-    def _check_conditions(self, request: Request, found: RiakObject) -> None:
+    def _check_conditions(self, request: HttpRequest, found: RiakObject) -> None:
         """Raise `HttpError` where the request is not to be carried out. Others may still write."""
         if UNCHANGED in request.headers and (
             not found.values or context_of(request, UNCHANGED) != found.context
@@ -213,7 +218,7 @@ class Objects(Resource):
             raise HttpError(status, f"nothing is changed: {names} does not hold for the object")
 
 
-def _without_conditions(request: Request) -> Request:
+def _without_conditions(request: HttpRequest) -> HttpRequest:
     """``request`` after the write, which has changed what its conditions were about."""
     headers = {name: text for name, text in request.headers.items() if name == "accept"}
-    return Request(request.method, request.segments, headers=headers)
+    return HttpRequest(request.method, request.segments, headers=headers)

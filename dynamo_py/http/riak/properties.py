@@ -16,7 +16,7 @@ from dynamo_py.cluster.view import ClusterView
 from dynamo_py.config import LAST_WRITE_WINS, REPLICAS_MAX
 from dynamo_py.errors import UNREADABLE
 from dynamo_py.http.descriptions import DONE, PROPERTIES, SET_PROPERTIES
-from dynamo_py.http.exchange import HttpError, Request, Response, json_response
+from dynamo_py.http.exchange import HttpError, HttpRequest, HttpResponse, json_response
 from dynamo_py.http.resource import Resource, route
 from dynamo_py.http.riak.lists import Lists
 from dynamo_py.http.riak.names import DATA_TYPES, place_of, to_read_the_bucket, view_of
@@ -150,7 +150,7 @@ def _count_of(name: str, wanted: object) -> int:
     raise HttpError(400, f"{name}: a number, one, quorum, all or default, not {wanted!r}")
 
 
-def wanted_in(request: Request) -> dict[str, Any]:
+def wanted_in(request: HttpRequest) -> dict[str, Any]:
     """The properties in the body of a request."""
     try:
         return msgspec.json.decode(request.body, type=dict[str, dict[str, Any]])["props"]
@@ -167,14 +167,14 @@ class Properties(Resource):
     tag = "properties"
 
     @route("GET", _PATHS, {200: PROPERTIES}, needs=to_read_the_bucket)
-    async def get_properties(self, request: Request) -> Response:
+    async def get_properties(self, request: HttpRequest) -> HttpResponse:
         """The properties of a bucket."""
         return json_response(self._document(request))
 
     @route(
         "GET", "/riak/{bucket}", {200: PROPERTIES}, query="keys timeout", needs=to_read_the_bucket
     )
-    async def get_properties_and_keys(self, request: Request) -> Response:
+    async def get_properties_and_keys(self, request: HttpRequest) -> HttpResponse:
         """The properties of a bucket, and its keys.
 
         The properties come unless ``props=false``, and the keys on request.
@@ -185,12 +185,12 @@ class Properties(Resource):
         properties = self._document(request) if request.query.get("props") != "false" else {}
         return json_response(properties | msgspec.json.decode(listed.body))
 
-    def _document(self, request: Request) -> dict[str, Any]:
+    def _document(self, request: HttpRequest) -> dict[str, Any]:
         name, bucket, *_ = place_of(self.node, request)
         return {"props": document_of(name, bucket, view_of(self.node))}
 
     @route("PUT", f"{_PATHS} /riak/{{bucket}}", {204: DONE}, body=SET_PROPERTIES)
-    async def set_properties(self, request: Request) -> Response:
+    async def set_properties(self, request: HttpRequest) -> HttpResponse:
         """Change properties of a bucket."""
         bucket = place_of(self.node, request).native
         check_as(SetBucket(bucket), self.node, request)
@@ -202,11 +202,11 @@ class Properties(Resource):
         held = BucketProperties() if entry is None else entry.properties
         change = change_of(bucket, wanted, held, replicas=view.ring.replicas_in_force)
         await self.ask(request, change, Message)
-        return Response(204)
+        return HttpResponse(204)
 
     @route("DELETE", _PATHS, {204: DONE})
-    async def clear_properties(self, request: Request) -> Response:
+    async def clear_properties(self, request: HttpRequest) -> HttpResponse:
         """Unset all properties of a bucket."""
         bucket = place_of(self.node, request).native
         await self.ask(request, SetBucket(bucket, **BucketProperties()._asdict()), Message)
-        return Response(204)
+        return HttpResponse(204)

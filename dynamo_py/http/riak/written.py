@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from dynamo_py.http.exchange import HttpError, Request
+from dynamo_py.http.exchange import HttpError, HttpRequest
 from dynamo_py.http.riak import fields
 from dynamo_py.http.riak.indexes import terms_in
 
@@ -15,7 +15,7 @@ _METADATA = "x-riak-meta-"
 _INDEX = "x-riak-index-"
 
 
-def fields_of(request: Request) -> dict[str, bytes]:
+def fields_of(request: HttpRequest) -> dict[str, bytes]:
     """The fields to store; raises `HttpError` 400 or 415 for headers that say nothing."""
     headers = request.headers
     content_type = headers.get("content-type")

@@ -230,9 +230,9 @@ class ExchangeScheduler:
             for partition in sorted(peer.pairs)
         ]
 
-    def report(self, hurry: bool) -> Sync:
-        """The same by name, for administrators. With ``hurry`` all pairs are compared again now."""
-        if hurry:
+    def report(self, compare: bool) -> Sync:
+        """The same by name, for administrators; ``compare`` has all pairs compared again now."""
+        if compare:
             for node in self._peers:
                 self._compare_now(node)
         view, now = self._view(), trio.current_time()
@@ -249,7 +249,7 @@ class ExchangeScheduler:
 
     def metrics(self) -> dict[str, int]:
         """The metrics by name."""
-        pairs = self.report(hurry=False).pairs
+        pairs = self.report(compare=False).pairs
         return {
             "pairs_compared": len(pairs),
             "pairs_in_sync": sum(not pair.problem for pair in pairs),

@@ -1,9 +1,9 @@
 """The history of one key, and which writes supersede which.
 
-The context of a write covers the writes that it was given for (`Write.saw`), and everything that
-those writes had covered. So a write that has taken effect supersedes all writes that can be reached
-from it over ``saw``, whether those between were acknowledged or not. Only a write that was not
-applied supersedes nothing.
+The context of a write covers the writes that it was given for (`RecordedWrite.saw`), and everything
+that those writes had covered. So a write that has taken effect supersedes all writes that can be
+reached from it over ``saw``, whether those between were acknowledged or not. Only a write that was
+not applied supersedes nothing.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from dynamo_py.testing.history import History, Outcome, Read, Write
+from dynamo_py.testing.history import History, Outcome, RecordedRead, RecordedWrite
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,9 +19,9 @@ class KeyHistory:
     """The writes and reads of one key."""
 
     key: str
-    writes: dict[str, Write]
+    writes: dict[str, RecordedWrite]
     """By name."""
-    reads: list[Read]
+    reads: list[RecordedRead]
     final: frozenset[str]
     """The values that the key has in the end."""
 
@@ -40,7 +40,7 @@ class KeyHistory:
                     pending += self._supersedes_directly(covered)
         return superseded
 
-    def acknowledged(self, *, are_deletes: bool) -> list[Write]:
+    def acknowledged(self, *, are_deletes: bool) -> list[RecordedWrite]:
         """The acknowledged deletes, or puts, in the order of the history."""
         return [
             write
@@ -48,7 +48,7 @@ class KeyHistory:
             if write.outcome is Outcome.ACKNOWLEDGED and write.is_delete is are_deletes
         ]
 
-    def deletes(self) -> list[Write]:
+    def deletes(self) -> list[RecordedWrite]:
         """All deletes, whatever their outcome."""
         return [write for write in self.writes.values() if write.is_delete]
 
@@ -84,12 +84,12 @@ def _keys(history: History) -> set[str]:
     return keys.union(history.final)
 
 
-def described(read: Read) -> str:
+def described(read: RecordedRead) -> str:
     """A read, as violations name it."""
     return f"the read of {read.client} from {read.began_s:.3f} to {read.ended_s:.3f} s"
 
 
-def described_end(write: Write) -> str:
+def described_end(write: RecordedWrite) -> str:
     """The end of a write, as violations describe it."""
     if write.outcome is Outcome.ACKNOWLEDGED:
         return f"acknowledged at {write.ended_s:.3f} s"

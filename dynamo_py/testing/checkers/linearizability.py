@@ -25,7 +25,7 @@ from dynamo_py.testing.checkers.key_history import (
     described_end,
     why_impossible,
 )
-from dynamo_py.testing.history import History, Outcome, Write
+from dynamo_py.testing.history import History, Outcome, RecordedWrite
 
 Names = frozenset[str]
 """What a key has: one value, or none. Several are siblings, which a strong key never has."""
@@ -182,13 +182,13 @@ def _shown(text: str, found: Names, began_s: float, ended_s: float) -> _Operatio
     return _Operation(f"{text} {_named(found)}", found, None, began_s, ended_s)
 
 
-def _replaced(history: KeyHistory, write: Write) -> Names:
+def _replaced(history: KeyHistory, write: RecordedWrite) -> Names:
     """What must be there for ``write``. The context of a delete stands for nothing."""
     deletes = (name for name in write.saw if name in history.writes)
     return write.saw - {name for name in deletes if history.writes[name].is_delete}
 
 
-def _described(write: Write) -> str:
+def _described(write: RecordedWrite) -> str:
     saw = "whatever was there" if write.is_forced else _named(write.saw)
     return f"{write.write} of {write.client}, in place of {saw} ({described_end(write)})"
 

@@ -27,7 +27,7 @@ from dynamo_py.testing.checkers.key_history import (
     described_end,
     why_impossible,
 )
-from dynamo_py.testing.history import History, Outcome, Read, Write
+from dynamo_py.testing.history import History, Outcome, RecordedRead, RecordedWrite
 
 Checker = Callable[[History], list[str]]
 
@@ -168,7 +168,7 @@ def _possibly_deleted_s(history: KeyHistory) -> dict[str, float]:
     return {name: history.writes[delete].began_s for name, delete in superseded.items()}
 
 
-def _described_put(put: Write, read: Read) -> str:
+def _described_put(put: RecordedWrite, read: RecordedRead) -> str:
     whose = "its own" if put.client == read.client else f"of {put.client}"
     return f"{put.write} ({whose}, acknowledged at {put.ended_s:.3f} s)"
 

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from dynamo_py.node.node import Node
 from dynamo_py.testing.checkers.key_history import described
-from dynamo_py.testing.history import Read
+from dynamo_py.testing.history import RecordedRead
 from dynamo_py.testing.monitors.durability import DurabilityMonitor
 from dynamo_py.testing.simulation import Simulation
 from dynamo_py.testing.workloads.history_workload import HistoryWorkload, OnAnswer
@@ -31,7 +31,7 @@ class Replied(NamedTuple):
 
 
 def check_read_shows_what_is_held(
-    read: Read, expected: Collection[str], replied: Mapping[str, Replied]
+    read: RecordedRead, expected: Collection[str], replied: Mapping[str, Replied]
 ) -> list[str]:
     """Finds values that a node held when it answered, and that the read does not show.
 
@@ -47,7 +47,7 @@ def check_read_shows_what_is_held(
 
 
 def check_degraded_is_reported(
-    read: Read, names: Sequence[str], replied: Mapping[str, Replied], *, answers: int
+    read: RecordedRead, names: Sequence[str], replied: Mapping[str, Replied], *, answers: int
 ) -> list[str]:
     """Finds a read that had fewer than ``answers`` votes and does not say that it is degraded.
 
@@ -114,7 +114,7 @@ class ReadMonitor:
         self,
         workload: HistoryWorkload,
         before: Mapping[str, _Idle],
-        read: Read,
+        read: RecordedRead,
         names: Sequence[str],
     ) -> None:
         now = self._idle_nodes(workload, read.key)

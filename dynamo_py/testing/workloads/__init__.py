@@ -11,7 +11,7 @@ from typing import NamedTuple
 from dynamo_py.testing.workloads.blind import Blind
 from dynamo_py.testing.workloads.bulk import BackedUp, NewKeys, ReplacedKeys
 from dynamo_py.testing.workloads.carts import Carts
-from dynamo_py.testing.workloads.counters import Counters
+from dynamo_py.testing.workloads.counters import MergedCounters
 from dynamo_py.testing.workloads.data_types import DataTypes
 from dynamo_py.testing.workloads.listed import IndexedRegisters, SortedRegisters
 from dynamo_py.testing.workloads.locks import Locks
@@ -61,7 +61,7 @@ def standard_mix(*, data_types: bool = False) -> list[Weighted]:
         Weighted(54, Registers(keys_count=8)),
         Weighted(14, Recreate(keys_count=6, left_alone_s_max=12.0)),
         Weighted(8, Blind(keys_count=2)),
-        Weighted(7, Counters(keys_count=2)),
+        Weighted(7, MergedCounters(keys_count=2)),
         Weighted(7, Sets(keys_count=2)),
         Weighted(10, Carts(customers_count=3)),
     ]

@@ -37,7 +37,7 @@ def larger_cells(values: Sequence[Cells]) -> Cells:
     return dict(sorted(merged.items()))
 
 
-class Counters(MergeableWorkload):
+class MergedCounters(MergeableWorkload):
     """Increments, bulk writes, and gets."""
 
     def __init__(self, name: str = "counters", *, keys_count: int = 2) -> None:

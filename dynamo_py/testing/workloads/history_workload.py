@@ -18,7 +18,7 @@ from typing import TypeAlias
 from dynamo_py.client.results import Context, Fetched
 from dynamo_py.errors import ConditionFailed, DynamoError
 from dynamo_py.testing.checkers import Checker
-from dynamo_py.testing.history import History, Outcome, Read, Write
+from dynamo_py.testing.history import History, Outcome, RecordedRead, RecordedWrite
 from dynamo_py.testing.workloads.expected_values import ExpectedValues
 from dynamo_py.testing.workloads.workload import (
     TIMEOUT_S,
@@ -39,7 +39,7 @@ END_OF_ID = b"\0"
 FILLER = b"x"
 
 
-OnAnswer: TypeAlias = Callable[[Read, Sequence[str]], None]
+OnAnswer: TypeAlias = Callable[[RecordedRead, Sequence[str]], None]
 """Called with a read that was answered, and the names of the nodes that answered it."""
 
 
@@ -91,7 +91,7 @@ class HistoryWorkload(Workload):
         ended_s = client.now()
         writes = writes_shown(found)
         self.statistics.count(Outcome.ACKNOWLEDGED, degraded=found.degraded)
-        read = Read(
+        read = RecordedRead(
             key=key,
             client=client.name,
             found=writes,
@@ -152,7 +152,7 @@ class HistoryWorkload(Workload):
         finally:
             self.statistics.count(outcome, degraded=degraded)
             self.history.writes.append(
-                Write(
+                RecordedWrite(
                     key=key,
                     write=write,
                     is_delete=value is None,
@@ -219,7 +219,7 @@ def found_instead(error: DynamoError) -> frozenset[str] | None:
     return None if found is None else writes_shown(found)
 
 
-def _ignore(read: Read, replied: Sequence[str]) -> None:
+def _ignore(read: RecordedRead, replied: Sequence[str]) -> None:
     """The default for `HistoryWorkload.on_get`."""
 
 

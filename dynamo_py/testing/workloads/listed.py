@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from dynamo_py.client.results import Fetched
 from dynamo_py.errors import DynamoError
 from dynamo_py.testing.checkers import Checker
-from dynamo_py.testing.history import Outcome, Read
+from dynamo_py.testing.history import Outcome, RecordedRead
 from dynamo_py.testing.workloads.history_workload import Seen, writes_shown
 from dynamo_py.testing.workloads.registers import Registers
 from dynamo_py.testing.workloads.workload import TIMEOUT_S, Client
@@ -46,7 +46,7 @@ class Listed(Registers):
             writes[key] = writes_shown(each)
             self._remember(client, key, Seen(each.context, writes[key], len(each.siblings)))
         self.history.reads += [
-            Read(key, client.name, shown, began_s, client.now(), degraded)
+            RecordedRead(key, client.name, shown, began_s, client.now(), degraded)
             for key, shown in writes.items()
         ]
 

@@ -12,7 +12,7 @@ from dynamo_py.errors import DynamoError
 from dynamo_py.testing.checkers import Checker
 from dynamo_py.testing.checkers.counters import Counted, check_counters, check_numbers
 from dynamo_py.testing.checkers.linearizability import check_linearizable
-from dynamo_py.testing.history import Outcome, Write
+from dynamo_py.testing.history import Outcome, RecordedWrite
 from dynamo_py.testing.workloads.history_workload import write_of
 from dynamo_py.testing.workloads.keys import numbered
 from dynamo_py.testing.workloads.registers import Registers
@@ -70,7 +70,7 @@ class StrongRegisters(Registers):
                 how = outcome if number == len(attempts) else Outcome.NOT_APPLIED
                 times = began_s, client.now()
                 self.history.writes.append(
-                    Write(key, name, False, saw, client.name, *times, how, degraded=False)
+                    RecordedWrite(key, name, False, saw, client.name, *times, how, degraded=False)
                 )
 
     def violations(self, checkers: Iterable[Checker], *, is_lossless: bool) -> list[str]:

@@ -216,7 +216,7 @@ class Sync(Message, frozen=True):
 class GetSync(Request[Sync], frozen=True):
     """Ask which copies are equal. Between nodes: of the pairs that the asked one compares."""
 
-    hurry: bool
+    compare: bool
     """Compare all copies now, and what differs first."""
 
 

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from dynamo_py.errors import DeadlineExceeded
-from dynamo_py.http.exchange import Request
+from dynamo_py.http.exchange import HttpRequest
 from dynamo_py.http.riak.lists import Lists
 
 
@@ -43,7 +43,7 @@ async def test_a_node_that_fails_ends_a_stream_and_leaves_its_status():
 
     view = SimpleNamespace(ring=SimpleNamespace(partitions=1))
     node = SimpleNamespace(has_cluster=True, view=view, begin=begin)
-    request = Request("GET", (), {"keys": "stream"}, parameters={"bucket": "b"})
+    request = HttpRequest("GET", (), {"keys": "stream"}, parameters={"bucket": "b"})
     response = await Lists(node, None).list_keys(request)
     assert response.status == 200
     assert [part async for part in response.body] == [b'{"error":"time is up"}']

@@ -251,7 +251,7 @@ async def test_a_comparison_requested_during_a_round_follows_it(start, node_id, 
     found.anti_entropy.exchange_s = 2.0
     found.anti_entropy.differing[0, one] = [differences(0, one, 0)]
     await trio.sleep(1)
-    found.scheduler.report(hurry=True)
+    found.scheduler.report(compare=True)
     await trio.sleep(2)
     assert found.anti_entropy.times(one) == pytest.approx([0, 2], abs=0.1)
 
@@ -299,7 +299,7 @@ async def test_the_report_has_each_pairs_age_differences_and_problem(
     found.anti_entropy.differing[3, three] = [differences(3, three, 5)]
     await trio.sleep(0.25)
     found.home.see(1)
-    assert found.scheduler.report(hurry=False) == Sync(
+    assert found.scheduler.report(compare=False) == Sync(
         [
             PairSync(0, "n0", "n1", 250, 0, "n1 is down"),
             PairSync(3, "n0", "n3", -1, 5, "5 keys differed"),

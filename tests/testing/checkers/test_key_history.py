@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dynamo_py.testing.checkers.key_history import KeyHistory, by_key
-from dynamo_py.testing.history import History, Outcome, Read, Write
+from dynamo_py.testing.history import History, Outcome, RecordedRead, RecordedWrite
 
 NAMES = "abcdefgh"
 WRITES = st.fixed_dictionaries(
@@ -31,7 +31,7 @@ def reachable(edges: set[tuple[str, str]], start: str) -> set[str]:
 @given(WRITES, st.lists(st.sampled_from(NAMES)))
 def test_a_write_supersedes_all_that_can_be_reached_even_in_cycles(writes_by_name, sources):
     writes = {
-        name: Write("k", name, False, saw, "c", 0.0, 0.0, outcome, False)
+        name: RecordedWrite("k", name, False, saw, "c", 0.0, 0.0, outcome, False)
         for name, (saw, outcome) in writes_by_name.items()
     }
     edges = {
@@ -47,12 +47,12 @@ def test_a_write_supersedes_all_that_can_be_reached_even_in_cycles(writes_by_nam
     assert KeyHistory("k", writes, [], frozenset()).superseded_by(sources) == expected
 
 
-def write(name: str, key: str) -> Write:
-    return Write(key, name, False, frozenset(), "c", 0.0, 0.0, Outcome.ACKNOWLEDGED, False)
+def write(name: str, key: str) -> RecordedWrite:
+    return RecordedWrite(key, name, False, frozenset(), "c", 0.0, 0.0, Outcome.ACKNOWLEDGED, False)
 
 
 def test_each_key_has_its_own_history_in_the_order_of_the_keys():
-    read = Read("c", "c1", frozenset({"w3"}), 0.0, 0.0, False)
+    read = RecordedRead("c", "c1", frozenset({"w3"}), 0.0, 0.0, False)
     final = {"d": frozenset({"w4"})}
     histories = by_key(History([write("w1", "b"), write("w2", "a")], [read], final))
     assert [each.key for each in histories] == ["a", "b", "c", "d"]

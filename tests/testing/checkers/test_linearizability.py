@@ -14,7 +14,7 @@ from itertools import chain, combinations, permutations
 import pytest
 
 from dynamo_py.testing.checkers.linearizability import check_linearizable
-from dynamo_py.testing.history import History, Outcome, Read, Write
+from dynamo_py.testing.history import History, Outcome, RecordedRead, RecordedWrite
 
 ACKNOWLEDGED, UNKNOWN, NOT_APPLIED = Outcome.ACKNOWLEDGED, Outcome.UNKNOWN, Outcome.NOT_APPLIED
 NOTHING: frozenset[str] = frozenset()
@@ -29,9 +29,9 @@ def put(
     is_delete: bool = False,
     is_forced: bool = False,
     found: Iterable[str] | None = None,
-) -> Write:
+) -> RecordedWrite:
     """A put that lasts for half a second, and is acknowledged unless it has found something."""
-    return Write(
+    return RecordedWrite(
         key="k",
         write=name,
         is_delete=is_delete,
@@ -46,18 +46,20 @@ def put(
     )
 
 
-def delete(name: str, at: float, *saw: str, **facts) -> Write:
+def delete(name: str, at: float, *saw: str, **facts) -> RecordedWrite:
     return put(name, at, *saw, is_delete=True, **facts)
 
 
-def read(at: float, *found: str, until: float | None = None) -> Read:
-    return Read("k", "reader", frozenset(found), at, at + 0.5 if until is None else until, False)
+def read(at: float, *found: str, until: float | None = None) -> RecordedRead:
+    return RecordedRead(
+        "k", "reader", frozenset(found), at, at + 0.5 if until is None else until, False
+    )
 
 
-def history(*operations: Write | Read) -> History:
+def history(*operations: RecordedWrite | RecordedRead) -> History:
     return History(
-        [each for each in operations if isinstance(each, Write)],
-        [each for each in operations if isinstance(each, Read)],
+        [each for each in operations if isinstance(each, RecordedWrite)],
+        [each for each in operations if isinstance(each, RecordedRead)],
     )
 
 
@@ -230,26 +232,28 @@ def is_linearizable(history: History) -> bool:
     )
 
 
-def orders(operations: list[Write | Read]) -> Iterator[tuple[Write | Read, ...]]:
+def orders(
+    operations: list[RecordedWrite | RecordedRead],
+) -> Iterator[tuple[RecordedWrite | RecordedRead, ...]]:
     """All orders in which nothing comes after what began when it had ended."""
     for order in permutations(operations):
         if not any(must_precede(later, one) for one, later in combinations(order, 2)):
             yield order
 
 
-def must_precede(one: Write | Read, other: Write | Read) -> bool:
-    is_open = isinstance(one, Write) and one.outcome is UNKNOWN and not shows(other)
+def must_precede(one: RecordedWrite | RecordedRead, other: RecordedWrite | RecordedRead) -> bool:
+    is_open = isinstance(one, RecordedWrite) and one.outcome is UNKNOWN and not shows(other)
     return one.ended_s <= other.began_s and not is_open
 
 
-def shows(operation: Write | Read) -> bool:
-    return isinstance(operation, Read) or operation.found is not None
+def shows(operation: RecordedWrite | RecordedRead) -> bool:
+    return isinstance(operation, RecordedRead) or operation.found is not None
 
 
-def is_right(order: Iterable[Write | Read], deletes: set[str]) -> bool:
+def is_right(order: Iterable[RecordedWrite | RecordedRead], deletes: set[str]) -> bool:
     value = NOTHING
     for each in order:
-        if isinstance(each, Read):
+        if isinstance(each, RecordedRead):
             if each.found != value:
                 return False
         elif each.found is not None:
@@ -302,10 +306,10 @@ def recorded(generator: random.Random, count: int) -> History:
     An unknown write happens at once, later or never; no later than the next read that shows.
     """
     value, shown = NOTHING, History()
-    late: list[Write] = []
+    late: list[RecordedWrite] = []
     deletes = set()
 
-    def apply(write: Write) -> bool:
+    def apply(write: RecordedWrite) -> bool:
         nonlocal value
         is_applied = write.is_forced or write.saw - deletes == value
         if is_applied:

@@ -26,7 +26,7 @@ from dynamo_py.testing.checkers.registers import (
     check_siblings_are_concurrent,
     check_superseded_stays_superseded,
 )
-from dynamo_py.testing.history import History, Outcome, Read, Write
+from dynamo_py.testing.history import History, Outcome, RecordedRead, RecordedWrite
 
 Names = frozenset[str]
 NOTHING: Names = frozenset()
@@ -89,7 +89,7 @@ class DumbStore:
     covers: dict[str, Names] = field(default_factory=dict)
     copies: dict[str, Copy] = field(default_factory=lambda: {key: Copy() for key in KEYS})
     contexts: dict[tuple[str, str], list[Context]] = field(default_factory=dict)
-    due: list[tuple[int, Write]] = field(default_factory=list)
+    due: list[tuple[int, RecordedWrite]] = field(default_factory=list)
 
     def run(self, steps: list[Step]) -> DumbStore:
         for now_s, step in enumerate(steps):
@@ -108,7 +108,7 @@ class DumbStore:
         shown = copy.past[-min(step.delay or 1, len(copy.past))] if is_late else copy.show()
         times = now_s - step.early_s, now_s + step.late_s
         self.history.reads.append(
-            Read(step.key, step.client, shown.given_for, *times, step.degraded)
+            RecordedRead(step.key, step.client, shown.given_for, *times, step.degraded)
         )
         self._contexts(step).append(shown)
 
@@ -116,7 +116,7 @@ class DumbStore:
         contexts = self._contexts(step)
         is_known = step.context_age < len(contexts)
         context = contexts[-1 - step.context_age] if is_known else Context()
-        write = Write(
+        write = RecordedWrite(
             step.key,
             f"{step.action}{now_s}",
             step.action == "delete",
@@ -138,7 +138,7 @@ class DumbStore:
             contexts.append(Context(context.covers | own, own))
 
     @staticmethod
-    def _takes_effect_at(now_s: int, write: Write, step: Step) -> int | None:
+    def _takes_effect_at(now_s: int, write: RecordedWrite, step: Step) -> int | None:
         if write.outcome is Outcome.NOT_APPLIED:
             return NEVER
         if write.outcome is Outcome.UNKNOWN:
@@ -262,7 +262,7 @@ def show_a_value_beside_its_successor(store: DumbStore) -> Mutants:
                 yield with_read(store.history, read, read.found | {older}), older
 
 
-def is_acknowledged(write: Write) -> bool:
+def is_acknowledged(write: RecordedWrite) -> bool:
     return write.outcome is Outcome.ACKNOWLEDGED
 
 
@@ -275,7 +275,7 @@ def may_be_deleted(store: DumbStore, name: str) -> bool:
     )
 
 
-def superseding_pairs(history: History) -> Iterator[tuple[Write, str]]:
+def superseding_pairs(history: History) -> Iterator[tuple[RecordedWrite, str]]:
     """Each acknowledged write, with each value that its context was given for."""
     puts = {write.write for write in history.writes if not write.is_delete}
     for write in history.writes:
@@ -283,7 +283,7 @@ def superseding_pairs(history: History) -> Iterator[tuple[Write, str]]:
             yield from ((write, older) for older in sorted(write.saw & puts))
 
 
-def acknowledged_before_reads(history: History) -> Iterator[tuple[Read, Write]]:
+def acknowledged_before_reads(history: History) -> Iterator[tuple[RecordedRead, RecordedWrite]]:
     """Each read, with each write that it must have seen."""
     for read in history.reads:
         for write in history.writes:
@@ -300,7 +300,7 @@ def with_final(history: History, key: str, names: Names) -> History:
     return replace(history, final={**history.final, key: names})
 
 
-def with_read(history: History, read: Read, found: Names) -> History:
+def with_read(history: History, read: RecordedRead, found: Names) -> History:
     reads = [replace(read, found=found) if each is read else each for each in history.reads]
     return replace(history, reads=reads)
 

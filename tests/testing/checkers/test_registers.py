@@ -15,7 +15,7 @@ from dynamo_py.testing.checkers.registers import (
     check_siblings_are_concurrent,
     check_superseded_stays_superseded,
 )
-from dynamo_py.testing.history import History, Outcome, Read, Write
+from dynamo_py.testing.history import History, Outcome, RecordedRead, RecordedWrite
 
 ACKNOWLEDGED, UNKNOWN, NOT_APPLIED = Outcome.ACKNOWLEDGED, Outcome.UNKNOWN, Outcome.NOT_APPLIED
 LASTS_S = 0.5
@@ -31,26 +31,30 @@ def put(
     outcome: Outcome = ACKNOWLEDGED,
     is_delete: bool = False,
     degraded: bool = False,
-) -> Write:
+) -> RecordedWrite:
     """A put that is acknowledged after half a second, unless the arguments say otherwise."""
     ended_s = at + LASTS_S if until is None else until
-    return Write("k", name, is_delete, frozenset(saw), client, at, ended_s, outcome, degraded)
+    return RecordedWrite(
+        "k", name, is_delete, frozenset(saw), client, at, ended_s, outcome, degraded
+    )
 
 
-def delete(name: str, **facts) -> Write:
+def delete(name: str, **facts) -> RecordedWrite:
     return put(name, is_delete=True, **facts)
 
 
-def read(*found: str, at: float = 10.0, until: float | None = None, degraded: bool = False) -> Read:
+def read(
+    *found: str, at: float = 10.0, until: float | None = None, degraded: bool = False
+) -> RecordedRead:
     """A read of client c9 that takes half a second, unless the arguments say otherwise."""
     ended_s = at + LASTS_S if until is None else until
-    return Read("k", "c9", frozenset(found), at, ended_s, degraded)
+    return RecordedRead("k", "c9", frozenset(found), at, ended_s, degraded)
 
 
-def history(*operations: Write | Read, final: Iterable[str] = ()) -> History:
+def history(*operations: RecordedWrite | RecordedRead, final: Iterable[str] = ()) -> History:
     return History(
-        [each for each in operations if isinstance(each, Write)],
-        [each for each in operations if isinstance(each, Read)],
+        [each for each in operations if isinstance(each, RecordedWrite)],
+        [each for each in operations if isinstance(each, RecordedRead)],
         {"k": frozenset(final)},
     )
 

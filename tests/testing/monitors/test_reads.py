@@ -12,7 +12,7 @@ from dynamo_py.replica.replica import Replica
 from dynamo_py.replica.voting import VotingCopies
 from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.testing import Simulation
-from dynamo_py.testing.history import Read
+from dynamo_py.testing.history import RecordedRead
 from dynamo_py.testing.monitors.durability import DurabilityMonitor
 from dynamo_py.testing.monitors.reads import (
     ReadMonitor,
@@ -27,8 +27,8 @@ PARTITIONS = 32
 KEYS = tuple(f"k{number}" for number in range(40))
 
 
-def read(*found: str, degraded: bool = False) -> Read:
-    return Read("k", "c9", frozenset(found), 1.0, 1.5, degraded)
+def read(*found: str, degraded: bool = False) -> RecordedRead:
+    return RecordedRead("k", "c9", frozenset(found), 1.0, 1.5, degraded)
 
 
 def node(held: str = "", *, may_vote: bool = True) -> Replied:
@@ -165,7 +165,7 @@ async def answered_blindly(scene: Scene, meanwhile) -> list[str]:
     replied = (await scene.sim.store.bucket("b").get(key)).replied
     await meanwhile(scene)
     now_s = trio.current_time()
-    on_answer(Read(key, "c", frozenset(), now_s, now_s, False), replied)
+    on_answer(RecordedRead(key, "c", frozenset(), now_s, now_s, False), replied)
     return scene.answers.check()
 
 

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dynamo_py.errors import DeadlineExceeded, NodeUnavailable
-from dynamo_py.testing.history import Outcome, Read, Write
+from dynamo_py.testing.history import Outcome, RecordedRead, RecordedWrite
 from dynamo_py.testing.workloads.history_workload import HistoryWorkload, value_of, write_of
 from dynamo_py.testing.workloads.workload import Client
 from dynamo_py.wire.client import values as wire
@@ -43,7 +43,9 @@ async def test_writes_and_reads_are_recorded_with_their_times_and_contexts(recor
     def write(number, saw, began_s, *, is_delete=False):
         ended_s = began_s + 1
         how = (Outcome.ACKNOWLEDGED, False)
-        return Write(KEY, f"c1-{number}", is_delete, frozenset(saw), "c1", began_s, ended_s, *how)
+        return RecordedWrite(
+            KEY, f"c1-{number}", is_delete, frozenset(saw), "c1", began_s, ended_s, *how
+        )
 
     assert recording.history.writes == [
         write(0, [], 0.0),
@@ -53,8 +55,8 @@ async def test_writes_and_reads_are_recorded_with_their_times_and_contexts(recor
         write(4, ["c1-2"], 12.0),
     ]
     assert recording.history.reads == [
-        Read(KEY, "c1", frozenset(["c1-1"]), 4.0, 5.0, False),
-        Read(KEY, "c1", frozenset(), 8.0, 9.0, False),
+        RecordedRead(KEY, "c1", frozenset(["c1-1"]), 4.0, 5.0, False),
+        RecordedRead(KEY, "c1", frozenset(), 8.0, 9.0, False),
     ]
     assert second.siblings_count == 1
     assert nothing.is_empty

@@ -16,7 +16,7 @@ from dynamo_py.testing.checkers import ALWAYS, WITHIN_BOUNDS
 from dynamo_py.testing.workloads import choose_workload, standard_mix
 from dynamo_py.testing.workloads.blind import Blind
 from dynamo_py.testing.workloads.carts import Carts
-from dynamo_py.testing.workloads.counters import Counters
+from dynamo_py.testing.workloads.counters import MergedCounters
 from dynamo_py.testing.workloads.data_types import DataTypes
 from dynamo_py.testing.workloads.recreate import Recreate
 from dynamo_py.testing.workloads.registers import Registers
@@ -26,7 +26,7 @@ from dynamo_py.wire.client import values as wire
 from dynamo_py.wire.client.values import OverwriteMany, StoredMany
 
 REGISTERS: list[Any] = [Registers, Blind, Recreate]
-MERGED: list[Any] = [Counters, Sets, Carts]
+MERGED: list[Any] = [MergedCounters, Sets, Carts]
 ALL = [*REGISTERS, *MERGED, DataTypes]
 
 
@@ -110,7 +110,7 @@ async def test_dropped_bulk_writes_are_found(world):
         return None
 
     world.spoiled.spoil = drop
-    workload = Counters()
+    workload = MergedCounters()
     await world.run_in_turns(workload, rounds=20)
     wrong = found_wrong(workload)
     assert wrong
@@ -229,14 +229,14 @@ async def test_a_changed_quantity_is_found_even_where_data_may_be_lost(world):
 
 async def test_a_counter_that_is_too_high_is_found_even_where_data_may_be_lost(world):
     world.spoiled.after = spoiling_values(lambda cells: {c: n + 1 for c, n in cells.items()})
-    workload = Counters()
+    workload = MergedCounters()
     await world.run_in_turns(workload, rounds=15)
     assert any("only" in line for line in found_wrong(workload, is_lossless=False))
 
 
 async def test_a_cell_of_no_client_is_found_even_where_data_may_be_lost(world):
     world.spoiled.after = spoiling_values(lambda cells: {**cells, "foreign": 1})
-    workload = Counters()
+    workload = MergedCounters()
     await world.run_in_turns(workload, rounds=15)
     assert any("foreign" in line for line in found_wrong(workload, is_lossless=False))
 
@@ -318,7 +318,7 @@ async def test_a_write_that_took_effect_must_not_be_reported_as_not_applied(worl
     world.spoiled.after = fail_after("not_applied")
     await world.run_in_turns(denied, rounds=10)
     # A client's cell of a counter includes refused attempts.
-    assert (found_wrong(denied) == []) is (kind is Counters)
+    assert (found_wrong(denied) == []) is (kind is MergedCounters)
 
 
 @pytest.mark.parametrize("kind", ALL)

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 import trio
 
-from dyn_cli.failures import Status, document_of
+from dyn_cli.failures import ExitStatus, document_of
 from dyn_cli.main import run
 from dynamo_py import BucketProperties
 from dynamo_py.client.results import Context, Fetched, Hinted, Sibling, Stored
@@ -354,5 +354,5 @@ def test_a_page_of_a_scan_that_comes_too_late_says_so(bucket, monkeypatch, capsy
         raise DeadlineExceeded("no answer within 5 s")
 
     monkeypatch.setattr(bucket, "scan", scan)
-    assert run(["scan"]) == Status.NO_QUORUM_OR_TIMED_OUT
+    assert run(["scan"]) == ExitStatus.NO_QUORUM_OR_TIMED_OUT
     assert "no answer within 5 s" in capsys.readouterr().err

@@ -11,7 +11,7 @@ from unittest.mock import MagicMock
 import pytest
 
 from dyn_cli.failures import Refused
-from dyn_cli.lock import Program
+from dyn_cli.lock import LockedProgram
 from dyn_cli.main import run
 from dynamo_py.client.locks import DRIFT, POLL_S_MAX
 from dynamo_py.errors import LockLost
@@ -39,7 +39,7 @@ class FakeLease:
 
 
 def status_of(*program: str, ttl_s: float = 1000.0, renewals: int = 1) -> int:
-    return Program(program, FakeLease(ttl_s=ttl_s, renewals=renewals), ttl_s=ttl_s).run()
+    return LockedProgram(program, FakeLease(ttl_s=ttl_s, renewals=renewals), ttl_s=ttl_s).run()
 
 
 def test_by_default_it_waits_long_enough_to_take_over_from_a_dead_holder(monkeypatch):
@@ -74,7 +74,9 @@ def test_the_lock_is_renewed_while_the_command_runs(tmp_path):
     lease = FakeLease(ttl_s=0.3)
     before = lease.renewals
     file = tmp_path / "go on"
-    program = Program(["sh", "-c", f"until [ -e '{file}' ]; do sleep 0.01; done"], lease, ttl_s=0.3)
+    program = LockedProgram(
+        ["sh", "-c", f"until [ -e '{file}' ]; do sleep 0.01; done"], lease, ttl_s=0.3
+    )
     renew = lease.renew
 
     def renew_and_end(*, timeout: float) -> None:

@@ -6,10 +6,10 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from dyn_cli.command import DEFAULT_NODE, Group, Settings
+from dyn_cli.command import DEFAULT_NODE, CommandGroup, Settings
 
 
-@click.group(cls=Group)
+@click.group(cls=CommandGroup)
 def program():
     """A program."""
 

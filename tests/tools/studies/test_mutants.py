@@ -15,8 +15,8 @@ from studies.mutants import (
     PACKAGES,
     DoesNotApply,
     Edit,
-    Finding,
     Mutant,
+    MutantFinding,
     RunMany,
     load,
     unchanged,
@@ -55,11 +55,11 @@ def failing(seed: int, *violations: str, verdict: str = "violated") -> dict[str,
 def test_a_bug_is_planted_in_the_copy_only_and_its_first_seed_is_reported(root: Path) -> None:
     run_many = simulator(failing(4, "lost w4"), failing(2, "lost w2", "lost w3"))
     found = mutants.look_for(mutant(), (), run_many, root=root)
-    assert found == Finding("off_by_one", True, 5, 2, 2, "lost w2")
+    assert found == MutantFinding("off_by_one", True, 5, 2, 2, "lost w2")
     assert found.is_as_wanted
     assert (root / "ring" / "__init__.py").read_text() == "LIMIT = 1\n"
     before = mutants.look_for(unchanged(mutant()), (), run_many, root=root)
-    assert before == Finding("(unchanged: bounded)", False, 5)
+    assert before == MutantFinding("(unchanged: bounded)", False, 5)
     assert before.is_as_wanted
 
 
@@ -141,9 +141,9 @@ def test_the_unchanged_code_runs_first_once_for_each_set_of_conditions(
 
     def look_for(
         mutant: Mutant, options: Sequence[str], run_many: RunMany, *, root: Path
-    ) -> Finding:
+    ) -> MutantFinding:
         asked.append((mutant.name, mutant.faults))
-        return Finding(mutant.name, bool(mutant.change), 40, len(mutant.change), 3, "lost w3")
+        return MutantFinding(mutant.name, bool(mutant.change), 40, len(mutant.change), 3, "lost w3")
 
     bug = mutant()
     planted = [
@@ -194,7 +194,7 @@ def test_a_bug_with_a_test_is_looked_for_by_that_alone(root: Path) -> None:
         return b"F\nFAILED tests/test_ring.py::test_it\n1 failed\n" if is_planted else b"1 passed\n"
 
     planted = replace(mutant(), test="tests/test_ring.py::test_it")
-    assert mutants.look_for(planted, ("--count", "5"), run_many, root=root) == Finding(
+    assert mutants.look_for(planted, ("--count", "5"), run_many, root=root) == MutantFinding(
         "off_by_one", True, 1, 1, violation="test_it"
     )
     assert mutants.look_for(unchanged(planted), (), run_many, root=root).is_as_wanted

@@ -9,7 +9,7 @@ import trio
 
 from dynamo_py.errors import ConditionFailed, DeadlineExceeded, QuorumNotMet
 from dynamo_py.wire.client.values import Get, Quorum
-from studies.strong import KILLED, Answers, Failure
+from studies.strong import KILLED, Answers, NodeFailure
 
 
 class Requests:
@@ -33,7 +33,7 @@ async def test_every_key_has_to_be_answered_again(autojump_clock) -> None:
 
     await get(b"a")
     await get(b"b")
-    failure = Failure(KILLED, trio.current_time())
+    failure = NodeFailure(KILLED, trio.current_time())
     await get(b"a")
     assert answers.next_s(failure) == math.inf
     requests.error = DeadlineExceeded("late")

@@ -8,7 +8,7 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
-from dyn_cli.bench.results import Machine
+from dyn_cli.bench.results import MeasuringMachine
 
 
 class Load(NamedTuple):
@@ -43,7 +43,7 @@ class Measurement(msgspec.Struct, frozen=True, kw_only=True):
 class Run(msgspec.Struct, frozen=True, kw_only=True):
     """The turns in which systems were measured that were started once."""
 
-    machine: Machine
+    machine: MeasuringMachine
     measurements: tuple[Measurement, ...]
 
 

@@ -8,20 +8,20 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from dyn_cli.bench.plans import Plan, bucket_named
+from dyn_cli.bench.plans import LoadPlan, bucket_named
 from dyn_cli.bench.records import RECORDS_MAX
 from dyn_cli.bench.workloads import WORKLOADS, Choice
-from dyn_cli.command import REQUEST_TIMEOUT_S, Group, Settings, usage_error
+from dyn_cli.command import REQUEST_TIMEOUT_S, CommandGroup, Settings, usage_error
 from dyn_cli.connection import with_store_in_trio
 from dyn_cli.dev import DIRECTORY
-from dyn_cli.failures import Refused, Status
+from dyn_cli.failures import ExitStatus, Refused
 from dyn_cli.options import SECONDS, Number
 from dyn_cli.output import note, print_json, print_text
 from dyn_cli.terminal import progress_line
 
 if TYPE_CHECKING:
     from dyn_cli.bench.loading import Loaded
-    from dyn_cli.bench.results import Row
+    from dyn_cli.bench.results import ResultRow
     from dynamo_py.client.bucket import Store
 
 VALUE_BYTES_MAX = 16_000_000
@@ -30,23 +30,23 @@ IN_FLIGHT_MAX = 10_000
 _COUNT = Number(1, RECORDS_MAX)
 _bucket_option = click.option(
     "--bucket",
-    default=Plan.bucket,
+    default=LoadPlan.bucket,
     help="The bucket. The value size is appended to its name, as in bench-100.",
 )
 _seed_option = click.option(
     "--seed",
     type=int,
-    default=Plan.seed,
+    default=LoadPlan.seed,
     help="The same seed gives the same operations and values.",
 )
 
 
-@click.group("bench", cls=Group)
+@click.group("bench", cls=CommandGroup)
 def bench_commands() -> None:
     """Measure a cluster under load."""
 
 
-# Those that are neither repeated nor about the output are called as the fields of `Plan`.
+# Those that are neither repeated nor about the output are called as the fields of `LoadPlan`.
 @bench_commands.command("run")
 @click.option(
     "--workload",
@@ -66,7 +66,7 @@ def bench_commands() -> None:
 @click.option(
     "--records",
     type=_COUNT,
-    default=Plan.records,
+    default=LoadPlan.records,
     help="How many records the bucket has.",
 )
 @click.option("--sample", type=_COUNT, help="Use only this many of the records, evenly spaced.")
@@ -75,7 +75,7 @@ def bench_commands() -> None:
     "value_sizes",
     type=Number(1, VALUE_BYTES_MAX),
     multiple=True,
-    default=(Plan.value_bytes,),
+    default=(LoadPlan.value_bytes,),
     help="The size of a value; may be repeated.",
 )
 @click.option(
@@ -98,7 +98,7 @@ def bench_commands() -> None:
     "in_flights",
     type=Number(1, IN_FLIGHT_MAX),
     multiple=True,
-    default=(Plan.in_flight,),
+    default=(LoadPlan.in_flight,),
     help="How many requests are in flight at once; may be repeated.",
 )
 @click.option(
@@ -118,7 +118,7 @@ def bench_commands() -> None:
 @click.option(
     "--seconds",
     type=SECONDS,
-    default=Plan.seconds,
+    default=LoadPlan.seconds,
     help="How long to measure.",
 )
 @click.option(
@@ -129,7 +129,7 @@ def bench_commands() -> None:
     "warm_up_s",
     type=click.FloatRange(0),
     metavar="SECONDS",
-    default=Plan.warm_up_s,
+    default=LoadPlan.warm_up_s,
     help="How long the load runs before it is measured.",
 )
 @click.option(
@@ -162,7 +162,7 @@ def run(
     directory: Path,
     output: Path | None,
     **common: Any,
-) -> Status:
+) -> ExitStatus:
     """Measure puts, gets or YCSB's workloads.
 
     Options that may be repeated are combined: each combination is one measurement. Latencies are
@@ -175,7 +175,7 @@ def run(
     common["choice"] = choice and Choice(choice)
     common["timeout_s"] = settings.timeout_s or REQUEST_TIMEOUT_S
     plans = [
-        Plan(
+        LoadPlan(
             workload=WORKLOADS[workload],
             value_bytes=value_bytes,
             in_flight=in_flight,
@@ -192,8 +192,13 @@ def run(
 
 
 def _run(
-    settings: Settings, plans: list[Plan], directory: Path, output: Path | None, *, prepares: bool
-) -> Status:
+    settings: Settings,
+    plans: list[LoadPlan],
+    directory: Path,
+    output: Path | None,
+    *,
+    prepares: bool,
+) -> ExitStatus:
     import msgspec
 
     from dyn_cli.bench.measuring import measure
@@ -201,7 +206,7 @@ def _run(
     from dyn_cli.bench.servers import servers_at
     from dynamo_py.net.event_loop import run_alone
 
-    async def measure_all() -> list[Row]:
+    async def measure_all() -> list[ResultRow]:
         servers = servers_at(directory, settings.nodes)
         rows = []
         for plan in plans:
@@ -219,7 +224,7 @@ def _run(
         print_json(msgspec.to_builtins(results))
     else:
         show(rows)
-    return Status.DONE if all(row.operations for row in rows) else Status.ANSWER_IS_NO
+    return ExitStatus.DONE if all(row.operations for row in rows) else ExitStatus.ANSWER_IS_NO
 
 
 @bench_commands.command("load")
@@ -234,7 +239,7 @@ def _run(
 @click.option(
     "--value-bytes",
     type=Number(1, VALUE_BYTES_MAX),
-    default=Plan.value_bytes,
+    default=LoadPlan.value_bytes,
     help="The size of a value.",
 )
 @click.option(
@@ -255,7 +260,7 @@ def load(
     again: bool,
     bucket: str,
     seed: int,
-) -> Status:
+) -> ExitStatus:
     """Fill a bucket with many records.
 
     They are put in the order in which nodes store them, which is the fastest. `bench run` can then
@@ -295,4 +300,4 @@ def load(
         print_text(f"{loaded.records:,} records in {seconds:.1f} s, {rate:,.0f} per second")
         for kind, count in sorted(loaded.errors.items()):
             note(f"{count:,} records were not put: {kind}")
-    return Status.NO_QUORUM_OR_TIMED_OUT if loaded.errors else Status.DONE
+    return ExitStatus.NO_QUORUM_OR_TIMED_OUT if loaded.errors else ExitStatus.DONE

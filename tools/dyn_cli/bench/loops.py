@@ -21,7 +21,7 @@ from typing import Protocol
 
 import trio
 
-from dyn_cli.bench.workloads import Kind
+from dyn_cli.bench.workloads import OperationKind
 from dynamo_py.errors import DynamoError
 from dynamo_py.runtime.lifetimes import in_parallel
 
@@ -29,7 +29,7 @@ KEPT_BITS = 11
 """How many leading bits of a latency are kept, as in HdrHistogram (Gil Tene): 0.1 %."""
 
 
-class Latencies:
+class OperationLatencies:
     """Latencies, each exact to 0.1 %, in bounded memory."""
 
     def __init__(self) -> None:
@@ -44,7 +44,7 @@ class Latencies:
         self.sum_ns += latency_ns
         self.highest_ns = max(self.highest_ns, latency_ns)
 
-    def add(self, other: Latencies) -> None:
+    def add(self, other: OperationLatencies) -> None:
         """Add all those of another object."""
         self._counts += other._counts
         self.sum_ns += other.sum_ns
@@ -65,7 +65,7 @@ class Latencies:
         return self.highest_ns
 
 
-class Recorder:
+class OperationRecorder:
     """Latencies and errors of the operations in a window of time.
 
     In a closed loop those count that end in it; in an open loop those that are due in it, whenever
@@ -81,7 +81,9 @@ class Recorder:
         self.begin_s = begin_s
         self._end_s = end_s
         self._operations_max = math.inf if operations_max is None else operations_max
-        self.latencies: defaultdict[Kind, Latencies] = defaultdict(Latencies)
+        self.latencies: defaultdict[OperationKind, OperationLatencies] = defaultdict(
+            OperationLatencies
+        )
         """Of successful operations."""
         self.errors: Counter[str] = Counter()
         """The number of failed operations, by the class of the error."""
@@ -98,7 +100,7 @@ class Recorder:
         """The number of operations, failed ones included."""
         return self.operations + sum(self.errors.values())
 
-    def succeeded(self, kind: Kind, *, at_s: float, latency_s: float) -> None:
+    def succeeded(self, kind: OperationKind, *, at_s: float, latency_s: float) -> None:
         """Count a successful operation, if ``at_s`` is in the window."""
         if self._counts(at_s):
             self.latencies[kind].record(round(latency_s * 1e9))
@@ -133,16 +135,16 @@ class Work(Protocol):
     """The operations that a loop carries out."""
 
     @property
-    def draw(self) -> Callable[[], Kind]:
+    def draw(self) -> Callable[[], OperationKind]:
         """Returns the kind of the next operation."""
         ...
 
-    async def carry_out(self, kind: Kind, worker: int) -> None:
+    async def carry_out(self, kind: OperationKind, worker: int) -> None:
         """Do one operation, in bounded time. ``worker`` is below the number that is in flight."""
         ...
 
 
-async def closed_loop(work: Work, recorder: Recorder, *, in_flight: int) -> None:
+async def closed_loop(work: Work, recorder: OperationRecorder, *, in_flight: int) -> None:
     """Keep ``in_flight`` operations in flight until the recorder's window is over.
 
     Operations that are in flight then are awaited, and do not count.
@@ -168,11 +170,11 @@ async def closed_loop(work: Work, recorder: Recorder, *, in_flight: int) -> None
     await in_parallel(run, in_flight)
 
 
-async def open_loop(work: Work, recorder: Recorder, *, per_second: float) -> None:
+async def open_loop(work: Work, recorder: OperationRecorder, *, per_second: float) -> None:
     """Begin ``per_second`` operations a second until the window is over; then wait for them."""
     in_flight = 0
 
-    async def one(kind: Kind, number: int, due_s: float) -> None:
+    async def one(kind: OperationKind, number: int, due_s: float) -> None:
         nonlocal in_flight
         try:
             await work.carry_out(kind, number % IN_FLIGHT_MAX)

@@ -11,26 +11,26 @@ from contextlib import AsyncExitStack
 import trio
 
 from dyn_cli.bench.loading import count_inserted, prepare_records, scan_starts
-from dyn_cli.bench.loops import Latencies, Recorder, closed_loop, open_loop
+from dyn_cli.bench.loops import OperationLatencies, OperationRecorder, closed_loop, open_loop
 from dyn_cli.bench.operations import StoreWork
-from dyn_cli.bench.plans import Plan
+from dyn_cli.bench.plans import LoadPlan
 from dyn_cli.bench.records import Contexts, Inserted, Values
-from dyn_cli.bench.results import Row, latency_of
+from dyn_cli.bench.results import ResultRow, latency_of
 from dyn_cli.bench.servers import Server, costs, take_samples
-from dyn_cli.bench.workloads import Kind
+from dyn_cli.bench.workloads import OperationKind
 from dynamo_py.client.arguments import ConnectOptions, options_from
 from dynamo_py.client.bucket import Bucket
 from dynamo_py.client.connecting import connect
 
 
 async def measure(
-    plan: Plan,
+    plan: LoadPlan,
     addresses: Sequence[str],
     servers: Sequence[Server],
     *,
     prepares: bool = True,
     access: ConnectOptions | None = None,
-) -> Row:
+) -> ResultRow:
     """Carry out a plan on the cluster at ``addresses``; ``servers`` are its nodes on this machine.
 
     Without ``prepares`` the records must exist. Their contexts are then read at the first
@@ -47,13 +47,13 @@ async def measure(
 
 
 async def _measure_through(
-    plan: Plan, buckets: Sequence[Bucket], servers: Sequence[Server], *, prepares: bool
-) -> Row:
+    plan: LoadPlan, buckets: Sequence[Bucket], servers: Sequence[Server], *, prepares: bool
+) -> ResultRow:
     work = await work_of(plan, buckets, prepares=prepares)
     before = await take_samples(servers)
     begin_s = trio.current_time() + plan.warm_up_s
     end_s = begin_s + plan.seconds if plan.operations is None else float("inf")
-    recorder = Recorder(begin_s, end_s, plan.operations)
+    recorder = OperationRecorder(begin_s, end_s, plan.operations)
     cpu_s = 0.0
 
     async def sample_after_warm_up() -> None:
@@ -69,10 +69,10 @@ async def _measure_through(
         else:
             await open_loop(work, recorder, per_second=plan.rate_per_s)
     cpu_s = time.process_time() - cpu_s
-    ended, latencies, together = recorder.ended, recorder.latencies, Latencies()
+    ended, latencies, together = recorder.ended, recorder.latencies, OperationLatencies()
     for each in latencies.values():
         together.add(each)
-    return Row(
+    return ResultRow(
         workload=plan.workload.name,
         choice=plan.chosen_by.value,
         records=plan.records,
@@ -87,7 +87,9 @@ async def _measure_through(
         per_second=recorder.operations / recorder.seconds if recorder.seconds else 0.0,
         errors=recorder.errors,
         latency=latency_of(together),
-        by_kind={kind.value: latency_of(latencies[kind]) for kind in Kind if kind in latencies}
+        by_kind={
+            kind.value: latency_of(latencies[kind]) for kind in OperationKind if kind in latencies
+        }
         if len(latencies) > 1
         else {},
         client_cpu_us_per_operation=cpu_s / ended * 1e6 if ended else None,
@@ -98,7 +100,7 @@ async def _measure_through(
     )
 
 
-async def work_of(plan: Plan, buckets: Sequence[Bucket], *, prepares: bool) -> StoreWork:
+async def work_of(plan: LoadPlan, buckets: Sequence[Bucket], *, prepares: bool) -> StoreWork:
     """The plan's operations, after its records are prepared."""
     generator = random.Random(plan.seed)
     values, contexts = Values(plan.value_bytes, generator), Contexts()
@@ -107,9 +109,9 @@ async def work_of(plan: Plan, buckets: Sequence[Bucket], *, prepares: bool) -> S
         numbers = plan.prepared_numbers()
         await prepare_records(numbers, bucket, values, contexts, timeout_s=timeout_s)
     count = plan.records
-    if plan.workload.has(Kind.INSERT):
+    if plan.workload.has(OperationKind.INSERT):
         count = await count_inserted(bucket, count, timeout_s=timeout_s)
-    has_scans, inserted = plan.workload.has(Kind.SCAN), Inserted(count)
+    has_scans, inserted = plan.workload.has(OperationKind.SCAN), Inserted(count)
     return StoreWork(
         buckets,
         workload=plan.workload,

@@ -11,7 +11,7 @@ from collections.abc import Coroutine, Sequence
 from typing import TYPE_CHECKING, Any
 
 from dyn_cli.bench.records import Contexts, Inserted, Values, key_of
-from dyn_cli.bench.workloads import Chooser, Kind, Workload, mix
+from dyn_cli.bench.workloads import Chooser, OperationKind, OperationMix, mix
 from dynamo_py.errors import DynamoError
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ class StoreWork:
         self,
         buckets: Sequence[Bucket],
         *,
-        workload: Workload,
+        workload: OperationMix,
         chooser: Chooser,
         values: Values,
         inserted: Inserted,
@@ -55,11 +55,11 @@ class StoreWork:
         self._timeout_s = timeout_s
         self._being_written: set[int] = set()
         self._carry_out = {
-            Kind.READ: self._read,
-            Kind.UPDATE: self._update,
-            Kind.INSERT: self._insert,
-            Kind.SCAN: self._scan,
-            Kind.READ_MODIFY_WRITE: self._read_modify_write,
+            OperationKind.READ: self._read,
+            OperationKind.UPDATE: self._update,
+            OperationKind.INSERT: self._insert,
+            OperationKind.SCAN: self._scan,
+            OperationKind.READ_MODIFY_WRITE: self._read_modify_write,
         }
         self.contexts_read = 0
         """Overwrites that had to read the record first."""
@@ -68,7 +68,7 @@ class StoreWork:
         self.missing = 0
         """Reads that found nothing."""
 
-    def carry_out(self, kind: Kind, worker: int) -> Coroutine[Any, Any, None]:
+    def carry_out(self, kind: OperationKind, worker: int) -> Coroutine[Any, Any, None]:
         """Do one operation; raises `DynamoError`. The timeout applies to each of its requests."""
         return self._carry_out[kind](self._buckets[worker % len(self._buckets)])
 

@@ -9,7 +9,7 @@ from dyn_cli.bench.records import Inserted
 from dyn_cli.bench.workloads import (
     Choice,
     Chooser,
-    Workload,
+    OperationMix,
     latest,
     scrambled_zipfian,
     spread,
@@ -19,10 +19,10 @@ from dyn_cli.command import REQUEST_TIMEOUT_S
 
 
 @dataclass(frozen=True, kw_only=True)
-class Plan:
+class LoadPlan:
     """One measurement. The defaults are those of `bench run`."""
 
-    workload: Workload
+    workload: OperationMix
     choice: Choice | None = None
     """None: as the workload has it."""
     records: int = 10_000

@@ -16,7 +16,7 @@ from typing import Literal
 
 import msgspec
 
-from dyn_cli.bench.loops import Latencies
+from dyn_cli.bench.loops import OperationLatencies
 from dyn_cli.failures import Refused
 from dyn_cli.output import counted, note, print_table, print_text
 
@@ -45,7 +45,7 @@ class ServerCost(msgspec.Struct, frozen=True, kw_only=True):
     """Group commits, each with one fdatasync."""
 
 
-class Row(msgspec.Struct, frozen=True, kw_only=True):
+class ResultRow(msgspec.Struct, frozen=True, kw_only=True):
     """One measurement."""
 
     target: str = "dynamo-py"
@@ -85,7 +85,7 @@ class Row(msgspec.Struct, frozen=True, kw_only=True):
         return sum(known) if known and len(known) == len(figures) else None
 
 
-class Machine(msgspec.Struct, frozen=True, kw_only=True):
+class MeasuringMachine(msgspec.Struct, frozen=True, kw_only=True):
     """The machine of the measurements."""
 
     cores: int
@@ -98,20 +98,20 @@ class Results(msgspec.Struct, frozen=True, kw_only=True):
 
     format: Literal["dynamo-py-bench"] = "dynamo-py-bench"
     version: int = 1
-    machine: Machine
-    rows: tuple[Row, ...]
+    machine: MeasuringMachine
+    rows: tuple[ResultRow, ...]
 
 
-def this_machine() -> Machine:
+def this_machine() -> MeasuringMachine:
     """The machine that this program runs on."""
-    return Machine(
+    return MeasuringMachine(
         cores=len(os.sched_getaffinity(0)),
         system=platform.platform(),
         python=platform.python_version(),
     )
 
 
-def latency_of(found: Latencies) -> Latency:
+def latency_of(found: OperationLatencies) -> Latency:
     """The figures of these latencies."""
     return Latency(
         count=found.count,
@@ -131,7 +131,7 @@ def write(results: msgspec.Struct, path: Path) -> None:
 
 # --- the table ------------------------------------------------------------------------------------
 
-Figure = Callable[[Row], float | None]
+Figure = Callable[[ResultRow], float | None]
 
 FIGURES: dict[str, tuple[Figure, int]] = {
     "ops/s": (lambda row: row.per_second, 0),
@@ -157,7 +157,7 @@ LEGEND = (
 )
 
 
-def show(rows: Sequence[Row]) -> None:
+def show(rows: Sequence[ResultRow]) -> None:
     """Print a table of all measurements, and notes that it has no columns for."""
     print_table(COLUMNS, [cells(turns) for turns in by_measurement(rows)])
     print_text(LEGEND)
@@ -170,15 +170,15 @@ def show(rows: Sequence[Row]) -> None:
             note(f"{counted(count, noun)} {what}")
 
 
-def by_measurement(rows: Iterable[Row]) -> list[list[Row]]:
+def by_measurement(rows: Iterable[ResultRow]) -> list[list[ResultRow]]:
     """The turns of each measurement, in the order of the first turns."""
-    turns: dict[tuple[str, ...], list[Row]] = {}
+    turns: dict[tuple[str, ...], list[ResultRow]] = {}
     for row in rows:
         turns.setdefault(_load(row), []).append(row)
     return list(turns.values())
 
 
-def cells(turns: Sequence[Row]) -> tuple[str, ...]:
+def cells(turns: Sequence[ResultRow]) -> tuple[str, ...]:
     """The cells of one measurement, one for each of `COLUMNS`."""
     errors = sum((Counter(row.errors) for row in turns), Counter[str]())
     return (
@@ -188,7 +188,7 @@ def cells(turns: Sequence[Row]) -> tuple[str, ...]:
     )
 
 
-def _load(row: Row) -> tuple[str, ...]:
+def _load(row: ResultRow) -> tuple[str, ...]:
     amount = f"{row.in_flight}" if row.loop == "closed" else f"{row.rate_per_s:,.0f}/s"
     clients = f" on {row.connections}" if row.connections > 1 else ""
     return row.workload, f"{row.records:,} {row.choice}", f"{row.value_bytes:,}", amount + clients
@@ -206,7 +206,7 @@ def number(value: float | None, digits: int) -> str:
     return "-" if value is None else f"{value:,.{digits}f}"
 
 
-def summary(row: Row) -> str:
+def summary(row: ResultRow) -> str:
     """A row in one line, to show progress."""
     workload, _, value_bytes, in_flight = _load(row)
     percentiles = row.latency.percentiles_ms

@@ -32,7 +32,7 @@ _FNV_PRIME = 1_099_511_628_211
 _64_BITS = (1 << 64) - 1
 
 
-class Kind(Enum):
+class OperationKind(Enum):
     """A kind of operation."""
 
     READ = "read"
@@ -53,41 +53,45 @@ class Choice(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Workload:
+class OperationMix:
     """A mix of operations."""
 
     name: str
-    shares: tuple[tuple[Kind, float], ...]
+    shares: tuple[tuple[OperationKind, float], ...]
     """The share of each kind; they add up to 1."""
     choice: Choice
     """The default way to choose records."""
 
-    def has(self, kind: Kind) -> bool:
+    def has(self, kind: OperationKind) -> bool:
         """Whether the workload has operations of this kind."""
         return any(each is kind for each, _ in self.shares)
 
     @property
     def overwrites(self) -> bool:
         """Whether it puts records that exist."""
-        return self.has(Kind.UPDATE) or self.has(Kind.READ_MODIFY_WRITE)
+        return self.has(OperationKind.UPDATE) or self.has(OperationKind.READ_MODIFY_WRITE)
 
 
 WORKLOADS = {
     each.name: each
     for each in (
-        Workload("put", ((Kind.UPDATE, 1.0),), Choice.UNIFORM),
-        Workload("get", ((Kind.READ, 1.0),), Choice.UNIFORM),
-        Workload("a", ((Kind.READ, 0.5), (Kind.UPDATE, 0.5)), Choice.ZIPF),
-        Workload("b", ((Kind.READ, 0.95), (Kind.UPDATE, 0.05)), Choice.ZIPF),
-        Workload("c", ((Kind.READ, 1.0),), Choice.ZIPF),
-        Workload("d", ((Kind.READ, 0.95), (Kind.INSERT, 0.05)), Choice.LATEST),
-        Workload("e", ((Kind.SCAN, 0.95), (Kind.INSERT, 0.05)), Choice.ZIPF),
-        Workload("f", ((Kind.READ, 0.5), (Kind.READ_MODIFY_WRITE, 0.5)), Choice.ZIPF),
+        OperationMix("put", ((OperationKind.UPDATE, 1.0),), Choice.UNIFORM),
+        OperationMix("get", ((OperationKind.READ, 1.0),), Choice.UNIFORM),
+        OperationMix("a", ((OperationKind.READ, 0.5), (OperationKind.UPDATE, 0.5)), Choice.ZIPF),
+        OperationMix("b", ((OperationKind.READ, 0.95), (OperationKind.UPDATE, 0.05)), Choice.ZIPF),
+        OperationMix("c", ((OperationKind.READ, 1.0),), Choice.ZIPF),
+        OperationMix(
+            "d", ((OperationKind.READ, 0.95), (OperationKind.INSERT, 0.05)), Choice.LATEST
+        ),
+        OperationMix("e", ((OperationKind.SCAN, 0.95), (OperationKind.INSERT, 0.05)), Choice.ZIPF),
+        OperationMix(
+            "f", ((OperationKind.READ, 0.5), (OperationKind.READ_MODIFY_WRITE, 0.5)), Choice.ZIPF
+        ),
     )
 }
 
 
-def mix(workload: Workload, generator: random.Random) -> Callable[[], Kind]:
+def mix(workload: OperationMix, generator: random.Random) -> Callable[[], OperationKind]:
     """Draws kinds of operations with the shares of a workload."""
     kinds, draw = [kind for kind, _ in workload.shares], generator.random
     bounds = list(accumulate(share for _, share in workload.shares))[:-1]

@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from dyn_cli.command import Group, Settings, usage_error
+from dyn_cli.command import CommandGroup, Settings, usage_error
 from dyn_cli.dev import BASE_PORT, DIRECTORY, NODES, PARTITIONS, REPLICAS
-from dyn_cli.failures import Refused, Status
+from dyn_cli.failures import ExitStatus, Refused
 from dyn_cli.options import Number, Type
-from dyn_cli.output import Answer, Table, counted, print_answer, print_json, print_text
+from dyn_cli.output import Answer, TextTable, counted, print_answer, print_json, print_text
 
 if TYPE_CHECKING:
     from dyn_cli.dev.cluster import DevCluster
@@ -48,7 +48,7 @@ def one_node(command: F) -> F:
     return number(_directory_option(command))
 
 
-@click.group("dev", cls=Group)
+@click.group("dev", cls=CommandGroup)
 def dev_commands() -> None:
     """Run a cluster on this machine, to try things out.
 
@@ -89,7 +89,7 @@ def dev_commands() -> None:
 @click.option(
     "--detach", is_flag=True, help="Return when the cluster is ready, and leave it running."
 )
-def up(settings: Settings, directory: Path, detach: bool, **wanted: Any) -> Status:
+def up(settings: Settings, directory: Path, detach: bool, **wanted: Any) -> ExitStatus:
     """Start a cluster, or restart its stopped nodes.
 
     Creates the cluster if --dir has none. It then stays in the foreground, and Ctrl-C stops the
@@ -106,7 +106,7 @@ def up(settings: Settings, directory: Path, detach: bool, **wanted: Any) -> Stat
     was_up = all(cluster.state(node.number).value == "running" for node in cluster.nodes)
     stays = not (detach or was_up)
 
-    def text() -> Iterator[str | Table]:
+    def text() -> Iterator[str | TextTable]:
         yield "the cluster was already running" if was_up else "the cluster is ready"
         yield _table(cluster)
         yield ""
@@ -303,9 +303,11 @@ def _document(cluster: DevCluster) -> dict[str, object]:
     }
 
 
-def _table(cluster: DevCluster) -> Table:
+def _table(cluster: DevCluster) -> TextTable:
     rows = []
     for node in cluster.nodes:
         state, pid = cluster.state(node.number).value, cluster.pid(node.number)
         rows.append((node.name, state, pid, node.client, node.peer, node.http))
-    return Table(("node", "state", "pid", "client address", "peer address", "HTTP address"), rows)
+    return TextTable(
+        ("node", "state", "pid", "client address", "peer address", "HTTP address"), rows
+    )

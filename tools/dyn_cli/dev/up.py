@@ -14,7 +14,7 @@ from dyn_cli.dev.cluster import DevCluster, dir_option
 from dyn_cli.dev.processes import ProcessState
 from dyn_cli.dev.state import ClusterEntry, DevDirectory, last_port, new_cluster
 from dyn_cli.dev.temporary import until_signal
-from dyn_cli.failures import Refused, Status
+from dyn_cli.failures import ExitStatus, Refused
 from dyn_cli.node_settings import config_of
 from dyn_cli.options import PORT_MAX
 from dyn_cli.output import note
@@ -93,7 +93,7 @@ def _create(directory: DevDirectory, wanted: ClusterEntry, highest_port: int) ->
     return DevCluster(directory, wanted)
 
 
-def run_up(cluster: DevCluster, *, on_ready: Callable[[], None], stays: bool) -> Status:
+def run_up(cluster: DevCluster, *, on_ready: Callable[[], None], stays: bool) -> ExitStatus:
     """Start the cluster, call ``on_ready`` and, if it ``stays``, wait for a signal.
 
     Then it stops the nodes. It also ends when others have stopped them. Raises as `DevCluster.up`.
@@ -127,8 +127,8 @@ def run_up(cluster: DevCluster, *, on_ready: Callable[[], None], stays: bool) ->
         if not is_ready:
             note("interrupted: the nodes that were started are stopped again")
         is_asked_to_end = is_ready and signal.SIGINT not in interruption.args
-        return Status.DONE if is_asked_to_end else Status.INTERRUPTED
-    return Status.DONE
+        return ExitStatus.DONE if is_asked_to_end else ExitStatus.INTERRUPTED
+    return ExitStatus.DONE
 
 
 async def _watch(path: Path) -> None:

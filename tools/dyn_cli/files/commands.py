@@ -13,13 +13,13 @@ import click
 from dyn_cli.backup import DEGRADED, WAIT_S
 from dyn_cli.command import Settings, command, usage_error
 from dyn_cli.connection import with_store
-from dyn_cli.failures import AnswerIsNo, Refused, Status
+from dyn_cli.failures import AnswerIsNo, ExitStatus, Refused
 from dyn_cli.key_options import bucket_option, checked_bucket_if_any
 from dyn_cli.output import Answer, counted, note
 from dyn_cli.terminal import progress_line
 
 if TYPE_CHECKING:
-    from dyn_cli.files.importing import Columns, Source
+    from dyn_cli.files.importing import Columns, RowSource
     from dyn_cli.files.ledger import Ledger
     from dyn_cli.files.plans import Wishes
 
@@ -149,7 +149,7 @@ def import_(settings: Settings, source: str, bucket: str | None, **wishes: Any) 
 
 def _import_file(settings: Settings, path: Path, bucket: str | None, wishes: Wishes) -> Answer:
     from dyn_cli.files.importing import Columns
-    from dyn_cli.files.ledger import Done, Ledger
+    from dyn_cli.files.ledger import ImportProgress, Ledger
     from dyn_cli.files.plans import FileSource, choose_columns, find_plan
 
     _check_is_file(path)
@@ -161,7 +161,7 @@ def _import_file(settings: Settings, path: Path, bucket: str | None, wishes: Wis
             plan, guesses = find_plan(path, wishes)
         if guesses:
             note(f"{path} is read as: {', '.join(guesses)}")
-        ledger.done = Done(plan=plan)
+        ledger.done = ImportProgress(plan=plan)
     columns = Columns(*choose_columns(path, plan, wishes))
     return _run(settings, ledger, FileSource(path, plan), columns, bucket)
 
@@ -187,7 +187,7 @@ def _import_server(settings: Settings, scheme: str, url: str, bucket: str | None
 
 
 def _run(
-    settings: Settings, ledger: Ledger, source: Source, columns: Columns, bucket: str | None
+    settings: Settings, ledger: Ledger, source: RowSource, columns: Columns, bucket: str | None
 ) -> Answer:
     """Import the rows that are left, and say what became of all."""
     from dyn_cli.files.importing import Importer
@@ -225,4 +225,4 @@ def _run(
         for reason, (count, first) in done.reasons.items():
             note(f"{count} of them, first {first}: {reason}")
 
-    return Answer(document, text(), Status.ANSWER_IS_NO if done.rejected else Status.DONE)
+    return Answer(document, text(), ExitStatus.ANSWER_IS_NO if done.rejected else ExitStatus.DONE)

@@ -19,7 +19,7 @@ import msgspec
 from msgspec import Raw
 
 from dyn_cli.failures import Refused
-from dyn_cli.files.rows import Fields, Row
+from dyn_cli.files.rows import Fields, SourceRow
 from dyn_cli.files.saved import COLUMNS, UNREADABLE_ROW, Saved, are_exported, from_cells, to_cells
 from dyn_cli.output import counted
 
@@ -47,7 +47,7 @@ _encode = msgspec.json.Encoder().encode
 csv.field_size_limit(ROW_BYTES_MAX)
 
 
-class Layout(msgspec.Struct):
+class CsvLayout(msgspec.Struct):
     """How the rows of a file are to be read."""
 
     delimiter: str
@@ -139,7 +139,7 @@ def _cells_of(
 # --- finding out what a file means ----------------------------------------------------------------
 
 
-def find_layout(sample: bytes, delimiter: str | None, key: str | None) -> Layout:
+def find_layout(sample: bytes, delimiter: str | None, key: str | None) -> CsvLayout:
     """How to read a file that begins with ``sample``; ``key`` names a column that is wanted.
 
     Raises `Refused` where there is no row.
@@ -164,7 +164,7 @@ def find_layout(sample: bytes, delimiter: str | None, key: str | None) -> Layout
     if has_spaces:  # Quotes that follow a space mean something, too.
         text = io.BytesIO(header.text)
         cells = next(_cells_of(text, delimiter, has_spaces=True, begin=0, line=0)).cells
-    return Layout(
+    return CsvLayout(
         delimiter,
         _named(cells),
         header.end,
@@ -207,7 +207,7 @@ def _named(cells: Sequence[str]) -> list[str]:
     return names
 
 
-def find_numbers(stream: BinaryIO, layout: Layout, decimal: str | None) -> list[str]:
+def find_numbers(stream: BinaryIO, layout: CsvLayout, decimal: str | None) -> list[str]:
     """Note in ``layout`` which columns have numbers in all rows. ``stream`` stands at the first.
 
     Returns which other columns look as if they had numbers, each with the cell that is none.
@@ -260,7 +260,7 @@ def _surprising_text(cells: Sequence[str], marks: list[str], *, had_numbers: boo
 # --- reading --------------------------------------------------------------------------------------
 
 
-def _rows(stream: BinaryIO, layout: Layout, begin: int = 0, line: int = 0) -> Iterator[_Line]:
+def _rows(stream: BinaryIO, layout: CsvLayout, begin: int = 0, line: int = 0) -> Iterator[_Line]:
     """The rows that are not blank, without cells beyond the last column if these are empty."""
     width = len(layout.columns)
     for row in _cells_of(
@@ -278,29 +278,31 @@ def _rows(stream: BinaryIO, layout: Layout, begin: int = 0, line: int = 0) -> It
 
 
 def read_rows(
-    stream: BinaryIO, layout: Layout, begin: int, line: int, *, is_exported: bool
-) -> Iterator[Row]:
+    stream: BinaryIO, layout: CsvLayout, begin: int, line: int, *, is_exported: bool
+) -> Iterator[SourceRow]:
     """The rows from a place on, at which ``stream`` stands."""
     columns, numbers = layout.columns, layout.numbers
     for end, number, text, cells, fault in _rows(stream, layout, begin, line):
         if not fault and len(cells) != len(columns):
             fault = f"it has {counted(len(cells), 'cell')}, and the header has {len(columns)}"
         if fault:
-            yield Row(end, number, text, fault)
+            yield SourceRow(end, number, text, fault)
             continue
         try:
             if is_exported:
-                yield Row(end, number, text, from_cells(dict(zip(columns, cells, strict=True))))
+                yield SourceRow(
+                    end, number, text, from_cells(dict(zip(columns, cells, strict=True)))
+                )
                 continue
             values: dict[str, Raw | str | None] = dict(zip(columns, cells, strict=True))
             for at in numbers:
                 cell = cells[at]
                 values[columns[at]] = Raw(cell.replace(",", ".").encode()) if cell else None
-            yield Row(end, number, text, Fields(values, _encode(values)))
+            yield SourceRow(end, number, text, Fields(values, _encode(values)))
         except UnicodeEncodeError:
-            yield Row(end, number, text, "it has bytes that are no text in UTF-8")
+            yield SourceRow(end, number, text, "it has bytes that are no text in UTF-8")
         except UNREADABLE_ROW as error:
-            yield Row(end, number, text, str(error))
+            yield SourceRow(end, number, text, str(error))
 
 
 # --- writing --------------------------------------------------------------------------------------

@@ -10,8 +10,8 @@ from typing import Any, NamedTuple, Protocol
 import msgspec
 from msgspec import Raw
 
-from dyn_cli.files.ledger import Done, Ledger, ReadRow
-from dyn_cli.files.rows import Entry, Fields, Row
+from dyn_cli.files.ledger import ImportProgress, Ledger, ReadRow
+from dyn_cli.files.rows import Fields, ImportedKey, SourceRow
 from dyn_cli.files.saved import UNREADABLE_ROW, Saved, check_readable, values_of
 from dyn_cli.files.storing import store_entries
 from dyn_cli.key_options import DEFAULT_BUCKET
@@ -34,14 +34,14 @@ NOTE_S = 0.1
 _encode = msgspec.json.Encoder().encode
 
 
-class Source(Protocol):
+class RowSource(Protocol):
     """What rows come from."""
 
     def buckets(self) -> set[str]:
         """The buckets that rows name."""
         ...
 
-    def rows(self, end: Any, line: int) -> Iterator[Row]:
+    def rows(self, end: Any, line: int) -> Iterator[SourceRow]:
         """The rows from a place on; ``end`` is 0 at the begin."""
         ...
 
@@ -61,12 +61,12 @@ class Importer:
     def __init__(
         self,
         ledger: Ledger,
-        source: Source,
+        source: RowSource,
         columns: Columns,
         bucket: str | None,
         *,
         wait_s: float,
-        on_done: Callable[[Done], object],
+        on_done: Callable[[ImportProgress], object],
     ) -> None:
         """``bucket`` None: each row has its own. ``wait_s`` is how long nodes are waited for."""
         self._ledger = ledger
@@ -81,7 +81,7 @@ class Importer:
         self._in_flight: set[bytes] = set()
         self._bytes_in_flight = 0
 
-    async def run(self, store: Store) -> Done:
+    async def run(self, store: Store) -> ImportProgress:
         """Store all rows that are left."""
         requests: Any = store._requests
         is_there = await are_there(requests, self._ledger.done.samples.values())
@@ -118,7 +118,7 @@ class Importer:
             self._on_done(self._ledger.done)
             self._note_at_s = requests.monotonic() + NOTE_S
 
-    def _entries(self, rows: Iterator[Row], requests: Requests) -> Iterator[Entry]:
+    def _entries(self, rows: Iterator[SourceRow], requests: Requests) -> Iterator[ImportedKey]:
         """What is to be stored of each row that can be."""
         for row in rows:
             read = self._ledger.add(row)
@@ -134,13 +134,15 @@ class Importer:
             self._latest[entry.routing_key] = read
             yield entry
 
-    async def _next(self, batches: Iterator[list[Entry]], requests: Requests) -> list[Entry] | None:
+    async def _next(
+        self, batches: Iterator[list[ImportedKey]], requests: Requests
+    ) -> list[ImportedKey] | None:
         """The next batch, once there is memory for it."""
         while self._bytes_in_flight >= BYTES_IN_FLIGHT_MAX:
             await requests.pause(PAUSE_S)
         return next(batches, None)
 
-    async def _store(self, batch: list[Entry], store: Store, requests: Requests) -> None:
+    async def _store(self, batch: list[ImportedKey], store: Store, requests: Requests) -> None:
         """Store what no later row replaces, once no earlier row with the same key is in flight."""
         keys = {entry.routing_key for entry in batch}
         while not keys.isdisjoint(self._in_flight):
@@ -171,26 +173,26 @@ class Importer:
 
     # --- from a row to a key ----------------------------------------------------------------------
 
-    def _bucket_of(self, row: Row) -> str:
-        named = row.content.bucket if isinstance(row.content, Saved | Entry) else ""
+    def _bucket_of(self, row: SourceRow) -> str:
+        named = row.content.bucket if isinstance(row.content, Saved | ImportedKey) else ""
         return self._bucket or named or DEFAULT_BUCKET
 
-    def _entry(self, row: Row, requests: Requests) -> Entry:
+    def _entry(self, row: SourceRow, requests: Requests) -> ImportedKey:
         """What is to be stored; raises one of `UNREADABLE_ROW`."""
         content, bucket = row.content, self._bucket_of(row)
         codec = requests.properties_of(bucket).codec or None
         if isinstance(content, str):
             raise InvalidRequest(content)
-        if isinstance(content, Entry):
+        if isinstance(content, ImportedKey):
             entry = content._replace(bucket=bucket)
             for value in content.values:
                 if TYPE_FIELD not in value.fields:
                     check_readable(value.value, codec)
         elif isinstance(content, Saved):
-            entry = Entry(bucket, content.key_bytes, values_of(content, codec))
+            entry = ImportedKey(bucket, content.key_bytes, values_of(content, codec))
         else:
             key, data = _cells(content, self._columns, codec)
-            entry = Entry(bucket, key, [SavedValue(data, 0, {})])
+            entry = ImportedKey(bucket, key, [SavedValue(data, 0, {})])
         entry.check()
         return entry
 

@@ -9,7 +9,7 @@ from typing import BinaryIO
 import msgspec
 from msgspec import Raw
 
-from dyn_cli.files.rows import Fields, Row
+from dyn_cli.files.rows import Fields, SourceRow
 from dyn_cli.files.saved import UNREADABLE_ROW, from_line
 from dyn_cli.files.stream import SAMPLE_BYTES
 
@@ -47,18 +47,18 @@ def _is_object(text: bytes) -> bool:
 
 def read_objects(
     stream: BinaryIO, begin: int, line: int, *, has_lines: bool, is_exported: bool
-) -> Iterator[Row]:
+) -> Iterator[SourceRow]:
     """The objects from a place on, at which ``stream`` stands."""
     documents = _lines(stream, begin, line) if has_lines else _objects(stream, begin, line)
     for end, number, document in documents:
         try:
             document.decode()  # Also the texts in it that nobody looks into.
             if is_exported:
-                yield Row(end, number, document, from_line(document))
+                yield SourceRow(end, number, document, from_line(document))
             else:
-                yield Row(end, number, document, Fields(_columns(document), document))
+                yield SourceRow(end, number, document, Fields(_columns(document), document))
         except UNREADABLE_ROW as error:
-            yield Row(end, number, document, f"it is no object of JSON: {error}")
+            yield SourceRow(end, number, document, f"it is no object of JSON: {error}")
 
 
 def _lines(stream: BinaryIO, end: int, line: int) -> Iterator[tuple[int, int, bytes]]:

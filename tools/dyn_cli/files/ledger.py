@@ -13,9 +13,9 @@ from pathlib import Path
 
 import msgspec
 
-from dyn_cli.files.plans import Plan
+from dyn_cli.files.plans import ReadingPlan
 from dyn_cli.files.progress import ProgressFile
-from dyn_cli.files.rows import Entry, Row
+from dyn_cli.files.rows import ImportedKey, SourceRow
 
 REASONS_MAX = 20
 OTHERS = "other reasons"
@@ -23,7 +23,7 @@ OTHERS = "other reasons"
 _encode = msgspec.json.Encoder().encode
 
 
-class Done(msgspec.Struct):
+class ImportProgress(msgspec.Struct):
     """How far an import has come, in all runs of the command."""
 
     cluster: str = ""
@@ -42,7 +42,7 @@ class Done(msgspec.Struct):
     """Tells this import from others, in all runs of the command."""
     samples: dict[str, bytes] = {}
     """A routing key of each bucket, of those that are stored."""
-    plan: Plan | None = None
+    plan: ReadingPlan | None = None
 
     @property
     def rows(self) -> int:
@@ -53,8 +53,8 @@ class Done(msgspec.Struct):
 class ReadRow(msgspec.Struct, eq=False):
     """A row from when it is read until it and all before it are done."""
 
-    row: Row
-    entry: Entry | None = None
+    row: SourceRow
+    entry: ImportedKey | None = None
     """What is to be stored of it; None: it is done."""
     reason: str = ""
     """Why it is rejected."""
@@ -74,20 +74,22 @@ class Ledger:
         self.rejected_path = path.with_name(f"{path.name}.rejected")
         self.unit = unit
         """What a row is: a line, or a key."""
-        self._progress = ProgressFile(path.with_name(f"{path.name}.importing"), given, Done)
-        self.done = self._progress.read() or Done()
+        self._progress = ProgressFile(
+            path.with_name(f"{path.name}.importing"), given, ImportProgress
+        )
+        self.done = self._progress.read() or ImportProgress()
         self._rows: deque[ReadRow] = deque()
 
     def begin(self, cluster: str, *, restart: bool) -> None:
         """Begin, or go on where an earlier run for the same cluster ended, unless ``restart``."""
         if restart or self.done.cluster != cluster:
-            self.done = Done(cluster=cluster, plan=self.done.plan)
+            self.done = ImportProgress(cluster=cluster, plan=self.done.plan)
         if self.done.rejected_bytes:
             os.truncate(self.rejected_path, self.done.rejected_bytes)
         else:
             self.rejected_path.unlink(missing_ok=True)
 
-    def add(self, row: Row) -> ReadRow:
+    def add(self, row: SourceRow) -> ReadRow:
         """The next row of the source."""
         self._rows.append(ReadRow(row))
         return self._rows[-1]
@@ -112,7 +114,7 @@ class Ledger:
                 count = number
         if not count:
             return
-        rejected: list[tuple[Row, str]] = []
+        rejected: list[tuple[SourceRow, str]] = []
         for _ in range(count):
             row, _, reason, has_expired = msgspec.structs.astuple(self._rows.popleft())
             if reason:
@@ -134,7 +136,7 @@ class Ledger:
             done.reasons[reason] = times + 1, first or place
         self.save()
 
-    def _add_rejected(self, rows: list[tuple[Row, str]]) -> int:
+    def _add_rejected(self, rows: list[tuple[SourceRow, str]]) -> int:
         """Write rows with their places and the reasons; returns how long the file is."""
         with self.rejected_path.open("ab") as file:
             for row, reason in rows:

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 from dyn_cli.failures import Refused
-from dyn_cli.files.rows import Fields, Row
+from dyn_cli.files.rows import Fields, SourceRow
 from dyn_cli.files.saved import COLUMNS, UNREADABLE_ROW, Saved, from_cells, to_cells
 
 _ROWS_AT_ONCE = 256
@@ -47,7 +47,7 @@ def buckets_of(path: Path) -> set[str]:
         return {name for batch in batches for name in batch.column(0).unique().to_pylist() if name}
 
 
-def read_rows(path: Path, begin: int, *, is_exported: bool) -> Iterator[Row]:
+def read_rows(path: Path, begin: int, *, is_exported: bool) -> Iterator[SourceRow]:
     """The rows after the first ``begin``."""
     pyarrow = _pyarrow()
     with pyarrow.parquet.ParquetFile(path, pre_buffer=False) as file:
@@ -71,14 +71,14 @@ def read_rows(path: Path, begin: int, *, is_exported: bool) -> Iterator[Row]:
             pyarrow.default_memory_pool().release_unused()
 
 
-def _row(number: int, values: dict[str, Any], *, is_exported: bool) -> Row:
+def _row(number: int, values: dict[str, Any], *, is_exported: bool) -> SourceRow:
     try:
         if is_exported:
-            return Row(number, number, b"", from_cells(values))
+            return SourceRow(number, number, b"", from_cells(values))
         document = _encode(values)
-        return Row(number, number, document, Fields(values, document))
+        return SourceRow(number, number, document, Fields(values, document))
     except (*UNREADABLE_ROW, TypeError) as error:
-        return Row(number, number, repr(values)[:1000].encode(), str(error))
+        return SourceRow(number, number, repr(values)[:1000].encode(), str(error))
 
 
 def write_rows(path: Path, rows: Iterable[Saved]) -> None:

@@ -13,7 +13,7 @@ import msgspec
 
 from dyn_cli.failures import Refused
 from dyn_cli.files import csv_file, json_file, parquet_file
-from dyn_cli.files.rows import Fields, Row
+from dyn_cli.files.rows import Fields, SourceRow
 from dyn_cli.files.saved import UNREADABLE_ROW, Saved, are_exported, from_line
 from dyn_cli.files.stream import PARQUET, Encoding, find_encoding, first_bytes, open_text
 
@@ -43,7 +43,7 @@ class Wishes(NamedTuple):
     """Whether all cells of a table are texts."""
 
 
-class Plan(msgspec.Struct):
+class ReadingPlan(msgspec.Struct):
     """How a file is read."""
 
     format: Format
@@ -51,7 +51,7 @@ class Plan(msgspec.Struct):
     """Those of its first row."""
     is_exported: bool
     encoding: Encoding = msgspec.field(default_factory=lambda: Encoding("utf-8"))
-    layout: csv_file.Layout | None = None
+    layout: csv_file.CsvLayout | None = None
     has_lines: bool = True
     """Whether JSON has one object in each line."""
     advice: str = ""
@@ -66,7 +66,7 @@ def format_of(path: Path) -> Format | None:
     return _BY_SUFFIX.get(suffixes[-1].lower()) if suffixes else None
 
 
-def find_plan(path: Path, wishes: Wishes) -> tuple[Plan, list[str]]:
+def find_plan(path: Path, wishes: Wishes) -> tuple[ReadingPlan, list[str]]:
     """How to read a file, and what of that is a guess; raises `Refused` where it cannot be read."""
     sample = first_bytes(path)
     is_parquet = sample.startswith(PARQUET)
@@ -75,7 +75,7 @@ def find_plan(path: Path, wishes: Wishes) -> tuple[Plan, list[str]]:
         if not is_parquet:
             raise Refused(f"{path} is no Parquet file: say what it is by --format jsonl or csv")
         columns = parquet_file.columns_of(path)
-        return Plan("parquet", columns, are_exported(columns)), []
+        return ReadingPlan("parquet", columns, are_exported(columns)), []
     guesses = []
     if wishes.encoding:
         encoding = Encoding(wishes.encoding)
@@ -101,7 +101,7 @@ def _shown(encoding: str) -> str:
 
 def _plan_csv(
     path: Path, sample: bytes, encoding: Encoding, wishes: Wishes, guesses: list[str]
-) -> Plan:
+) -> ReadingPlan:
     layout = csv_file.find_layout(sample, wishes.delimiter, wishes.key)
     if wishes.delimiter is None and layout.delimiter != ",":
         name = "tabs" if layout.delimiter == "\t" else layout.delimiter
@@ -116,10 +116,10 @@ def _plan_csv(
         guesses += texts[:TEXTS_MAX]
         if len(texts) > TEXTS_MAX:
             guesses.append(f"{len(texts) - TEXTS_MAX} further columns as text")
-    return Plan("csv", layout.columns, layout.is_exported, encoding, layout)
+    return ReadingPlan("csv", layout.columns, layout.is_exported, encoding, layout)
 
 
-def _plan_json(path: Path, sample: bytes, encoding: Encoding) -> Plan:
+def _plan_json(path: Path, sample: bytes, encoding: Encoding) -> ReadingPlan:
     has_lines = json_file.has_lines(sample)
     with open_text(path, encoding) as stream:
         rows = json_file.read_objects(stream, 0, 1, has_lines=has_lines, is_exported=False)
@@ -137,7 +137,7 @@ def _plan_json(path: Path, sample: bytes, encoding: Encoding) -> Plan:
     except UNREADABLE_ROW:
         is_exported = False
     advice = _advice(path, first.text) if is_alone else ""
-    return Plan("jsonl", columns, is_exported, encoding, has_lines=has_lines, advice=advice)
+    return ReadingPlan("jsonl", columns, is_exported, encoding, has_lines=has_lines, advice=advice)
 
 
 def _advice(path: Path, document: bytes) -> str:
@@ -153,7 +153,7 @@ def _advice(path: Path, document: bytes) -> str:
     return ""
 
 
-def choose_columns(path: Path, plan: Plan, wishes: Wishes) -> tuple[str | None, str | None]:
+def choose_columns(path: Path, plan: ReadingPlan, wishes: Wishes) -> tuple[str | None, str | None]:
     """The columns of the key and of the value, which is the whole row where there is none.
 
     Both are None for what `export` wrote. Raises `Refused` for columns that are not there.
@@ -179,7 +179,7 @@ def choose_columns(path: Path, plan: Plan, wishes: Wishes) -> tuple[str | None, 
     return key, value
 
 
-def read_plan(path: Path, plan: Plan, end: int, line: int) -> Iterator[Row]:
+def read_plan(path: Path, plan: ReadingPlan, end: int, line: int) -> Iterator[SourceRow]:
     """The rows of a file from a place on; ``end`` 0 is its begin."""
     if plan.format == "parquet":
         yield from parquet_file.read_rows(path, end, is_exported=plan.is_exported)
@@ -201,7 +201,7 @@ class FileSource(NamedTuple):
     """The rows of a file."""
 
     path: Path
-    plan: Plan
+    plan: ReadingPlan
 
     def buckets(self) -> set[str]:
         """Those of what `export` wrote."""
@@ -212,6 +212,6 @@ class FileSource(NamedTuple):
         contents = (row.content for row in self.rows(0, 1))
         return {each.bucket for each in contents if isinstance(each, Saved) and each.bucket}
 
-    def rows(self, end: int, line: int) -> Iterator[Row]:
+    def rows(self, end: int, line: int) -> Iterator[SourceRow]:
         """As `read_plan`."""
         return read_plan(self.path, self.plan, end, line)

@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from dyn_cli.failures import Refused, no_answer
-from dyn_cli.files.rows import Entry, Row
+from dyn_cli.files.rows import ImportedKey, SourceRow
 from dyn_cli.files.saved import UNREADABLE_ROW, made_by
 from dynamo_py.causality.data_types import WITHIN, Operation
 from dynamo_py.errors import InvalidRequest
@@ -63,7 +63,7 @@ class RedisServer:
         """None: Redis has no buckets."""
         return set()
 
-    def rows(self, end: int | str, line: int) -> Iterator[Row]:
+    def rows(self, end: int | str, line: int) -> Iterator[SourceRow]:
         """The keys from a cursor on; 0 is the begin."""
         cursor = int(end) if end != _END else None
         while cursor is not None:
@@ -78,7 +78,7 @@ class RedisServer:
                 row = following
             yield row._replace(end=_END if cursor is None else str(cursor))
 
-    def _read(self, keys: list[bytes], line: int) -> Iterator[Row]:
+    def _read(self, keys: list[bytes], line: int) -> Iterator[SourceRow]:
         """These keys, some at a time, without those that have gone."""
         looked_at = self._ask(
             *(
@@ -100,21 +100,21 @@ class RedisServer:
             elif kind != b"none":
                 name = _NAMES.get(kind, kind.decode())
                 why = f"{size} bytes are too much" if kind in _COMMANDS else NO_COUNTERPART
-                yield Row(None, line + number, key, f"a {name}: {why}")
+                yield SourceRow(None, line + number, key, f"a {name}: {why}")
             if waiting and (size_bytes >= BATCH_BYTES or number == len(keys) - 1):
                 yield from self._values(waiting, line)
                 waiting, size_bytes = [], 0
 
-    def _values(self, keys: list[tuple[bytes, bytes, int]], line: int) -> Iterator[Row]:
+    def _values(self, keys: list[tuple[bytes, bytes, int]], line: int) -> Iterator[SourceRow]:
         found = self._ask(*((_COMMANDS[kind], key) for key, kind, _ in keys))
         for (key, kind, expires_ms), value in zip(keys, found, strict=True):
             if not value and (value is None or kind != b"string"):
                 continue  # It has gone.
             try:
                 made = _saved(kind, value)._replace(expires_ms=expires_ms)
-                yield Row(None, line, key, Entry("", key, [made]))
+                yield SourceRow(None, line, key, ImportedKey("", key, [made]))
             except UNREADABLE_ROW as error:
-                yield Row(None, line, key, str(error))
+                yield SourceRow(None, line, key, str(error))
 
     def _ask(self, *commands: tuple[Any, ...]) -> list[Any]:
         """The answers to several commands."""

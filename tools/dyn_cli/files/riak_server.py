@@ -16,10 +16,10 @@ from urllib.parse import quote, unquote, urlencode, urlsplit
 
 from dyn_cli.failures import Refused, no_answer
 from dyn_cli.files.json_file import read_objects
-from dyn_cli.files.rows import Entry, Fields, Row
+from dyn_cli.files.rows import Fields, ImportedKey, SourceRow
 from dyn_cli.files.saved import UNREADABLE_ROW, Saved, values_of
 from dynamo_py.errors import InvalidRequest
-from dynamo_py.http.exchange import HttpError, Request
+from dynamo_py.http.exchange import HttpError, HttpRequest
 from dynamo_py.http.riak.names import DATA_TYPES, DEFAULT_TYPE, bucket_of, path_of
 from dynamo_py.http.riak.written import fields_of
 from dynamo_py.wire.client.backups import SavedValue
@@ -96,7 +96,7 @@ class RiakServer:
         """All that are read."""
         return {bucket.native for bucket in self._buckets()}
 
-    def rows(self, end: int | str, line: int) -> Iterator[Row]:
+    def rows(self, end: int | str, line: int) -> Iterator[SourceRow]:
         """The keys from a place on; 0 is the begin. Raises `Refused` where nobody answers."""
         *begin, continuation = json.loads(end) if isinstance(end, str) else ("", "", "")
         with ThreadPoolExecutor(AT_ONCE) as threads:
@@ -166,16 +166,16 @@ class RiakServer:
 
     def _read(
         self, threads: ThreadPoolExecutor, bucket: _Bucket, keys: list[str], line: int
-    ) -> Iterator[Row]:
+    ) -> Iterator[SourceRow]:
         """These keys, without those that have gone."""
         waiting = iter(enumerate(keys, line))
         while some := list(islice(waiting, AT_ONCE)):
             contents = threads.map(partial(self._content, bucket), [key for _, key in some])
             for (number, key), content in zip(some, contents, strict=True):
                 if content is not None:
-                    yield Row(None, number, key.encode(), content)
+                    yield SourceRow(None, number, key.encode(), content)
 
-    def _content(self, bucket: _Bucket, key: str) -> Entry | str | None:
+    def _content(self, bucket: _Bucket, key: str) -> ImportedKey | str | None:
         """What is stored of a key; None: it has gone. A text says why it cannot be read."""
         try:
             if bucket.type != DEFAULT_TYPE and (kind := self._data_type(bucket.type)):
@@ -184,7 +184,7 @@ class RiakServer:
                 values = self._siblings(bucket, key)
         except (HttpError, *UNREADABLE_ROW) as error:
             return str(error)
-        return Entry(bucket.native, key.encode(), values) if values else None
+        return ImportedKey(bucket.native, key.encode(), values) if values else None
 
     def _data_type(self, bucket_type: str) -> str:
         """The data type of a bucket type; empty: it has plain values."""
@@ -229,7 +229,7 @@ class RiakServer:
         if headers.get("content-type") == COUNTER:
             amount = int(self._checked(self._get(bucket.path("counters", key))))
             return values_of(Saved(counter=amount), None)
-        return [SavedValue(body, 0, fields_of(Request("PUT", (), headers=headers)))]
+        return [SavedValue(body, 0, fields_of(HttpRequest("PUT", (), headers=headers)))]
 
     # --- requests ---------------------------------------------------------------------------------
 

@@ -21,7 +21,7 @@ class Fields(NamedTuple):
     """All of them, as a JSON object."""
 
 
-class Entry(NamedTuple):
+class ImportedKey(NamedTuple):
     """A key and its values, oldest first."""
 
     bucket: str
@@ -53,7 +53,7 @@ class Entry(NamedTuple):
                 )
 
 
-class Row(NamedTuple):
+class SourceRow(NamedTuple):
     """A row, and where it stands."""
 
     end: int | str | None
@@ -62,5 +62,5 @@ class Row(NamedTuple):
     """The line in which it begins, or its number."""
     text: bytes
     """How it stands in the file."""
-    content: Saved | Fields | Entry | str
+    content: Saved | Fields | ImportedKey | str
     """What it says, or why that cannot be read."""

@@ -14,7 +14,7 @@ from operator import attrgetter
 
 import msgspec
 
-from dyn_cli.files.rows import Entry
+from dyn_cli.files.rows import ImportedKey
 from dynamo_py.backup.sending import MESSAGE_S, restore_keys, until_done
 from dynamo_py.client.bucket import Bucket, Store
 from dynamo_py.errors import DynamoError, SomeFailed
@@ -27,7 +27,7 @@ _bucket = attrgetter("bucket")
 
 
 async def store_entries(
-    store: Store, entries: Iterable[Entry], run: bytes, *, wait_s: float
+    store: Store, entries: Iterable[ImportedKey], run: bytes, *, wait_s: float
 ) -> dict[bytes, int | DynamoError]:
     """Store these keys; returns by routing key their outcomes as in `RestoredMany`, or refusals.
 
@@ -56,7 +56,7 @@ async def _overwrite(bucket: Bucket, values: dict[bytes, bytes]) -> dict[bytes, 
     return dict.fromkeys(values, RESTORED)
 
 
-def _saved_key(entry: Entry, run: bytes) -> SavedKey:
+def _saved_key(entry: ImportedKey, run: bytes) -> SavedKey:
     """A row has the same write id in each run of one import."""
     write_id = blake2b(msgspec.msgpack.encode(entry), key=run, digest_size=16).digest()
     return SavedKey(entry.routing_key, NEWEST, write_id, entry.values)

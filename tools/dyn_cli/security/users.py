@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from dyn_cli.command import Group, Settings, command, usage_error
+from dyn_cli.command import CommandGroup, Settings, command, usage_error
 from dyn_cli.connection import ask
 from dyn_cli.failures import Refused
-from dyn_cli.output import PROGRAM, Answer, Table, is_terminal, note, typed
+from dyn_cli.output import PROGRAM, Answer, TextTable, is_terminal, note, typed
 
 if TYPE_CHECKING:
     from dynamo_py.client.admin import Admin
@@ -30,7 +30,7 @@ _user = click.argument("user")
 _RIGHT = click.Choice(RIGHTS, case_sensitive=False)
 
 
-@click.group("user", cls=Group)
+@click.group("user", cls=CommandGroup)
 def user_commands() -> None:
     """Add and remove users, and change how they log in."""
 
@@ -112,7 +112,7 @@ async def list_users(store: Store, timeout_s: float) -> Answer:
 
     found = (await store.admin.users(timeout=timeout_s)).values()
     rows = [(each.name, _login(each), ", ".join(_rights(each))) for each in found]
-    table = Table(("user", "logs in by", "rights"), rows)
+    table = TextTable(("user", "logs in by", "rights"), rows)
     return Answer(
         {"users": [to_builtins(each) for each in found]}, (table if rows else "there are no users",)
     )

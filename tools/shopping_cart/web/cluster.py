@@ -15,7 +15,7 @@ import dynamo_py
 from dyn_cli.dev.temporary import free_base_port, wait_until
 from dyn_cli.failures import Failed
 from dynamo_py.runtime.lifetimes import background
-from shopping_cart.web.network import Network
+from shopping_cart.web.network import CuttableNetwork
 from shopping_cart.web.sides import NODES, PORTS_PER_NODE, Place, places
 
 READY_S = 30.0
@@ -33,7 +33,7 @@ class Cluster:
 
     def __init__(self, directory: Path, base_port: int) -> None:
         self.nodes = places(base_port)
-        self.network = Network(self.nodes)
+        self.network = CuttableNetwork(self.nodes)
         self._log = directory / "nodes.log"
         arguments = [str(directory), str(base_port), str(os.getpid())]
         # The system stops the nodes when the thread that started them ends. `trio.run_process`

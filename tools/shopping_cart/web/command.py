@@ -21,7 +21,7 @@ from dynamo_py.runtime.environment import Listening
 from dynamo_py.runtime.lifetimes import background
 from shopping_cart.web.cluster import Cluster, running_cluster
 from shopping_cart.web.demonstration import Demonstration
-from shopping_cart.web.pages import Pages
+from shopping_cart.web.pages import WebPages
 from shopping_cart.web.shoppers import DEVICES, shopper
 
 PORT = 7790
@@ -90,7 +90,7 @@ async def _serve_pages(
 ) -> None:
     """Serve the page until cancelled; raises `Failed` once no node runs any more."""
     routes, environment = Routes(), real_environment()
-    Pages(demonstration).add_to(routes)
+    WebPages(demonstration).add_to(routes)
     guard = Guard(is_writable=lambda: False, names=lambda: ())
     server = HttpServer(
         routes,

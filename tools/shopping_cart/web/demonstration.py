@@ -10,8 +10,8 @@ import trio
 from dynamo_py import DynamoError, carts
 from shopping_cart.web.cluster import Cluster
 from shopping_cart.web.shoppers import CUSTOMER, Shopper
-from shopping_cart.web.store_view import Copy, Version, read_view
-from shopping_cart.web.story import Step, Story
+from shopping_cart.web.store_view import CartCopy, Version, read_view
+from shopping_cart.web.story import GuidedStory, Step
 
 AUTHORS_MAX = 1000
 """For how many values it is remembered which device has stored them."""
@@ -28,7 +28,7 @@ class Screen(msgspec.Struct, frozen=True):
     error: str = ""
 
 
-class State(msgspec.Struct, frozen=True):
+class ShownState(msgspec.Struct, frozen=True):
     """All that the page shows."""
 
     step: Step
@@ -36,7 +36,7 @@ class State(msgspec.Struct, frozen=True):
     met_after_s: float | None
     """How long after the network was joined all copies were equal."""
     devices: dict[str, Screen]
-    copies: list[Copy]
+    copies: list[CartCopy]
     versions: list[Version]
 
 
@@ -52,11 +52,11 @@ class Demonstration:
         self._cluster = cluster
         self._shoppers = shoppers
         self._monotonic = monotonic
-        self._story = Story()
+        self._story = GuidedStory()
         self._authors: dict[bytes, str] = {}
         self._looking = trio.Lock()
 
-    async def state(self) -> State:
+    async def state(self) -> ShownState:
         """Everything as it is now."""
         async with self._looking:  # Several tabs ask one after the other.
             # In this order, no screen is older than copies that have become equal meanwhile.
@@ -65,7 +65,7 @@ class Demonstration:
         step = self._story.look(
             self._monotonic(), versions=len(view.versions), are_equal=view.are_equal
         )
-        return State(
+        return ShownState(
             step,
             self._cluster.network.is_cut,
             self._story.met_after_s,

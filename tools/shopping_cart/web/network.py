@@ -22,7 +22,7 @@ from shopping_cart.web.sides import Place
 RECEIVE_BYTES = 64 * 1024
 
 
-class Network:
+class CuttableNetwork:
     """The relays of all nodes. They work while `run` runs."""
 
     def __init__(self, nodes: Iterable[Place]) -> None:

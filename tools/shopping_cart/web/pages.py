@@ -7,7 +7,7 @@ from importlib.resources import files
 import msgspec
 
 from dynamo_py import carts
-from dynamo_py.http.exchange import JSON, HttpError, Request, Response, json_response
+from dynamo_py.http.exchange import JSON, HttpError, HttpRequest, HttpResponse, json_response
 from dynamo_py.http.routes import Routes
 from shopping_cart.web.demonstration import Demonstration
 from shopping_cart.web.shoppers import DEVICES
@@ -32,7 +32,7 @@ class CartChange(msgspec.Struct, frozen=True):
     is_cut: bool = False
 
 
-class Pages:
+class WebPages:
     """Answers the page's requests."""
 
     def __init__(self, demonstration: Demonstration) -> None:
@@ -49,16 +49,16 @@ class Pages:
         for path in ("network", "merge", "again", *of_devices):
             routes.add("POST", f"/{path}", self.change)
 
-    async def show_file(self, request: Request) -> Response:
+    async def show_file(self, request: HttpRequest) -> HttpResponse:
         """A file of the page."""
         path = "/".join(request.segments)
-        return Response(200, self._files[path], {"Content-Type": FILES[path][1], **HEADERS})
+        return HttpResponse(200, self._files[path], {"Content-Type": FILES[path][1], **HEADERS})
 
-    async def show_state(self, request: Request) -> Response:
+    async def show_state(self, request: HttpRequest) -> HttpResponse:
         """What the page shows, as JSON."""
         return json_response(await self._demonstration.state())
 
-    async def change(self, request: Request) -> Response:
+    async def change(self, request: HttpRequest) -> HttpResponse:
         """Do what a button says, and return the new state."""
         asked, demonstration = _body(request), self._demonstration
         match request.segments:
@@ -81,7 +81,7 @@ class Pages:
         return await self.show_state(request)
 
 
-def _body(request: Request) -> CartChange:
+def _body(request: HttpRequest) -> CartChange:
     """The body of a request; raises `HttpError`.
 
     It must be JSON, since pages of other sites cannot send that type.

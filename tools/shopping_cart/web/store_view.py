@@ -25,7 +25,7 @@ class Version(msgspec.Struct, frozen=True):
     items: dict[str, int]
 
 
-class Copy(msgspec.Struct, frozen=True):
+class CartCopy(msgspec.Struct, frozen=True):
     """What one node holds."""
 
     node: str
@@ -43,7 +43,7 @@ class Copy(msgspec.Struct, frozen=True):
 class StoreView:
     """The copies of all nodes, and the versions in them."""
 
-    copies: list[Copy] = field(default_factory=list)
+    copies: list[CartCopy] = field(default_factory=list)
     versions: dict[str, Version] = field(default_factory=dict)
 
     @property
@@ -55,7 +55,7 @@ class StoreView:
 
 async def read_view(shoppers: Iterable[Shopper], authors: Mapping[bytes, str]) -> StoreView:
     """Ask each node for its own copy. ``authors`` has the device that has stored a value."""
-    found: dict[str, Copy] = {}
+    found: dict[str, CartCopy] = {}
     view = StoreView()
 
     async def read_side(shopper: Shopper) -> None:
@@ -66,7 +66,7 @@ async def read_view(shoppers: Iterable[Shopper], authors: Mapping[bytes, str]) -
                 items = carts.decode_cart(sibling.value).contents()
                 author = authors.get(sibling.value, "")
                 view.versions[sibling.dot] = Version(sibling.dot, author, items)
-            found[place.name] = Copy(
+            found[place.name] = CartCopy(
                 place.name,
                 shopper.name,
                 f"http://{place.http}/",

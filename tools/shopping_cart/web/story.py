@@ -9,7 +9,7 @@ Step = Literal["cut", "change", "join", "meet", "merge", "done"]
 both versions, merge them; or nothing."""
 
 
-class Story:
+class GuidedStory:
     """What has happened so far. Moments are seconds of any steady clock."""
 
     def __init__(self) -> None:

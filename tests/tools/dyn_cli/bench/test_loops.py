@@ -10,8 +10,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dyn_cli.bench import loops as loops_module
-from dyn_cli.bench.loops import TOO_MANY, Latencies, Recorder, closed_loop, open_loop
-from dyn_cli.bench.workloads import Kind
+from dyn_cli.bench.loops import (
+    TOO_MANY,
+    OperationLatencies,
+    OperationRecorder,
+    closed_loop,
+    open_loop,
+)
+from dyn_cli.bench.workloads import OperationKind
 from dynamo_py.errors import NodeUnavailable
 
 MOMENTS = st.lists(st.integers(0, 100), max_size=50).map(sorted)
@@ -19,10 +25,10 @@ MOMENTS = st.lists(st.integers(0, 100), max_size=50).map(sorted)
 
 @given(MOMENTS, st.integers(0, 100), st.integers(0, 100))
 def test_only_operations_in_the_window_count(moments, begin, length):
-    recorder = Recorder(float(begin), float(begin + length))
+    recorder = OperationRecorder(float(begin), float(begin + length))
     for place, moment in enumerate(moments):
         if place % 3:
-            recorder.succeeded(Kind.READ, at_s=float(moment), latency_s=1.0)
+            recorder.succeeded(OperationKind.READ, at_s=float(moment), latency_s=1.0)
         else:
             recorder.failed("QuorumNotMet", at_s=float(moment))
     counting = [m for m in enumerate(moments) if begin <= m[1] < begin + length]
@@ -33,10 +39,10 @@ def test_only_operations_in_the_window_count(moments, begin, length):
 
 @given(MOMENTS, st.integers(1, 20))
 def test_a_number_of_operations_ends_the_window(moments, wanted):
-    recorder = Recorder(0.0, operations_max=wanted)
+    recorder = OperationRecorder(0.0, operations_max=wanted)
     for moment in moments:
         assert recorder.is_over(float(moment)) == (recorder.ended == wanted)
-        recorder.succeeded(Kind.READ, at_s=float(moment), latency_s=1.0)
+        recorder.succeeded(OperationKind.READ, at_s=float(moment), latency_s=1.0)
     assert recorder.ended == min(wanted, len(moments))
     if len(moments) >= wanted:
         assert recorder.seconds == moments[wanted - 1]
@@ -45,8 +51,8 @@ def test_a_number_of_operations_ends_the_window(moments, wanted):
 MANY = st.lists(st.integers(0, 5_000) | st.integers(0, 10**13), min_size=1, max_size=200)
 
 
-def latencies_of(values: list[int]) -> Latencies:
-    found = Latencies()
+def latencies_of(values: list[int]) -> OperationLatencies:
+    found = OperationLatencies()
     for value in values:
         found.record(value)
     return found
@@ -71,11 +77,11 @@ def test_latencies_that_are_added_up_equal_those_of_all_operations(some, others)
 
 
 def test_latencies_are_recorded_by_kind():
-    recorder = Recorder(0.0, 10.0)
-    recorder.succeeded(Kind.READ, at_s=1.0, latency_s=0.001)
-    recorder.succeeded(Kind.UPDATE, at_s=2.0, latency_s=0.002)
-    assert recorder.latencies[Kind.READ].highest_ns == 1_000_000
-    assert recorder.latencies[Kind.UPDATE].highest_ns == 2_000_000
+    recorder = OperationRecorder(0.0, 10.0)
+    recorder.succeeded(OperationKind.READ, at_s=1.0, latency_s=0.001)
+    recorder.succeeded(OperationKind.UPDATE, at_s=2.0, latency_s=0.002)
+    assert recorder.latencies[OperationKind.READ].highest_ns == 1_000_000
+    assert recorder.latencies[OperationKind.UPDATE].highest_ns == 2_000_000
 
 
 class FakeWork:
@@ -88,10 +94,10 @@ class FakeWork:
         self.most_in_flight = 0
         self.workers: set[int] = set()
 
-    def draw(self) -> Kind:
-        return Kind.READ
+    def draw(self) -> OperationKind:
+        return OperationKind.READ
 
-    async def carry_out(self, kind: Kind, worker: int) -> None:
+    async def carry_out(self, kind: OperationKind, worker: int) -> None:
         number = self.begun
         self.begun += 1
         self.workers.add(worker)
@@ -103,9 +109,9 @@ class FakeWork:
             self.in_flight -= 1
 
 
-def window(seconds: float, *, warm_up_s: float = 0.0) -> Recorder:
+def window(seconds: float, *, warm_up_s: float = 0.0) -> OperationRecorder:
     begin_s = trio.current_time() + warm_up_s
-    return Recorder(begin_s, begin_s + seconds)
+    return OperationRecorder(begin_s, begin_s + seconds)
 
 
 async def a_second(number: int) -> None:
@@ -120,12 +126,12 @@ async def test_a_closed_loop_keeps_its_number_of_operations_in_flight(autojump_c
     assert work.workers == {0, 1, 2, 3}
     # Those that ended at 5, 6, … 15 s; one that ends after 15.5 s does not count.
     assert recorder.operations == 4 * 11
-    assert recorder.latencies[Kind.READ].highest_ns == 10**9
+    assert recorder.latencies[OperationKind.READ].highest_ns == 10**9
 
 
 async def test_a_closed_loop_ends_after_a_number_of_operations(autojump_clock):
     work = FakeWork(a_second)
-    recorder = Recorder(trio.current_time(), operations_max=10)
+    recorder = OperationRecorder(trio.current_time(), operations_max=10)
     await closed_loop(work, recorder, in_flight=4)
     assert recorder.operations == 10
     assert recorder.seconds == pytest.approx(3)
@@ -170,7 +176,7 @@ async def test_a_stall_is_part_of_the_latency_of_every_operation_that_it_delays(
     recorder = window(9.5)
     await open_loop(FakeWork(stalls), recorder, per_second=1)
     assert recorder.operations == 10
-    latencies = recorder.latencies[Kind.READ]
+    latencies = recorder.latencies[OperationKind.READ]
     assert latencies.highest_ns == pytest.approx(4e9)
     # Due at 5, 6, 7 and 8 s, answered at 9.
     assert latencies.sum_ns == pytest.approx((4 + 3 + 2 + 1) * 1e9)

@@ -6,26 +6,26 @@ import random
 
 import pytest
 
-from dyn_cli.bench.plans import Plan
+from dyn_cli.bench.plans import LoadPlan
 from dyn_cli.bench.records import Inserted
 from dyn_cli.bench.workloads import WORKLOADS, Choice
 
 
 def test_each_workload_has_its_default_choice_unless_one_is_given():
-    put, mixed = Plan(workload=WORKLOADS["put"]), Plan(workload=WORKLOADS["a"])
+    put, mixed = LoadPlan(workload=WORKLOADS["put"]), LoadPlan(workload=WORKLOADS["a"])
     assert (put.chosen_by, put.may_overlap) == (Choice.UNIFORM, False)
     assert (mixed.chosen_by, mixed.may_overlap) == (Choice.ZIPF, True)
-    given = Plan(workload=WORKLOADS["put"], choice=Choice.ZIPF, overlaps=False)
+    given = LoadPlan(workload=WORKLOADS["put"], choice=Choice.ZIPF, overlaps=False)
     assert (given.chosen_by, given.may_overlap) == (Choice.ZIPF, False)
 
 
 def test_each_value_size_has_its_own_bucket():
-    assert Plan(workload=WORKLOADS["put"], value_bytes=1024).bucket_name == "bench-1024"
+    assert LoadPlan(workload=WORKLOADS["put"], value_bytes=1024).bucket_name == "bench-1024"
 
 
 def test_separate_gives_each_request_in_flight_a_client():
-    assert Plan(workload=WORKLOADS["put"]).clients == 1
-    assert Plan(workload=WORKLOADS["put"], is_separate=True).clients == 64
+    assert LoadPlan(workload=WORKLOADS["put"]).clients == 1
+    assert LoadPlan(workload=WORKLOADS["put"], is_separate=True).clients == 64
 
 
 @pytest.mark.parametrize(
@@ -33,7 +33,7 @@ def test_separate_gives_each_request_in_flight_a_client():
     [(Choice.UNIFORM, None), (Choice.ZIPF, None), (Choice.LATEST, None), (Choice.UNIFORM, 30)],
 )
 def test_every_chosen_record_is_prepared(choice, sample):
-    plan = Plan(workload=WORKLOADS["put"], records=1_000, choice=choice, sample=sample)
+    plan = LoadPlan(workload=WORKLOADS["put"], records=1_000, choice=choice, sample=sample)
     prepared = plan.prepared_numbers()
     assert len(prepared) == (sample or 1_000)
     choose = plan.chooser(Inserted(1_000), random.Random(1))

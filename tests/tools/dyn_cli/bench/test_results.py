@@ -10,13 +10,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dyn_cli.bench.loops import Latencies
+from dyn_cli.bench.loops import OperationLatencies
 from dyn_cli.bench.results import (
     COLUMNS,
     Latency,
-    Machine,
+    MeasuringMachine,
+    ResultRow,
     Results,
-    Row,
     ServerCost,
     by_measurement,
     cells,
@@ -30,7 +30,7 @@ from dyn_cli.bench.results import (
 
 def latency() -> Latency:
     """From 1 to 1000 ms, each once."""
-    found = Latencies()
+    found = OperationLatencies()
     for number in range(1, 1_001):
         found.record(number * 1_000_000)
     return latency_of(found)
@@ -39,9 +39,9 @@ def latency() -> Latency:
 LATENCY = latency()
 
 
-def row(**changes) -> Row:
+def row(**changes) -> ResultRow:
     """An invented measurement, with these fields changed."""
-    measured = Row(
+    measured = ResultRow(
         target="dynamo-py",
         workload="put",
         choice="uniform",
@@ -79,7 +79,7 @@ def test_the_document_has_all_rows(tmp_path):
     assert document["rows"][0]["latency"]["percentiles_ms"]["99"] == pytest.approx(990, rel=0.001)
 
 
-@pytest.mark.parametrize("struct", [Results, Machine, Row, Latency, ServerCost])
+@pytest.mark.parametrize("struct", [Results, MeasuringMachine, ResultRow, Latency, ServerCost])
 def test_the_documentation_names_each_field(struct):
     text = (Path(__file__).parents[4] / "docs" / "PERFORMANCE.md").read_text(encoding="utf-8")
     assert [name for name in struct.__struct_fields__ if f'"{name}"' not in text] == []
@@ -88,7 +88,7 @@ def test_the_documentation_names_each_field(struct):
 # --- the table ------------------------------------------------------------------------------
 
 
-def cells_of(*turns: Row) -> dict[str, str]:
+def cells_of(*turns: ResultRow) -> dict[str, str]:
     return dict(zip(COLUMNS, cells(turns), strict=True))
 
 

@@ -14,7 +14,7 @@ from dyn_cli.bench.workloads import (
     THETA,
     WORKLOADS,
     Choice,
-    Kind,
+    OperationKind,
     Zipfian,
     fnv_64,
     latest,
@@ -47,11 +47,13 @@ def test_operations_are_drawn_with_the_shares_of_the_workload(workload):
     assert sum(shares.values()) == pytest.approx(1)
     assert set(seen) == set(shares)
     assert all(is_near(seen[kind], share) for kind, share in shares.items())
-    assert all(workload.has(kind) == (kind in shares) for kind in Kind)
+    assert all(workload.has(kind) == (kind in shares) for kind in OperationKind)
 
 
 def test_the_core_workloads_have_the_read_shares_of_ycsb():
-    read_first = {name: dict(each.shares).get(Kind.READ, 0) for name, each in WORKLOADS.items()}
+    read_first = {
+        name: dict(each.shares).get(OperationKind.READ, 0) for name, each in WORKLOADS.items()
+    }
     wanted = {"a": 0.5, "b": 0.95, "c": 1.0, "d": 0.95, "e": 0, "f": 0.5, "put": 0, "get": 1.0}
     assert read_first == wanted
     assert WORKLOADS["d"].choice is Choice.LATEST

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from dyn_cli.failures import Status
+from dyn_cli.failures import ExitStatus
 
 KEYS = {f"key {number}": os.urandom(500) for number in range(2000)}
 
@@ -38,7 +38,7 @@ def test_a_folder_with_other_files_or_a_finished_backup_stays_as_it_is(backup, d
     for folder in (other, backup):
         before = files_of(folder)
         ran = dyn_cli("backup", folder, "--bucket", "carts")
-        assert ran.status == Status.REFUSED
+        assert ran.status == ExitStatus.REFUSED
         assert "name" in ran.err
         assert files_of(folder) == before
 
@@ -50,7 +50,7 @@ def test_a_damaged_file_is_named_and_the_rest_restored_if_that_is_wanted(backup,
     damaged.write_bytes(content[:100] + b"X" + content[101:])
     for command in (("backup", "--check", backup), ("restore", backup)):
         ran = dyn_cli(*command)
-        assert ran.status in (Status.ANSWER_IS_NO, Status.REFUSED)
+        assert ran.status in (ExitStatus.ANSWER_IS_NO, ExitStatus.REFUSED)
         assert f"{damaged.name} is damaged" in ran.out + ran.err
         assert "keys of carts" in ran.out + ran.err
     assert not values(store)
@@ -69,7 +69,7 @@ def test_a_damaged_manifest_and_a_newer_format_are_named(backup, dyn_cli):
     manifest.write_text(manifest.read_text().replace('"keys"', '"kegs"'))
     ran = dyn_cli("restore", backup)
     assert (ran.status, ran.err) == (
-        Status.REFUSED,
+        ExitStatus.REFUSED,
         "dyn-cli: manifest.json is damaged: its checksum does not match\n",
     )
 
@@ -82,10 +82,10 @@ def test_a_disk_that_is_full_is_named_and_the_same_command_goes_on(dyn_cli, stor
         ran = dyn_cli("backup", "monday", "--bucket", "carts")
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
-    assert ran.status == Status.INPUT_OUTPUT
+    assert ran.status == ExitStatus.INPUT_OUTPUT
     assert "monday cannot be written" in ran.err
     assert "give the command again" in ran.err
-    assert dyn_cli("backup", "--check", "monday").status == Status.REFUSED
+    assert dyn_cli("backup", "--check", "monday").status == ExitStatus.REFUSED
     ran = dyn_cli("backup", "monday", "--bucket", "carts", "--json")
     assert ran.document["buckets"] == {"carts": len(KEYS)}
 
@@ -94,11 +94,13 @@ def test_existing_keys_are_counted_and_nothing_is_replaced_unasked(backup, dyn_c
     store.bucket("carts").overwrite("key 1", b"later")
     store.bucket("carts").overwrite("new", b"later")
     ran = dyn_cli("restore", backup)
-    assert ran.status == Status.REFUSED
+    assert ran.status == ExitStatus.REFUSED
     assert "add --merge or --replace" in ran.err
     lines = {line.split("  ")[0]: line.split()[-4:] for line in ran.err.splitlines()}
     assert "1" in lines["written later"] + lines["not in the backup"]
-    assert dyn_cli("restore", backup, "--replace").status == Status.USAGE  # Nobody can be asked.
+    assert (
+        dyn_cli("restore", backup, "--replace").status == ExitStatus.USAGE
+    )  # Nobody can be asked.
     assert values(store)["new"] == b"later"
     assert dyn_cli("restore", backup, "--merge").status == 0
     assert values(store) == KEYS | {"key 1": b"later", "new": b"later"}
@@ -118,7 +120,7 @@ def test_replace_deletes_only_what_the_backup_was_asked_for(dyn_cli, store):
         assert sorted(people.scan()) == ["ann/1", "bob/1", "bob/2"]
         assert sorted(pets.scan()) == ["ann/1", "bob/1"]
     ran = dyn_cli("restore", "monday", "--replace", "--force", "--prefix", "bob")
-    assert ran.status == Status.REFUSED
+    assert ran.status == ExitStatus.REFUSED
     assert "only keys of people that begin with ann" in ran.err
 
 
@@ -152,12 +154,12 @@ def test_locks_are_neither_saved_nor_broken(dyn_cli, store):
 def test_nothing_found_is_no_success(backup, dyn_cli):
     for where in (("--bucket=crats",), ("--prefix=kye",), ("--bucket=carts", "--prefix=kye")):
         ran = dyn_cli("backup", f"of{''.join(where)}", *where)
-        assert ran.status == Status.ANSWER_IS_NO
+        assert ran.status == ExitStatus.ANSWER_IS_NO
         assert "no keys" in ran.err
         ran = dyn_cli("restore", backup, *where)
-        assert ran.status in (Status.ANSWER_IS_NO, Status.REFUSED)
+        assert ran.status in (ExitStatus.ANSWER_IS_NO, ExitStatus.REFUSED)
         assert "this backup has no keys" in ran.err
-    assert dyn_cli("backup", "--check", backup, "--bucket", "crats").status == Status.USAGE
+    assert dyn_cli("backup", "--check", backup, "--bucket", "crats").status == ExitStatus.USAGE
 
 
 def test_a_file_is_no_place_for_a_backup(dyn_cli):
@@ -165,6 +167,6 @@ def test_a_file_is_no_place_for_a_backup(dyn_cli):
     for command in (("backup",), ("backup", "--check"), ("restore",)):
         ran = dyn_cli(*command, "monday")
         assert (ran.status, ran.err) == (
-            Status.REFUSED,
+            ExitStatus.REFUSED,
             "dyn-cli: monday is a file: a backup is a folder\n",
         )

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from dyn_cli.failures import Status
+from dyn_cli.failures import ExitStatus
 
 ROWS = 20_000
 
@@ -43,7 +43,7 @@ def test_a_killed_import_goes_on_and_stores_nothing_twice(numbers, dyn_cli, stor
     noted = Path("numbers.jsonl.importing")
     kill_once_there(noted, *map(str, command))
     ran = dyn_cli(*command, "--json")
-    assert ran.status == Status.ANSWER_IS_NO
+    assert ran.status == ExitStatus.ANSWER_IS_NO
     assert (ran.document["stored"], ran.document["rejected"]) == (ROWS - 1, 1)
     assert not noted.exists()
     (rejected,) = map(json.loads, Path("numbers.jsonl.rejected").read_text().splitlines())
@@ -73,7 +73,7 @@ def test_an_export_that_found_no_room_goes_on_once_there_is(name, dyn_cli, store
         ran = dyn_cli("export", name, "--bucket", "random")
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
-    assert ran.status == Status.INPUT_OUTPUT
+    assert ran.status == ExitStatus.INPUT_OUTPUT
     assert "give the command again" in ran.err
     assert not Path(name).exists()
     ran = dyn_cli("export", name, "--bucket", "random", "--json")
@@ -89,7 +89,7 @@ def test_export_writes_over_no_file_unless_it_is_told_to(dyn_cli, store):
     store.bucket("one").overwrite("a", b"apples")
     Path("one.jsonl").write_text("mine")
     ran = dyn_cli("export", "one.jsonl", "--bucket", "one")
-    assert ran.status == Status.REFUSED
+    assert ran.status == ExitStatus.REFUSED
     assert "--force" in ran.err
     assert Path("one.jsonl").read_text() == "mine"
     assert dyn_cli("export", "one.jsonl", "--bucket", "one", "--force").status == 0
@@ -100,7 +100,7 @@ def test_values_that_the_bucket_could_not_read_are_rejected(dyn_cli, store):
     store.admin.set_bucket("strict", codec="json")
     Path("mixed.jsonl").write_text('{"key": "a", "text": "apples"}\n{"key": "b", "value": [1]}\n')
     ran = dyn_cli("import", "mixed.jsonl", "--bucket", "strict")
-    assert (ran.status, ran.out) == (Status.ANSWER_IS_NO, "1 line stored\n")
+    assert (ran.status, ran.out) == (ExitStatus.ANSWER_IS_NO, "1 line stored\n")
     assert "line 1: the bucket holds JSON, which this value is not" in ran.err
     assert store.bucket("strict").get("b").one() == [1]
 
@@ -108,7 +108,7 @@ def test_values_that_the_bucket_could_not_read_are_rejected(dyn_cli, store):
 @pytest.mark.parametrize("text", ["id,name\n", "id,name\n,Ann\n"])
 def test_no_row_stored_is_no_success(text, dyn_cli):
     Path("none.csv").write_text(text)
-    assert dyn_cli("import", "none.csv", "--key", "id").status == Status.ANSWER_IS_NO
+    assert dyn_cli("import", "none.csv", "--key", "id").status == ExitStatus.ANSWER_IS_NO
 
 
 def test_what_is_no_file_is_refused_in_one_line(dyn_cli, tmp_path):
@@ -117,12 +117,12 @@ def test_what_is_no_file_is_refused_in_one_line(dyn_cli, tmp_path):
     for name in ("folder", ".", "pipe", "-"):
         for command in (("import", "--key=id"), ("export", "--force", "--format=csv")):
             ran = dyn_cli(*command, name)
-            assert ran.status == Status.REFUSED
+            assert ran.status == ExitStatus.REFUSED
             assert ran.err.startswith(f"dyn-cli: {name} is ")
             assert ran.err.count("\n") == 1
     ran = dyn_cli("import", "missing.csv")
     assert (ran.status, ran.err) == (
-        Status.INPUT_OUTPUT,
+        ExitStatus.INPUT_OUTPUT,
         "dyn-cli: missing.csv: No such file or directory\n",
     )
 
@@ -137,7 +137,7 @@ def test_an_empty_name_of_a_bucket_is_none(dyn_cli):
         ("export", "out.csv", "--bucket="),
     ):
         ran = dyn_cli(*command)
-        assert ran.status == Status.USAGE
+        assert ran.status == ExitStatus.USAGE
         assert "a bucket's name is text, and not empty" in ran.err
 
 

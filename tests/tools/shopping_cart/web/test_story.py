@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from shopping_cart.web.story import Story
+from shopping_cart.web.story import GuidedStory
 
 
 def test_the_visitor_is_led_from_the_cut_to_one_merged_version():
-    story = Story()
+    story = GuidedStory()
     assert story.look(0, versions=1, are_equal=True) == "cut"
     story.cut()
     assert story.look(1, versions=1, are_equal=True) == "change"
@@ -22,7 +22,7 @@ def test_the_visitor_is_led_from_the_cut_to_one_merged_version():
 
 
 def test_with_one_changed_cart_there_is_nothing_to_merge_and_the_first_step_comes_again():
-    story = Story()
+    story = GuidedStory()
     story.cut()
     story.change("phone")
     story.join(0)
@@ -31,7 +31,7 @@ def test_with_one_changed_cart_there_is_nothing_to_merge_and_the_first_step_come
 
 
 def test_changes_while_the_network_is_whole_do_not_count():
-    story = Story()
+    story = GuidedStory()
     story.change("phone")
     story.change("laptop")
     assert story.look(0, versions=1, are_equal=True) == "cut"
