@@ -75,7 +75,7 @@ async def shake_hands(connected: socket.socket, handshake: Handshake) -> Incomin
     loop = asyncio.get_running_loop()
     try:
         async with asyncio.timeout(HANDSHAKE_S):
-            await loop.sock_sendall(connected, handshake.begin())
+            await loop.sock_sendall(connected, handshake.first_bytes())
             while not handshake.is_over:
                 data = await loop.sock_recv(connected, HANDSHAKE_BYTES_MAX)
                 if answer := handshake.receive(data):

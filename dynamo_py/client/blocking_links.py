@@ -288,7 +288,7 @@ class Pool:
         ):
             return self.dial(address, wait_s, ends_s=self.monotonic() + wait_s)
         if not (destination.is_dialing or destination.pause_s):
-            destination.begin()  # First: the thread may have ended when this goes on.
+            destination.start_attempt()  # First: the thread may have ended when this goes on.
             if not in_background(partial(self._redial, address)):
                 destination.is_dialing = False
         raise no_connection(address, destination.reason or "connecting")
@@ -339,7 +339,7 @@ class Pool:
         A name server that is slow takes no time from ``wait_s``, but all ends at ``ends_s``.
         """
         destination = self._destination(address)
-        destination.begin()
+        destination.start_attempt()
         try:
             look_up_s = min(LOOK_UP_S, ends_s - self.monotonic())
             found = self._look_up(address, look_up_s, self.monotonic)

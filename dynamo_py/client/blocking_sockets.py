@@ -81,7 +81,7 @@ def shake_hands(
         return connected
 
     try:
-        limited().sendall(handshake.begin())
+        limited().sendall(handshake.first_bytes())
         while not handshake.is_over:
             if answer := handshake.receive(limited().recv(HANDSHAKE_BYTES_MAX)):
                 limited().sendall(answer)

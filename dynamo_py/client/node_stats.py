@@ -24,9 +24,9 @@ class LockedLatencies(Latencies[str]):
         super().__init__()
         self._lock = threading.RLock()
 
-    def begin(self, name: str, now: float) -> None:
+    def sent(self, name: str, now: float) -> None:
         with self._lock:
-            super().begin(name, now)
+            super().sent(name, now)
 
     def end(self, name: str, began: float, now: float, *, is_answered: bool) -> None:
         with self._lock:

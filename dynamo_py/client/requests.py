@@ -532,7 +532,7 @@ class RemoteRequests:
             measured.end(address, now, self.monotonic(), is_answered=is_answered)
             on_reply(reply)
 
-        measured.begin(address, now)
+        measured.sent(address, now)
         self._links.request(address, message, wait_s=wait_s, on_reply=measure)
 
     def _order(

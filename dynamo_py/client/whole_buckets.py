@@ -6,7 +6,7 @@ leaves nothing behind that would go on.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 import msgspec
@@ -173,23 +173,8 @@ async def delete_keys(
                 until=until,
             )
             page = await ask_for(requests, message, timeout_s=timeout_s)
-            if len(page.contexts) != len(page.keys):
-                raise WrongState("a node of release 0.1 cannot help with this: upgrade it first")
-            progress.keys += page.deleted
-            seen = (
-                each for each in zip(page.keys, page.contexts, strict=True) if is_wanted(each[0])
-            )
-
-            async def delete_in_turn(seen: Iterator[tuple[bytes, bytes]] = seen) -> None:
-                for key, context in seen:
-                    with suppress(ConditionFailed):  # Somebody has written it since.
-                        await _delete(requests, key, context, timeout_s)
-                        progress.keys += 1
-
-            # They are strong or of several buckets, the node is of release 0.2 or no primary, or it
-            # reached too few.
-            if page.keys:
-                await requests.in_parallel(delete_in_turn, min(DELETES_AT_ONCE, len(page.keys)))
+            deleted = page.deleted + await _delete_rest(requests, page, is_wanted, timeout_s)
+            progress.keys += deleted
             if not page.degraded:
                 waits_until_s = requests.monotonic() + timeout_s
             elif not doubtful and requests.monotonic() < waits_until_s:
@@ -210,10 +195,31 @@ async def delete_keys(
     return deleted
 
 
-async def _delete(requests: Requests, key: bytes, context: bytes, timeout_s: float) -> None:
-    quorum = wire.Quorum() if is_strong(key) else MAJORITY
-    message = wire.Put(key, None, context, requests.write_id(), 0, quorum, requests.ring_digest)
-    await ask_for(requests, message, timeout_s=timeout_s)
+async def _delete_rest(
+    requests: Requests, page: wire.ScanPage, is_wanted: Callable[[bytes], bool], timeout_s: float
+) -> int:
+    """Delete the keys that a node has left of a page, one by one; returns how many.
+
+    They are strong or of several buckets, the node is of release 0.2 or no primary, or it reached
+    too few.
+    """
+    if len(page.contexts) != len(page.keys):
+        raise WrongState("a node of release 0.1 cannot help with this: upgrade it first")
+    seen = (each for each in zip(page.keys, page.contexts, strict=True) if is_wanted(each[0]))
+    deleted = 0
+
+    async def delete_in_turn() -> None:
+        nonlocal deleted
+        for key, context in seen:
+            quorum = wire.Quorum() if is_strong(key) else MAJORITY
+            put = wire.Put(key, None, context, requests.write_id(), 0, quorum, requests.ring_digest)
+            with suppress(ConditionFailed):  # Somebody has written it since.
+                await ask_for(requests, put, timeout_s=timeout_s)
+                deleted += 1
+
+    if page.keys:
+        await requests.in_parallel(delete_in_turn, min(DELETES_AT_ONCE, len(page.keys)))
+    return deleted
 
 
 async def in_all_partitions(

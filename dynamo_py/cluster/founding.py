@@ -139,7 +139,7 @@ def _found(
     """Found a cluster, of which this node owns everything."""
     voting_copies = VotingCopies(store, config.partitions)
     for partition in range(config.partitions):
-        voting_copies.begin(partition, ())
+        voting_copies.hold(partition, ())
     cluster_id = random_.getrandbits(128).to_bytes(16, "big")
     directory = Path(config.data_dir).absolute()
     log.info(

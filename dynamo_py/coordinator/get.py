@@ -330,7 +330,7 @@ class GetGroup(Group):
     def _ask_measured(self, node: bytes, on_reply: OnReply) -> None:
         """Ask ``node``, and note how long it takes."""
         began = self._monotonic()
-        self._hedging.latencies.begin(node, began)
+        self._hedging.latencies.sent(node, began)
 
         def measured(reply: Message | DynamoError) -> None:
             is_answered = not isinstance(reply, DynamoError)

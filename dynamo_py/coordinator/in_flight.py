@@ -41,7 +41,7 @@ class InFlight:
 
     # --- work ---------------------------------------------------------------------------------
 
-    def begin(self, partition: int | None) -> int:
+    def register(self, partition: int | None) -> int:
         """A ticket for work on ``partition``, or on any (None). O(1): every request calls it."""
         ticket = self._next = self._next + 1
         self._open[ticket] = partition
@@ -64,7 +64,7 @@ class InFlight:
     @contextmanager
     def work_on(self, partition: int) -> Iterator[None]:
         """Hold a ticket for ``partition`` while the body runs."""
-        ticket = self.begin(partition)
+        ticket = self.register(partition)
         try:
             yield
         finally:

@@ -110,9 +110,9 @@ class Peers:
         ticket = None
         if isinstance(message, ReplicaPuts):
             put, *others = message.puts
-            ticket = self.in_flight.begin(None if others else put.partition)
+            ticket = self.in_flight.register(None if others else put.partition)
         elif isinstance(message, HandOff):
-            ticket = self.in_flight.begin(message.partition)
+            ticket = self.in_flight.register(message.partition)
         asked = _Asked(view.address_of(node), message, wait_s, node, on_reply, ticket)
         self._request(asked, is_repeated=False)
 

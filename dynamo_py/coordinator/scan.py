@@ -113,7 +113,7 @@ class _Pages:
             if node == self._view.me:
                 self._phases.send_now()
             began = self._monotonic()
-            self._latencies.begin(node, began)
+            self._latencies.sent(node, began)
             on_reply = partial(self._on_reply, node, began)
             self._peers.ask(self._view, node, self._message, wait_s=self._wait_s, on_reply=on_reply)
 

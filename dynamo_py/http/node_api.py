@@ -81,7 +81,7 @@ class NodeApi(Protocol):
         """The cluster as this node sees it, with the stats that each member reports."""
         ...
 
-    def begin(
+    def take_request(
         self, message: Message, *, timeout_s: float, user: str | None, on_reply: OnReply
     ) -> None:
         """Carry out a request of ``user``, as if it had come from a native client.

@@ -120,7 +120,7 @@ class Resource:
         """
         reply = AwaitedReply()
         wait_s = timeout_s_of(request.query) if timeout_s is None else timeout_s
-        self.node.begin(message, timeout_s=wait_s, user=request.user, on_reply=reply)
+        self.node.take_request(message, timeout_s=wait_s, user=request.user, on_reply=reply)
         return expected(kind, await reply.wait(), message)
 
     async def get(self, request: HttpRequest, key: bytes) -> Fetched:

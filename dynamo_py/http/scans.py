@@ -51,7 +51,7 @@ class _Asking:
 
     async def ask(self, message: Message, *, timeout_s: float) -> Message:
         reply = AwaitedReply()
-        self._node.begin(message, timeout_s=self._wait_s, user=self._user, on_reply=reply)
+        self._node.take_request(message, timeout_s=self._wait_s, user=self._user, on_reply=reply)
         return await reply.wait()
 
     async def in_parallel(self, task: Task, count: int) -> None:

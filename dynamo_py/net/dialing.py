@@ -6,7 +6,7 @@ random generator are passed in.
 
 An address, a `Dialer`, is in one of three states:
 
-                    begin               made
+                start_attempt           made
          pausing ──────────▶ dialing ──────────▶ linked
           ▲   ▲                 │                   │
           │   └──── failed ─────┘                   │
@@ -81,7 +81,7 @@ class Dialer:
 
     # --- what has happened -----------------------------------------------------------------------
 
-    def begin(self) -> None:
+    def start_attempt(self) -> None:
         """An attempt begins: the places of the address are looked up, then dialed."""
         self._began_s = self._monotonic()
         self.is_dialing = self._is_looking_up = True

@@ -57,8 +57,8 @@ def hello_frame(hello: Hello, now_s: float) -> bytes:
 class Handshake:
     """The connecting side's handshake, without I/O.
 
-    Send what `begin` returns. Then give `receive` what arrives, and send what it returns, until
-    `is_over`. `incoming` says how to go on.
+    Send what `first_bytes` returns. Then give `receive` what arrives, and send what it returns,
+    until `is_over`. `incoming` says how to go on.
     """
 
     def __init__(
@@ -86,7 +86,7 @@ class Handshake:
         self._is_encrypted = False
         self._result: Incoming | DynamoError | None = None
 
-    def begin(self) -> bytes:
+    def first_bytes(self) -> bytes:
         """What to send first."""
         return self._hello_frame() if self.session is None else self._advance(self.session, b"")
 
@@ -158,7 +158,7 @@ async def shake_hands(connection: Connection, handshake: Handshake) -> Incoming:
     """Do the handshake of the connecting side; returns and raises as `Handshake.incoming`."""
     import trio  # Here, since the clients for threads and for asyncio go without it.
 
-    await connection.send_all(handshake.begin())
+    await connection.send_all(handshake.first_bytes())
     with trio.move_on_after(HANDSHAKE_S):
         while not handshake.is_over:
             if more := handshake.receive(await connection.receive_some(HANDSHAKE_BYTES_MAX)):

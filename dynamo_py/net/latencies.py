@@ -103,7 +103,7 @@ class Latencies(Generic[Name]):
 
     # --- measuring -----------------------------------------------------------------------------
 
-    def begin(self, name: Name, now: float) -> None:
+    def sent(self, name: Name, now: float) -> None:
         """Note that a request is sent to ``name``. `end` must follow."""
         peer = self._peers.get(name) or self._add(name)
         if not peer.in_flight:

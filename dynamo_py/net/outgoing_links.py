@@ -219,7 +219,7 @@ class OutgoingLinks(Generic[L]):
     def _dial_now(self, destination: Destination[L]) -> None:
         if not destination.is_given_up:
             destination.cancel()
-            destination.begin()
+            destination.start_attempt()
             destination.cancel = self._start(partial(self._keep_connected, destination))
 
     def _drop(self, destination: Destination[L], reason: str) -> None:
@@ -238,7 +238,7 @@ class OutgoingLinks(Generic[L]):
         while True:
             if not destination.is_dialing:
                 await self._wait(self._event(), destination.pause_s)
-                destination.begin()
+                destination.start_attempt()
             try:
                 link, place = await self._dial(destination)
             except DynamoError as error:

@@ -329,12 +329,12 @@ class Node:
         """The cluster as this node sees it, with the stats that each member reports."""
         return await self.handlers.administration.status()
 
-    def begin(
+    def take_request(
         self, message: Message, *, timeout_s: float, user: str | None, on_reply: OnReply
     ) -> None:
         """Carry out a request of ``user`` that came in over HTTP, like one of a native client."""
         if self.has_cluster:
-            self.requests.begin(message, timeout_s=timeout_s, user=user, on_reply=on_reply)
+            self.requests.take_request(message, timeout_s=timeout_s, user=user, on_reply=on_reply)
         else:
             on_reply(NodeUnavailable(self.why_not_serving(), outcome="not_applied"))
 

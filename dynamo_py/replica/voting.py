@@ -73,7 +73,7 @@ class VotingCopies:
         """Let the copies vote again that have no sources left."""
         self.is_suspended = False
 
-    def begin(self, partition: int, sources: Iterable[bytes]) -> None:
+    def hold(self, partition: int, sources: Iterable[bytes]) -> None:
         """Hold a copy of ``partition`` that may vote once `done` was called for all ``sources``."""
         self._missing[partition] = tuple(sorted(set(sources)))
         self._store_or_skip(_row(partition, self._missing[partition]))
@@ -87,7 +87,7 @@ class VotingCopies:
         remaining = tuple(s for s in before if s != source)
 
         def note(error: StorageError | None) -> None:
-            # `begin` may have been called again meanwhile: then the exchange does not count.
+            # `hold` may have been called again meanwhile: then the exchange does not count.
             if error is None and self._missing.get(partition) is before:
                 self._missing[partition] = remaining
             on_commit(error)

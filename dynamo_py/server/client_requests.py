@@ -341,7 +341,7 @@ class ClientRequests:
             self._activity.note_error(error)
             raise
 
-    def begin(
+    def take_request(
         self, message: Message, *, timeout_s: float, user: str | None, on_reply: OnReply
     ) -> None:
         """Take a client's request that came without a link, over HTTP.
@@ -422,7 +422,7 @@ class ClientRequests:
     def _start(self, job: _Job) -> None:
         """Add ``job`` to a batch if it can go with others; else give it a task."""
         self._count += 1
-        job.ticket = self._in_flight.begin(None)
+        job.ticket = self._in_flight.register(None)
         job.began_s = self._monotonic()
         job.deadline = job.began_s + job.wait_s
         if self._is_serving():

@@ -76,7 +76,7 @@ class Checkpoints:
         """Set once a commit waits for the next step."""
         self.count = 0
         """Checkpoints that were completed."""
-        self.begin()  # What an earlier process has left need not wait once more.
+        self.start_now()  # What an earlier process has left need not wait once more.
 
     def note(self) -> None:
         """Note that something may have been added to the log."""
@@ -86,7 +86,7 @@ class Checkpoints:
             if log_bytes >= CHECKPOINT_LOG_BYTES:
                 self._is_long.set()
 
-    def begin(self) -> None:
+    def start_now(self) -> None:
         """Begin the next checkpoint at once, if the log is not empty."""
         self.note()
         if self._engine.log_bytes:

@@ -113,7 +113,7 @@ class Committer(VisibleRows):
         self.disk = DiskHealth(
             engine,
             is_delete=is_delete,
-            begin_checkpoint=self._checkpoints.begin,
+            begin_checkpoint=self._checkpoints.start_now,
             now=trio.current_time,
         )
         self._closed: StorageError | None = None
@@ -211,7 +211,7 @@ class Committer(VisibleRows):
             self._for_thread = partial(_apply, engine, changes, is_synced), end
             self._wake_run()
         else:  # A thread would have to wait for the interpreter, which the event loop holds.
-            engine.begin(changes, sync_file, end)
+            engine.begin_commit(changes, sync_file, end)
 
     def _is_sync_needed(self, batch: PendingBatch) -> bool:
         """Whether the engine is to sync the batch, which it does by itself with `commit`."""
@@ -369,7 +369,7 @@ class Committer(VisibleRows):
         self._bytes_max = SHORT_BYTES_MAX if is_short else PENDING_BYTES_MAX
         if is_short:
             self._cache = RowCache()
-            self._checkpoints.begin()
+            self._checkpoints.start_now()
 
     def number_batches(self, row_of: Callable[[int], RowChange]) -> None:
         """Store with each further batch what ``row_of`` returns for the batch's number."""

@@ -225,11 +225,11 @@ class LoggedEngine:
     def apply(self, batch: Sequence[RowChange]) -> None:
         if batch:
             outcomes: list[StorageError | None] = []
-            self.begin(batch, _sync_here, outcomes.append)
+            self.begin_commit(batch, _sync_here, outcomes.append)
             if outcomes[0] is not None:
                 raise outcomes[0]
 
-    def begin(
+    def begin_commit(
         self,
         batch: Sequence[RowChange],
         sync: SyncFile,

@@ -406,7 +406,7 @@ def found_slow(requests: TrioRequests, address: str, message) -> None:
     """Let requests like ``message`` have taken very long at ``address``."""
     measured, now = requests._router.measured(message), requests.monotonic()
     assert measured is not None
-    measured.begin(address, now - 5 * SLOW_S)
+    measured.sent(address, now - 5 * SLOW_S)
     measured.end(address, now - 5 * SLOW_S, now, is_answered=True)
 
 

@@ -208,7 +208,7 @@ def routed(took_s: dict[int, float], *, nodes: int = 4, down: tuple[int, ...] = 
     measured = router.measured(GET)
     assert measured is not None
     for i, its_s in took_s.items():
-        measured.begin(address(i), 1.0 - its_s)
+        measured.sent(address(i), 1.0 - its_s)
         measured.end(address(i), 1.0 - its_s, 1.0, is_answered=True)
     return router
 
@@ -254,7 +254,7 @@ def test_a_busy_node_is_passed_over_for_a_less_busy_primary():
     for _ in range(3 * IN_FLIGHT_MAX + 3):
         order = router.order(0, 1.0, measured)
         assert sorted(order) == [address(i) for i in range(4)]
-        measured.begin(order[0], 1.0)
+        measured.sent(order[0], 1.0)
         seen.append(order[0])
     # The fourth node is no primary. Where all have enough, each gets its share of the rest.
     assert Counter(seen) == {address(i): IN_FLIGHT_MAX + 1 for i in range(3)}
@@ -293,7 +293,7 @@ def test_copies_are_compared_of_two_quick_primaries_while_no_other_get_is_in_fli
     router = routed({})
     router.failed(second, 1.0)
     assert router.copies(partition, 1.0) == [first, third]
-    router._stats.gets.begin(first, 1.0)
+    router._stats.gets.sent(first, 1.0)
     assert router.copies(partition, 1.0) == []
 
 
@@ -303,13 +303,13 @@ def test_after_a_pause_three_copies_are_compared_though_one_get_is_not_answered(
     router.note_pause(1.0)
     assert router.copies(0, 1.0) == everybody
     assert router.copies(0, 1.0, may_hedge=False) == everybody[:2]
-    router._stats.gets.begin(address(0), 1.0)
+    router._stats.gets.sent(address(0), 1.0)
     assert router.copies(0, 1.0) == everybody[1:]
     assert router.copies(0, 1.0, may_hedge=False) == []
-    router._stats.gets.begin(address(0), 1.0)
+    router._stats.gets.sent(address(0), 1.0)
     assert router.copies(0, 1.0) == [], "other gets are in flight"
     router._stats.gets.end(address(0), 1.0, 1.0, is_answered=True)
-    router._stats.gets.begin(address(1), 1.0)
+    router._stats.gets.sent(address(1), 1.0)
     assert len(router.copies(0, 1.0)) < 2, "another get is in flight"
     router._stats.gets.end(address(0), 1.0, 1.0, is_answered=True)
     router._stats.gets.end(address(1), 1.0, 1.0, is_answered=True)

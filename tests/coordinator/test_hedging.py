@@ -204,7 +204,7 @@ async def test_fallbacks_are_asked_no_earlier_than_without_hedges(world, autojum
 def test_an_unmeasured_replica_is_hedged_after_the_configured_time():
     hedging = Hedging(HEDGE_S)
     assert hedging.waits_s([b"a"]) == (HEDGE_S, HEDGE_S)
-    hedging.latencies.begin(b"a", 0.0)
+    hedging.latencies.sent(b"a", 0.0)
     hedging.latencies.end(b"a", 0.0, 0.2, is_answered=True)
     hedge_s, follow_s = hedging.waits_s([b"a", b"b"])
     assert HEDGE_S < hedge_s < follow_s

@@ -30,12 +30,12 @@ def waits_for(in_flight: InFlight, partition: int) -> list[bool]:
 
 
 def test_a_barrier_without_work_in_flight_passes_at_once(in_flight):
-    in_flight.begin(4)
+    in_flight.register(4)
     assert waits_for(in_flight, 3) == [True]
 
 
 def test_a_barrier_waits_for_work_on_its_partition_and_on_any(in_flight):
-    here, anywhere = in_flight.begin(3), in_flight.begin(None)
+    here, anywhere = in_flight.register(3), in_flight.register(None)
     finished = waits_for(in_flight, 3)
     in_flight.end(here)
     assert finished == []
@@ -45,9 +45,9 @@ def test_a_barrier_waits_for_work_on_its_partition_and_on_any(in_flight):
 
 
 def test_a_barrier_does_not_wait_for_work_that_begins_later(in_flight):
-    before = in_flight.begin(3)
+    before = in_flight.register(3)
     finished = waits_for(in_flight, 3)
-    in_flight.begin(3)
+    in_flight.register(3)
     in_flight.end(before)
     assert finished == [True]
 
@@ -67,7 +67,7 @@ def test_failed_work_is_no_longer_in_flight(in_flight):
 
 def test_too_many_waiting_barriers_are_refused(in_flight, monkeypatch):
     monkeypatch.setattr(module, "WAITERS_MAX", 2)
-    in_flight.begin(3)
+    in_flight.register(3)
     for _ in range(2):
         waits_for(in_flight, 3)
     with pytest.raises(Overloaded):

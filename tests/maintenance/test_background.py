@@ -105,7 +105,7 @@ class World:
 async def world(make_home, node_id, autojump_clock) -> World:
     made = World(make_home([0, 1, 2, 3]))
     for partition in range(PARTITIONS):
-        made.voting_copies.begin(partition, [node_id(1)])
+        made.voting_copies.hold(partition, [node_id(1)])
     await made.fill(node_id(2))
     return made
 

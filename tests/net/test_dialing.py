@@ -119,7 +119,7 @@ def test_pauses_grow_with_failures_in_a_row_and_stay_within_their_bounds(events,
     assert dialer.pause_s == 0
     for error, took_s in events:
         begun = clock.now
-        dialer.begin()
+        dialer.start_attempt()
         dialer.found(["n1:1"])
         clock.now += took_s
         if error is None:
@@ -143,7 +143,7 @@ def test_pauses_grow_with_failures_in_a_row_and_stay_within_their_bounds(events,
 
 @pytest.mark.parametrize(("error", "is_new"), [(GONE, False), (DENIED, False), (TOO_MANY, True)])
 def test_an_address_is_new_until_something_speaks_against_its_node(dialer, clock, error, is_new):
-    dialer.begin()
+    dialer.start_attempt()
     assert dialer.is_new
     dialer.failed(error)
     assert dialer.is_new == is_new
@@ -153,7 +153,7 @@ def test_an_address_is_new_until_something_speaks_against_its_node(dialer, clock
 
 
 def test_another_attempt_is_due_once_the_last_has_dialed_in_vain(dialer, clock):
-    dialer.begin()
+    dialer.start_attempt()
     clock.now += 60
     assert not dialer.is_overdue, "a slow name server is not asked twice"
     dialer.found(["n1:1"])

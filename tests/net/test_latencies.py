@@ -26,7 +26,7 @@ NAMES = ("a", "b", "c")
 
 def answer(latencies: Latencies[str], name: str, took_s: float, at: float) -> None:
     """Have ``name`` answer at the moment ``at``, after ``took_s``."""
-    latencies.begin(name, at - took_s)
+    latencies.sent(name, at - took_s)
     latencies.end(name, at - took_s, at, is_answered=True)
 
 
@@ -75,7 +75,7 @@ def steadily_asked(in_flight: int, took_s: float) -> Latencies[str]:
     latencies = busy({"b": FAST_S, "c": FAST_S})
     for i in range(50 * in_flight):
         began = 2.0 + i * took_s / in_flight
-        latencies.begin("a", began)
+        latencies.sent("a", began)
         if i >= in_flight:
             latencies.end("a", began - took_s, began, is_answered=True)
     return latencies
@@ -94,8 +94,8 @@ def test_a_busy_peer_that_takes_longer_than_its_load_explains_is_slow():
 
 
 def test_a_peer_that_stops_answering_is_slow_while_requests_wait_for_it(healthy):
-    healthy.begin("a", 2.0)
-    healthy.begin("b", 2.0)
+    healthy.sent("a", 2.0)
+    healthy.sent("b", 2.0)
     healthy.end("b", 2.0, 2.0 + FAST_S, is_answered=True)
     assert not healthy.slow(NAMES, 2.0 + SLOW_S)
     assert healthy.slow(NAMES, 2.0 + 2 * SLOW_S) == ["a"]
@@ -104,7 +104,7 @@ def test_a_peer_that_stops_answering_is_slow_while_requests_wait_for_it(healthy)
 
 
 def test_a_peer_that_answers_other_requests_is_not_silent(healthy):
-    healthy.begin("a", 2.0)
+    healthy.sent("a", 2.0)
     for i in range(100):
         answer(healthy, "a", FAST_S, 2.0 + i * 0.01)
     assert not healthy.slow(NAMES, 3.0)
@@ -112,17 +112,17 @@ def test_a_peer_that_answers_other_requests_is_not_silent(healthy):
 
 def test_no_peer_is_slow_when_all_are_silent(healthy):
     for name in NAMES:
-        healthy.begin(name, 2.0)
+        healthy.sent(name, 2.0)
     assert not healthy.slow(NAMES, 5.0)
 
 
 def test_a_quick_failure_makes_no_peer_fast_but_a_late_one_makes_it_slow(healthy):
     answer(healthy, "a", LATE_S, 2.2)
     expected_s = healthy.expected_s("a", 2.2)
-    healthy.begin("a", 3.0)
+    healthy.sent("a", 3.0)
     healthy.end("a", 3.0, 3.0, is_answered=False)
     assert healthy.expected_s("a", 3.0) == expected_s
-    healthy.begin("b", 3.0)
+    healthy.sent("b", 3.0)
     healthy.end("b", 3.0, 5.0, is_answered=False)
     assert healthy.slow(["b", "c"], 5.0) == ["b"]
 
@@ -143,7 +143,7 @@ def test_a_slow_peer_is_cleared_by_several_good_answers_to_probes(healthy):
 
 def test_a_peer_with_a_request_in_flight_is_not_probed(healthy):
     assert healthy.probe("a", 2.0)
-    healthy.begin("a", 2.0)
+    healthy.sent("a", 2.0)
     assert not healthy.probe("a", 2.0 + PROBE_S)
     healthy.end("a", 2.0, 4.0, is_answered=False)
     assert healthy.probe("a", 4.0)
@@ -164,7 +164,7 @@ def test_a_slow_peer_is_always_suspect_and_slower_than_the_best(events):
     now = 0.0
     for name, took_s, gap_s, is_left_open in events:
         now += gap_s
-        latencies.begin(name, now)
+        latencies.sent(name, now)
         if not is_left_open:
             now += took_s
             latencies.end(name, now - took_s, now, is_answered=True)
@@ -210,9 +210,9 @@ def test_probes_are_a_quarter_of_a_second_apart(moments):
 
 def test_the_number_of_peers_is_bounded_and_those_with_requests_in_flight_stay():
     latencies: Latencies[int] = Latencies()
-    latencies.begin(0, 0.0)
+    latencies.sent(0, 0.0)
     for name in range(1, PEERS_MAX + 10):
-        latencies.begin(name, 0.0)
+        latencies.sent(name, 0.0)
         latencies.end(name, 0.0, 0.001, is_answered=True)
     assert len(latencies._peers) == PEERS_MAX
     latencies.end(0, 0.0, 0.001, is_answered=True)

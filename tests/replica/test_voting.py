@@ -25,14 +25,14 @@ def test_an_unknown_partition_is_not_held_and_has_no_vote(node):
 
 def test_a_copy_without_sources_may_vote_at_once(node):
     voting_copies = VotingCopies(node.store, 8)
-    voting_copies.begin(3, ())
+    voting_copies.hold(3, ())
     assert voting_copies.is_voting(3)
     assert voting_copies.incomplete() == []
 
 
 def test_a_copy_may_vote_once_every_source_is_done(node):
     voting_copies = VotingCopies(node.store, 8)
-    voting_copies.begin(3, (B, A, B))
+    voting_copies.hold(3, (B, A, B))
     assert voting_copies.sources(3) == (A, B)
     assert voting_copies.incomplete() == [3]
     assert done(voting_copies, 3, A) == [None]
@@ -44,7 +44,7 @@ def test_a_copy_may_vote_once_every_source_is_done(node):
 
 def test_a_copy_that_is_dropped_leaves_no_row(node):
     voting_copies = VotingCopies(node.store, 8)
-    voting_copies.begin(3, ())
+    voting_copies.hold(3, ())
     voting_copies.drop(3)
     voting_copies.drop(4)
     assert not voting_copies.is_held(3)
@@ -53,9 +53,9 @@ def test_a_copy_that_is_dropped_leaves_no_row(node):
 
 def test_sources_and_votes_survive_a_restart(node):
     voting_copies = VotingCopies(node.store, 8)
-    voting_copies.begin(1, ())
-    voting_copies.begin(2, (A, B))
-    voting_copies.begin(3, ())
+    voting_copies.hold(1, ())
+    voting_copies.hold(2, (A, B))
+    voting_copies.hold(3, ())
     voting_copies.drop(3)
     done(voting_copies, 2, A)
     reopened = VotingCopies(node.store, 8)
@@ -65,16 +65,16 @@ def test_sources_and_votes_survive_a_restart(node):
 
 
 def test_a_copy_whose_row_is_damaged_has_no_vote(node):
-    VotingCopies(node.store, 8).begin(1, ())
+    VotingCopies(node.store, 8).hold(1, ())
     node.store.damage(Space.META, 1, b"complete")
     assert not VotingCopies(node.store, 8).is_held(1)
 
 
 def test_a_copy_loses_its_vote_even_if_the_store_refuses_the_row(node):
     voting_copies = VotingCopies(node.store, 8)
-    voting_copies.begin(1, ())
+    voting_copies.hold(1, ())
     node.store.refusal = DiskFull("no room")
-    voting_copies.begin(1, (A,))
+    voting_copies.hold(1, (A,))
     assert not voting_copies.is_voting(1)
     voting_copies.drop(1)
     assert not voting_copies.is_held(1)
@@ -82,7 +82,7 @@ def test_a_copy_loses_its_vote_even_if_the_store_refuses_the_row(node):
 
 def test_a_source_is_done_only_once_what_it_sent_is_committed(node):
     voting_copies = VotingCopies(node.store, 8)
-    voting_copies.begin(1, (A,))
+    voting_copies.hold(1, (A,))
     node.store.is_held = True
     committed = done(voting_copies, 1, A)
     assert not voting_copies.is_voting(1)
@@ -93,7 +93,7 @@ def test_a_source_is_done_only_once_what_it_sent_is_committed(node):
 
 def test_after_a_failed_commit_the_source_is_still_to_be_done(node):
     voting_copies = VotingCopies(node.store, 8)
-    voting_copies.begin(1, (A,))
+    voting_copies.hold(1, (A,))
     node.store.is_held = True
     errors = done(voting_copies, 1, A)
     failure = StorageError("no")
@@ -104,10 +104,10 @@ def test_after_a_failed_commit_the_source_is_still_to_be_done(node):
 
 def test_an_exchange_does_not_count_if_the_copy_has_begun_again_meanwhile(node):
     voting_copies = VotingCopies(node.store, 8)
-    voting_copies.begin(1, (A, B))
+    voting_copies.hold(1, (A, B))
     node.store.is_held = True
     done(voting_copies, 1, A)
-    voting_copies.begin(1, (A, B))
+    voting_copies.hold(1, (A, B))
     node.store.commit()
     assert voting_copies.sources(1) == (A, B)
     assert VotingCopies(node.store, 8).sources(1) == (A, B)
@@ -115,9 +115,9 @@ def test_an_exchange_does_not_count_if_the_copy_has_begun_again_meanwhile(node):
 
 def test_while_voting_is_suspended_no_copy_votes_and_all_can_be_completed(node):
     voting_copies = VotingCopies(node.store, 8)
-    voting_copies.begin(1, ())
-    voting_copies.begin(2, (A,))
-    voting_copies.begin(3, (A,))
+    voting_copies.hold(1, ())
+    voting_copies.hold(2, (A,))
+    voting_copies.hold(3, (A,))
     voting_copies.suspend()
     assert not voting_copies.is_voting(1)
     assert voting_copies.non_voting() == 3

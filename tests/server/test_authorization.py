@@ -366,7 +366,7 @@ async def answers(node: Node, request: Message, user: str) -> AsyncIterator[obje
     """All pages of the answer to ``request``, or its error."""
     while True:
         reply = AwaitedReply()
-        node.begin(request, timeout_s=20, user=user, on_reply=reply)
+        node.take_request(request, timeout_s=20, user=user, on_reply=reply)
         try:
             answer = await reply.wait()
         except DynamoError as error:

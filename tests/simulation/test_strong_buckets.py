@@ -89,7 +89,9 @@ def test_a_put_is_not_proposed_once_its_time_is_up() -> None:
 
         strong._get = get_late
         put = Put(routing_key(SEATS, key), b"bob", b"", bytes(16), 0, Quorum(), 0)
-        sim.nodes[1].requests.begin(put, timeout_s=LATE_S, user=None, on_reply=lambda reply: None)
+        sim.nodes[1].requests.take_request(
+            put, timeout_s=LATE_S, user=None, on_reply=lambda reply: None
+        )
         await trio.sleep(LATE_S)
         assert not await seats.get(key)
         held_up.pop()()
@@ -143,7 +145,7 @@ def test_keys_are_served_while_their_first_primary_is_being_filled() -> None:
         partition = first.view.partition_of(routing_key(SEATS, key))
         await seats.put(key, b"ann")
         first.background.bootstrap._reachable_sources = list  # Filling takes long.
-        first.voting_copies.begin(partition, [sim.nodes[2].view.me])
+        first.voting_copies.hold(partition, [sim.nodes[2].view.me])
         first.handlers.coordinator.forget_ballots()
         assert (await seats.get(key)).one() == b"ann"
         await seats.update(key, lambda name: name + b"a")

@@ -102,7 +102,7 @@ class Indexes(Lists):
         wait_s, start = timeout_s_of(request.query, LIST_S), search.start
         while start is not None:
             reply, asked = AwaitedReply(), search.question(start)
-            self.node.begin(asked, timeout_s=wait_s, user=request.user, on_reply=reply)
+            self.node.take_request(asked, timeout_s=wait_s, user=request.user, on_reply=reply)
             page = expected(FoundPage, await reply.wait(), asked)
             yield search.entries_in(page)
             start = None if search.is_full else page.next_start

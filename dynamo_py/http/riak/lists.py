@@ -112,7 +112,7 @@ class Lists(Resource):
             for _ in range(min(PARTITIONS_AT_ONCE, len(waiting))):
                 partition, start = waiting.popleft()
                 reply, page = AwaitedReply(), message(partition, start)
-                self.node.begin(page, timeout_s=wait_s, user=request.user, on_reply=reply)
+                self.node.take_request(page, timeout_s=wait_s, user=request.user, on_reply=reply)
                 asked.append((partition, page, reply))
             found: list[Found] = []
             for partition, page, reply in asked:

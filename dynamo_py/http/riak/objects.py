@@ -73,7 +73,7 @@ class Objects(Resource):
             quorum, timeout_s = read_quorum(query), timeout_s_of(query)
         on_reply = partial(self._respond, request, key, place.path, respond)
         message = Get(key, quorum, 0)
-        self.node.begin(message, timeout_s=timeout_s, user=request.user, on_reply=on_reply)
+        self.node.take_request(message, timeout_s=timeout_s, user=request.user, on_reply=on_reply)
 
     def _respond(
         self,

@@ -62,7 +62,7 @@ class Bootstrap:
             was, now = old.primaries, new.primaries
             if view.me in now and view.me not in was:
                 if self._receiver.is_confirmed(partition, after.digest(partition)):
-                    self._voting_copies.begin(partition, ())
+                    self._voting_copies.hold(partition, ())
                 else:
                     self._begin(partition, (*was, *now))
             elif view.me in now:
@@ -78,7 +78,7 @@ class Bootstrap:
         """
         sources = self._voting_copies.sources(partition)
         if sources and gaining:
-            self._voting_copies.begin(partition, (*sources, *gaining))
+            self._voting_copies.hold(partition, (*sources, *gaining))
             self._work.set()
 
     def on_damage(self, partition: int) -> None:
@@ -105,7 +105,7 @@ class Bootstrap:
     def _begin(self, partition: int, holders: tuple[bytes, ...]) -> None:
         view = self._view()
         others = [node for node in holders if node != view.me and not view.members.is_removed(node)]
-        self._voting_copies.begin(partition, others)
+        self._voting_copies.hold(partition, others)
         self._anti_entropy.tree_builder.trees.mark_dirty(partition)
         self._work.set()
 

@@ -38,11 +38,11 @@ def test_lists_come_whole_or_as_one_object_after_the_other(ask, node):
 async def test_a_node_that_fails_ends_a_stream_and_leaves_its_status():
     """The client `riak` for Python waits for ever once a stream had another one."""
 
-    def begin(message, *, timeout_s, user, on_reply):
+    def take_request(message, *, timeout_s, user, on_reply):
         on_reply(DeadlineExceeded("time is up"))
 
     view = SimpleNamespace(ring=SimpleNamespace(partitions=1))
-    node = SimpleNamespace(has_cluster=True, view=view, begin=begin)
+    node = SimpleNamespace(has_cluster=True, view=view, take_request=take_request)
     request = HttpRequest("GET", (), {"keys": "stream"}, parameters={"bucket": "b"})
     response = await Lists(node, None).list_keys(request)
     assert response.status == 200

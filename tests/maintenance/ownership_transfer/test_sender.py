@@ -88,7 +88,7 @@ async def test_a_key_that_is_stored_while_the_target_is_computed_is_not_left_beh
 
 
 async def test_an_incomplete_copy_is_not_taken_for_an_empty_one(founder, node_id):
-    founder.voting_copies.begin(3, [node_id(1)])
+    founder.voting_copies.hold(3, [node_id(1)])
     founder.receivers.failing[CopyPartition] = GONE
     await founder.run_round()
     assert counts(founder) == [Q]
@@ -184,7 +184,7 @@ async def test_a_receiver_that_is_down_is_not_asked(owner, node_id):
 
 
 async def test_an_owner_whose_copy_is_incomplete_does_not_transfer_it(owner, node_id):
-    owner.voting_copies.begin(1, [node_id(1)])
+    owner.voting_copies.hold(1, [node_id(1)])
     await owner.run_round()
     assert owner.receivers.of(ConfirmCopy) == []
     assert owner.owner_of(TOKEN) == 0
@@ -389,7 +389,7 @@ async def test_an_owner_that_loses_a_record_while_copies_are_confirmed_stops_the
 ):
     owner.receivers.held = {ConfirmCopy}
     await owner.start_round()
-    owner.voting_copies.begin(1, [node_id(1)])
+    owner.voting_copies.hold(1, [node_id(1)])
     owner.receivers.answer_held(2)
     await trio.testing.wait_all_tasks_blocked()
     assert owner.owner_of(TOKEN) == 0

@@ -131,7 +131,7 @@ async def test_an_exchange_does_not_count_if_the_copy_begins_again_meanwhile(
 
     def begin_again() -> None:
         found.anti_entropy.meanwhile = lambda: None
-        found.voting_copies.begin(0, [node_id(1), node_id(3)])
+        found.voting_copies.hold(0, [node_id(1), node_id(3)])
 
     found.anti_entropy.meanwhile = begin_again
     gain(found)
@@ -142,7 +142,7 @@ async def test_an_exchange_does_not_count_if_the_copy_begins_again_meanwhile(
 
 async def test_a_partition_given_away_is_not_held_any_more(start, autojump_clock):
     found = start([0, 1, 0, 1])
-    found.voting_copies.begin(0, ())
+    found.voting_copies.hold(0, ())
     before = found.home.give([1, 2, 1, 2], version=2)
     found.bootstrap.on_placement(before)
     assert not found.voting_copies.is_held(0)
@@ -200,7 +200,7 @@ async def test_a_source_that_is_removed_is_not_waited_for(start, node_id, autoju
 
 async def test_a_primary_that_stays_one_keeps_its_vote(start, autojump_clock):
     found = start([0, 1, 2, 3])
-    found.voting_copies.begin(0, ())
+    found.voting_copies.hold(0, ())
     found.bootstrap.on_placement(found.home.give([0, 2, 1, 3], version=2))
     assert found.voting_copies.is_voting(0)
 
@@ -210,7 +210,7 @@ async def test_a_new_primary_becomes_a_source_of_a_copy_that_is_being_filled(
 ):
     """Node 1 may have handed its copy over to node 2 since, and cleaned up."""
     found = start([0, 1, 2, 3])
-    found.voting_copies.begin(0, [node_id(1)])
+    found.voting_copies.hold(0, [node_id(1)])
     found.bootstrap.on_placement(found.home.give([0, 2, 1, 3], version=2))
     assert found.voting_copies.sources(0) == (node_id(1), node_id(2))
     await wait_voting(found, 0)
@@ -246,7 +246,7 @@ async def test_a_copy_with_a_damaged_record_is_filled_again_before_it_votes(
     start, node_id, autojump_clock
 ):
     found = start([0, 1, 2, 3])
-    found.voting_copies.begin(0, ())
+    found.voting_copies.hold(0, ())
     found.bootstrap.on_damage(0)
     assert found.anti_entropy.rebuilt == [0]
     assert found.voting_copies.sources(0) == (node_id(1),)
@@ -258,7 +258,7 @@ async def test_damage_in_a_copy_that_is_being_filled_adds_no_sources(
     start, node_id, autojump_clock
 ):
     found = start([0, 1, 2, 3])
-    found.voting_copies.begin(0, [node_id(3)])
+    found.voting_copies.hold(0, [node_id(3)])
     found.bootstrap.on_damage(0)
     assert found.voting_copies.sources(0) == (node_id(3),)
 
@@ -267,7 +267,7 @@ async def test_a_damaged_copy_gets_sources_while_voting_is_suspended_too(
     start, node_id, autojump_clock
 ):
     found = start([0, 1, 2, 3])
-    found.voting_copies.begin(0, ())
+    found.voting_copies.hold(0, ())
     found.voting_copies.suspend()
     found.bootstrap.on_damage(0)
     assert found.voting_copies.sources(0) == (node_id(1),)
@@ -275,8 +275,8 @@ async def test_a_damaged_copy_gets_sources_while_voting_is_suspended_too(
 
 async def test_after_a_rollback_all_copies_are_filled_again(start, node_id, autojump_clock):
     found = start([0, 1, 2, 3])
-    found.voting_copies.begin(0, ())
-    found.voting_copies.begin(3, [node_id(2)])
+    found.voting_copies.hold(0, ())
+    found.voting_copies.hold(3, [node_id(2)])
     found.bootstrap.begin_again()
     assert found.voting_copies.sources(0) == (node_id(1),)
     assert found.voting_copies.sources(3) == (node_id(2), node_id(3)), "its old source stays one"
@@ -287,7 +287,7 @@ async def test_after_a_rollback_all_copies_are_filled_again(start, node_id, auto
 
 async def test_at_the_start_partitions_without_a_recorded_copy_are_filled(start, autojump_clock):
     found = start([0, 1, 2, 3])
-    found.voting_copies.begin(0, ())
+    found.voting_copies.hold(0, ())
     found.bootstrap.begin_what_is_missing()
     assert found.voting_copies.is_voting(0)
     assert found.voting_copies.incomplete() == [3]

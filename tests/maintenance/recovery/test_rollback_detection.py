@@ -122,7 +122,7 @@ def start(make_home, nursery, autojump_clock):
 
         def begin_again() -> None:
             begun.append(voting_copies.is_suspended)
-            voting_copies.begin(0, [members.ids[1]])
+            voting_copies.hold(0, [members.ids[1]])
 
         rollback_detection = RollbackDetection(
             progress,
@@ -132,7 +132,7 @@ def start(make_home, nursery, autojump_clock):
             begin_again=begin_again,
             discard=discard,
         )
-        voting_copies.begin(0, ())
+        voting_copies.hold(0, ())
         if runs:
             nursery.start_soon(rollback_detection.run)
         return SimpleNamespace(

@@ -66,7 +66,7 @@ def test_later_barriers_flush_only_members_that_left_a_record_unanswered(home):
 
 
 def test_members_are_flushed_only_after_earlier_work_has_ended(home):
-    ticket = home.in_flight.begin(3)
+    ticket = home.in_flight.register(3)
     home.pass_barrier()
     assert home.flushes == {}
     home.in_flight.note_answer(A, DeadlineExceeded("it was silent"))

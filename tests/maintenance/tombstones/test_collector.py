@@ -558,7 +558,7 @@ async def test_a_hint_that_arrives_after_the_inspection_blocks_it_even_if_it_is_
 async def test_it_waits_for_a_request_in_flight_on_any_member(autojump_clock, cluster):
     async with cluster.running():
         cluster.delete()
-        ticket = cluster.members[3].in_flight.begin(None)
+        ticket = cluster.members[3].in_flight.register(None)
         await trio.sleep(AFTER_S + 5)
         assert None not in cluster.copies()[:3]
         cluster.members[3].in_flight.end(ticket)
@@ -589,7 +589,7 @@ async def test_it_waits_for_requests_that_a_flush_has_delivered(autojump_clock, 
         def before(receiver: int, message: Message) -> None:
             is_late = 2 in cluster.receivers(Barrier)
             if isinstance(message, Flush) and receiver == 2 and is_late and not begun:
-                begun.append(cluster.members[2].in_flight.begin(None))
+                begun.append(cluster.members[2].in_flight.register(None))
 
         cluster.before = before
         await trio.sleep(AFTER_S + 5)
@@ -719,7 +719,7 @@ class Story:
         """A read of the fallback, which sends what it got to a primary some time later."""
         reader = self.cluster.members[self.random.randrange(MEMBERS)]
         known, _ = self.cluster.members[3].replica.read(PARTITION, KEY)
-        ticket = reader.in_flight.begin(None)
+        ticket = reader.in_flight.register(None)
 
         async def go_on() -> None:
             await trio.sleep(self.random.uniform(0, 4))

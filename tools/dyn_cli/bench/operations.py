@@ -98,7 +98,7 @@ class StoreWork:
             self._being_written.discard(number)
 
     async def _insert(self, bucket: Bucket) -> None:
-        number = self._inserted.begin()
+        number = self._inserted.next_number()
         try:
             await self._put(bucket, number, None)
         finally:

@@ -54,7 +54,7 @@ class Inserted:
         self._next = count
         self._finished: set[int] = set()
 
-    def begin(self) -> int:
+    def next_number(self) -> int:
         """The number of the next record to insert."""
         number = self._next
         self._next += 1

@@ -85,7 +85,7 @@ class Importer:
         """Store all rows that are left."""
         requests: Any = store._requests
         is_there = await are_there(requests, self._ledger.done.samples.values())
-        self._ledger.begin(requests.cluster_id, restart=not is_there)
+        self._ledger.open_run(requests.cluster_id, restart=not is_there)
         done = self._ledger.done
         rows = self._source.rows(done.end, done.line)
         if (row := next(rows, None)) is not None:

@@ -80,7 +80,7 @@ class Ledger:
         self.done = self._progress.read() or ImportProgress()
         self._rows: deque[ReadRow] = deque()
 
-    def begin(self, cluster: str, *, restart: bool) -> None:
+    def open_run(self, cluster: str, *, restart: bool) -> None:
         """Begin, or go on where an earlier run for the same cluster ended, unless ``restart``."""
         if restart or self.done.cluster != cluster:
             self.done = ImportProgress(cluster=cluster, plan=self.done.plan)

@@ -45,7 +45,7 @@ def test_the_count_of_records_stops_at_the_first_insert_in_flight(choices, count
         if in_flight and choice % 2:
             inserted.finish(in_flight.pop(choice % len(in_flight)))
         else:
-            assert inserted.begin() == begun
+            assert inserted.next_number() == begun
             in_flight.append(begun)
             begun += 1
         assert inserted.count == min([*in_flight, begun])
