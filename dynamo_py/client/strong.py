@@ -13,7 +13,7 @@ from dynamo_py.causality.attempts import write_ids_of
 from dynamo_py.client import properties
 from dynamo_py.client.properties import QuorumLike
 from dynamo_py.config import STRONG_VALUE_BYTES_MAX
-from dynamo_py.errors import ConditionFailed, InvalidRequest
+from dynamo_py.errors import ConditionFailed, InvalidRequest, Outcome
 from dynamo_py.wire.client.values import Fetched, Put, Quorum
 
 
@@ -74,7 +74,7 @@ def refusal(put: Put, error: ConditionFailed, found: Fetched) -> ConditionFailed
         message = (
             "the key has been written since it was read: go on from what it has now, or use update"
         )
-    outcome = "not_applied" if _never_happened(put, found) else error.outcome
+    outcome: Outcome = "unknown" if may_have_happened(put, error) else "not_applied"
     return ConditionFailed(message, record=error.record, now_ms=error.now_ms, outcome=outcome)
 
 
@@ -85,12 +85,13 @@ def _knows_nothing_of(refused: Put, found: Fetched) -> bool:
     return bool(seen) and not any(map(record.has_write, seen))
 
 
-def _never_happened(refused: Put, found: Fetched) -> bool:
-    """Whether no earlier attempt of a refused put was carried out, as far as the record shows.
+def may_have_happened(refused: Put, error: ConditionFailed) -> bool:
+    """Whether an earlier attempt of a refused put may have been carried out.
 
-    It remembers the writes since the put's context, unless they are many.
+    The record in the error remembers the writes since the put's context, unless they are many.
     """
-    if found.record is None:
-        return False
+    found = found_by(error)
+    if error.outcome != "unknown" or found is None or found.record is None:
+        return error.outcome == "unknown"
     record, since = decode_record(found.record), decode_context(refused.context).timestamp
-    return not (record.has_write(refused.write_id) or record.may_lack_since(since))
+    return record.has_write(refused.write_id) or record.may_lack_since(since)

@@ -25,6 +25,8 @@ from functools import wraps
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 
 from dynamo_py.client.requests import expected
+from dynamo_py.client.strong import may_have_happened
+from dynamo_py.errors import ConditionFailed, NodeUnavailable
 from dynamo_py.http.exchange import HttpRequest, HttpResponse
 from dynamo_py.http.node_api import NodeApi
 from dynamo_py.http.parameters import read_quorum, timeout_s_of, write_quorum
@@ -138,9 +140,16 @@ class Resource:
         """Stores ``value`` under a routing key; ``more`` are further fields of a `Put`."""
         write_id = self.node.environment.random.getrandbits(128).to_bytes(16, "big")
         quorum = write_quorum(request.query)
-        return await self.ask(
-            request, Put(key, value, context, write_id, 0, quorum, 0, **more), Stored
-        )
+        put = Put(key, value, context, write_id, 0, quorum, 0, **more)
+        try:
+            return await self.ask(request, put, Stored)
+        except ConditionFailed as error:
+            if may_have_happened(put, error):  # A 412 would say that nothing was changed.
+                raise NodeUnavailable(
+                    "a node that was sent this write has not answered, and the key has been written"
+                    " since: read it to see whether that was this write"
+                ) from None
+            raise
 
     def new_key(self) -> str:
         """A key that nobody has."""

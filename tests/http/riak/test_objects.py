@@ -7,10 +7,16 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from email import message_from_bytes
 from http.client import HTTPConnection
+from random import Random
+from types import SimpleNamespace
 
 import pytest
 
 from dynamo_py.causality import Dot, Record, Sibling, encode_record, timestamp_at, vector_of
+from dynamo_py.errors import ConditionFailed, DynamoError
+from dynamo_py.http.exchange import HttpRequest
+from dynamo_py.http.failures import response_to
+from dynamo_py.http.resource import Resource
 from dynamo_py.http.riak.conditions import refusal
 from dynamo_py.http.riak.found import found_in
 from dynamo_py.wire.client.buckets import BucketProperties
@@ -276,3 +282,14 @@ def test_a_value_that_a_clock_dated_in_the_future_was_not_modified_later_than_no
     (value,) = found_in(reply, BucketProperties()).values
     assert value.modified_s == modified_s
     assert f"Last-Modified: Thu, 01 Jan 1970 00:{modified_s // 60}:" in value.lines
+
+
+@pytest.mark.parametrize(("outcome", "status"), [("not_applied", 412), ("unknown", 503)])
+async def test_a_failed_condition_is_no_412_if_the_write_may_have_happened(outcome, status):
+    def take_request(message, *, timeout_s, user, on_reply):
+        on_reply(ConditionFailed("written since", outcome=outcome))
+
+    node = SimpleNamespace(environment=SimpleNamespace(random=Random(1)), take_request=take_request)
+    with pytest.raises(DynamoError) as caught:
+        await Resource(node, None).put(HttpRequest("PUT", ()), b"strong/seats\0k", b"v")
+    assert response_to(caught.value).status == status
