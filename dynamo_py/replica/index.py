@@ -159,7 +159,11 @@ class Index:
     def changes(self, key: bytes, before: bytes | None, after: bytes | None) -> list[RowChange]:
         """What to store with a record that replaces another one; None: there is none."""
         properties = self.buckets.properties_of_key(key)
-        if not (properties.indexed or _have_header_fields(before, after)):
+        if not (
+            (properties is not NO_PROPERTIES and properties.indexed)
+            or (before and has_fields(before) and _HEADER_INDEX in before)
+            or (after and has_fields(after) and _HEADER_INDEX in after)
+        ):
             return []
         old, new = self.entries(key, before), self.entries(key, after)
         changes = [RowChange(Space.META, ENTRIES, entry, None) for entry in old - new]
@@ -202,13 +206,6 @@ class Index:
         keys = sorted((*(key for key, _ in page.rows), *page.damaged_keys), reverse=asked.reverse)
         rows = tuple((key[len(prefix) :], b"") for key in keys)
         return RowPage(rows, (), page.next_start and page.next_start[len(prefix) :])
-
-
-def _have_header_fields(*records: bytes | None) -> bool:
-    for record in records:
-        if record is not None and has_fields(record) and _HEADER_INDEX in record:
-            return True
-    return False
 
 
 def entry_of(term: bytes, key: bytes) -> bytes:

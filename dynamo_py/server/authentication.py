@@ -161,15 +161,11 @@ class Authentication:
         self._turns = Turns(CHECKS_MAX, of_host=CHECKS_OF_HOST_MAX)
         self._counts = {"logins_total": 0, "logins_failed_total": 0, "logins_refused_total": 0}
 
-    async def user_of(self, credential: str, remote: str) -> str:
-        """The user of ``user:password`` or ``token:…``, shown by a client at ``remote``.
+    async def log_in(self, credential: str, remote: str) -> Login:
+        """Who has shown ``user:password`` or ``token:…``, from a client at ``remote``.
 
         Raises `PermissionDenied` for a wrong one, and `Overloaded` after too many of these.
         """
-        return (await self.log_in(credential, remote)).user
-
-    async def log_in(self, credential: str, remote: str) -> Login:
-        """As `user_of`, with the proof."""
         if credential.startswith(TOKEN_PREFIX):
             user = "token"
             found = self._of_token(credential.removeprefix(TOKEN_PREFIX))

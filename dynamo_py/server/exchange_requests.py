@@ -47,7 +47,6 @@ class ExchangeRequests:
         """``is_bootstrapping`` returns whether this node is still fetching a partition's copy."""
         self._replica = replica
         self._trees = trees
-        self._leaf_reader = leaf_reader
         self._is_bootstrapping = is_bootstrapping
         self.leaves = leaf_reader.answer
         self.answer_later = leaf_reader.answer_later

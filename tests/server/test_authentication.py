@@ -67,7 +67,7 @@ class Node:
         return work()
 
     async def log_in(self, credential: str, remote: str = HERE) -> str:
-        return await self.authentication.user_of(credential, remote)
+        return (await self.authentication.log_in(credential, remote)).user
 
 
 @pytest.fixture
