@@ -51,7 +51,7 @@ class Listed(Registers):
         ]
 
     def violations(self, checkers: Iterable[Checker], *, is_lossless: bool) -> list[str]:
-        """Also pages that are out of order, or have a key twice."""
+        """Also pages that are short or out of order, or have a key twice."""
         wrong = [f"{self.name}: {line}" for line in self._wrong]
         return wrong + super().violations(checkers, is_lossless=is_lossless)
 
@@ -79,10 +79,11 @@ class SortedRegisters(Listed):
             self.statistics.count(Outcome.NOT_APPLIED)
             return
         keys = [each.key for each in shown]
-        if keys != sorted(set(keys), reverse=reverse):
-            self._wrong.append(f"{client.name} got {keys} at {client.now():.3f} s")
+        is_short = len(keys) < limit and page.cursor is not None
+        if is_short or keys != sorted(set(keys), reverse=reverse):
+            self._wrong.append(f"{client.name} got {keys} of {limit} at {client.now():.3f} s")
         passed = self.keys
-        if page.cursor is not None:
+        if keys and page.cursor is not None:
             last = keys[-1]
             passed = tuple(k for k in self.keys if (k >= last if reverse else k <= last))
         found = dict(zip(keys, shown, strict=True))
