@@ -84,6 +84,8 @@ REQUESTS_PER_LINK_MAX = 16_384
 PILED_UP_BYTES = 32 * 1024
 """So much arrives at once only where it has waited here. What a slow line has delayed arrives in
 smaller pieces, and is served."""
+PART_BYTES = 8 * 1024
+"""What has piled up is handled in parts of this size, and the end of a frame that has begun."""
 
 PROBE_AFTER_S = 0.5
 DOUBT_AFTER_S = 1.0
@@ -166,8 +168,8 @@ class LinkOwner(NamedTuple):
     timestamps: Timestamps = NoTimestamps()
     handle: Callable[[Any, Frame], None] = lambda link, frame: None
     """Called with each request that comes in, and its link; must not block."""
-    refusal: Callable[[], Refusal | None] = lambda: None
-    """Asked before each piece that arrives."""
+    refusal: Callable[[int], Refusal | None] = lambda held_up_ms: None
+    """Asked before each piece that arrives, with how long that has waited if this is known."""
     sheds_load: bool = False
     """Whether to refuse small requests that have waited here for half of their time. Where more
     come in than can be served, all would be answered too late else."""
@@ -194,6 +196,8 @@ class LinkCore:
     """Whether it was closed since the other side does not read its replies."""
     _arrived_bytes = 0
     """The size of the piece that arrived last."""
+    _held_up_ms = 0
+    """How long a request in it was held up, the last one that was."""
 
     def __init__(self, connection: ByteSink, incoming: Incoming, owner: LinkOwner) -> None:
         """``incoming`` is what the handshake has settled."""
@@ -440,8 +444,21 @@ class LinkCore:
     def receive(self, data: bytes | memoryview) -> None:
         """Handle what has arrived; raises `ProtocolError` if it cannot be: then close the link."""
         self.received += 1
+        self._arrived_bytes, self._held_up_ms = len(data), 0
+        if len(data) < PILED_UP_BYTES or not self._owner.sheds_load:
+            self._receive_part(data)
+            return
+        # What becomes of one part says whether the next is refused unread. To refuse each request
+        # by itself takes so long that a node which has fallen behind would never catch up.
+        rest = memoryview(data)
+        while rest:
+            size_bytes = PART_BYTES + self._decoder.lacking_bytes
+            self._receive_part(rest[:size_bytes])
+            rest = rest[size_bytes:]
+
+    def _receive_part(self, data: bytes | memoryview) -> None:
         if self._lost is None:  # Nothing that arrives after `close` is handled.
-            refusal = self._asks_refusal()
+            refusal = self._asks_refusal(self._held_up_ms)
             if refusal is None:
                 frames = self._decoder.feed(data)
             else:
@@ -449,7 +466,6 @@ class LinkCore:
                 if refusal.skipped.ids:
                     self._refuse_skipped(refusal)
             self._was_alone = len(frames) == 1
-            self._arrived_bytes = len(data)
             for frame in frames:
                 self._receive_frame(frame)
 
@@ -465,6 +481,7 @@ class LinkCore:
         if not frame.flags & REPLY:
             delay_ms = self._delay_ms(frame)
             if delay_ms >= SHORT_MS:
+                self._held_up_ms = delay_ms
                 if delay_ms >= frame.wait_ms:
                     self.reply_batched(frame, _TOO_LATE)
                     return

@@ -63,7 +63,7 @@ class Listener:
         check: Callable[[Connection, str], None] = lambda connection, role: None,
         connections_max: int = CONNECTIONS_MAX,
         log_in: LogIn | None = None,
-        refusal: Callable[[], Refusal | None] = lambda: None,
+        refusal: Callable[[int], Refusal | None] = lambda held_up_ms: None,
         on_unexpected: OnUnexpected = raise_again,
     ) -> None:
         """``handle`` is called with each request that comes in; it must not block.

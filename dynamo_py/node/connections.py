@@ -125,7 +125,7 @@ class Connections:
         nursery: trio.Nursery,
         role: str,
         handle: Callable[[Link, Frame], None],
-        refusal: Callable[[], Refusal | None] = lambda: None,
+        refusal: Callable[[int], Refusal | None] = lambda held_up_ms: None,
     ) -> None:
         """Accept connections at the port for ``role``, if there is one; ``handle`` gets frames."""
         handle = recorder().handler(handle)

@@ -365,13 +365,16 @@ class ClientRequests:
 
     # --- refusals ---------------------------------------------------------------------------------
 
-    def refusal(self) -> Refusal | None:
-        """What a client's link refuses of what has just arrived, before it is decoded."""
+    def refusal(self, held_up_ms: int = 0) -> Refusal | None:
+        """What a client's link refuses of what has just arrived, before it is decoded.
+
+        ``held_up_ms`` says how long that has waited to be read: half of its time is too long.
+        """
         error: DynamoError | None = None
         if self._count >= self._requests_max:
             error, wait_ms = self._refusal(), FOR_EVER_MS
-        elif (wait_s := self._phases().begin_wait_s) > SHORT_WAIT_S:
-            error, wait_ms = _MORE_THAN_SERVED, int(wait_s * 1000 / WAIT_SHARE)
+        elif (wait_s := self._phases().begin_wait_s) > SHORT_WAIT_S or held_up_ms:
+            error, wait_ms = _MORE_THAN_SERVED, max(int(wait_s * 1000 / WAIT_SHARE), 2 * held_up_ms)
         if error is None:
             return None
         skipped = Skipped(_REFUSED_UNREAD, wait_ms, LARGE_VALUE_BYTES, [])

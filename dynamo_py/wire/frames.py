@@ -169,7 +169,7 @@ class FrameDecoder:
         try:
             while self._begun and view:
                 # Only this one frame: all others are cut out of where they have arrived.
-                lacking = self._lacking_bytes()
+                lacking = self.lacking_bytes
                 if lacking >= LARGE_VALUE_BYTES and self._value is None:
                     self._set_value_apart()
                 self._add(view[:lacking])
@@ -193,7 +193,7 @@ class FrameDecoder:
         begun = self._begun
         item = LARGE_ITEMS.get(begun[_LENGTH_BYTES]) if len(begun) > HEAD_BYTES else None
         found = None if item is None else find_large(begun, HEAD_BYTES, item)
-        if found is not None and sum(found) <= self.pending_bytes + self._lacking_bytes():
+        if found is not None and sum(found) <= self.pending_bytes + self.lacking_bytes:
             self._value, (self._value_begin, self._value_bytes) = BytesIO(), found
             arrived = begun[self._value_begin :]
             del begun[self._value_begin :]
@@ -221,7 +221,8 @@ class FrameDecoder:
         segments = Segments(frame.body[:begin], value.getvalue(), frame.body[begin:])
         return replace(frame, body=segments)
 
-    def _lacking_bytes(self) -> int:
+    @property
+    def lacking_bytes(self) -> int:
         """How many bytes the begun frame lacks, or its length field while that is not whole."""
         size_bytes = self.pending_bytes
         if size_bytes < _LENGTH_BYTES:

@@ -308,6 +308,25 @@ async def test_old_requests_are_refused_if_they_piled_up_but_not_those_of_a_slow
         assert isinstance(answers.given.get("old"), Overloaded) is has_piled_up
 
 
+async def test_the_first_of_what_has_piled_up_tell_how_long_the_others_have_waited(
+    linked, new_answers, autojump_clock
+):
+    told: list[int] = []
+    answers, count = new_answers(), 2 * link.PILED_UP_BYTES // 1000
+    async with linked(sheds_load=True, refusal=told.append) as (ours, theirs):
+        ours.ask(answers, "first")
+        await theirs.wait_requests(1)
+        ours.connection.hold()
+        for number in range(count):
+            ours.ask(answers, number, Gossip(bytes(900)), wait_s=60.0)
+        await trio.sleep(10)
+        told.clear()
+        ours.connection.release()
+        await theirs.wait_requests(1 + count)
+    assert max(told) == pytest.approx(9000, abs=1100)
+    assert told.count(0) <= 2 < len(told)
+
+
 async def test_a_large_value_is_sent_in_parts_and_keeps_its_place(linked, new_answers):
     answers = new_answers()
     large = ReplicaPuts([ReplicaPut(1, b"key", 2, bytes(5 * link.SENT_AT_ONCE_BYTES))])
@@ -325,7 +344,7 @@ async def test_requests_are_refused_by_their_head_where_too_many_arrive(linked, 
     refused: list[int] = []
     too_many = to_message(Overloaded("too many"))
 
-    def refusal() -> link.Refusal:
+    def refusal(held_up_ms: int) -> link.Refusal:
         skipped = Skipped(frozenset({NUMBERS[GetTable]}), 10_000, 1000, [])
         return link.Refusal(skipped, too_many, refused.append)
 

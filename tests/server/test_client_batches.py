@@ -155,6 +155,11 @@ async def test_a_request_that_would_wait_too_long_is_refused_unread(door):
     assert door.in_flight_and_shed()[1] == 7
 
 
+async def test_what_has_waited_for_half_of_its_time_to_be_read_is_refused_unread(door):
+    assert door.requests.refusal(0) is None
+    assert door.requests.refusal(600).skipped.wait_ms == 1200
+
+
 async def test_beyond_the_bound_requests_about_keys_are_refused_unread(door):
     for number in range(REQUESTS_MAX):
         assert door.requests.refusal() is None
