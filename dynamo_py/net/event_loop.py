@@ -13,8 +13,9 @@ Handlers leave work for a later phase. So the more arrives together, the less ea
 and no task is woken for it: that would cost as much as the request's own work
 (docs/design/hot-path.md).
 
-What has begun comes before what is new: no phase takes much longer than `PHASE_S`, though requests
-may still wait to be begun, and the next iteration reads first what other nodes have answered.
+No phase takes much longer than `PHASE_S`: what is left of it goes on in the next iteration. What
+has begun comes before what is new. So nothing is begun until each socket was read once, since the
+answers of other nodes may be in any of them.
 
 All this is one task of trio's, and no other task runs a phase.
 """
@@ -138,7 +139,7 @@ class EventLoop(trio.abc.Instrument):
                 self.iteration += 1
                 self._is_iterating = True
                 self._read()
-                if self._to_begin:
+                if self._to_begin and not self._readable:
                     self._begin()
                 while self._to_commit:
                     self._make(*self._to_commit.popleft())
@@ -152,7 +153,8 @@ class EventLoop(trio.abc.Instrument):
                     continue  # Trio has nothing to do.
                 else:
                     await trio.lowlevel.wait_readable(epoll)
-                self._find_readable(0)
+                if not self._readable:  # Else the reading might never end.
+                    self._find_readable(0)
         finally:
             self._is_iterating = False
             self._selector.close()

@@ -244,9 +244,28 @@ async def test_sockets_are_read_between_calls_that_wait_for_their_turn(
     async with trio.open_nursery() as nursery:
         nursery.start_soon(event_loop().read_each, operator.fileno(), read_operator)
         nursery.start_soon(event_loop().read_each, asked.fileno(), read_asked)
+    await trio.testing.wait_all_tasks_blocked()
     assert done[:2] == ["begin 0", "commit"]
-    assert sorted(done[2::2]) == ["disk b'x'", "operator b'x'"]
-    assert done[3::2] == ["begin 1", "begin 2"]
+    assert sorted(done[2:4]) == ["disk b'x'", "operator b'x'"]
+    assert done[4:] == ["begin 1", "begin 2"]
+
+
+async def test_requests_are_begun_although_there_is_always_more_to_read(
+    pairs: list[Pair], monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(module, "PHASE_S", 0.0)
+    reads, begun = [], trio.Event()
+
+    def read_without_end() -> None:
+        reads.append(event_loop().begin_later(begun.set))
+
+    for ours, theirs in pairs:
+        ours.send(b"never taken")
+        watch(theirs, read_without_end)
+    await begun.wait()
+    assert len(pairs) <= len(reads) < 2 * len(pairs)
+    for _, theirs in pairs:
+        event_loop().notify_closing(theirs.fileno())
 
 
 async def test_other_tasks_have_turns_while_much_is_read(
