@@ -19,7 +19,15 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from dynamo_py import ring
-from dynamo_py.cluster.members import JOINING, LEAVING, MEMBER, REMOVED, MemberMap, zone_of
+from dynamo_py.cluster.members import (
+    JOINING,
+    LEAVING,
+    MEMBER,
+    REMOVED,
+    MemberMap,
+    is_called,
+    zone_of,
+)
 from dynamo_py.errors import WrongState
 from dynamo_py.wire.peer.membership import MemberEntry
 
@@ -136,7 +144,7 @@ def is_done(members: MemberMap, change: StateRequest, *, is_staged: bool) -> boo
     entries = [
         entry
         for entry in members.entries
-        if entry.name == change.node and _successor_name(entry, members) == change.successor
+        if is_called(entry, change.node) and _has_successor(entry, change.successor, members)
     ]
     return any(
         entry.state == change.state or (is_staged and entry.staged == change.state)
@@ -144,9 +152,9 @@ def is_done(members: MemberMap, change: StateRequest, *, is_staged: bool) -> boo
     )
 
 
-def _successor_name(entry: MemberEntry, members: MemberMap) -> str:
+def _has_successor(entry: MemberEntry, name: str, members: MemberMap) -> bool:
     successor = members.get(entry.successor)
-    return "" if successor is None else successor.name
+    return not name if successor is None else is_called(successor, name)
 
 
 def _next(entry: MemberEntry, **fields: str | bytes | int) -> MemberEntry:

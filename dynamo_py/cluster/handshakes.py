@@ -122,6 +122,11 @@ class Handshakes:
         """The member that has to answer at ``address``, if it is known."""
         return self._membership.view.node_at(address) if self._is_member else None
 
+    def answering_at(self, address: str) -> bytes | None:
+        """The node to which there is a link at ``address``, if there is one."""
+        node, _ = self._processes.get(address, (None, ""))
+        return node if self._links.is_connected(address) else None
+
     # --- the other side -------------------------------------------------------------------------
 
     def on_hello(self, hello: Hello) -> None:
@@ -170,9 +175,8 @@ class Handshakes:
         known = view.address_of(node)
         if address in ("", known) or node == view.me:
             return
-        answers, process = self._processes.get(known, (b"", ""))
-        is_running = answers == node and process != its_process and process != ""
-        if is_running and self._links.is_connected(known):
+        is_running = self.answering_at(known) == node
+        if is_running and self._processes[known][1] not in ("", its_process):
             raise WrongState(
                 f"node {name} runs already, at {known}: the data directory of the one at"
                 f" {address} is a copy of its directory. Stop one of them; a new node"

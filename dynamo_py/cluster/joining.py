@@ -174,10 +174,12 @@ async def admit(
         if known.state == REMOVED:
             raise removed_error(state.cluster, known.name)
         return state.message()
-    named = state.members.named(join.name)
-    if named is not None:
-        _check_returned(view, named.node, join)
-        return Readmission(named.node, state.message())
+    named = [entry.node for entry in state.members.present if entry.name == join.name]
+    if named:
+        # Of several with this name (`dynamo_py.cluster.namesakes`) it is the one at its address.
+        member = max(named, key=lambda node: view.address_of(node) == join.peer_address)
+        _check_returned(view, member, join)
+        return Readmission(member, state.message())
     if not is_serving:
         raise NodeUnavailable("this node has just started: ask again", outcome="not_applied")
     if join.machine:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from dynamo_py.cluster.members import REMOVED
+from dynamo_py.cluster.members import REMOVED, is_called
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.wire.client.members import Loss
 
@@ -19,7 +19,7 @@ def loss_without(view: ClusterView, names: Collection[str]) -> Loss:
     lost = {
         entry.node
         for entry in members.present
-        if entry.name in names or (not names and entry.staged == REMOVED)
+        if any(is_called(entry, name) for name in names) or (not names and entry.staged == REMOVED)
     }
     if lost:
         lost.update(entry.node for entry in members.present if not view.is_up(entry.node))

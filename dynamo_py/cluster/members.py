@@ -6,12 +6,15 @@ by member. Whether a member is up is not part of it.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
+from typing import Protocol, TypeVar
 
 import mmh3
 import msgspec
 
 from dynamo_py import ring
+from dynamo_py.errors import WrongState
 from dynamo_py.wire.peer.membership import MemberEntry
 
 JOINING = "joining"
@@ -25,6 +28,21 @@ The only step back is from `LEAVING` to `MEMBER`, which `MemberEntry.taken_back`
 """
 
 _encode = msgspec.msgpack.Encoder().encode
+
+
+class Named(Protocol):
+    """A member's id and name."""
+
+    @property
+    def node(self) -> bytes:
+        """The id."""
+
+    @property
+    def name(self) -> str:
+        """The name."""
+
+
+T = TypeVar("T", bound=Named)
 
 
 class MemberMap:
@@ -74,8 +92,15 @@ class MemberMap:
         return entry is not None and entry.state == REMOVED
 
     def named(self, name: str) -> MemberEntry | None:
-        """The entry of the node with this name, unless it is removed."""
-        return next((entry for entry in self.present if entry.name == name), None)
+        """The entry of the node that `one_called` finds, unless it is removed."""
+        return one_called(self.present, name)
+
+    def namesakes(self) -> list[list[MemberEntry]]:
+        """The members that share a name, for each such name (`dynamo_py.cluster.namesakes`)."""
+        by_name = defaultdict(list)
+        for entry in self.present:
+            by_name[entry.name].append(entry)
+        return [entries for entries in by_name.values() if len(entries) > 1]
 
     def merged(self, entries: Iterable[MemberEntry]) -> MemberMap:
         """The map with every entry that takes precedence over its own; itself if none does."""
@@ -85,6 +110,23 @@ class MemberMap:
             if held is None or _precedence(entry) > _precedence(held):
                 merged[entry.node] = entry
         return self if merged == self._by_node else MemberMap(merged.values())
+
+
+def is_called(member: Named, name: str) -> bool:
+    """Whether an operator means this member by ``name``: its name, or its id in hex."""
+    return name in (member.name, member.node.hex())
+
+
+def one_called(members: Iterable[T], name: str) -> T | None:
+    """The member that `is_called` so; raises `WrongState` if several are."""
+    found = [member for member in members if is_called(member, name)]
+    if len(found) > 1:
+        ids = " or ".join(member.node.hex() for member in found)
+        raise WrongState(
+            f"{len(found)} members are called {name}: give {ids} in its place;"
+            " `dyn-cli cluster status` shows which is which"
+        )
+    return found[0] if found else None
 
 
 def zone_of(entry: MemberEntry) -> str:

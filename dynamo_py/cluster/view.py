@@ -16,9 +16,9 @@ import msgspec
 
 from dynamo_py.cluster.access import NOBODY, AccessMap
 from dynamo_py.cluster.buckets import NO_BUCKETS, BucketMap
-from dynamo_py.cluster.members import MemberMap
+from dynamo_py.cluster.members import MemberMap, one_called
 from dynamo_py.cluster.ownership import OwnershipTable, digest_of
-from dynamo_py.errors import NodeUnavailable, WrongState
+from dynamo_py.errors import InvalidRequest, NodeUnavailable, WrongState
 from dynamo_py.ring import (
     Change,
     PreferenceList,
@@ -295,5 +295,13 @@ class ClusterView:
         return found.peer_address if found is not None else ""
 
     def named(self, name: str) -> NodeView | None:
-        """The member with this name."""
-        return next((n for n in self.nodes.values() if n.name == name), None)
+        """The member that `one_called` finds."""
+        return one_called(self.nodes.values(), name)
+
+    def member_named(self, name: str) -> NodeView:
+        """As `named`, but raises `InvalidRequest` if there is none."""
+        seen = self.named(name)
+        if seen is None:
+            names = ", ".join(sorted(each.name for each in self.nodes.values()))
+            raise InvalidRequest(f"the cluster has no node {name!r}: its nodes are {names}")
+        return seen

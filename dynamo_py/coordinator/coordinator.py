@@ -221,7 +221,8 @@ class Coordinator:
                     if message.only is None:
                         gets.append(get)
                     else:
-                        self.gets.begin_at(view, get, _named(view, message.only), wait_s=wait_s)
+                        only = view.member_named(message.only).node
+                        self.gets.begin_at(view, get, only, wait_s=wait_s)
             except DynamoError as error:
                 answer(error)
         if gets:
@@ -512,14 +513,6 @@ def _get_request(view: ClusterView, partition: int, get: Get, answer: OnOutcome)
     check_sorted(get.key, view)
     quorum = apply_read_defaults(view.buckets.properties_of_key(get.key), get.quorum)
     return GetRequest(partition, get.key, quorum, answer)
-
-
-def _named(view: ClusterView, name: str) -> bytes:
-    node = view.named(name)
-    if node is None:
-        names = ", ".join(sorted(each.name for each in view.nodes.values()))
-        raise InvalidRequest(f"the cluster has no node {name!r}: its nodes are {names}")
-    return node.node
 
 
 def _decides(view: ClusterView, partition: int) -> bool:

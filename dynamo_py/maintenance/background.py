@@ -61,12 +61,14 @@ class Background:
         progress: OwnProgress,
         clock: Clock,
         environment: Environment,
+        answering_at: Callable[[str], bytes | None],
         on_left: Callable[[], None],
         on_unexpected: OnUnexpected = raise_again,
     ) -> None:
         """Suspends all votes until the data directory is known to be current.
 
-        ``on_left`` is called when this node has left the cluster, and another member knows it.
+        ``answering_at`` returns the node to which there is a link at an address. ``on_left`` is
+        called when this node has left the cluster, and another member knows it.
         """
         self._copies, self._membership, self._up = copies, membership, frozenset[bytes]()
         replica = copies.replica
@@ -97,7 +99,7 @@ class Background:
         )
         target_ring = TargetRing(membership, environment.offload, monotonic=clock.monotonic)
         self.sender = self._sender(target_ring, voting_copies)
-        self._takeover = Takeover(membership, target_ring)
+        self._takeover = Takeover(membership, target_ring, answering_at)
         self._departure = Departure(membership, links, is_empty=copies.is_empty, on_left=on_left)
         self.rollback_detection = RollbackDetection(
             progress,

@@ -204,6 +204,7 @@ class Node:
             progress=self.progress,
             clock=self.clock,
             environment=self.environment,
+            answering_at=connections.handshakes.answering_at,
             on_left=self.removal.on_left,
             on_unexpected=self.unexpected_errors.note,
         )

@@ -11,7 +11,7 @@ from dynamo_py.errors import InvalidRequest, WrongState
 from dynamo_py.net.links import Links
 from dynamo_py.runtime.environment import Offload
 from dynamo_py.server.access_control import AccessControl
-from dynamo_py.server.all_members import member_named, report_of_all, stats_of_all
+from dynamo_py.server.all_members import report_of_all, stats_of_all
 from dynamo_py.server.bucket_requests import BucketRequests
 from dynamo_py.server.client_requests import ABOUT_KEYS
 from dynamo_py.server.cluster_status import ClusterStatus
@@ -142,7 +142,7 @@ class Administration:
     async def _drain(self, asked: DrainNode) -> Message:
         """Drain this node, or have the member of that name do it itself."""
         view = self._membership.view
-        seen = member_named(view, asked.node)
+        seen = view.member_named(asked.node)
         if seen.node == view.me:
             return await self.draining.drain(is_forced=asked.force)
         if not view.is_up(seen.node):

@@ -12,9 +12,9 @@ from typing import TypeVar, cast
 
 import trio
 
-from dynamo_py.cluster.view import ClusterView, NodeView
+from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.peers import PeerAsking
-from dynamo_py.errors import DynamoError, InvalidRequest
+from dynamo_py.errors import DynamoError
 from dynamo_py.maintenance.peer_calls import ask
 from dynamo_py.wire.messages import DECLARED, Message, Request
 from dynamo_py.wire.peer.membership import GetNodeFacts, NodeFacts
@@ -67,12 +67,3 @@ def joined(kind: type[M], reports: Sequence[M], silent: list[str]) -> M:
         is_number = bool(found) and isinstance(found[0], int)
         values.append(sum(found) if is_number else sorted(chain.from_iterable(found)))
     return kind(*values[:-1], silent)
-
-
-def member_named(view: ClusterView, name: str) -> NodeView:
-    """The member of this name; raises `InvalidRequest` if there is none."""
-    seen = view.named(name)
-    if seen is None:
-        names = ", ".join(sorted(each.name for each in view.nodes.values()))
-        raise InvalidRequest(f"the cluster has no node {name!r}: its nodes are {names}")
-    return seen

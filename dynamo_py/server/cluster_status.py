@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dynamo_py.cluster.changes import staged_waits
 from dynamo_py.cluster.members import LEAVING, MEMBER
 from dynamo_py.cluster.membership import Membership
+from dynamo_py.cluster.namesakes import namesake_waits
 from dynamo_py.cluster.view import DRAINED, ClusterView, NodeView
 from dynamo_py.coordinator.peers import PeerAsking
 from dynamo_py.server.all_members import stats_of_all
@@ -109,6 +110,7 @@ def waiting_for(view: ClusterView, stats: Stats, ahead_ms: Mapping[bytes, int]) 
             for seen in sorted(view.nodes.values(), key=lambda seen: seen.name)
             for why in _node_waits(view, seen, stats[seen.node], ahead_ms.get(seen.node, 0))
         ),
+        *namesake_waits(view),
         *staged_waits(view.members),
         *_tombstone_waits(stats),
     ]

@@ -32,7 +32,6 @@ from dynamo_py.errors import (
 )
 from dynamo_py.net.links import Links
 from dynamo_py.observability.log import get_logger
-from dynamo_py.server.all_members import member_named
 from dynamo_py.server.dispatch import ClientHandlers
 from dynamo_py.wire.client.settings import Config, GetConfig, SetConfig, SettingInForce
 
@@ -187,7 +186,7 @@ class ConfigRequests:
         view = self._view()
         if not message.node:
             return self._own.answer(message)
-        node = member_named(view, message.node)
+        node = view.member_named(message.node)
         if node.node == view.me:
             return self._own.answer(message)
         if not view.is_up(node.node):

@@ -76,6 +76,7 @@ class World:
             progress=OwnProgress(store),
             clock=cast(Any, SimpleNamespace(wall_ms=lambda: 0, monotonic=lambda: 0.0)),
             environment=cast(Any, SimpleNamespace(random=random.Random(1), offload=None)),
+            answering_at=lambda address: None,
             on_left=lambda: None,
         )
         self.voting_copies.resume()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+from functools import partial
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -12,6 +13,7 @@ import trio
 
 import dynamo_py
 from certificates import new_authority, write_node
+from dynamo_py.cluster.view import ClusterView
 from dynamo_py.config import AT_ONCE, SETTINGS, NodeConfig, config_from_mapping, value_of
 from dynamo_py.errors import InvalidRequest, NodeUnavailable, WrongState
 from dynamo_py.server.config_requests import ConfigRequests, RunningConfig, is_secret
@@ -128,6 +130,7 @@ async def test_a_request_is_passed_on_to_the_node_that_it_names():
     view = SimpleNamespace(
         me=b"n1", nodes=nodes, named=nodes.get, is_up=lambda node: node in (b"n1", b"n2")
     )
+    view.member_named = partial(ClusterView.member_named, view)
     links = Links()
     requests = ConfigRequests(Running().own, cast(Any, lambda: view), cast(Any, links))
     assert (await requests.answer(GetConfig(""))).node == "n1"

@@ -7,14 +7,18 @@
 The greater term makes the entry win over any that the removed owner wrote. Where two members take
 the same token, because their rings differed, the greater node id wins. The new copies have no vote
 until they were compared with the remaining ones (`Bootstrap`).
+
+Step 1 needs no operator where a member has joined again under another id (`cluster.namesakes`).
 """
 
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 
 import trio
 
+from dynamo_py.cluster import namesakes
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.maintenance.ownership_transfer.target_ring import (
     ORPHANED_S,
@@ -30,7 +34,14 @@ log = get_logger(__name__)
 class Takeover:
     """The loop that takes over the tokens of removed members."""
 
-    def __init__(self, membership: Membership, target_ring: TargetRing) -> None:
+    def __init__(
+        self,
+        membership: Membership,
+        target_ring: TargetRing,
+        answering_at: Callable[[str], bytes | None],
+    ) -> None:
+        """``answering_at`` returns the node to which there is a link at an address."""
+        self._answering_at = answering_at
         self._membership = membership
         self._target_ring = target_ring
 
@@ -38,11 +49,20 @@ class Takeover:
         """Take tokens over at each change of the cluster, until cancelled."""
         while True:
             changed = self._membership.changed
+            await self._replace_namesakes()
             await self.take_over()
             # A token that nobody takes over for a while may get this node as its target owner.
-            is_done = has_only_members(self._membership.state)
+            state = self._membership.state
+            is_done = has_only_members(state) and not state.members.namesakes()
             with trio.move_on_after(math.inf if is_done else ORPHANED_S):
                 await changed.wait()
+
+    async def _replace_namesakes(self) -> None:
+        entries = namesakes.replacements(self._membership.view, self._answering_at)
+        if entries:
+            await self._membership.state.decide(members=entries)
+        for entry in entries:
+            log.warning("former id of a member removed", node=entry.name, id=entry.node.hex())
 
     async def take_over(self) -> None:
         """Take over every token of a removed member that this node should own."""

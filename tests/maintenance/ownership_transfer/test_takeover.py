@@ -31,7 +31,7 @@ def start(make_membership):
             return work()
 
         found.target_ring = TargetRing(cast(Any, membership), offload, monotonic=trio.current_time)
-        found.takeover = Takeover(cast(Any, membership), found.target_ring)
+        found.takeover = Takeover(cast(Any, membership), found.target_ring, lambda address: None)
         return found
 
     return begin
