@@ -90,7 +90,17 @@ def _is_taken_by_cbor(value: Any) -> bool:
     return True
 
 
+_decode_start = json.JSONDecoder().raw_decode
+
+
 def _from_json(data: bytes) -> Any:
+    try:
+        text = data.decode()
+        value, end = _decode_start(text)
+        if end == len(text):  # `loads` takes twice as long, to look for blanks and encodings.
+            return value
+    except (ValueError, RecursionError):
+        pass
     try:
         return json.loads(data)
     except (ValueError, RecursionError) as error:

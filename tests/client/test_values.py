@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import enum
+import json
 import re
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
@@ -61,6 +62,12 @@ def test_a_json_value_is_decoded_to_what_was_put(value):
 @given(cbor_values)
 def test_a_cbor_value_is_decoded_to_what_was_put(value):
     assert CBOR.decode(CBOR.encode(value)) == value
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-32-be"])
+@pytest.mark.parametrize("text", ["12", " 12", "12\n", '{"é": [12]}'])
+def test_json_of_other_programs_is_read_with_blanks_and_in_any_encoding(text, encoding):
+    assert JSON.decode(text.encode(encoding)) == json.loads(text)
 
 
 def test_json_is_compact_utf8():
