@@ -210,9 +210,15 @@ def store_in_tasks(store: Any, way: str) -> Operations:
     async def get(key: str) -> None:
         check((await bucket.get(key)).one())
 
+    async def scan(key: str) -> None:
+        keys = [each async for each in bucket.scan(prefix=key[:-1])]
+        if len(keys) != 10:
+            raise ValueError(f"a scan has returned {keys}")
+
     return {
         "put": put,
         "get": get,
+        "scan": scan,
         **_changes(store),
     }
 

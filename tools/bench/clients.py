@@ -30,6 +30,7 @@ LOADS = {
     **{each: (each, 1, 1) for each in ("get", "put", "update", "overwrite", "add")},
     **{f"{each}, 64 in flight": (each, 64, 1) for each in ("get", "put")},
     **{f"{each}, 64 connections": (each, 64, 64) for each in ("get", "put")},
+    "scan of a prefix": ("scan", 1, 1),
 }
 """An operation, how many at once, and over how many clients."""
 WAYS = {
