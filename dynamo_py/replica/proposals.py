@@ -313,10 +313,11 @@ class Proposals:
                 outcomes.append(without_frames(refusal_of(error)))
                 continue
             outcomes.append(written)
-            if written is not None:
+            # What is here stays as it is: no copy would ever replace a proposal that equals it.
+            if written is not None and written.encoded is not held:
                 number = written.record.vector.number
                 accepted[partition, key] = Proposal(number, written.encoded)
-        if accepted:
+        if any(isinstance(outcome, Written) for outcome in outcomes):
             self._accept(accepted, on_commit)
         return outcomes
 

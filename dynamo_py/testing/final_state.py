@@ -78,6 +78,11 @@ def hints_of(sim: Simulation) -> dict[str, int]:
     return {node.config.name: node.stats().hints for node in sim.nodes.values()}
 
 
+def proposals_of(sim: Simulation) -> dict[str, int]:
+    """The number of strong keys that are undecided on each running node."""
+    return {node.config.name: len(node.copies.proposals.undecided()) for node in sim.nodes.values()}
+
+
 def ownership_of(sim: Simulation) -> dict[str, NodeOwnership]:
     """What each running node reports of the ring."""
     found = {}

@@ -23,6 +23,7 @@ from dynamo_py.errors import DynamoError, InvalidRequest
 from dynamo_py.runtime.lifetimes import in_parallel
 from dynamo_py.testing.checkers import ALWAYS, WITHIN_BOUNDS
 from dynamo_py.testing.checkers.cluster import (
+    check_all_is_decided,
     check_no_hints_are_left,
     check_ownership,
     check_replicas_are_equal,
@@ -33,6 +34,7 @@ from dynamo_py.testing.final_state import (
     FinalState,
     hints_of,
     ownership_of,
+    proposals_of,
     replicas_of,
 )
 from dynamo_py.testing.founding import start_with_crashes
@@ -265,8 +267,11 @@ class _Execution:
             return wrong
         if not self.is_bounded:
             return []  # Lost records cannot be repaired.
-        hints = check_no_hints_are_left(hints_of(self.sim))
-        return hints + check_replicas_are_equal(replicas_of(self.sim))
+        return [
+            *check_no_hints_are_left(hints_of(self.sim)),
+            *check_all_is_decided(proposals_of(self.sim)),
+            *check_replicas_are_equal(replicas_of(self.sim)),
+        ]
 
     async def _check_workloads(self) -> None:
         if not self.sim.nodes:

@@ -163,6 +163,17 @@ def test_an_older_copy_takes_no_proposal_away(disk):
     assert proposals.newest(P, KEY) == started(disk).newest(P, KEY) == newer.encoded
 
 
+def test_a_condition_that_fails_leaves_nothing_undecided(disk):
+    proposals = started(disk)
+    proposals.promise(P, Promise(1, ME), ignore)
+    first = propose(proposals, b"alice")
+    chosen = [(P, KEY, first.record.vector.number)]
+    proposals.choose(chosen)
+    assert propose(proposals, b"bob", is_last_alone=False).refusal
+    proposals.choose(chosen)
+    assert proposals.undecided() == []
+
+
 def test_a_repeated_write_is_not_made_again(disk):
     proposals = started(disk)
     proposals.promise(P, Promise(1, ME), ignore)

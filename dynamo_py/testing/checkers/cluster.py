@@ -37,6 +37,11 @@ def check_no_hints_are_left(hints: Mapping[str, int]) -> list[str]:
     return [f"{node} keeps {count} hints" for node, count in sorted(hints.items()) if count]
 
 
+def check_all_is_decided(proposals: Mapping[str, int]) -> list[str]:
+    """Finds nodes that still hold proposals of strong keys, by the number of each node."""
+    return [f"{node} keeps {count} proposals" for node, count in sorted(proposals.items()) if count]
+
+
 class NodeOwnership(NamedTuple):
     """What one node reports of the ring."""
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dynamo_py.testing.checkers.cluster import (
     NodeOwnership,
     Replicas,
+    check_all_is_decided,
     check_no_hints_are_left,
     check_ownership,
     check_replicas_are_equal,
@@ -50,6 +51,10 @@ def test_keys_that_differ_between_replicas_are_reported():
     assert check_replicas_are_equal([Replicas(7, {"n1": {b"a": b"1"}, "n2": {}})]) == [
         "partition 7: b'a' is missing on n2"
     ]
+
+
+def test_proposals_that_are_left_are_reported():
+    assert check_all_is_decided({"n2": 3, "n1": 0}) == ["n2 keeps 3 proposals"]
 
 
 def test_hints_that_are_left_are_reported():
