@@ -89,6 +89,8 @@ class Candidate(msgspec.Struct, gc=False):
 
     due_ms: int
     """When to try, by the wall clock."""
+    old_ms: int
+    """From when its record is old enough to be dropped. One that is overgrown is tried sooner."""
     blocked_by: str = ""
     """What stood in the way of the last try."""
 
@@ -137,20 +139,22 @@ class CollectionCandidates:
 
     def note(self, partition: int, key: bytes, record: Record | None) -> None:
         """Note that the copy of ``key`` is now ``record``, or gone. O(siblings + entries)."""
-        due_ms = None if record is None else self._due_ms(record)
-        if due_ms is None:
+        old_ms = None if record is None else self._old_ms(record)
+        if old_ms is None:
             if self.count:
                 self.drop(partition, key)
             return
         keys = self._candidates.get(partition)
         known = None if keys is None else keys.get(key)
+        if known is not None:
+            known.old_ms = old_ms
         if record is not None and is_overgrown(record):
             if known is not None and known.blocked_by:
                 return  # It is tried again in time, however often it is written.
             due_ms = self._wall_ms()
         else:
             # Each partition has its own offset, so that they do not all fall due at once.
-            due_ms += (partition * _SPREAD - due_ms) % self._together_ms
+            due_ms = old_ms + (partition * _SPREAD - old_ms) % self._together_ms
         if known is not None:  # The usual case: a key that is overwritten is overwritten again.
             known.due_ms, known.blocked_by = due_ms, ""
         elif self.count >= self._noted_max:
@@ -158,12 +162,12 @@ class CollectionCandidates:
             return
         else:
             self.count += 1
-            self._candidates.setdefault(partition, {})[key] = Candidate(due_ms)
+            self._candidates.setdefault(partition, {})[key] = Candidate(due_ms, old_ms)
         if due_ms < self._first_due_ms.get(partition, due_ms + 1):
             self._first_due_ms[partition] = due_ms
 
-    def _due_ms(self, record: Record) -> int | None:
-        """When to try the record; None if it has nothing to remove within `HORIZON_MS`."""
+    def _old_ms(self, record: Record) -> int | None:
+        """When the record is old enough; None if it has nothing to remove within `HORIZON_MS`."""
         siblings, vector = record.siblings, record.vector
         if len(siblings) == 1:
             only = siblings[0]
@@ -206,8 +210,7 @@ class CollectionCandidates:
         O(1) while none is due: the first due time is kept.
         """
         now_ms = self._wall_ms()
-        # None is due later than this, unless it was noted while the clock was ahead.
-        latest_ms = now_ms + max(self._after_ms, HORIZON_MS) + self._together_ms
+        latest_ms = self._latest_ms(now_ms)
         if partition not in self._candidates or (
             now_ms < self._first_due_ms[partition] <= latest_ms
         ):
@@ -225,10 +228,23 @@ class CollectionCandidates:
             self._first_due_ms[partition] = first_due_ms
         return found
 
-    def postpone(self, partition: int, key: bytes, *, until_ms: int, blocked_by: str) -> None:
-        """Do not return the key as due before ``until_ms``, if it is still a candidate."""
+    def _latest_ms(self, now_ms: int) -> int:
+        """None is due later than this, unless it was noted while the clock was ahead."""
+        return now_ms + max(self._after_ms, HORIZON_MS) + self._together_ms
+
+    def _has_come(self, time_ms: int) -> bool:
+        now_ms = self._wall_ms()
+        return not now_ms < time_ms <= self._latest_ms(now_ms)
+
+    def is_old(self, partition: int, key: bytes) -> bool:
+        """Whether the key may be dropped by its age. It may have been written since it was due."""
         candidate = self._candidates.get(partition, {}).get(key)
-        if candidate is not None:
+        return candidate is not None and self._has_come(candidate.old_ms)
+
+    def postpone(self, partition: int, key: bytes, *, until_ms: int, blocked_by: str) -> None:
+        """Do not return the key as due before ``until_ms``, if it still is due."""
+        candidate = self._candidates.get(partition, {}).get(key)
+        if candidate is not None and self._has_come(candidate.due_ms):
             candidate.due_ms, candidate.blocked_by = until_ms, blocked_by
             self._first_due_ms[partition] = min(until_ms, self._first_due_ms[partition])
 

@@ -42,7 +42,12 @@ from dynamo_py.errors import Damaged, DynamoError
 from dynamo_py.maintenance.peer_calls import ANSWER_S, M, send, wait_reply
 from dynamo_py.maintenance.throttle import Throttle
 from dynamo_py.observability.log import get_logger
-from dynamo_py.replica.collection_candidates import CollectionCandidates, is_gone_at, trimmed
+from dynamo_py.replica.collection_candidates import (
+    CollectionCandidates,
+    is_gone_at,
+    is_overgrown,
+    trimmed,
+)
 from dynamo_py.replica.hash_tree import digest_of
 from dynamo_py.replica.replica import Replica
 from dynamo_py.runtime.environment import Clock
@@ -218,7 +223,8 @@ class TombstoneCollector:
                 continue
             if held is None or self._replica.hints.get_or_nothing(partition, key) is not None:
                 continue
-            is_gone = is_gone_at(decode_record(held), self._clock.wall_ms())
+            is_old = self._candidates.is_old(partition, key)
+            is_gone = is_old and is_gone_at(decode_record(held), self._clock.wall_ms())
             if self._replica.collect(partition, key, digest_of(key, held), is_dropped=is_gone):
                 collected += 1
                 self.dropped += is_gone
@@ -253,7 +259,8 @@ class TombstoneCollector:
     ) -> CollectRow | None:
         """What to collect of a key whose copies are all the same; None if there is nothing."""
         digest = max(state.digest for state in states.values())
-        if all(state.is_gone for state in states.values() if state.digest):
+        is_gone = all(state.is_gone for state in states.values() if state.digest)
+        if is_gone and self._candidates.is_old(partition, key):
             return CollectRow(key, digest, True) if digest else None
         try:
             copy = self._replica.get(partition, key)
@@ -262,7 +269,9 @@ class TombstoneCollector:
         if copy is None or digest_of(key, copy) != digest:
             return None
         record = decode_record(copy)
-        return None if trimmed(record) is record else CollectRow(key, digest, False)
+        if trimmed(record) is record or (is_gone and not is_overgrown(record)):
+            return None
+        return CollectRow(key, digest, False)
 
     async def _confirm(self, batch: _Batch, blocked_by: dict[bytes, str]) -> None:
         """Leave out the keys that were stored since; each member stores all watermarks first."""

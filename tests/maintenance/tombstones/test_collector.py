@@ -18,9 +18,11 @@ import trio
 from dynamo_py.causality import (
     NOTHING_SEEN,
     Context,
+    Dot,
     HybridClock,
     Minter,
     Record,
+    VersionVector,
     decode_record,
     merge_all,
 )
@@ -34,7 +36,7 @@ from dynamo_py.maintenance.throttle import Throttle
 from dynamo_py.maintenance.tombstones.barrier import Barriers
 from dynamo_py.maintenance.tombstones.collector import TombstoneCollector, _obstacle
 from dynamo_py.net.link import OnReply
-from dynamo_py.replica.collection_candidates import CollectionCandidates
+from dynamo_py.replica.collection_candidates import UNNEEDED_MAX, CollectionCandidates
 from dynamo_py.replica.hash_tree import digest_of
 from dynamo_py.replica.inspections import Inspections
 from dynamo_py.replica.replica import Replica
@@ -341,6 +343,56 @@ async def test_a_tombstone_that_all_primaries_have_goes_once_it_is_old_enough(
         for member in cluster.members:
             assert member.committer.engine.is_empty(Space.RECORDS)
             assert member.committer.engine.is_empty(Space.HINTS)
+
+
+@pytest.mark.parametrize("round_", [InspectKeys, Barrier, Confirm])
+async def test_a_key_that_is_deleted_again_while_it_is_collected_waits_for_its_age(
+    autojump_clock, cluster, round_
+):
+    """Else the put before that delete, repeated by its client, would bring its value back."""
+    deleted = trio.Event()
+
+    def delete_again(receiver: int, message: Message) -> None:
+        if isinstance(message, round_) and not deleted.is_set():
+            deleted.set()
+            cluster.delete()
+
+    async with cluster.running():
+        cluster.delete()
+        cluster.before = delete_again
+        await deleted.wait()
+        await trio.sleep(AFTER_S - 0.1)
+        assert None not in cluster.copies()[:3]
+        await trio.sleep(3)
+        assert cluster.copies() == NOWHERE
+
+
+async def test_a_young_tombstone_with_many_unneeded_entries_is_only_trimmed(
+    autojump_clock, cluster
+):
+    async with cluster.running():
+        dots = tuple(Dot(boot, 1, 1) for boot in range(1, 3 + UNNEEDED_MAX))
+        deleted = cluster.members[0].put(None, Context(VersionVector(dots, ()), 0, ()))
+        for member in cluster.members[:3]:
+            member.take(deleted.encoded)
+        await trio.sleep(AFTER_S - 0.1)
+        assert [len(decode_record(each).vector.entries) for each in cluster.copies()[:3]] == [1] * 3
+        await trio.sleep(3)
+        assert cluster.copies() == NOWHERE
+
+
+async def test_a_trimmed_value_is_not_asked_for_again_before_it_expires(autojump_clock, cluster):
+    async with cluster.running():
+        first = cluster.members[1].put(b"1")
+        cluster.members[0].take(first.encoded)
+        expires_ms = WallClock().wall_ms() + int(2 * LONG_S * 1000)
+        last = cluster.members[0].put(b"2", first.record.context(), expires_ms=expires_ms)
+        for member in cluster.members[:3]:
+            member.take(last.encoded)
+        await trio.sleep(LONG_S)
+        assert cluster.receivers(InspectKeys) == [0, 1, 2, 3]
+        await trio.sleep(LONG_S + 3)
+        assert cluster.copies() == NOWHERE
 
 
 async def test_an_idle_node_looks_seldom_though_tombstones_may_go_at_once(autojump_clock, cluster):
