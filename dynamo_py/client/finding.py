@@ -57,7 +57,10 @@ def _term(value: object) -> bytes:
         raise InvalidRequest(f"{value!r} has no time zone: datetime.now(timezone.utc) has one")
     term = term_of(value)
     if term is None:
-        raise InvalidRequest(f"find: a number, a text, a time, a boolean or bytes, not {value!r}")
+        more = ": numbers without an end go from -math.inf, or to math.inf" if value is None else ""
+        raise InvalidRequest(
+            f"find: a number, a text, a time, a boolean or bytes, not {value!r}{more}"
+        )
     return term
 
 

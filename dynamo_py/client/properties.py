@@ -84,8 +84,7 @@ def change_of(bucket: str, properties: dict[str, Any]) -> SetBucket:
         elif name in NAMES:
             change[name] = _name(name, value)
         elif name == "index":
-            names = _name(name, value).split(",")
-            change["indexed"] = ",".join(each.strip() for each in names)
+            change["indexed"] = _fields(value)
         else:
             change["ttl_ms"] = ttl_ms(value)
     bucket_prefix(bucket)  # Raises if the name is not allowed.
@@ -139,6 +138,12 @@ def _name(what: str, name: object) -> str:
     if name is not None and not isinstance(name, str):
         raise InvalidRequest(f"{what}: a name, not {name!r}")
     return name or ""
+
+
+def _fields(names: object) -> str:
+    if names is not None and not isinstance(names, str):
+        raise InvalidRequest(f'index: one text with commas, such as "city,age", not {names!r}')
+    return ",".join(each.strip() for each in (names or "").split(","))
 
 
 def _quorum(number: int) -> QuorumLike:

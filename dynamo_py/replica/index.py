@@ -18,10 +18,11 @@ was indexed get theirs in the background.
 from __future__ import annotations
 
 import io
+import json
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any, Final, NamedTuple, Protocol
 
 import cbor2
@@ -76,22 +77,42 @@ def indexed_fields(properties: BucketProperties) -> IndexedFields:
 
 @lru_cache(maxsize=1024)
 def _fields(codec: str, names: tuple[str, ...]) -> IndexedFields:
-    if codec == "cbor":
-        return IndexedFields(codec, names, lambda value: _in_cbor(value, names))
-    # Reads no more of a value than these fields.
+    read = partial(_in_object, _load_cbor, names) if codec == "cbor" else _json_reader(names)
+    return IndexedFields(codec, names, read)
+
+
+def _json_reader(names: Sequence[str]) -> Callable[[bytes], Iterable[object]]:
+    """Reads no more of a value than these fields, where msgspec can; else all, as clients do."""
+    read_all = partial(_in_object, json.loads, names)
     attributes = [f"field_{number}" for number in range(len(names))]
-    kind = msgspec.defstruct(
-        "Indexed",
-        [(attribute, Any, None) for attribute in attributes],
-        rename=dict(zip(attributes, names, strict=True)),
-        gc=False,
-    )
+    try:
+        kind = msgspec.defstruct(
+            "Indexed",
+            [(attribute, Any, None) for attribute in attributes],
+            rename=dict(zip(attributes, names, strict=True)),
+            gc=False,
+        )
+    except ValueError:  # A name with a quote or a backslash.
+        return read_all
     decode = msgspec.json.Decoder(kind).decode
-    return IndexedFields(codec, names, lambda value: msgspec.structs.astuple(decode(value)))
+
+    def read(value: bytes) -> Iterable[object]:
+        try:
+            return msgspec.structs.astuple(decode(value))
+        except UNREADABLE:  # Python's own JSON has more, such as NaN.
+            return read_all(value)
+
+    return read
 
 
-def _in_cbor(value: bytes, names: Sequence[str]) -> Iterable[object]:
-    found = cbor2.load(io.BytesIO(value), max_depth=CBOR_DEPTH_MAX)
+def _load_cbor(value: bytes) -> object:
+    return cbor2.load(io.BytesIO(value), max_depth=CBOR_DEPTH_MAX)
+
+
+def _in_object(
+    load: Callable[[bytes], object], names: Sequence[str], value: bytes
+) -> Iterable[object]:
+    found = load(value)
     return map(found.get, names) if isinstance(found, dict) else ()
 
 

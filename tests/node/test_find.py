@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import random
 
 import pytest
@@ -177,6 +178,49 @@ async def test_values_without_the_field_are_stored_without_an_entry(cluster, val
         await store.bucket(BUCKET, codec="raw").overwrite("odd", value)
         await store.bucket(BUCKET, codec="json").overwrite("ann", {"city": "Lima"})
         assert await find(store, "city") == ["ann"]
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        b'{"city": "Lima", "score": NaN}',
+        b'{"city": "Lima", "age": Infinity}',
+        b'{"city": "Lima", "age": 1e999}',
+        rb'{"city": "Lima", "age": "\ud800"}',
+        '{"city": "Lima"}'.encode("utf-8-sig"),
+        '{"city": "Lima"}'.encode("utf-16"),
+    ],
+)
+async def test_whatever_a_get_can_read_is_found(cluster, value):
+    await cluster.start("n1")
+    async with cluster.store_at("n1") as store:
+        await index(store)
+        await store.bucket(BUCKET, codec="raw").overwrite("ann", value)
+        assert (await store.bucket(BUCKET).get("ann")).one()["city"] == "Lima"
+        assert await find(store, "city", "Lima") == ["ann"]
+
+
+@pytest.mark.parametrize("field", ['size in "', "a\\b", "a\tb", "a.b", "é"])
+async def test_a_field_may_have_any_name(cluster, field):
+    await cluster.start("n1")
+    async with cluster.store_at("n1") as store:
+        await index(store, field)
+        await store.bucket(BUCKET).overwrite("ann", {field: 1})
+        assert await find(store, field, 1) == ["ann"]
+
+
+async def test_a_range_of_numbers_may_lack_an_end(cluster):
+    await cluster.start("n1")
+    async with cluster.store_at("n1") as store:
+        await index(store)
+        for name, age in {"ann": -1, "bo": 10**30, "cy": "old"}.items():
+            await store.bucket(BUCKET).overwrite(name, {"age": age})
+        with pytest.raises(InvalidRequest, match=r"or to math\.inf"):
+            await find(store, "age", 0, None)
+        assert await find(store, "age", 0, math.inf) == ["bo"]
+        assert await find(store, "age", -math.inf, 0) == ["ann"]
+        with pytest.raises(InvalidRequest, match='such as "city,age"'):
+            await index(store, ["city", "age"])
 
 
 async def test_an_element_of_a_list_is_found_and_each_key_comes_once(cluster):
