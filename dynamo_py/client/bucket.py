@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator, Mapping
 from contextlib import suppress
+from datetime import timedelta
 from enum import Enum
 from functools import partial
 from operator import itemgetter
@@ -116,11 +117,12 @@ class Store:
         `dynamo_py.resolve`, or the name of one. Raises `InvalidRequest` for an impossible name, an
         unknown codec or resolver.
         """
+        strong.warn_of_wrong_order(name)
         given = None if codec is None else codec_named(codec)
         merge = _resolver_from(resolver)
         return Bucket(self._requests, name, given, usual_codec=self._codec, resolver=merge)
 
-    def lock(self, name: str, *, ttl: TtlLike = 30, wait: float = 10) -> Lease:
+    def lock(self, name: str, *, ttl: TtlLike = 30, wait: float | timedelta = 10) -> Lease:
         """A lock that is held while the body of ``async with`` runs.
 
         ``async with store.lock("nightly") as lease:`` raises `Locked` if the lock does not become

@@ -15,6 +15,7 @@ Source: Gray and Cheriton 1989 (leases).
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -109,16 +110,16 @@ class Lease:
         name: str,
         *,
         ttl: TtlLike,
-        wait: float,
+        wait: float | timedelta,
     ) -> None:
         """``locks`` is the bucket `LOCKS`; ``sightings`` belong to its store."""
         self._ttl_s = ttl_ms(ttl) / 1000
-        _check(name, self._ttl_s, wait)
+        self._wait_s = wait.total_seconds() if isinstance(wait, timedelta) else wait
+        _check(name, self._ttl_s, self._wait_s)
         self._requests = requests
         self._locks = locks
         self._sightings = sightings
         self._name = name
-        self._wait_s = wait
         self._id = ""
         """That of `Holder`; empty before the body."""
         self._seen: Fetched | Stored | None = None
@@ -236,7 +237,9 @@ def _check(name: Any, ttl_s: float, wait: Any) -> None:
     if ttl_s < TTL_S_MIN:
         raise InvalidRequest(f"ttl: a lock is held for at least {TTL_S_MIN:g} s, not {ttl_s:g} s")
     if not isinstance(wait, int | float) or not wait >= 0:
-        raise InvalidRequest(f"wait: a number of seconds, 0 to try once, not {wait!r}")
+        raise InvalidRequest(
+            f"wait: a number of seconds, 0 to try once, math.inf for ever, not {wait!r}"
+        )
 
 
 def _found_by(error: ConditionFailed) -> Fetched:

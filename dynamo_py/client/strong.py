@@ -7,6 +7,7 @@ to choose.
 from __future__ import annotations
 
 import base64
+import warnings
 
 from dynamo_py.causality import EMPTY, decode_context, decode_record
 from dynamo_py.causality.attempts import write_ids_of
@@ -14,7 +15,16 @@ from dynamo_py.client import properties
 from dynamo_py.client.properties import QuorumLike
 from dynamo_py.config import STRONG_VALUE_BYTES_MAX
 from dynamo_py.errors import ConditionFailed, InvalidRequest, Outcome
+from dynamo_py.wire.client.buckets import SORTED, STRONG
 from dynamo_py.wire.client.values import Fetched, Put, Quorum
+
+
+def warn_of_wrong_order(bucket: object) -> None:
+    """Warn of a name that looks strong, and is not. Earlier releases allowed it."""
+    if isinstance(bucket, str) and bucket.startswith(SORTED + STRONG):
+        warnings.warn(
+            f"a bucket {SORTED}{STRONG}… is not strong: write {STRONG}{SORTED}…", stacklevel=3
+        )
 
 
 def refuse_resolver(resolver: object) -> None:

@@ -6,6 +6,7 @@ Written by tools/sync_calls.py. Change the original, and run that again.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from datetime import timedelta
 from typing import Any
 
 from dynamo_py.client.admin import PLAN_S
@@ -541,7 +542,7 @@ class Store:
         """
         return Bucket(self._calls.bucket(name, codec=codec, resolver=resolver), self._runner)
 
-    def lock(self, name: str, *, ttl: TtlLike = 30, wait: float = 10) -> Lease:
+    def lock(self, name: str, *, ttl: TtlLike = 30, wait: float | timedelta = 10) -> Lease:
         """A lock that is held while the body of ``with`` runs.
 
         ``with store.lock("nightly") as lease:`` raises `Locked` if the lock does not become

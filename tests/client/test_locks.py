@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from datetime import timedelta
 
 import pytest
 import trio
@@ -38,6 +39,12 @@ async def hold_and_die(store: Store) -> int:
     """Take the lock, and never release it; returns the token."""
     lease = await store.lock("nightly", ttl=TTL_S).__aenter__()
     return lease.token
+
+
+async def test_the_wait_may_be_a_timedelta_as_the_ttl(store, other, autojump_clock):
+    await hold_and_die(store)
+    async with other.lock("nightly", wait=timedelta(minutes=1)) as lease:
+        assert lease.left > 0
 
 
 async def test_a_lock_has_one_holder_at_a_time(store, other, autojump_clock):

@@ -32,6 +32,11 @@ def puts(memory) -> list[wire.Put]:
     return [message for message in memory.asked if isinstance(message, wire.Put)]
 
 
+def test_a_name_that_only_looks_strong_is_warned_of(store):
+    with pytest.warns(UserWarning, match="write strong/sorted/"):
+        store.bucket("sorted/strong/seats")
+
+
 async def test_a_put_replaces_only_what_it_has_seen(seats):
     seen = await seats.get("12A")
     await seats.put("12A", "alice", context=seen)

@@ -21,10 +21,12 @@ def _value(context: click.Context, argument: click.Parameter, typed: str | None)
         with suppress(ValueError):
             value = json.loads(typed)
             return value if isinstance(value, int | float | str) else typed
+        if typed.startswith("-"):  # Unknown options are let through for negative numbers.
+            raise click.UsageError(f"no option {typed}: for a text write '\"{typed}\"'", context)
     return typed
 
 
-@command("find")
+@command("find", context_settings={"ignore_unknown_options": True})
 @click.argument("field")
 @click.argument("value", required=False, callback=_value)
 @click.argument("to", required=False, callback=_value)
@@ -46,6 +48,7 @@ def find(
       dyn-cli bucket set people codec=json index=city,age
       dyn-cli find city Paris --bucket people
       dyn-cli find age 30 39 --bucket people --reverse --limit 10 --values
+      dyn-cli find balance -Infinity -0.01 --bucket people
     """
     asked = [each for each in (value, to) if each is not None]
     with_store(

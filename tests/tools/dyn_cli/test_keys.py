@@ -57,6 +57,10 @@ class FakeBucket:
         found = [msgspec.structs.replace(self.found, key=key) for key in self.keys]
         return FakeScan(found if values else self.keys, limit)
 
+    def find(self, *asked, limit, **named):
+        self.asked.append(("find", *asked))
+        return FakeScan([msgspec.structs.replace(self.found, key=key) for key in self.keys], limit)
+
 
 class FakeScan:
     def __init__(self, found, limit):
@@ -317,6 +321,28 @@ def test_scan_prints_one_key_per_line(bucket, capsysbinary):
     assert run(["scan", "p", "--start", "p1", "--stop", "p2", "--reverse"]) == 0
     asked = {"start": b"p1", "stop": b"p2", "reverse": True, "cursor": None, "timeout": None}
     assert bucket.asked[1:] == [("scan", b"p", asked)]
+
+
+@pytest.mark.parametrize(
+    ("typed", "meant"),
+    [
+        ([], ()),
+        (["Paris"], ("Paris",)),
+        (['"30"'], ("30",)),
+        (["-3", "4.5"], (-3, 4.5)),
+        (["-Infinity", "0", "--reverse"], (float("-inf"), 0)),
+    ],
+)
+def test_find_takes_numbers_for_numbers(bucket, capsys, typed, meant):
+    bucket.keys = ["a", "b"]
+    assert run(["find", "age", *typed]) == 0
+    assert capsys.readouterr().out == "a\nb\n"
+    assert bucket.asked == [("find", "age", *meant)]
+
+
+def test_find_takes_no_mistyped_option_for_a_value(bucket, capsys):
+    assert run(["find", "age", "--limt", "3"]) == 2
+    assert "no option --limt" in capsys.readouterr().err
 
 
 def test_scan_stops_at_the_limit_and_shows_the_cursor_if_there_is_more(bucket, capsys):
