@@ -22,7 +22,7 @@ import msgspec
 
 from dynamo_py.causality import decode_context
 from dynamo_py.client.foreign_names import answers, needs_async
-from dynamo_py.client.properties import TtlLike, ttl_ms
+from dynamo_py.client.properties import TTL_S_MAX, TtlLike, ttl_ms
 from dynamo_py.client.requests import TIMEOUT_S, Countdown, Requests
 from dynamo_py.client.results import Fetched, Stored
 from dynamo_py.errors import (
@@ -202,7 +202,10 @@ class Lease:
         """Store this lease in place of what was seen. Its time begins before that."""
         sent_s = self._requests.monotonic()
         value = _encode(Holder(self._id, self._ttl_s))
-        done = await self._locks.put(self._name, value, context=self._seen, timeout=timeout_s)
+        # A ttl among the properties of all strong buckets would end the lock under its holder.
+        done = await self._locks.put(
+            self._name, value, context=self._seen, ttl=TTL_S_MAX, timeout=timeout_s
+        )
         self._seen, self._ends_s = done, sent_s + self._ttl_s
         return done
 

@@ -137,6 +137,16 @@ def test_a_lock_that_was_lost_before_its_answer_came_is_not_held() -> None:
     Simulation(nodes=3).run(main)
 
 
+def test_a_ttl_of_all_strong_buckets_ends_no_lock() -> None:
+    async def main(sim: Simulation) -> None:
+        await sim.store.admin.set_bucket("strong/", ttl=1)
+        async with sim.store.lock("nightly", ttl=30), sim.client("other") as other:
+            with pytest.raises(Locked):
+                await other.lock("nightly", wait=20).__aenter__()
+
+    Simulation(nodes=3, partitions=PARTITIONS).run(main)
+
+
 def test_keys_are_served_while_their_first_primary_is_being_filled() -> None:
     async def main(sim: Simulation) -> None:
         seats = sim.store.bucket(SEATS)
