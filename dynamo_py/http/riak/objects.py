@@ -2,10 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 
 from dynamo_py.client.values import codec_named
-from dynamo_py.errors import DynamoError, InvalidRequest, WrongState
+from dynamo_py.errors import (
+    ConditionFailed,
+    DeadlineExceeded,
+    DynamoError,
+    InvalidRequest,
+    WrongState,
+)
 from dynamo_py.http.descriptions import (
     CHANGED,
     CREATED,
@@ -44,6 +52,7 @@ _PATHS = (
     "/buckets/{bucket}/keys/{key} /types/{type}/buckets/{bucket}/keys/{key} /riak/{bucket}/{key}"
 )
 UNCHANGED = "x-riak-if-not-modified"
+HAS_A_VALUE = "the key has a value: send its ETag as If-Match, or If-Match: * to replace any"
 DECODED_HERE_BYTES_MAX = 64 * 1024
 """A larger value is checked in a thread."""
 
@@ -153,14 +162,16 @@ class Objects(Resource):
             await self._check_readable(request.body, place.bucket, codec)
         context = context_of(request)
         if_absent = request.headers.get("if-none-match", "").strip() == "*"
-        if has_conditions(request.headers) or UNCHANGED in request.headers:
-            found = await self._read(request, key)
-            self._check_conditions(request, found)
-            if context is None and is_strong(key):
-                context = found.context  # Then it is refused if somebody writes in between.
-        more = {"if_absent": if_absent, "fields": fields}
+        put = partial(self.put, request, key, request.body, if_absent=if_absent, fields=fields)
         try:
-            await self.put(request, key, request.body, context or b"", **more)
+            if has_conditions(request.headers) or UNCHANGED in request.headers:
+                await self._write_if(request, key, put, is_delete=False)
+            else:
+                await put(context or b"")
+        except ConditionFailed:
+            if context is not None:
+                raise
+            raise HttpError(412, HAS_A_VALUE) from None
         except WrongState as error:
             if if_absent and error.outcome == "not_applied":
                 raise HttpError(412, error.message) from None
@@ -185,15 +196,40 @@ class Objects(Resource):
         key = prefixed_key(prefix, key_of(request.parameters["key"]))
         context, is_conditional = context_of(request), has_conditions(request.headers)
         takes_any = is_strong(key) and context is None and not is_conditional
+        delete = partial(self.put, request, key, None, replaces_all=takes_any)
         if context is None or is_conditional:
+            await self._write_if(request, key, delete, is_delete=True)
+        else:
+            await delete(context)
+        return HttpResponse(204)
+
+    async def _write_if(
+        self,
+        request: HttpRequest,
+        key: bytes,
+        write: Callable[[bytes], Awaitable[object]],
+        *,
+        is_delete: bool,
+    ) -> None:
+        """Read the object, and ``write`` with a context if the request's conditions hold for it.
+
+        A strong bucket refuses that if somebody has written in between. The conditions may hold for
+        that write too, as ``If-Match: *`` does: so they are checked again.
+        """
+        given, monotonic = context_of(request), self.node.environment.clock.monotonic
+        end_s = monotonic() + timeout_s_of(request.query)
+        while monotonic() < end_s:
             found = await self._read(request, key)
             self._check_conditions(request, found)
-            if context is None:
-                if not found.values:
-                    raise HttpError(404, "not found")
-                context = found.context
-        await self.put(request, key, None, context, replaces_all=takes_any)
-        return HttpResponse(204)
+            if given is not None:
+                await write(given)
+                return
+            if is_delete and not found.values:
+                raise HttpError(404, "not found")
+            with suppress(ConditionFailed):
+                await write(found.context if is_delete or is_strong(key) else b"")
+                return
+        raise DeadlineExceeded("others keep writing this key: try again", outcome="not_applied")
 
     async def _check_readable(self, value: bytes, bucket: str, codec: str) -> None:
         """Raise `HttpError` for a value that programs which use the bucket's codec cannot read."""

@@ -207,6 +207,7 @@ def test_conditions_are_exact_in_a_strong_bucket(node, ask):
         for name, shown in (("If-Match", "ETag"), ("X-Riak-Vclock", "X-Riak-Vclock")):
             headers = {name: ask("GET", path)[0].headers[shown]}
             assert sorted(clients.map(put, 8 * [headers])) == [204, *7 * [412]]
+        assert set(clients.map(put, 24 * [{"If-Match": "*"}])) == {204}, "it holds all the time"
     assert ask("DELETE", path)[0].status == 204
     assert put({}) == 204
 
