@@ -56,6 +56,7 @@ from dynamo_py.wire.client.backups import (
 from dynamo_py.wire.client.buckets import is_strong
 from dynamo_py.wire.client.values import VALUES_MAX, Get, Put, Quorum
 from dynamo_py.wire.failures import to_message
+from dynamo_py.wire.keys import split_routing_key, text_or_bytes
 
 LOOKS_MAX = 5
 """How often a key is looked at that others write to meanwhile."""
@@ -142,8 +143,9 @@ class Restorer:
     async def _write_strong(self, key: bytes, write: Write, ring: int, deadline: float) -> Outcome:
         """Write to a key of a strong bucket, of which each is decided by itself."""
         if write.siblings:
+            name = text_or_bytes(split_routing_key(key)[1])
             return InvalidRequest(
-                "this key had siblings, and a strong bucket keeps none: restore it into another"
+                f"{name!r} had siblings, and a strong bucket keeps none: restore it into another"
                 " bucket"
             )
         assert isinstance(write.context, Context)

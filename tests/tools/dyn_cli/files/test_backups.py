@@ -140,6 +140,15 @@ def test_replace_with_a_prefix_alone_deletes_nothing_beside_it(dyn_cli, store, c
     assert [sorted(bucket.scan()) for bucket in buckets] == [kept, kept, ["bob/2"]]
 
 
+def test_a_key_with_siblings_is_named_that_a_strong_bucket_cannot_take(dyn_cli, store):
+    for value in (b"apples", b"pears"):
+        store.bucket("carts").put("ann", value)
+    assert dyn_cli("backup", "monday").status == 0
+    ran = dyn_cli("restore", "monday", "--bucket", "carts", "--as", "strong/carts")
+    assert ran.status == ExitStatus.REFUSED
+    assert "'ann' had siblings" in ran.err
+
+
 def test_locks_are_neither_saved_nor_broken(dyn_cli, store):
     store.bucket("people").put("ann", b"old")
     with store.lock("backup"):
