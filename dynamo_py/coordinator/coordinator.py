@@ -480,8 +480,9 @@ class Coordinator:
         assert self.strong is not None
 
         async def get(key: bytes) -> None:
+            # Also where another primary decides: until it is asked, it may not know the proposal.
             view = self._view()
-            if _decides(view, view.partition_of(key)):
+            if view.is_primary(view.partition_of(key), view.me):
                 deadline = self._monotonic() + SETTLED_WITHIN_S
                 await self.carry_out(Get(key, Quorum(), 0), deadline=deadline)
 

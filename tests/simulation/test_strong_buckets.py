@@ -147,6 +147,27 @@ def test_a_ttl_of_all_strong_buckets_ends_no_lock() -> None:
     Simulation(nodes=3, partitions=PARTITIONS).run(main)
 
 
+def test_what_only_the_others_have_accepted_is_decided_without_a_request() -> None:
+    """Else scans and backups lack an acknowledged write until somebody gets its key."""
+
+    async def main(sim: Simulation) -> None:
+        (key,) = keys_of(sim, 1)
+        view = sim.nodes[1].view
+        second = view.route(view.partition_of(routing_key(SEATS, key))).primaries[1]
+        (coordinator,) = [k for k, node in sim.nodes.items() if node.view.me == second]
+        sim.crash(1)
+        await trio.sleep(5)
+        await sim.store.bucket(SEATS).put(key, b"alice")
+        sim.crash(coordinator, lose="all")  # Before its copy is on disk, or anybody hears of it.
+        sim.restart(1)
+        sim.restart(coordinator)
+        await sim.wait_converged()
+        await trio.sleep(3 * SETTLE_S)
+        assert [each async for each in sim.store.bucket(SEATS).scan()] == [key]
+
+    Simulation(nodes=3, partitions=PARTITIONS).run(main)
+
+
 def test_keys_are_served_while_their_first_primary_is_being_filled() -> None:
     async def main(sim: Simulation) -> None:
         seats = sim.store.bucket(SEATS)
