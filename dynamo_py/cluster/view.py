@@ -28,6 +28,7 @@ from dynamo_py.ring import (
     partition_of,
     position_of,
 )
+from dynamo_py.wire.client.buckets import is_strong
 from dynamo_py.wire.levels import release_of
 from dynamo_py.wire.peer.membership import TableEntry
 
@@ -237,6 +238,10 @@ class ClusterView:
             tuple(sorted(islice(fallbacks_up, FALLBACKS_MAX), key=drained.__contains__)),
             self.placement.digest(partition),
         )
+
+    def lacking_hints(self, prefix: bytes) -> frozenset[bytes]:
+        """The nodes that may lack what hints hold of such keys. Strong keys are in no hint."""
+        return frozenset() if is_strong(prefix) else self.hinted
 
     def is_up(self, node: bytes) -> bool:
         """Whether ``node`` is not believed to be down. This node always is up."""

@@ -164,6 +164,7 @@ class Coordinator:
             around.peers,
             around.clock,
             hedge_s=config.coordinator.hedge_s,
+            get_all=self.get_all,
             pace=around.pace,
             phases=around.phases,
         )

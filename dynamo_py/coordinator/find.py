@@ -29,7 +29,7 @@ from dynamo_py.replica.index import (
     terms_in,
 )
 from dynamo_py.storage.engine import KeyRange
-from dynamo_py.wire.client.buckets import BucketProperties, is_strong
+from dynamo_py.wire.client.buckets import BucketProperties
 from dynamo_py.wire.client.finding import Find, FoundPage
 from dynamo_py.wire.client.values import Get, Scan, ScanPage
 from dynamo_py.wire.keys import SEPARATOR, split_routing_key
@@ -61,12 +61,12 @@ class _Source(NamedTuple):
 class _Answers:
     """The answers of all nodes, until they are a quorum of every partition."""
 
-    def __init__(self, view: ClusterView, required: int) -> None:
+    def __init__(self, view: ClusterView, bucket: bytes, required: int) -> None:
         """``required`` says how many replicas of a partition have to answer."""
         self._view = view
+        self._hinted = view.lacking_hints(bucket)
         self._required = required
         self._waiting = 0
-        self._waits_for_all = False
         self._votes = [0] * view.ring.partitions
         """By partition."""
         self.sources: list[_Source] = []
@@ -76,8 +76,6 @@ class _Answers:
 
     def ask(self, peers: Peers, message: GetEntries, *, wait_s: float) -> None:
         """Ask every node that is up and has an index."""
-        # Who has coordinated a change of a strong key has its entries before the others.
-        self._waits_for_all = is_strong(message.bucket)
         nodes = [
             each.node
             for each in self._view.nodes.values()
@@ -91,13 +89,13 @@ class _Answers:
     def _on_reply(self, node: bytes, reply: Message | DynamoError) -> None:
         self._waiting -= 1
         if isinstance(reply, Entries):
-            is_hinted = node in self._view.hinted
+            is_hinted = node in self._hinted
             self.sources.append(_Source(reply.entries, reply.next_start, is_hinted))
             for partition in self._counted(node, reply):
                 self._votes[partition] += 1
                 if self._votes[partition] == self._required:
                     self.lacking.discard(partition)
-        if not self._waiting or not (self.lacking or self._waits_for_all):
+        if not self._waiting or not self.lacking:
             self.decided.set()
 
     def _counted(self, node: bytes, answer: Entries) -> frozenset[int]:
@@ -181,7 +179,7 @@ class FindCoordinator:
     ) -> list[_Source]:
         """What the nodes' indexes have, and what else there is in partitions without."""
         required = needs_of_get(match.quorum, view.ring.replicas_in_force).answers
-        answers = _Answers(view, required)
+        answers = _Answers(view, asked.bucket, required)
         message = GetEntries(
             asked.bucket,
             asked.field,

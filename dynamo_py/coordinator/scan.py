@@ -2,13 +2,17 @@
 
 The result is the union of the pages of R primaries, cut where the shortest of them ends, so that no
 key before the cut is missing. Keys whose merged record has no value are left out.
+
+A change of a strong key is acknowledged before most of its replicas have it as a copy. So pages
+name their proposals, and a key is read by a get where one is newer than all copies.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial, reduce
-from typing import NamedTuple
+from itertools import chain
+from typing import NamedTuple, Protocol
 
 import msgspec
 import trio
@@ -27,10 +31,11 @@ from dynamo_py.coordinator.hedging import Hedging
 from dynamo_py.coordinator.peers import Peers, PlacementChanged
 from dynamo_py.coordinator.quorum import Needs, because_of, missing_nodes, needs_of_get
 from dynamo_py.errors import DynamoError, InvalidRequest, QuorumNotMet
+from dynamo_py.replica.proposals import number_of
 from dynamo_py.runtime.environment import Clock, NoPhases, Phases
-from dynamo_py.storage.engine import KeyRange
-from dynamo_py.wire.client.buckets import is_strong
-from dynamo_py.wire.client.values import Scan, ScanPage
+from dynamo_py.storage.engine import KeyRange, RowPage
+from dynamo_py.storage.overlay import cut as cut_page
+from dynamo_py.wire.client.values import Fetched, Get, Quorum, Scan, ScanPage
 from dynamo_py.wire.keys import SEPARATOR
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.replicas import GetPage, OtherPlacement, Page
@@ -56,6 +61,16 @@ class MergedRow(NamedTuple):
     record: Record
     encoded: bytes
     """The record as a replica sent it; empty if it was merged from several."""
+
+
+class GetAll(Protocol):
+    """`dynamo_py.coordinator.coordinator.Coordinator.get_all`."""
+
+    async def __call__(
+        self, gets: Sequence[Get], *, deadline: float
+    ) -> list[Fetched | DynamoError]:
+        """The outcome of each get."""
+        ...
 
 
 class _Pages:
@@ -84,7 +99,8 @@ class _Pages:
         self._message = message
         self._required = required
         self._wait_s = wait_s
-        self._to_ask = _in_order(view, message, required, hedging, monotonic())
+        route = view.route(message.partition)
+        self._to_ask = list(hedging.order(view, route, required, monotonic()))
         self._waiting = 0
         self.votes = 0
         """Answers of copies that lack no acknowledged write."""
@@ -124,8 +140,8 @@ class _Pages:
         self.placement_changed |= isinstance(reply, OtherPlacement)
         if isinstance(reply, Page):
             self.by_node[node] = reply
-            # A node for which others keep hints lacks what those hold.
-            self.votes += reply.complete and node not in self._view.hinted
+            is_hinted = node in self._view.lacking_hints(self._message.prefix)
+            self.votes += reply.complete and not is_hinted
         self.ask_lacking()
 
 
@@ -138,6 +154,7 @@ class ScanCoordinator:
         clock: Clock,
         *,
         hedge_s: float,
+        get_all: GetAll,
         pace: Pace | None = None,
         phases: Callable[[], Phases] = NoPhases,
     ) -> None:
@@ -145,6 +162,7 @@ class ScanCoordinator:
 
         ``pace`` is for pages that are read as background work.
         """
+        self._get_all = get_all
         self._pace = pace
         self._phases = phases
         self._peers = peers
@@ -181,16 +199,30 @@ class ScanCoordinator:
             rows = int(min(rows, max(PATIENT_ROWS_MIN, self._pace.rate * ROWS_BY_RATE)))
         answers = await self._pages(view, scan, rows, required, deadline)
         pages = list(answers.by_node.values())
-        ends = [page.next_start for page in pages if page.next_start is not None]
-        cut = (max if scan.reverse else min)(ends, default=None)
+        is_degraded = answers.votes < required
+        seen = KeyRange(is_reversed=scan.reverse).until(_end_of(pages, scan.reverse))
+        if undecided := _undecided(pages, seen):
+            pages.append(await self._decided(undecided, seen, deadline))
+            is_degraded |= not pages[-1].complete
+            seen = seen.until(pages[-1].next_start)
         # Who deletes keys by their contexts also deletes values that a younger tombstone hides.
         has_one_winner = not scan.with_contexts and is_last_write_wins(bucket)
-        seen = KeyRange(is_reversed=scan.reverse).until(cut)
         found = self._live_records(pages, seen, has_one_winner)
         if SEPARATOR not in scan.prefix:  # Keys of any bucket.
             found = self._seen_by_readers(view, found)
         if scan.until:
             found = (row for row in found if row.record.timestamp() <= scan.until)
+        return self._shown(scan, found, _end_of(pages, scan.reverse), has_one_winner, is_degraded)
+
+    def _shown(
+        self,
+        scan: Scan,
+        found: Iterable[MergedRow],
+        cut: bytes | None,
+        has_one_winner: bool,
+        is_degraded: bool,
+    ) -> ScanPage:
+        """What ``scan`` asks for of the first rows, up to its limit."""
         live: list[MergedRow] = []
         fields: list[list[bytes]] = []
         for row in found:
@@ -218,8 +250,16 @@ class ScanCoordinator:
             fields,
             records=records,
             now_ms=self._wall_ms(),
-            degraded=answers.votes < required,
+            degraded=is_degraded,
         )
+
+    async def _decided(self, keys: Sequence[bytes], seen: KeyRange, deadline: float) -> Page:
+        """The records of strong keys as a majority decides; not complete where none does."""
+        outcomes = await self._get_all([Get(key, Quorum(), 0) for key in keys], deadline=deadline)
+        found = {k: each for k, each in zip(keys, outcomes, strict=True) if type(each) is Fetched}
+        rows = [(key, each.record) for key, each in found.items() if each.record is not None]
+        page = cut_page(RowPage(tuple(sorted(rows, reverse=seen.is_reversed))), LIMIT_MAX, seen)
+        return Page(list(page.rows), page.next_start, [], complete=len(found) == len(keys))
 
     def _seen_by_readers(
         self, view: ClusterView, found: Iterable[MergedRow]
@@ -300,21 +340,23 @@ class ScanCoordinator:
                 yield MergedRow(key, record, b"" if others else first)
 
 
-def _in_order(
-    view: ClusterView, message: GetPage, required: int, hedging: Hedging, now: float
-) -> list[bytes]:
-    """The primaries in the order to ask them.
+def _end_of(pages: Sequence[Page], is_reversed: bool) -> bytes | None:
+    """The key up to which all pages were read; None: all are whole."""
+    ends = [page.next_start for page in pages if page.next_start is not None]
+    return (max if is_reversed else min)(ends, default=None)
 
-    A change of a strong key is a copy first where it was coordinated: on the first primary that is
-    up, or on the next one if that cannot use its disk.
-    """
-    route = view.route(message.partition)
-    deciders_first = sorted(route.primaries, key=lambda node: node not in view.up)
-    if is_strong(message.prefix):
-        return deciders_first
-    if SEPARATOR not in message.prefix:  # Of all buckets: no backup is to wait for a slow one.
-        route = msgspec.structs.replace(route, nearest_first=tuple(deciders_first))
-    return list(hedging.order(view, route, required, now))
+
+def _undecided(pages: Sequence[Page], seen: KeyRange) -> list[bytes]:
+    """The keys of which some replica has accepted something newer than all copies."""
+    numbers: dict[bytes, int] = {}
+    for key, number in sorted(chain.from_iterable(page.undecided for page in pages)):
+        if key in seen:
+            numbers[key] = number
+    if numbers:
+        for key, record in chain.from_iterable(page.rows for page in pages):
+            if key in numbers and number_of(record) >= numbers[key]:
+                del numbers[key]
+    return list(numbers)
 
 
 def _copies(pages: Sequence[Page], seen: KeyRange) -> Iterator[tuple[bytes, Iterable[bytes]]]:

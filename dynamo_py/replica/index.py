@@ -210,10 +210,11 @@ class Index:
             for name, term in terms_in(fields, decode_record(record).siblings)
         }
 
-    def page(self, asked: GetEntries) -> RowPage:
+    def page(self, asked: GetEntries, proposed: Iterable[tuple[bytes, bytes]]) -> RowPage:
         """The next entries between two terms, as rows without values.
 
-        Their keys begin with the term, as `split_entry` reads it.
+        Their keys begin with the term, as `split_entry` reads it. ``proposed`` are keys with
+        records that are not stored as copies: their entries are among the others.
         """
         self.parts.is_waited_for = self.parts.unbuilt() is not None
         prefix = b"".join((asked.bucket, asked.field.encode(), SEPARATOR))
@@ -224,8 +225,10 @@ class Index:
         start = prefix + asked.start if asked.start else b""
         page = self._store.scan(Space.META, ENTRIES, start, asked.limit, within)
         # A damaged entry still says all that there is to know: its key.
-        keys = sorted((*(key for key, _ in page.rows), *page.damaged_keys), reverse=asked.reverse)
-        rows = tuple((key[len(prefix) :], b"") for key in keys)
+        keys = {*(key for key, _ in page.rows), *page.damaged_keys}
+        seen = within.after(start).until(page.next_start)
+        keys.update(entry for each in proposed for entry in self.entries(*each) if entry in seen)
+        rows = tuple((key[len(prefix) :], b"") for key in sorted(keys, reverse=asked.reverse))
         return RowPage(rows, (), page.next_start and page.next_start[len(prefix) :])
 
 

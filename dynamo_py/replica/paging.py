@@ -40,15 +40,8 @@ def read_page(replica: Replica, asked: GetPage) -> RowPage:
     If they are asked for *bare*, large ones have empty values; tombstones can still be told from
     them.
     """
-    # Who reads the keys that begin so learns no other one, such as that of a damaged row.
-    allowed = with_prefix(asked.prefix)
-    within = KeyRange(
-        max(allowed.low, asked.low),
-        min(allowed.high, asked.high or ABOVE_ALL),
-        asked.reverse,
-    )
     limit = max(1, min(asked.limit, ROWS_MAX))
-    page = replica.scan(asked.partition, asked.start, limit, within)
+    page = replica.scan(asked.partition, asked.start, limit, keys_of(asked))
     if not asked.bare:
         return page
     rows = (
@@ -56,6 +49,14 @@ def read_page(replica: Replica, asked: GetPage) -> RowPage:
         for key, record in page.rows
     )
     return RowPage(tuple(rows), page.damaged_keys, page.next_start)
+
+
+def keys_of(asked: GetPage) -> KeyRange:
+    """The range of which ``asked`` wants a page."""
+    # Who reads the keys that begin so learns no other one, such as that of a damaged row.
+    allowed = with_prefix(asked.prefix)
+    high = min(allowed.high, asked.high or ABOVE_ALL)
+    return KeyRange(max(allowed.low, asked.low), high, asked.reverse)
 
 
 def _without_values(encoded: bytes) -> bytes:

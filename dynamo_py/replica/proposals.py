@@ -58,7 +58,7 @@ from dynamo_py.replica.replica import Place, Replica
 from dynamo_py.replica.store import OnCommit, RowStore
 from dynamo_py.replica.writes import RecordMaker, Write, Written
 from dynamo_py.runtime.process_limits import refusal_of
-from dynamo_py.storage.engine import RowChange, Space
+from dynamo_py.storage.engine import KeyRange, RowChange, Space
 from dynamo_py.wire.peer.replicas import BATCH_BYTES_MAX, ReplicaPut
 
 SEQUENCE_BITS = 40
@@ -186,7 +186,7 @@ class Proposals:
                 if not key.startswith(PROPOSAL):
                     return
                 place = partition, key[len(PROPOSAL) :]
-                number = _number_of(record)
+                number = number_of(record)
                 if number > self._number(*place):
                     self._proposals[place] = Proposal(number, record)
                 else:  # It had become a copy, and its row was still to be removed.
@@ -225,6 +225,10 @@ class Proposals:
         """The keys of which that is so."""
         return list(self._proposals)
 
+    def among(self, keys: KeyRange) -> list[tuple[Place, Proposal]]:
+        """The proposals of these keys, in any partition. O(proposals)."""
+        return [each for each in self._proposals.items() if each[0][1] in keys]
+
     def page(self, partition: int, start: bytes) -> tuple[list[tuple[bytes, bytes]], bytes | None]:
         """The proposals of keys after ``start``, and where the next page begins. O(proposals)."""
         found: list[tuple[bytes, bytes]] = []
@@ -242,7 +246,7 @@ class Proposals:
         """The record with the highest number: the key's proposal or its copy."""
         copy = self._replica.copy_or_nothing(partition, key)
         proposal = self._proposals.get((partition, key))
-        if proposal is None or (copy is not None and _number_of(copy) >= proposal.number):
+        if proposal is None or (copy is not None and number_of(copy) >= proposal.number):
             return copy
         return proposal.record
 
@@ -280,7 +284,7 @@ class Proposals:
         accepted = {
             (partition, key): Proposal(number, record)
             for key, record in proposals
-            if (number := _number_of(record)) > self._number(partition, key)
+            if (number := number_of(record)) > self._number(partition, key)
         }
         self._accept(accepted, on_commit, (row,) if is_higher else ())
         if is_higher:
@@ -397,7 +401,7 @@ class Proposals:
         for put in puts:
             place = put.partition, put.key
             held = max(self._number(*place), accepted.get(place, _NO_PROPOSAL).number)
-            proposal = Proposal(_number_of(put.record), put.record)
+            proposal = Proposal(number_of(put.record), put.record)
             is_newest &= held <= proposal.number
             if held < proposal.number:
                 accepted[place] = proposal
@@ -421,7 +425,7 @@ class Proposals:
         """The number of the newest record; 0 if there is none."""
         proposal = self._proposals.get((partition, key), _NO_PROPOSAL)
         copy = self._replica.copy_or_nothing(partition, key)
-        return proposal.number if copy is None else max(proposal.number, _number_of(copy))
+        return proposal.number if copy is None else max(proposal.number, number_of(copy))
 
     # --- decisions ------------------------------------------------------------------------------
 
@@ -470,7 +474,7 @@ class Proposals:
 
     def _check(self) -> None:
         assert all(
-            proposal.number == _number_of(proposal.record) for proposal in self._proposals.values()
+            proposal.number == number_of(proposal.record) for proposal in self._proposals.values()
         )
 
 
@@ -487,7 +491,8 @@ class _Numbered(msgspec.Struct, array_like=True):
 _numbered = msgspec.msgpack.Decoder(_Numbered)
 
 
-def _number_of(record: bytes) -> int:
+def number_of(record: bytes) -> int:
+    """The number of an encoded record."""
     return _numbered.decode(memoryview(record)[1:]).vector.number
 
 

@@ -29,8 +29,9 @@ from dynamo_py.errors import (
 from dynamo_py.net.link import OnReply
 from dynamo_py.replica.index import Index
 from dynamo_py.replica.index_parts import OF_HEADERS
-from dynamo_py.replica.paging import count_keys, read_page
-from dynamo_py.replica.replica import Replica
+from dynamo_py.replica.paging import count_keys, keys_of, read_page
+from dynamo_py.replica.proposals import Proposal
+from dynamo_py.replica.replica import Place, Replica
 from dynamo_py.replica.voting import VotingCopies
 from dynamo_py.runtime.process_limits import refusal_of
 from dynamo_py.server.ballot_requests import BallotRequests
@@ -38,6 +39,7 @@ from dynamo_py.server.dispatch import NodeHandler, NodeHandlers, one_table
 from dynamo_py.server.exchange_requests import ExchangeRequests
 from dynamo_py.server.tombstone_requests import TombstoneRequests
 from dynamo_py.server.transfer_requests import TransferRequests
+from dynamo_py.storage.engine import KeyRange, with_prefix
 from dynamo_py.wire.client.buckets import CountKeys
 from dynamo_py.wire.keys import SEPARATOR
 from dynamo_py.wire.messages import Done, Message
@@ -230,11 +232,18 @@ class ReplicaRequests:
             return other
         page = read_page(self._replica, get)
         is_voting = self._voting_copies.is_voting(get.partition) and not page.damaged_keys
-        return Page(list(page.rows), page.next_start, list(page.damaged_keys), is_voting)
+        proposed = self._proposed(keys_of(get).after(get.start).until(page.next_start))
+        undecided = [(key, each.number) for (at, key), each in proposed if at == get.partition]
+        return Page(list(page.rows), page.next_start, list(page.damaged_keys), is_voting, undecided)
+
+    def _proposed(self, keys: KeyRange) -> list[tuple[Place, Proposal]]:
+        """What may have been acknowledged of strong keys, and is no copy here yet."""
+        return [] if self._ballots is None else self._ballots.proposals.among(keys)
 
     def _get_entries(self, asked: GetEntries, reply: OnReply) -> None:
         assert self._index is not None
-        page = self._index.page(asked)
+        proposed = self._proposed(with_prefix(asked.bucket))
+        page = self._index.page(asked, ((key, each.record) for (_, key), each in proposed))
         view, is_voting = self._view(), self._voting_copies.is_voting
         voting: list[tuple[int, int]] | None = None
         if asked.placement != view.placement.whole_digest or not all(

@@ -34,7 +34,7 @@ class FinalState:
         if bucket.startswith(STRONG):
             # A new one, since all nodes may have moved while a client was idle.
             async with self._sim.client("final") as store:
-                return await store.bucket(bucket).get(key)
+                return await store.bucket(bucket, codec="raw").get(key)
         nodes = list(self._sim.nodes.values())
         records = [record for node in nodes if (record := _held(node, routing_key(bucket, key)))]
         merged = merge_all([decode_record(record) for record in records])

@@ -112,18 +112,6 @@ async def test_non_voting_copies_answer_a_scan_if_no_others_can_and_it_says_so(
     assert (page.keys, page.degraded) == ([b"a"], True)
 
 
-@pytest.mark.parametrize("prefix", [b"strong/seats\0", b""])
-async def test_a_scan_of_strong_keys_asks_the_primary_that_decides(
-    make_world, autojump_clock, prefix
-):
-    world = make_world(me=2)
-    key = b"strong/seats\0a"
-    world[0].page, world[1].page, world[2].page = (rows(world, keys) for keys in ([key], [], []))
-    asked = Scan(0, prefix, b"", 9, Quorum(1), 0)
-    page = await world.coordinator.carry_out(asked, deadline=trio.current_time() + 5)
-    assert page.keys == [key]
-
-
 async def test_a_key_that_is_a_tombstone_after_merging_is_left_out(world, autojump_clock):
     dead = world.record(None, 1)
     world[0].page = Page([(b"a", dead)], None, [])
@@ -225,7 +213,7 @@ class TwoReplicas:
         self.placement = SimpleNamespace(digest=lambda partition: 1)
         self.ring = SimpleNamespace(partitions=1)
         self.buckets = NO_BUCKETS
-        self.hinted = frozenset[int]()
+        self.lacking_hints = lambda prefix: frozenset()
 
     def ask(self, view, node, message, *, wait_s, on_reply):
         left = sorted(key for key in self.held[node] if key > message.start)
@@ -247,7 +235,7 @@ def test_however_pages_are_cut_every_live_key_of_any_replica_comes_once(held, li
     held[1] |= dead
     replicas = cast(Any, TwoReplicas(held, limits, dead))
     clock = cast(Any, SimpleNamespace(monotonic=lambda: 0.0, wall_ms=lambda: 0))
-    scanner = ScanCoordinator(replicas, clock, hedge_s=0.05)
+    scanner = ScanCoordinator(replicas, clock, hedge_s=0.05, get_all=None)
 
     async def main() -> list[bytes]:
         found: list[bytes] = []

@@ -168,6 +168,38 @@ def test_what_only_the_others_have_accepted_is_decided_without_a_request() -> No
     Simulation(nodes=3, partitions=PARTITIONS).run(main)
 
 
+@pytest.mark.parametrize("how", ["scan", "find"])
+def test_pages_have_what_was_acknowledged_just_before_the_coordinator_failed(how: str) -> None:
+    async def main(sim: Simulation) -> None:
+        await sim.store.admin.set_bucket(SEATS, codec="json", index="row")
+        await trio.sleep(10)
+        seats = sim.store.bucket(SEATS)
+        gone, new = keys_of(sim, 1, 2)
+        await seats.put(gone, {"row": 1})
+        await trio.sleep(1)
+        await seats.delete(gone)
+        await seats.put(new, {"row": 1})
+        sim.crash(1)
+        page = seats.scan(values=True) if how == "scan" else seats.find("row", 1)
+        assert [each.key async for each in page] == [new]
+        assert not page.degraded
+
+    Simulation(nodes=3, partitions=PARTITIONS).run(main)
+
+
+def test_a_page_of_many_large_proposals_is_cut_and_goes_on() -> None:
+    async def main(sim: Simulation) -> None:
+        seats, keys = sim.store.bucket(SEATS), keys_of(sim, 1, 40)
+        for node in (2, 3):  # They never hear what was chosen.
+            sim.nodes[node].copies.proposals.choose = lambda chosen: None
+        for key in keys:
+            await seats.put(key, bytes(2**20))
+        sim.crash(1)
+        assert sorted([each.key async for each in seats.scan(values=True)]) == sorted(keys)
+
+    Simulation(nodes=3, partitions=PARTITIONS).run(main)
+
+
 def test_keys_are_served_while_their_first_primary_is_being_filled() -> None:
     async def main(sim: Simulation) -> None:
         seats = sim.store.bucket(SEATS)

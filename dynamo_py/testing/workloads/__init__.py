@@ -78,7 +78,12 @@ def strong_mix() -> list[Weighted]:
 
 def listed_mix() -> list[Weighted]:
     """Groups in order, and values that are found by a field, alone."""
-    return [Weighted(8, SortedRegisters()), Weighted(8, IndexedRegisters())]
+    return [
+        Weighted(8, SortedRegisters()),
+        Weighted(8, IndexedRegisters()),
+        Weighted(4, SortedRegisters("strong/sorted/registers", keys_count=4)),
+        Weighted(4, IndexedRegisters("strong/indexed", keys_count=3)),
+    ]
 
 
 def bulk_mix() -> list[Weighted]:

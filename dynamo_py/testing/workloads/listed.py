@@ -1,7 +1,8 @@
 """Registers that are read by pages: those of a group in order, and by a field that is indexed.
 
 What a page shows of a key, or that it does not show it, is a read like any other. So what holds for
-gets holds for pages: nothing acknowledged is missing, and nothing deleted comes back.
+gets holds for pages: nothing acknowledged is missing, and nothing deleted comes back. In a
+strong bucket all of it fits one order of the changes.
 """
 
 from __future__ import annotations
@@ -13,10 +14,12 @@ from collections.abc import Iterable
 from dynamo_py.client.results import Fetched
 from dynamo_py.errors import DynamoError
 from dynamo_py.testing.checkers import Checker
+from dynamo_py.testing.checkers.linearizability import check_linearizable
 from dynamo_py.testing.history import Outcome, RecordedRead
 from dynamo_py.testing.workloads.history_workload import Seen, writes_shown
 from dynamo_py.testing.workloads.registers import Registers
 from dynamo_py.testing.workloads.workload import TIMEOUT_S, Client
+from dynamo_py.wire.client.buckets import STRONG
 
 PAGES_SHARE = 0.6
 LIMIT_MAX = 5
@@ -41,6 +44,8 @@ class Listed(Registers):
     ) -> None:
         """Take in what one page shows."""
         self.statistics.count(Outcome.ACKNOWLEDGED, degraded=degraded)
+        if degraded and self.name.startswith(STRONG):
+            return  # It promises nothing.
         writes = dict.fromkeys(absent, frozenset[str]())
         for key, each in found.items():
             writes[key] = writes_shown(each)
@@ -53,6 +58,8 @@ class Listed(Registers):
     def violations(self, checkers: Iterable[Checker], *, is_lossless: bool) -> list[str]:
         """Also pages that are short or out of order, or have a key twice."""
         wrong = [f"{self.name}: {line}" for line in self._wrong]
+        if is_lossless and self.name.startswith(STRONG):
+            checkers = [check_linearizable]
         return wrong + super().violations(checkers, is_lossless=is_lossless)
 
 

@@ -132,7 +132,7 @@ class ReplicaGets(Request[ReplicaRecords], frozen=True):
     gets: list[ReplicaGet]
 
 
-@message(46)
+@message(46, fields_before=(4, 4))
 class Page(Message, frozen=True):
     """The answer to `GetPage`; ``next_start`` is None after the last record."""
 
@@ -141,6 +141,8 @@ class Page(Message, frozen=True):
     damaged: list[bytes]
     complete: bool = True
     """Whether this copy may vote; if not, keys may be missing."""
+    undecided: list[tuple[bytes, int]] = []
+    """The strong keys of this page that have a proposal, and its number: it may be chosen."""
 
 
 @node_request(45, fields_before=(7, 7))

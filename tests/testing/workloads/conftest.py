@@ -96,7 +96,7 @@ class World:
 
     async def read(self, bucket: str, key: str) -> dynamo_py.Fetched:
         """With values as bytes, whatever the bucket's codec."""
-        codec = "raw" if bucket == "indexed" else None  # Data types have values of their own.
+        codec = "raw" if "indexed" in bucket else None  # Data types have values of their own.
         return await self._honest.bucket(bucket, codec=codec).get(key)
 
     async def run_in_turns(self, workload: Workload, *, rounds: int) -> None:
