@@ -15,6 +15,7 @@ Source: Gray and Cheriton 1989 (leases).
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
@@ -49,6 +50,8 @@ POLL_S = 0.1
 POLL_S_MAX = 0.5
 """How long who waits for a lock pauses at most before asking again: twice as long each time, from
 the first to the second of these."""
+WITHDRAW_S = 1.0
+"""How long a caller that is cancelled while it takes a lock waits at most to leave it free."""
 SIGHTINGS_MAX = 10_000
 """Locks of which a store remembers since when it has seen them held."""
 
@@ -181,6 +184,11 @@ class Lease:
                 # It may have been carried out: then the next attempt finds this very lease.
                 if not error.retryable or not left():
                     raise
+            except BaseException as error:
+                if not isinstance(error, GeneratorExit):  # After that nothing may be awaited.
+                    with self._requests.shield(), suppress(DynamoError):
+                        await self._withdraw()  # noqa: ASYNC102 - shielded, with a timeout
+                raise
             await self._requests.pause(max(POLL_S, min(pause_s, left())))
             pause_s = min(2 * pause_s, POLL_S_MAX)
         self._sightings.forget(self._name)
@@ -197,6 +205,21 @@ class Lease:
         except DynamoError:
             if kind is None:
                 raise
+
+    async def _withdraw(self) -> None:
+        """Release the lock if an attempt has taken it whose caller was cancelled.
+
+        By another attempt, since a get might overtake the first one.
+        """
+        left = Countdown(self._requests, WITHDRAW_S)
+        try:
+            await self._store(left())
+        except ConditionFailed as error:
+            self._seen = _found_by(error)
+            holder = _holder_in(self._seen)
+            if holder is None or holder.id != self._id:
+                return
+        await self.release(timeout=left())
 
     async def _store(self, timeout_s: float) -> Stored:
         """Store this lease in place of what was seen. Its time begins before that."""

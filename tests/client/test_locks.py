@@ -219,6 +219,25 @@ async def test_a_cancelled_body_releases_the_lock(store, other, autojump_clock):
         pass
 
 
+@pytest.mark.parametrize("is_carried_out", [True, False])
+@pytest.mark.parametrize("is_held", [True, False])
+async def test_who_is_interrupted_while_taking_a_lock_leaves_it_as_it_was(
+    store, other, memory, is_carried_out, is_held, autojump_clock
+):
+    def interrupt(message) -> None:
+        memory.before = lambda message: None
+        if is_carried_out and not is_held:
+            memory._put_strong(message)
+        raise KeyboardInterrupt
+
+    if is_held:
+        await hold_and_die(other)
+    memory.before = interrupt
+    with pytest.raises(KeyboardInterrupt):
+        await store.lock("nightly").__aenter__()
+    assert (await store.bucket(LOCKS).get("nightly")).exists == is_held
+
+
 async def test_a_lock_may_be_released_early_and_once(store, other, autojump_clock):
     async with store.lock("nightly") as lease:
         await lease.release()
