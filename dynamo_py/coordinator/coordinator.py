@@ -263,7 +263,8 @@ class Coordinator:
             put.attempt > 0,
             self._latest_ms() + put.ttl_ms if put.ttl_ms else 0,
             self.wall_ms() - put.age_ms if put.attempt else 0,
-            put.replaces_all or is_last_write_wins(bucket),
+            # A strong bucket may have a resolver from a release in which its name meant nothing.
+            put.replaces_all or (is_last_write_wins(bucket) and not put.is_decided),
             put.fields,
             put.data_type,
             put.if_unchanged,

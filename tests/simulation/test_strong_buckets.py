@@ -19,6 +19,7 @@ from dynamo_py.errors import ConditionFailed, DynamoError, Locked, QuorumNotMet
 from dynamo_py.node.node import Node
 from dynamo_py.storage.engine import Space
 from dynamo_py.testing import Simulation
+from dynamo_py.wire.client.buckets import BucketEntry, BucketProperties
 from dynamo_py.wire.client.values import Get, Put, Quorum
 from dynamo_py.wire.keys import routing_key
 
@@ -196,6 +197,24 @@ def test_a_page_of_many_large_proposals_is_cut_and_goes_on() -> None:
             await seats.put(key, bytes(2**20))
         sim.crash(1)
         assert sorted([each.key async for each in seats.scan(values=True)]) == sorted(keys)
+
+    Simulation(nodes=3, partitions=PARTITIONS).run(main)
+
+
+def test_properties_from_an_earlier_release_make_no_strong_bucket_weak() -> None:
+    async def main(sim: Simulation) -> None:
+        earlier = BucketProperties(r=1, w=1, resolver="last_write_wins")
+        await sim.nodes[1].membership.state.decide(buckets=[BucketEntry(SEATS, 1, earlier)])
+        await sim.wait_converged()
+        async with sim.client("new") as store:
+            seats = store.bucket(SEATS)
+            await seats.put("12A", b"alice")
+            with pytest.raises(ConditionFailed):
+                await seats.put("12A", b"bob")
+            async with trio.open_nursery() as nursery:
+                for _ in range(5):
+                    nursery.start_soon(seats.update, "12A", lambda value: value + b"!")
+            assert (await seats.get("12A")).one() == b"alice!!!!!"
 
     Simulation(nodes=3, partitions=PARTITIONS).run(main)
 
