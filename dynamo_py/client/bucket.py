@@ -384,6 +384,8 @@ class Bucket:
     ) -> Stored:
         """Put ``change(value)`` in place of what was ``found``."""
         _refuse_data_type(found)
+        if self._is_strong and len(found.siblings) > 1 and not found.are_equal:
+            raise strong.siblings_from_before(found.key, len(found.siblings))
         value = change(_resolved(found, resolve))
         if value is None:
             raise InvalidRequest(

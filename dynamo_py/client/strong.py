@@ -14,7 +14,7 @@ from dynamo_py.causality.attempts import write_ids_of
 from dynamo_py.client import properties
 from dynamo_py.client.properties import QuorumLike
 from dynamo_py.config import STRONG_VALUE_BYTES_MAX
-from dynamo_py.errors import ConditionFailed, InvalidRequest, Outcome
+from dynamo_py.errors import ConditionFailed, InvalidRequest, Outcome, SiblingsFound
 from dynamo_py.wire.client.buckets import SORTED, STRONG
 from dynamo_py.wire.client.values import Fetched, Put, Quorum
 
@@ -60,6 +60,15 @@ def too_large(data: bytes) -> InvalidRequest:
     return InvalidRequest(
         f"a value in a strong bucket has at most {STRONG_VALUE_BYTES_MAX} bytes; this one has"
         f" {len(data)}: store it in another bucket, and its key here"
+    )
+
+
+def siblings_from_before(key: str | bytes, count: int) -> SiblingsFound:
+    """The error for a key that has siblings from a release without strong buckets."""
+    return SiblingsFound(
+        f"{key!r} has {count} values from before its bucket was strong: get them, and put one in"
+        " their place, with that context",
+        count=count,
     )
 
 

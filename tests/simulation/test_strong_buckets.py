@@ -15,13 +15,14 @@ import trio
 from dynamo_py.client.attempts import as_attempt
 from dynamo_py.client.bucket import Bucket, Store
 from dynamo_py.coordinator.strong import SETTLE_S
-from dynamo_py.errors import ConditionFailed, DynamoError, Locked, QuorumNotMet
+from dynamo_py.errors import ConditionFailed, DynamoError, Locked, QuorumNotMet, SiblingsFound
 from dynamo_py.node.node import Node
 from dynamo_py.storage.engine import Space
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.client.buckets import BucketEntry, BucketProperties
 from dynamo_py.wire.client.values import Get, Put, Quorum
 from dynamo_py.wire.keys import routing_key
+from dynamo_py.wire.peer.replicas import ReplicaPut
 
 SEATS = "strong/seats"
 KEYS, PARTITIONS = 100, 4
@@ -215,6 +216,26 @@ def test_properties_from_an_earlier_release_make_no_strong_bucket_weak() -> None
                 for _ in range(5):
                     nursery.start_soon(seats.update, "12A", lambda value: value + b"!")
             assert (await seats.get("12A")).one() == b"alice!!!!!"
+
+    Simulation(nodes=3, partitions=PARTITIONS).run(main)
+
+
+def test_siblings_from_an_earlier_release_are_kept_until_a_put_replaces_them() -> None:
+    async def main(sim: Simulation) -> None:
+        for value in (b"alice", b"bob"):
+            await sim.store.bucket("plain").put("12A", value, w="all")
+        plain, strong = routing_key("plain", "12A"), routing_key(SEATS, "12A")
+        for node in sim.nodes.values():
+            record = node.replica.get(node.view.partition_of(plain), plain)
+            copy = ReplicaPut(node.view.partition_of(strong), strong, 0, record)
+            node.replica.merge([copy], lambda error: None)
+        seats = sim.store.bucket(SEATS)
+        with pytest.raises(SiblingsFound, match="from before its bucket was strong"):
+            await seats.update("12A", lambda value: value)
+        found = await seats.get("12A")
+        assert found.values == (b"alice", b"bob")
+        await seats.put("12A", b"eve", context=found)
+        assert (await seats.get("12A")).values == (b"eve",)
 
     Simulation(nodes=3, partitions=PARTITIONS).run(main)
 
