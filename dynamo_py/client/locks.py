@@ -29,6 +29,7 @@ from dynamo_py.client.results import Fetched, Stored
 from dynamo_py.errors import (
     UNREADABLE,
     ConditionFailed,
+    DeadlineExceeded,
     DynamoError,
     InvalidRequest,
     Locked,
@@ -167,11 +168,12 @@ class Lease:
             try:
                 done = await self._store(TIMEOUT_S)
                 self.token = decode_context(done.context.data).vector.number
-                if self.token:
-                    break
-                # An attempt without an answer had taken the lock, and it was lost since.
-                self._seen, self._ends_s = None, 0.0
-                continue
+                if not self.token:  # An attempt without an answer had taken it, and has lost it.
+                    self._seen, self._ends_s = None, 0.0
+                    continue
+                if not self.left:  # Others may have it by now. If not, the next attempt renews it.
+                    raise DeadlineExceeded("the answer took longer than the ttl: give a longer one")
+                break
             except ConditionFailed as error:
                 self._seen = found = _found_by(error)
                 holder = _holder_in(found)

@@ -11,6 +11,7 @@ import trio
 from dynamo_py.client.bucket import Store
 from dynamo_py.client.locks import LOCKS, Sightings
 from dynamo_py.errors import (
+    DeadlineExceeded,
     InvalidRequest,
     Locked,
     LockLost,
@@ -209,6 +210,15 @@ async def test_the_time_that_is_left_counts_from_before_the_request(store, memor
         assert lease.left == 27
         await lease.renew()
         assert lease.left == 27
+
+
+async def test_no_body_begins_after_its_ttl(store, memory, autojump_clock):
+    delays_s = [40, 40]
+    memory.before = lambda message: autojump_clock.jump(delays_s.pop() if delays_s else 0)
+    with pytest.raises(DeadlineExceeded, match="longer than the ttl"):
+        await store.lock("weekly", wait=10).__aenter__()
+    async with store.lock("nightly", wait=60) as lease:
+        assert lease.left == 30
 
 
 async def test_a_cancelled_body_releases_the_lock(store, other, autojump_clock):
