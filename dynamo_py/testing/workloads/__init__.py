@@ -90,6 +90,7 @@ def bulk_mix() -> list[Weighted]:
     """What backups, restorations and imports do, alone."""
     return [
         Weighted(10, BackedUp()),
+        Weighted(4, BackedUp("strong/backed up", keys_count=4)),
         Weighted(5, NewKeys()),
         Weighted(1, NewKeys("strong/new")),
         Weighted(3, ReplacedKeys()),
