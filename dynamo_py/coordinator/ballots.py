@@ -116,9 +116,9 @@ class HeldBallots:
             return None
         return ballot
 
-    def forget(self) -> None:
-        """Ask for new ballots: what this node has accepted may be lost."""
-        self._held.clear()
+    def forget(self, partition: int | None = None) -> None:
+        """Ask for a new ballot, or for all anew: what this node has accepted may be lost."""
+        self._held = {p: each for p, each in self._held.items() if partition not in (None, p)}
 
     async def hold(self, partition: int, *, deadline: float, refused: Ballot | None) -> Ballot:
         """The ballot that this node holds, after asking for one if it holds none.

@@ -490,10 +490,10 @@ class Coordinator:
 
         await self.strong.settle(get)
 
-    def forget_ballots(self) -> None:
-        """Ask for new ballots: what this node has accepted in strong buckets may be lost."""
+    def forget_ballots(self, partition: int | None = None) -> None:
+        """As `HeldBallots.forget`."""
         if self.strong is not None:
-            self.strong.ballots.forget()
+            self.strong.ballots.forget(partition)
 
     # --- settings and metrics ---------------------------------------------------------------------
 

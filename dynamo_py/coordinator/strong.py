@@ -127,6 +127,8 @@ class StrongCoordinator:
 
         Raises `PlacementChanged` where the ballot does not hold any more.
         """
+        # Before the read: a proposal may become a copy, and be gone, after the copies were read.
+        is_readable = self._is_readable(request, ballot)
         wait_s = max(0.0, deadline - self._monotonic())
         reply = AwaitedReply()
         get = self._get(request._replace(answer=reply), ballot)
@@ -138,7 +140,7 @@ class StrongCoordinator:
             self._replica.merge([newest], _ignore)
         if self.ballots.held(view, request.partition) is not ballot:
             raise PlacementChanged
-        if self._is_readable(request, ballot):
+        if is_readable:
             return found
         wait_s = deadline - self._monotonic()
         if wait_s <= 0:  # Its client may have been told since that it has not happened.

@@ -211,6 +211,8 @@ class Node:
         self.copies.on_damage.subscribe(self.background.on_damage)
         self.copies.proposals.open(state.partitions)
         self.handlers = RequestHandlers(self, peers, warnings)
+        # Repair may fill a damaged copy with what the others have as copies, which may be older.
+        self.copies.on_damage.subscribe(self.handlers.coordinator.forget_ballots)
         self.requests = self.handlers.clients
         self.has_cluster = True
         connections.join(self.membership, self._second_cluster)

@@ -240,6 +240,29 @@ def test_siblings_from_an_earlier_release_are_kept_until_a_put_replaces_them() -
     Simulation(nodes=3, partitions=PARTITIONS).run(main)
 
 
+def test_a_get_shows_a_proposal_that_becomes_a_copy_while_it_reads() -> None:
+    async def main(sim: Simulation) -> None:
+        (key,) = keys_of(sim, 1)
+        successor, late = sim.nodes[2], []
+        choose, begin = successor.copies.proposals.choose, successor.handlers.coordinator.gets.begin
+        for node in sim.nodes.values():
+            node.copies.proposals.choose = late.extend
+        await sim.store.bucket(SEATS).put(key, b"alice")
+
+        def hear_of_it_meanwhile(*arguments, **named) -> None:
+            begin(*arguments, **named)
+            choose(late)
+
+        successor.handlers.coordinator.gets.begin = hear_of_it_meanwhile
+        get, deadline = Get(routing_key(SEATS, key), Quorum(), 0), trio.current_time() + 1
+        found = await successor.handlers.coordinator.carry_out(
+            get, deadline=deadline, is_forwarded=True
+        )
+        assert b"alice" in (found.record or b"")
+
+    Simulation(nodes=3, partitions=PARTITIONS).run(main)
+
+
 def test_keys_are_served_while_their_first_primary_is_being_filled() -> None:
     async def main(sim: Simulation) -> None:
         seats = sim.store.bucket(SEATS)
