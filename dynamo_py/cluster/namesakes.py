@@ -11,31 +11,25 @@ at the same moment, or on two sides of a network split. There are two cases.
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import permutations
 
-from dynamo_py.cluster.members import REMOVED
 from dynamo_py.cluster.view import ClusterView
-from dynamo_py.wire.peer.membership import MemberEntry
 
 
-def replacements(
+def successors(
     view: ClusterView, answering_at: Callable[[str], bytes | None]
-) -> list[MemberEntry]:
-    """The entries that replace each member that is down by a namesake that has its address now.
+) -> dict[bytes, bytes]:
+    """For each member that is down, the namesake that has its address now, if there is one.
 
     ``answering_at`` returns the node to which there is a link at an address. Gossip would not do:
     it may lag so that two members each replace the one that the other keeps.
     """
-    found = []
-    for entries in view.members.namesakes():
-        for entry in entries:
-            there = answering_at(view.address_of(entry.node))
-            others = {other.node for other in entries} - {entry.node}
-            if there is not None and there in others and not view.is_up(entry.node):
-                version = entry.version + 1
-                found.append(
-                    entry._replace(version=version, state=REMOVED, staged="", successor=there)
-                )
-    return found
+    return {
+        former.node: other.node
+        for entries in view.members.namesakes()
+        for former, other in permutations(entries, 2)
+        if not view.is_up(former.node) and answering_at(view.address_of(former.node)) == other.node
+    }
 
 
 def namesake_waits(view: ClusterView) -> list[str]:

@@ -58,9 +58,11 @@ class Takeover:
                 await changed.wait()
 
     async def _replace_namesakes(self) -> None:
-        entries = namesakes.replacements(self._membership.view, self._answering_at)
+        state = self._membership.state
+        found = namesakes.successors(self._membership.view, self._answering_at)
+        entries = [state.removal_of(old)._replace(successor=new) for old, new in found.items()]
         if entries:
-            await self._membership.state.decide(members=entries)
+            await state.decide(members=entries)
         for entry in entries:
             log.warning("former id of a member removed", node=entry.name, id=entry.node.hex())
 
