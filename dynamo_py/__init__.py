@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from dynamo_py.config import NodeConfig
     from dynamo_py.embedded import EmbeddedNode, open_node
 
-__version__ = "0.3.0"
+__version__ = "0.4.0"
 
 _MODULES = {
     "DELETE": "client.bucket",

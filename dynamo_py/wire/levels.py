@@ -22,9 +22,9 @@ from dynamo_py.wire.client.values import (
 )
 from dynamo_py.wire.messages import FIELDS_BEFORE
 
-LEVEL = 2
+LEVEL = 3
 """The level of this release."""
-RELEASES = ("0.1", "0.2", "0.3")
+RELEASES = ("0.1", "0.2", "0.3", "0.4")
 """The first release of each level."""
 LEVEL_WITH_FIELDS = 1
 """The level since which nodes and clients read records with named fields."""
