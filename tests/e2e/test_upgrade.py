@@ -8,6 +8,7 @@ import signal
 import subprocess
 import sys
 from contextlib import ExitStack
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -15,10 +16,12 @@ import trio
 
 import dynamo_py
 from dynamo_py.wire.client.cluster import Status
+from dynamo_py.wire.levels import RELEASES
 from ports import free_ports
 
 ROOT = Path(__file__).resolve().parents[2]
-RELEASED = ("ec85b52", "4aae3d3")
+RELEASED = ("ec85b52", "4aae3d3", "cfbaeca")
+WITH_STRONG_BUCKETS = ("cfbaeca",)
 NODES = 3
 
 CLIENT = """
@@ -49,12 +52,45 @@ async def main():
 trio.run(main)
 """
 
+STRONG_CLIENT = """
+import json, sys, threading, time
+import trio, dynamo_py
+
+async def main():
+    numbers, updates, leases, failed = [], 0, [], []
+    stopped = threading.Event()
+    threading.Thread(target=lambda: (sys.stdin.read(), stopped.set()), daemon=True).start()
+    async with dynamo_py.connect(*sys.argv[1:]) as store:
+        bucket = store.bucket("strong/load", codec="json")
+        print("ready", flush=True)
+        while not stopped.is_set():
+            try:
+                numbers.append(await bucket.counter("added").add(1, timeout=30))
+                await bucket.update("updated", lambda count: (count or 0) + 1, timeout=30)
+                updates += 1
+                async with store.lock("shared", ttl=60, wait=60) as lease:
+                    taken = time.monotonic()
+                    await lease.renew(timeout=30)
+                    leases.append([taken, time.monotonic(), lease.token])
+            except dynamo_py.DynamoError as error:
+                failed.append(repr(error))
+            await trio.sleep(0.05)
+    print(json.dumps(dict(numbers=numbers, updates=updates, leases=leases, failed=failed)))
+
+trio.run(main)
+"""
+
 
 @pytest.fixture(scope="module", params=RELEASED)
-def released(request, tmp_path_factory) -> Path:
+def commit(request) -> str:
+    return request.param
+
+
+@pytest.fixture(scope="module")
+def released(commit, tmp_path_factory) -> Path:
     """The source of a release, out of this repository's history."""
     archive = subprocess.run(
-        ["git", "archive", request.param, "dynamo_py", "ring", "gossip", "tools/dyn_cli"],
+        ["git", "archive", commit, "dynamo_py", "ring", "gossip", "tools/dyn_cli"],
         cwd=ROOT,
         capture_output=True,
         check=False,
@@ -123,10 +159,11 @@ def environment(source: Path) -> dict[str, str]:
     return {**os.environ, "PYTHONPATH": f"{source}:{source / 'tools'}"}
 
 
-def client_of(source: Path, addresses: list[str]) -> subprocess.Popen:
+def client_of(source: Path, program: str, addresses: list[str]) -> subprocess.Popen:
     """Writes and reads until its standard input is closed, then reports."""
     return subprocess.Popen(
-        [sys.executable, "-c", CLIENT, *addresses],
+        [sys.executable, "-c", program, *addresses],
+        cwd=source,  # `python -c` imports from its working directory first.
         env=environment(source),
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
@@ -134,8 +171,34 @@ def client_of(source: Path, addresses: list[str]) -> subprocess.Popen:
     )
 
 
+async def wait_for_strong_progress(cluster: Cluster) -> None:
+    """Wait until the strong clients have made several more rounds."""
+    async with dynamo_py.connect(*cluster.addresses) as store:
+        counter = store.bucket("strong/load").counter("added")
+        wanted = await counter.value(timeout=30) + 10
+        with trio.fail_after(60):
+            while await counter.value(timeout=30) < wanted:  # noqa: ASYNC110 - another process
+                await trio.sleep(0.1)
+
+
+async def check_strong_reports(cluster: Cluster, reports: list[dict]) -> None:
+    """Each change was applied exactly once, and the lock had one holder at a time."""
+    assert [report["failed"] for report in reports] == [[], []]
+    assert all(report["leases"] for report in reports)
+    numbers = sorted(number for report in reports for number in report["numbers"])
+    assert numbers == list(range(1, len(numbers) + 1))
+    async with dynamo_py.connect(*cluster.addresses) as store:
+        updated = await store.bucket("strong/load", codec="json").get("updated")
+    assert updated.one() == sum(report["updates"] for report in reports)
+    leases = sorted(lease for report in reports for lease in report["leases"])
+    for (_, ended, token), (taken, _, next_token) in pairwise(leases):
+        assert ended < taken
+        assert token < next_token
+
+
 @pytest.mark.long
-async def test_a_cluster_is_upgraded_node_by_node_and_back(released, tmp_path):
+async def test_a_cluster_is_upgraded_node_by_node_and_back(commit, released, tmp_path):
+    has_strong = commit in WITH_STRONG_BUCKETS
     cluster = Cluster(tmp_path, free_ports(nodes=NODES))
     with ExitStack() as stack:
         stack.callback(cluster.kill_all)
@@ -143,17 +206,23 @@ async def test_a_cluster_is_upgraded_node_by_node_and_back(released, tmp_path):
             cluster.start(number, released)
         await cluster.wait_ready()
         clients = [
-            stack.enter_context(client_of(source, cluster.addresses)) for source in (released, ROOT)
+            stack.enter_context(client_of(source, program, cluster.addresses))
+            for program in ((CLIENT, STRONG_CLIENT) if has_strong else (CLIENT,))
+            for source in (released, ROOT)
         ]
-        assert [client.stdout.readline() for client in clients] == ["ready\n"] * 2
-        for source, release in ((ROOT, "0.3"), (released, "")):
+        assert [client.stdout.readline() for client in clients] == ["ready\n"] * len(clients)
+        for source, release in ((ROOT, RELEASES[-1]), (released, "")):
             for number in range(NODES):
                 await trio.to_thread.run_sync(cluster.stop, number)
                 cluster.start(number, source)
                 await cluster.wait_ready()
+                if has_strong:
+                    await wait_for_strong_progress(cluster)
             await cluster.wait_ready(release)
         reports = [json.loads(client.communicate(timeout=60)[0]) for client in clients]
-        for operations, done, failed in reports:
+        for operations, done, failed in reports[:2]:
             assert operations > 50
             assert done
             assert failed == []
+        if has_strong:
+            await check_strong_reports(cluster, reports[2:])
