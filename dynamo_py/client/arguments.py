@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple, TypedDict
 
 from dynamo_py.errors import InvalidRequest
 from dynamo_py.net.private_files import check_is_private
+from dynamo_py.net.security_files import read_text
 from dynamo_py.net.sockets import split_address
 
 if TYPE_CHECKING:
@@ -112,13 +113,13 @@ def credential_in(file: str) -> str:
     path = Path(file).expanduser()
     try:
         check_is_private(path)
-        text = path.read_text("utf-8").strip()
+        text = read_text(path)
     except InvalidRequest as error:
         raise InvalidRequest(f"credential: {error.message}") from None
-    except (OSError, ValueError) as error:
+    except ValueError as error:  # A path with a NUL character.
         raise InvalidRequest(f"credential: {path} cannot be read: {error}") from None
-    if not text:
-        raise InvalidRequest(f"credential: {path} is empty")
+    if not text.partition(":")[2] and ":" in text:
+        raise InvalidRequest(f"credential: {path} has nothing after the colon")
     return text if ":" in text else f"token:{text}"
 
 

@@ -11,6 +11,9 @@ from dynamo_py.net.private_files import check_is_private
 from dynamo_py.net.sockets import split_address
 from dynamo_py.net.tls import TlsSession, connecting_context, show_certificate
 
+_NAME_AUTHORITIES = "name the file with the authorities of the nodes, ca.crt"
+_NEEDS_BOTH = "it must have a certificate and its key, in PEM form"
+
 
 class ClientTls:
     """Makes the TLS sessions of one client. Files that have changed are read again for the next."""
@@ -55,18 +58,23 @@ class ClientTls:
         if not isinstance(context, ssl.SSLContext):
             try:
                 context = connecting_context(context)
+            except InvalidRequest as error:
+                raise InvalidRequest(f"tls: {error.message}: {_NAME_AUTHORITIES}") from error
             except OSError as error:  # `ssl.SSLError` is one.
                 raise InvalidRequest(
-                    f"tls: {self._trusted}: {_reason(error)}: name the file with the authorities of"
-                    " the nodes, ca.crt"
+                    f"tls: {self._trusted}: {_reason(error)}: {_NAME_AUTHORITIES}"
                 ) from error
         if certificate is not None:
             try:
                 show_certificate(context, certificate)
+            except InvalidRequest as error:
+                raise InvalidRequest(
+                    f"credential: {certificate} cannot be used: {_NEEDS_BOTH} ({error.message})"
+                ) from error
             except (OSError, ValueError) as error:
                 why = _reason(error)
                 if "pem lib" in why:  # All that OpenSSL says.
-                    why = "it must have a certificate and its key, in PEM form"
+                    why = _NEEDS_BOTH
                 raise InvalidRequest(f"credential: {certificate} cannot be used: {why}") from error
             check_is_private(Path(certificate))
         return context

@@ -8,7 +8,7 @@ extended key usage says so. OpenSSL checks signatures, names and times when a co
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
 from functools import lru_cache
 from pathlib import Path
@@ -19,11 +19,17 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from dynamo_py.errors import InvalidRequest
 from dynamo_py.net.node_names import names_of
+from dynamo_py.net.security_files import CERTIFICATE, REVOCATION_LIST, is_present, read_objects
 from dynamo_py.runtime.environment import Certificate
 
 SIGNERS_KEPT = 64
 """How many authorities' certificates are not read again with each connection."""
-_LIST_BEGINS = b"-----BEGIN X509 CRL-----"
+_MALFORMED = (
+    ValueError,
+    x509.InvalidVersion,
+    x509.DuplicateExtension,
+    x509.UnsupportedGeneralNameType,
+)
 
 
 class Validity(NamedTuple):
@@ -137,36 +143,55 @@ def fits_a_host(name: str) -> bool:
 
 
 def read_certificates(path: Path) -> list[x509.Certificate]:
-    """The certificates in a PEM file, at least one; raises `InvalidRequest`."""
+    """Return the certificates in a PEM or DER file, at least one. Raises `InvalidRequest`."""
+    objects = read_objects(path, CERTIFICATE).objects
     try:
-        found = x509.load_pem_x509_certificates(path.read_bytes())
-    except OSError as error:
-        raise InvalidRequest(f"{path}: {(error.strerror or str(error)).lower()}") from error
-    except ValueError as error:
-        raise InvalidRequest(f"{path} has no certificate in PEM form") from error
+        found = [x509.load_der_x509_certificate(each) for each in objects]
+        # `cryptography` parses these on first use, and callers do not expect an error then.
+        for each in found:
+            common_name(each)
+        hosts_of(found[0])
+    except _MALFORMED as error:
+        raise InvalidRequest(f"{path} has a certificate that cannot be parsed: {error}") from error
     return found
 
 
 def read_revocation_lists(path: Path) -> RevocationLists:
-    """The revocation lists in a PEM file; none if there is no such file.
+    """Return the revocation lists in a PEM or DER file, or none if there is no such file.
 
-    Raises `InvalidRequest` if it cannot be read. Like the file of authorities beside it, the lists
-    are believed as they are, also after their next update is due.
+    Raises `InvalidRequest` if any part of the file cannot be parsed. Like the file of authorities
+    beside it, the lists are trusted as they are, even after their next update is due.
     """
+    if not is_present(path):
+        return RevocationLists()
+    objects = read_objects(path, REVOCATION_LIST).objects
     try:
-        parts = path.read_bytes().split(_LIST_BEGINS)
-        lists = [x509.load_pem_x509_crl(_LIST_BEGINS + part) for part in parts[1:]]
-        revoked = frozenset(_number(each.issuer, revoked) for each in lists for revoked in each)
+        lists = [x509.load_der_x509_crl(each) for each in objects]
+        revoked = frozenset(number for each in lists for number in _revoked_by(each))
         due_s: dict[str, float] = {}
         for each in lists:
             if (due := each.next_update_utc) is not None:
                 authority = each.issuer.rfc4514_string()
                 due_s[authority] = max(due.timestamp(), due_s.get(authority, 0))
-    except FileNotFoundError:
-        return RevocationLists()
-    except (OSError, ValueError) as error:
-        raise InvalidRequest(f"{path} has no revocation list in PEM form: {error}") from error
+    except _MALFORMED as error:
+        raise InvalidRequest(
+            f"{path} has a revocation list that cannot be parsed: {error}"
+        ) from error
     return RevocationLists(revoked, tuple(due_s.items()))
+
+
+def _revoked_by(revocations: x509.CertificateRevocationList) -> Iterator[str]:
+    """Yield the number of each revoked certificate.
+
+    In an indirect list, an entry may name another issuer for itself and for the entries after it
+    (RFC 5280, section 5.3.3).
+    """
+    issuers = [revocations.issuer]
+    for entry in revocations:
+        for extension in entry.extensions:
+            if isinstance(extension.value, x509.CertificateIssuer):
+                issuers = extension.value.get_values_for_type(x509.DirectoryName)
+        yield from (_number(issuer, entry) for issuer in issuers)
 
 
 def validity_of(

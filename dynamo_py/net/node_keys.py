@@ -139,8 +139,9 @@ def stamps_of(directory: Path) -> Stamps:
     """What tells whether a node's files have changed; zeros for one that is missing."""
     found = []
     for name in (*FILES, REVOKED, NODE_NAMES):
+        path = directory / name
         try:
-            seen = (directory / name).stat()
+            seen = path.stat() if path.exists() else path.lstat()  # A broken link is a change too.
             found.append((seen.st_ino, seen.st_mtime_ns, seen.st_size))
         except OSError:
             found.append((0, 0, 0))

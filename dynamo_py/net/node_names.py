@@ -18,6 +18,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
 
 from dynamo_py.errors import InvalidRequest
+from dynamo_py.net.security_files import is_present, read_text
 
 NODE_NAMES = "node-names"
 
@@ -43,12 +44,7 @@ _NAMED = x509.DNSName | x509.IPAddress | x509.UniformResourceIdentifier
 def read_names(directory: Path) -> frozenset[str]:
     """The names in a node's directory; none if it has no such file. Raises `InvalidRequest`."""
     path = directory / NODE_NAMES
-    try:
-        return frozenset(path.read_text(encoding="utf-8").lower().split())
-    except FileNotFoundError:
-        return frozenset()
-    except (OSError, UnicodeDecodeError) as error:
-        raise InvalidRequest(f"{path} cannot be read: {error}") from error
+    return frozenset(read_text(path).lower().split() if is_present(path) else ())
 
 
 def names_in_force(
@@ -60,13 +56,19 @@ def names_in_force(
     `InvalidRequest` if the node itself has none of these.
     """
     own, names = names_of(certificate), frozenset(map(str.lower, wanted))
+    source = "security.node_names"
+    if not names:
+        names, source = read_names(directory), str(directory / NODE_NAMES)
+        # A release that knew no names has renewed the certificate, and dropped its URI.
+        if names.isdisjoint(own) and _has_uri(names) and not _has_uri(own):
+            return frozenset()
     if names and names.isdisjoint(own):
         found = ", ".join(sorted(name for name in own if not name.startswith("sha256:")))
         raise InvalidRequest(
-            f"security.node_names has no name of this node's own certificate, which has {found}"
+            f"{source} has no name of this node's own certificate, which has {found}"
         )
-    if not names:
-        names = read_names(directory)
-        # Without its own, an earlier release has renewed the certificate, and does not know them.
-        names = frozenset() if names.isdisjoint(own) else names
     return names
+
+
+def _has_uri(names: Iterable[str]) -> bool:
+    return any("://" in name for name in names)

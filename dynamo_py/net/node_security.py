@@ -246,6 +246,15 @@ class NodeSecurity:
 
         stamps = stamps_of(directory)
         if stamps == self.keys.stamps:
+            self._broken, self._why_broken = None, ""
+            return
+        is_removed = any(
+            any(before) and not any(now)
+            for before, now in zip(self.keys.stamps, stamps, strict=True)
+        )
+        if is_removed and stamps != self._broken:
+            # Tools such as install(1) remove a file before they write its replacement.
+            self._broken = stamps
             return
         try:
             self._keys = read_keys(directory, self._config.node_names)
@@ -256,7 +265,8 @@ class NodeSecurity:
             self._broken = stamps
         else:
             self._broken, self._why_broken = None, ""
-            log.info("certificates read again", directory=str(directory))
+            revoked = len(self._keys.revoked)
+            log.info("certificates read again", directory=str(directory), revoked=revoked)
 
     # --- what the operator should know -----------------------------------------------------------
 

@@ -18,9 +18,11 @@ import ssl
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from pathlib import Path
 
-from dynamo_py.errors import DynamoError, NodeUnavailable, ProtocolError
+from dynamo_py.errors import DynamoError, InvalidRequest, NodeUnavailable, ProtocolError
 from dynamo_py.net import exit as process_exit
+from dynamo_py.net.security_files import CERTIFICATE, read_objects
 from dynamo_py.net.sockets import HandshakeRefused
 
 HANDSHAKE = 0x16
@@ -279,7 +281,7 @@ _FAILURES = {
 
 
 def accepting_context(certificate: str, key: str, authorities: str) -> ssl.SSLContext:
-    """For the side that accepts connections, from three PEM files.
+    """For the side that accepts connections, from three files.
 
     It asks for the other side's certificate, and does without: others have passwords.
     """
@@ -288,7 +290,7 @@ def accepting_context(certificate: str, key: str, authorities: str) -> ssl.SSLCo
     context.options |= ssl.OP_NO_RENEGOTIATION | ssl.OP_CIPHER_SERVER_PREFERENCE
     context.num_tickets = 0  # Links live long: nobody resumes a session.
     context.verify_mode = ssl.CERT_OPTIONAL
-    context.load_verify_locations(cafile=authorities)
+    _trust(context, authorities)
     show_certificate(context, certificate, key)
     return context
 
@@ -302,7 +304,7 @@ def connecting_context(
     if authorities is None:
         context.load_default_certs()
     else:
-        context.load_verify_locations(cafile=authorities)
+        _trust(context, authorities)
     if certificate is not None:
         show_certificate(context, certificate, key)
     return context
@@ -310,7 +312,21 @@ def connecting_context(
 
 def show_certificate(context: ssl.SSLContext, certificate: str, key: str | None = None) -> None:
     """Show the certificate of this PEM file, which also has its key if ``key`` names no other."""
+    if not read_objects(Path(certificate), CERTIFICATE).is_plain_pem:
+        raise InvalidRequest(
+            f"{certificate} must be PEM in UTF-8, with each BEGIN marker on a line of its own"
+        )
     context.load_cert_chain(certificate, key, password=_no_password)
+
+
+def _trust(context: ssl.SSLContext, authorities: str) -> None:
+    """Trust every certificate in a PEM or DER file."""
+    contents = read_objects(Path(authorities), CERTIFICATE)
+    if contents.is_plain_pem:  # Only from a file does OpenSSL read the trust settings of a bundle.
+        context.load_verify_locations(cafile=authorities)
+    else:
+        for each in contents.objects:
+            context.load_verify_locations(cadata=each)
 
 
 def _restrict(context: ssl.SSLContext) -> None:

@@ -29,6 +29,7 @@ from dynamo_py.errors import (
 from dynamo_py.net.link import OnReply
 from dynamo_py.net.private_files import write_private
 from dynamo_py.net.real_clock import new_token
+from dynamo_py.net.security_files import is_present, read_text
 from dynamo_py.net.trio_link import Link
 from dynamo_py.observability.log import get_logger
 from dynamo_py.runtime.environment import Certificate, Connection, Environment
@@ -308,10 +309,11 @@ def _first_admin(config: NodeConfig) -> str:
     from dynamo_py.net.node_keys import files_in
 
     file = files_in(Path(config.security.directory or "")) / FIRST_ADMIN
+    if not is_present(file):
+        return ""
+    name = read_text(file)
     try:
-        name = file.read_text(encoding="utf-8").strip() if file.exists() else ""
-        if name:
-            NOBODY.added(name)  # Raises if nobody can have this name.
-    except (OSError, UnicodeDecodeError) as error:
-        raise InvalidRequest(f"{file} cannot be read: {error}") from error
+        NOBODY.added(name)
+    except InvalidRequest as error:
+        raise InvalidRequest(f"{file} does not hold a user's name: {error.message}") from error
     return name

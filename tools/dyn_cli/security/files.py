@@ -84,12 +84,14 @@ class SecurityFiles:
 
     def renew(self, hosts: Sequence[str]) -> None:
         """Make new certificates, which also name ``hosts``. The next authority signs, if any."""
+        from dynamo_py.net.security_files import read_text
+
         self._check()
+        known, admin = self._known_authorities(), read_text(self._first_admin)
         names = dict.fromkeys([*self._hosts_before(bool(hosts)), *hosts, self._name_nodes()])
         if self._next_key.exists():
             self._next_key.replace(self._key)
-        known, authority = self.authorities.read_bytes(), self._authority()
-        admin = self._first_admin.read_text(encoding="utf-8").strip()
+        authority = self._authority()
         signed = authority.sign_node(NODES_NAME, names), authority.sign_user(admin)
         self._write_signed(*signed, authority.certificate)
         self._write_authorities(known)
@@ -106,8 +108,9 @@ class SecurityFiles:
 
     def revoke(self, file: Path) -> Path:
         """Add the certificate in a file to the nodes' revocation list; returns that list's file."""
-        from dynamo_py.net.certificates import read_certificates
+        from dynamo_py.net.certificates import read_certificates, read_revocation_lists
         from dynamo_py.net.node_keys import REVOKED
+        from dynamo_py.net.security_files import REVOCATION_LIST, is_present, read_objects
 
         self._check()
         certificate, path = read_certificates(file)[0], self.nodes / REVOKED
@@ -117,7 +120,8 @@ class SecurityFiles:
                 f" security renew {self.directory}, copy {self.nodes} to all nodes, and then revoke"
                 " the copy"
             )
-        former = path.read_bytes() if path.exists() else None
+        read_revocation_lists(path)  # Rewriting a damaged file would lose its revocations.
+        former = read_objects(path, REVOCATION_LIST).pem if is_present(path) else None
         write_private(path, self._authority().revoke(certificate, former))
         return path
 
@@ -129,9 +133,9 @@ class SecurityFiles:
                 f"{self.directory} has a next authority already: once all nodes and clients have"
                 f" {self.authorities}, run dyn-cli security renew {self.directory}"
             )
-        authority = self._new_authority()
+        known, authority = self._known_authorities(), self._new_authority()
         write_private(self._next_key, authority.key)
-        self._write_authorities(self.authorities.read_bytes() + authority.certificate)
+        self._write_authorities(known + authority.certificate)
 
     def _name_nodes(self) -> str:
         """The name by which nodes know each other; a new one if they had none so far.
@@ -141,8 +145,9 @@ class SecurityFiles:
         from dynamo_py.errors import InvalidRequest
         from dynamo_py.net.certificates import read_certificates
         from dynamo_py.net.node_names import fingerprint, names_of
+        from dynamo_py.net.security_files import is_present, read_text
 
-        known = self._node_names.read_text("utf-8").split() if self._node_names.exists() else []
+        known = read_text(self._node_names).split() if is_present(self._node_names) else []
         names = [each for each in known if "://" in each] or [_new_node_name()]
         try:
             present = read_certificates(self.nodes / "tls.crt")[0]
@@ -171,7 +176,15 @@ class SecurityFiles:
     def _authority(self) -> Authority:
         from dynamo_py.net.authority import Authority
 
-        return Authority.load(self.authorities.read_bytes(), self._key.read_bytes(), _now())
+        return Authority.load(self._known_authorities(), self._key.read_bytes(), _now())
+
+    def _known_authorities(self) -> bytes:
+        """Return ``ca.crt`` as PEM. Raises `InvalidRequest` if any part of it is damaged."""
+        from dynamo_py.net.certificates import read_certificates
+        from dynamo_py.net.security_files import CERTIFICATE, read_objects
+
+        read_certificates(self.authorities)
+        return read_objects(self.authorities, CERTIFICATE).pem
 
     def _new_authority(self) -> Authority:
         from dynamo_py.net.authority import Authority
