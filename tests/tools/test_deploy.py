@@ -16,8 +16,10 @@ from dyn_cli.main import cli
 from dyn_cli.node_run import run
 from dyn_cli.node_settings import config_of
 from dynamo_py.net.certificates import hosts_of, read_certificates
+from dynamo_py.net.node_security import WARNED_DAYS
 
 DEPLOY = Path(__file__).parents[2] / "tools" / "deploy"
+DOCS = Path(__file__).parents[2] / "docs"
 
 
 def image():
@@ -103,9 +105,41 @@ def test_kubernetes_accepts_its_file():
 
 
 def test_the_first_cluster_has_certificates_for_the_seeds_of_its_nodes():
-    page = (DEPLOY.parents[1] / "docs" / "FIRST_CLUSTER.md").read_text()
+    page = (DOCS / "FIRST_CLUSTER.md").read_text()
     words = re.search(r"^dyn-cli security init (.*)$", page, re.M)[1].split()
     seeds = tomllib.loads((DEPLOY / "node.toml").read_text())["seeds"]
     assert words[2::2] == [seed.rpartition(":")[0] for seed in seeds]
     nodes = re.search(r"^export DYN_NODES=(.*)$", page, re.M)[1].split(",")
     assert nodes == [seed.replace(":7701", ":7700") for seed in seeds]
+
+
+def test_systemd_can_create_the_user_and_that_user_can_read_the_key():
+    """systemd refuses a dynamic user if only a static group of its name exists (systemd.exec)."""
+    unit = dict(re.findall(r"^(\w+)=(.*)$", (DEPLOY / "dynamo-py.service").read_text(), re.M))
+    pages = (DOCS / "FIRST_CLUSTER.md").read_text() + (DOCS / "DEPLOYMENT.md").read_text()
+    (group,) = re.findall(r"^groupadd .* (\S+)$", pages, re.M)
+    assert unit.get("User", "dynamo-py") != group == unit["SupplementaryGroups"]
+    directory = tomllib.loads((DEPLOY / "node.toml").read_text())["security"]["directory"]
+    assert set(re.findall(r"^install .* -g (\S+) -t (\S+)", pages, re.M)) == {(group, directory)}
+
+
+def test_the_certificate_of_cert_manager_fits_the_manifest_and_the_commands():
+    block = re.search(r"```yaml\n(.*?)```", (DOCS / "CERTIFICATES.md").read_text(), re.S)[1]
+    wanted, manifest = yaml.safe_load(block)["spec"], (DEPLOY / "kubernetes.yaml").read_text()
+    page = (DOCS / "DEPLOYMENT.md").read_text().partition("## Kubernetes")[2]
+    pods = [variables for variables, _ in started_by_kubernetes()]
+    addresses = re.findall(r"DYN_NODES=([\w.:-]+)", page)
+    addresses += [each["DYN_NODE_ADVERTISE"] for each in pods]
+    assert {address.rpartition(":")[0] for address in addresses} == set(wanted["dnsNames"])
+    assert f"secretName: {wanted['secretName']}," in manifest
+    assert re.findall(r"NODE_NAMES\n\s*#\s*value: (\S+)", manifest) == wanted["uris"]
+    assert int(wanted["renewBefore"].removesuffix("h")) > 24 * WARNED_DAYS[0]
+
+    name, settings = re.search(r'admin="kubectl exec (\S+) -- env (.*) dyn-cli"', page).groups()
+    pod = next(each for each in pods if each["DYN_NODE_NAME"] == name)
+    assert dict(word.split("=") for word in settings.split()) == {
+        "DYN_NODES": pod["DYN_NODE_ADVERTISE"],
+        "DYN_TLS": f"{pod['DYN_NODE_SECURITY_DIRECTORY']}/ca.crt",
+        "DYN_CREDENTIAL": f"file:{pod['DYN_NODE_DATA_DIR']}/admin.token",
+    }
+    assert "certs/" not in page.partition("admin=")[2].partition("```")[0], "only init makes it"

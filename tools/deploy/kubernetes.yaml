@@ -110,6 +110,9 @@ spec:
               value: "3"
             - name: DYN_NODE_SECURITY_DIRECTORY
               value: /security
+            # With cert-manager, uncomment this and give it the URI of the nodes' certificate.
+            # - name: DYN_NODE_SECURITY_NODE_NAMES
+            #   value: spiffe://cluster.local/ns/default/dynamo-py
           ports:
             - {name: clients, containerPort: 7700}
             - {name: nodes, containerPort: 7701}
