@@ -211,7 +211,8 @@ def run(arguments: Sequence[str]) -> int:
 def totals_of(results: Sequence[RunResult], *, wall_s: float) -> dict[str, float]:
     """The figures of all ``results``, which took ``wall_s`` together."""
     reports = [result.report for result in results if result.report is not None]
-    names = ("operations", "acknowledged", "unknown", "not_applied", "degraded", "virtual_s")
+    outcomes = ("acknowledged", "unknown", "not_applied", "degraded")
+    names = ("operations", *outcomes, "strong_calls", "strong_unknown", "virtual_s")
     sums = {name: sum(getattr(report, name) for report in reports) for name in names}
     cpu_s = sum(result.cpu_s for result in results)
     return {

@@ -66,12 +66,12 @@ class FaultSchedule:
                 self._end(active)
             if now >= next_s:
                 lasts_s = DURATION_MIN_S + generator.expovariate(1 / DURATION_S)
-                self._begin(min(end_s, now + lasts_s))
+                self._begin(now, min(end_s, now + lasts_s))
                 next_s = now + generator.expovariate(1 / INTERVAL_S)
             ends = [each.until_s for each in self._active]
             await trio.sleep_until(min(end_s, next_s, *ends))
 
-    def _begin(self, until_s: float) -> None:
+    def _begin(self, now: float, until_s: float) -> None:
         if len(self._active) >= ACTIVE_MAX:
             return
         kind = KINDS[self._injector.random.choice(self._kinds)]
@@ -79,6 +79,8 @@ class FaultSchedule:
             return
         fault = kind(self._injector)
         if fault is not None:
+            if until_s - now > kind.lasts_s_max:
+                until_s = now + self._injector.random.uniform(0, kind.lasts_s_max)
             self._active.append(_Active(until_s, fault))
             self._note(fault.text)
 

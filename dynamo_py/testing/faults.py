@@ -16,6 +16,7 @@ impossible now. Faults may overlap, also on one node, so each ends only what it 
 
 from __future__ import annotations
 
+import math
 import random
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from dataclasses import dataclass, field
@@ -42,6 +43,8 @@ RESERVE_BYTES = 8000
 JUMPS_S = (0.05, 1.0, 30.0, 3600.0, 86_400.0)
 ASLEEP = 0.001
 """The rate of a steady clock that stands still, nearly: one of 0 would never reach a deadline."""
+STALL_S_MAX = 0.8
+"""Shorter than failure detection takes, so other nodes keep waiting for a stalled node."""
 COPY = "copy"
 """Excluded by all faults that keep a node from answering: a member that does not reach the original
 follows the copy, and nothing is promised while two nodes act as one member
@@ -190,6 +193,8 @@ class FaultKind:
     """How the timeline calls the end. Empty if these faults do not end."""
     excludes: str = ""
     """The kind that does not happen at the same time."""
+    lasts_s_max: float = math.inf
+    """The maximum duration of one fault."""
 
     def is_excluded_by(self, other: FaultKind) -> bool:
         """Whether one of the two excludes the other."""
@@ -208,12 +213,12 @@ KINDS: dict[str, FaultKind] = {}
 
 
 def fault(
-    name: str, *, ended: str = "ended", excludes: str = ""
+    name: str, *, ended: str = "ended", excludes: str = "", lasts_s_max: float = math.inf
 ) -> Callable[[Callable[[FaultInjector], Course]], FaultKind]:
     """Adds a kind to `KINDS`; see `FaultKind`."""
 
     def declare(begin: Callable[[FaultInjector], Course]) -> FaultKind:
-        KINDS[name] = FaultKind(name, begin, ended, excludes)
+        KINDS[name] = FaultKind(name, begin, ended, excludes, lasts_s_max)
         return KINDS[name]
 
     return declare
@@ -284,6 +289,17 @@ def ring_of_majorities(injector: FaultInjector) -> Course:
     heal()
 
 
+@fault("replies", ended="healed")
+def lost_replies(injector: FaultInjector) -> Course:
+    """One node executes the requests of some clients, but its replies do not reach them."""
+    source = injector.random.choice(injector.nodes)
+    count = injector.random.randint(1, len(injector.clients))
+    targets = sorted(injector.random.sample(injector.clients, count))
+    heal = injector.sim.network.block((source, target) for target in targets)
+    yield f"lost replies: {source} to {' '.join(targets)}"
+    heal()
+
+
 @fault("loss")
 def loss(injector: FaultInjector) -> Course:
     """Every link loses a share of its segments, which are sent again."""
@@ -327,6 +343,29 @@ def pause(injector: FaultInjector) -> Course:
     yield f"pause: {host.name}"
     if host.is_running_since(boot):
         host.resume()
+
+
+@fault("stall", ended="resumed", excludes=COPY, lasts_s_max=STALL_S_MAX)
+def stall(injector: FaultInjector) -> Course:
+    """One or two nodes pause for a fraction of a second. Another node may crash meanwhile."""
+    among = [host for host in injector.hosts if host.is_running and not host.is_paused]
+    if not among:
+        return
+    injector.random.shuffle(among)
+    count = injector.random.randint(1, 2)
+    stalled = {host: host.boots for host in among[:count]}
+    crashing = among[count : count + 1] if injector.random.random() < 0.5 else []
+    for host in stalled:
+        host.pause()
+    then = "".join(f", then {host.name} crashes and restarts" for host in crashing)
+    yield f"stall: {' '.join(host.name for host in stalled)}{then}"
+    for host in crashing:
+        if host.is_running:
+            injector.crash(host)
+            host.start()
+    for host, boot in stalled.items():
+        if host.is_running_since(boot):
+            host.resume()
 
 
 @fault("memory")

@@ -73,6 +73,20 @@ def replicas_of(sim: Simulation) -> list[Replicas]:
     ]
 
 
+def zones_of(sim: Simulation) -> dict[int, list[str]]:
+    """The zones of each partition's primaries that run."""
+    nodes = {node.view.me: node for node in sim.nodes.values()}
+    placement = next(iter(nodes.values())).view.placement
+    return {
+        partition: [
+            nodes[primary].config.zone
+            for primary in placement.preference_list(partition).primaries
+            if primary in nodes
+        ]
+        for partition in range(placement.ring.partitions)
+    }
+
+
 def hints_of(sim: Simulation) -> dict[str, int]:
     """The number of hints that each running node keeps."""
     return {node.config.name: node.stats().hints for node in sim.nodes.values()}

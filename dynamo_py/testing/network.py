@@ -113,6 +113,9 @@ class Network:
         self.latency = latency or LinkDelay()
         self.addresses_of: Callable[[str], Sequence[str]] = lambda address: (address,)
         """Where ``host:port`` leads now; nowhere if its host is a name that is not known."""
+        self.distance_s: Callable[[str, str], float] = lambda source, target: 0.0
+        """The permanent one-way latency between two machines, which no fault ends. Set it before
+        the machines boot: each route asks once."""
         self._machines: dict[str, Machine] = {}
         self._routes: dict[Pair, NetworkPath] = {}
         self._faults: list[_Fault] = []
@@ -332,6 +335,7 @@ class NetworkPath:
         self.stopped: dict[Pipe, None] = {}
         """The pipes that found the route closed, and have not retransmitted since it opened."""
         self._latency = network.latency
+        self._least_s = network.latency.base_s + network.distance_s(source.name, target.name)
         self._random = network.random
 
     @property
@@ -342,7 +346,7 @@ class NetworkPath:
     def arrival(self) -> float:
         """When a segment that is sent now arrives: on the grid, and later than now."""
         latency, draw = self._latency, self._random
-        due = trio.current_time() + latency.base_s + self.delay_s
+        due = trio.current_time() + self._least_s + self.delay_s
         if latency.jitter_s:
             due += draw.expovariate(1.0) * latency.jitter_s
         if latency.spike_share and draw.random() < latency.spike_share:

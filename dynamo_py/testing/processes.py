@@ -6,6 +6,7 @@ An exception is a finding like a violation: a node has failed on a bug, or no ta
 from __future__ import annotations
 
 import faulthandler
+import gc
 import os
 import resource
 import signal
@@ -24,6 +25,8 @@ from dynamo_py.testing.standard import run_standard
 
 OUTPUT_CHARACTERS_MAX = 4096
 """How much is reported of what a process said that died."""
+GC_ALLOCATIONS = 100_000
+"""Allocations between two garbage collections. With Python's default they take 5 % of a run."""
 
 
 def carry_out(run: StandardRun) -> RunResult:
@@ -76,6 +79,8 @@ def _work(run: StandardRun, output: IO[bytes], limit_s: float) -> NoReturn:
         for stream in (sys.stdout, sys.stderr):
             os.dup2(output.fileno(), stream.fileno())
         faulthandler.dump_traceback_later(limit_s, exit=True)
+        gc.freeze()
+        gc.set_threshold(GC_ALLOCATIONS)
         result = carry_out(run)
         sys.stdout.flush()
         output.write(b"\n" + msgspec.json.encode(result))

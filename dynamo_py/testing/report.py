@@ -35,7 +35,8 @@ class Report:
     ``timeline`` has the beginnings and ends of faults, with their virtual times in seconds.
     ``trace`` is the hash of all ``events``, in hex. Of the ``operations``, ``acknowledged`` were
     answered, ``degraded`` of these with a weaker promise; ``unknown`` may have happened, and
-    ``not_applied`` were refused.
+    ``not_applied`` were refused. ``strong_calls`` of the operations were on strong buckets and
+    locks, and ``strong_unknown`` of those ended with the outcome unknown.
     """
 
     run: StandardRun
@@ -49,6 +50,8 @@ class Report:
     virtual_s: float
     trace: str
     events: int
+    strong_calls: int = 0
+    strong_unknown: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -70,12 +70,13 @@ class Simulation:
         expect: int = 0,
         processes: int = 1,
         is_encrypted: bool = False,
+        zones: Sequence[str] = (),
         **settings: Any,
     ) -> None:
         """``settings`` are further fields of `dynamo_py.config.NodeConfig`, for every node.
 
         Each machine has as many nodes as ``processes``: with 2, nodes 1 and 2 share one, 3 and 4.
-
+        Machines take the ``zones`` in turn, including machines that are added later.
         With ``is_encrypted`` all connections have TLS, and clients are the admin.
 
         Node 1 founds the cluster. With ``expect`` all nodes are started by one same line instead,
@@ -94,7 +95,8 @@ class Simulation:
             self.access = encryption.admins_access()
         self._settings = {"replicas": replicas, "partitions": partitions, **settings}
         self._processes = processes
-        self._configs = [_config(k, self._settings, processes) for k in range(1, nodes + 1)]
+        self._zones = tuple(zones)
+        self._configs = [self._config_of(k) for k in range(1, nodes + 1)]
         if expect:
             seeds = tuple(seed_of(config) for config in self._configs)
             self._configs = [
@@ -199,7 +201,7 @@ class Simulation:
         another node's place.
         """
         k = len(self.hosts) + 1
-        config = _config(k, self._settings, self._processes)
+        config = self._config_of(k)
         seeds = tuple(seed_of(host.config) for host in self.hosts if not host.is_retired)
         config = msgspec.structs.replace(config, seeds=seeds, stage=is_staged)
         host = Host(config, self._world)
@@ -339,6 +341,13 @@ class Simulation:
                     host.config = msgspec.structs.replace(host.config, seeds=self.seeds_of(host))
             async with self.client(USER) as self.store:
                 return await main(self)
+
+    def _config_of(self, k: int) -> NodeConfig:
+        settings = self._settings
+        if self._zones:
+            machine = (k - 1) // self._processes
+            settings = {**settings, "zone": self._zones[machine % len(self._zones)]}
+        return _config(k, settings, self._processes)
 
     def has_tokens_in_place(self) -> bool:
         """Whether no node has tokens to give away: else a crash would leave copies incomplete."""

@@ -1,8 +1,9 @@
 """The standard run: a cluster with clients and faults, whose promises are checked.
 
-1. Clients use the standard mix of workloads, while faults come and go.
-2. All faults end, and the cluster has 30 s to converge and repair itself.
-3. The workloads check what clients did and saw against what the nodes hold in the end.
+1. The seed draws the conditions: latencies, zones, and perhaps a scenario, which plays first.
+2. Clients use the standard mix of workloads, while faults come and go.
+3. All faults end, and the cluster has 30 s to converge and repair itself.
+4. The workloads check what clients did and saw against what the nodes hold in the end.
 
 At each fault and at the end the monitors report, and each node checks its own invariants. All of
 it follows from the `StandardRun`, so the same one gives the same `Report`.
@@ -27,7 +28,9 @@ from dynamo_py.testing.checkers.cluster import (
     check_no_hints_are_left,
     check_ownership,
     check_replicas_are_equal,
+    check_zones,
 )
+from dynamo_py.testing.conditions import FAR, ZONES, Conditions, draw_conditions
 from dynamo_py.testing.fault_schedule import FaultSchedule
 from dynamo_py.testing.faults import KINDS, FaultInjector
 from dynamo_py.testing.final_state import (
@@ -36,6 +39,7 @@ from dynamo_py.testing.final_state import (
     ownership_of,
     proposals_of,
     replicas_of,
+    zones_of,
 )
 from dynamo_py.testing.founding import start_with_crashes
 from dynamo_py.testing.monitors.durability import DurabilityMonitor
@@ -44,17 +48,18 @@ from dynamo_py.testing.monitors.reads import ReadMonitor
 from dynamo_py.testing.monitors.reserve import ReserveMonitor
 from dynamo_py.testing.randomness import Streams
 from dynamo_py.testing.report import Report, StandardRun
+from dynamo_py.testing.scenarios import SCENARIOS, Stalled, Testbed
 from dynamo_py.testing.simulation import Simulation
 from dynamo_py.testing.small_bounds import small_bounds
 from dynamo_py.testing.workloads import (
     MIXES,
     Client,
     Weighted,
+    Workload,
     choose_workload,
     standard_mix,
 )
 from dynamo_py.testing.workloads.history_workload import HistoryWorkload
-from dynamo_py.wire.client.buckets import STRONG
 
 Monitor: TypeAlias = OwnershipMonitor | DurabilityMonitor | ReadMonitor | ReserveMonitor
 
@@ -95,8 +100,10 @@ TLS = "tls"
 SMALL = "small"
 """No fault: runs that name it have `dynamo_py.testing.small_bounds`."""
 
-FAULT_KINDS = (*KINDS, FOUNDING, TLS, SMALL)
+FAULT_KINDS = (*KINDS, FOUNDING, TLS, SMALL, FAR, ZONES, *SCENARIOS)
 """What ``faults`` of a `StandardRun` may name."""
+NAMED_ONLY = (MACHINE, TLS, SMALL, "stall", "replies", FAR, ZONES, *SCENARIOS)
+"""The kinds that `BOUNDED` and `UNBOUNDED` leave out."""
 
 
 def run_standard(run: StandardRun) -> Report:
@@ -107,26 +114,45 @@ def run_standard(run: StandardRun) -> Report:
     kinds = kinds_in(run.faults)
     # Nodes of release 0.1 are refused once a value has a data type.
     has_data_types = OLDER not in kinds or Streams(run.seed).named("data types").random() < HALF
-    if has_data_types:
-        kinds = [kind for kind in kinds if kind != OLDER]
-    founding = Streams(run.seed).named(FOUNDING)
-    is_elected = FOUNDING in kinds and (len(kinds) == 1 or founding.random() < ELECTED_SHARE)
-    sim = Simulation(
-        seed=run.seed,
-        nodes=run.nodes,
-        replicas=REPLICAS,
-        partitions=PARTITIONS,
-        expect=majority(run.nodes) if is_elected else 0,
-        processes=2 if MACHINE in kinds else 1,
-        is_encrypted=TLS in kinds,
-        forget_after_s=FORGET_AFTER_S,
+    uses_strong = run.workloads == "strong" or (run.workloads == "standard" and has_data_types)
+    conditions = draw_conditions(
+        run,
+        kinds,
+        is_mix=run.faults in (BOUNDED, UNBOUNDED),
+        allows_scenario=uses_strong and run.faults == BOUNDED and run.nodes >= REPLICAS,
     )
-    if is_elected:
-        sim.start_hosts = partial(start_with_crashes, generator=founding)
+    if has_data_types or conditions.scenario:
+        kinds = [kind for kind in kinds if kind != OLDER]
+    sim = _simulation(run.seed, kinds, conditions)
     chosen = MIXES.get(run.workloads)
     mix = chosen() if chosen else standard_mix(data_types=has_data_types)
     with small_bounds() if SMALL in kinds else nullcontext():
-        return sim.run(lambda _: _Execution(sim, run, kinds, mix).run_all())
+        return sim.run(lambda _: _Execution(sim, run, kinds, mix, conditions).run_all())
+
+
+def _simulation(seed: int, kinds: Sequence[str], conditions: Conditions) -> Simulation:
+    founding = Streams(seed).named(FOUNDING)
+    is_elected = FOUNDING in kinds and (len(kinds) == 1 or founding.random() < ELECTED_SHARE)
+    sim = Simulation(
+        seed=seed,
+        nodes=conditions.nodes,
+        replicas=REPLICAS,
+        partitions=PARTITIONS,
+        expect=majority(conditions.nodes) if is_elected else 0,
+        processes=2 if MACHINE in kinds else 1,
+        is_encrypted=TLS in kinds,
+        zones=conditions.zones,
+        forget_after_s=FORGET_AFTER_S,
+    )
+    start = partial(start_with_crashes, generator=founding) if is_elected else sim.start_hosts
+
+    async def start_hosts(sim: Simulation) -> None:
+        if conditions.distance is not None:
+            sim.network.distance_s = conditions.distance.between
+        await start(sim)
+
+    sim.start_hosts = start_hosts
+    return sim
 
 
 def kinds_in(faults: str) -> Sequence[str]:
@@ -134,7 +160,7 @@ def kinds_in(faults: str) -> Sequence[str]:
     if faults == NONE:
         return ()
     if faults in (BOUNDED, UNBOUNDED):
-        return [kind for kind in FAULT_KINDS if kind not in (MACHINE, TLS, SMALL)]
+        return [kind for kind in FAULT_KINDS if kind not in NAMED_ONLY]
     kinds = [kind.strip() for kind in faults.split(",")]
     unknown = [kind for kind in kinds if kind not in FAULT_KINDS]
     if unknown:
@@ -151,6 +177,9 @@ class _Execution:
     run: StandardRun
     kinds: Sequence[str]
     mix: list[Weighted]
+    conditions: Conditions
+    workloads: list[Workload] = field(default_factory=list)
+    """The workloads of the scenario and of the mix."""
     timeline: list[tuple[float, str]] = field(default_factory=list)
     violations: list[str] = field(default_factory=list)
     monitors: list[Monitor] = field(default_factory=list)
@@ -164,26 +193,48 @@ class _Execution:
         if self.sim.hosts[0].config.expect:
             crashes = sum(host.boots - 1 for host in self.sim.hosts)
             self._note(f"founding: started by one same line, with {crashes} crashes")
+        if self.conditions.distance is not None:
+            self._note(str(self.conditions.distance))
+        if self.conditions.zones:
+            self._note(f"zones: {' '.join(self.conditions.zones)}")
+        if not await self._play_scenario():
+            return self._report()
+        self.workloads += [workload for _, workload in self.mix]
         self._start_monitors()
         async with AsyncExitStack() as stack:
             clients = [await self._client(f"c{k}", stack) for k in range(1, self.run.clients + 1)]
             tasks = [partial(self._use, client) for client in clients]
             if any(kind in KINDS for kind in self.kinds):
-                tasks.append(partial(self._schedule().run, self.run.duration_s))
+                tasks.append(partial(self._schedule().run, self.conditions.duration_s))
             left = iter(tasks)
             await in_parallel(lambda: next(left)(), len(tasks))
             await self._heal()
             await self._check_workloads()
         return self._report()
 
+    async def _play_scenario(self) -> bool:
+        """Plays the scenario, if there is one. Returns False if it could not be completed."""
+        if self.conditions.scenario is None:
+            return True
+        generator = self.sim.streams.named("scenario")
+        testbed = Testbed(self.sim, generator, self._note, self.workloads, self.violations)
+        try:
+            await self.conditions.scenario.play(testbed)
+            await testbed.converge()
+            await testbed.wait_for("the transfers to end", self.sim.has_tokens_in_place)
+        except Stalled as error:
+            self.violations.append(str(error))
+            return False
+        return True
+
     def _start_monitors(self) -> None:
         self.monitors = [OwnershipMonitor(self.sim), ReserveMonitor(self.sim)]
         # Without bounds all disks may be lost; with fewer nodes than replicas N changes.
-        if self.is_bounded and self.run.nodes >= REPLICAS:
+        if self.is_bounded and len(self.sim.nodes) >= REPLICAS:
             workloads = [
                 each
                 for _, each in self.mix
-                if isinstance(each, HistoryWorkload) and not each.name.startswith(STRONG)
+                if isinstance(each, HistoryWorkload) and not each.is_strong
             ]
             disks = DurabilityMonitor(self.sim, workloads, partitions=PARTITIONS, quorum=QUORUM)
             self.monitors += [disks, ReadMonitor(self.sim, workloads, disks, quorum=QUORUM)]
@@ -197,7 +248,7 @@ class _Execution:
 
     async def _use(self, client: Client) -> None:
         """Takes steps at the client's share of the load, one at a time."""
-        end_s = trio.current_time() + self.run.duration_s
+        end_s = trio.current_time() + self.conditions.duration_s
         rate = self.run.operations_per_s / self.run.clients
         next_s = trio.current_time()
         while True:
@@ -211,7 +262,7 @@ class _Execution:
 
     def _schedule(self) -> FaultSchedule:
         generator = self.sim.streams.named("faults")
-        hosts = self.sim.hosts
+        hosts = [host for host in self.sim.hosts if not host.is_retired]
         if not self.is_bounded:
             victims = hosts
         else:
@@ -263,6 +314,8 @@ class _Execution:
             return [f"{h.name} does not start: {h.exit_error}" for h in ended] or ["not converged"]
         members = (host.name for host in self.sim.hosts if host.is_running)
         wrong = check_ownership(ownership_of(self.sim), members)
+        if self.conditions.zones:
+            wrong += check_zones(zones_of(self.sim))
         if wrong:
             return wrong
         if not self.is_bounded:
@@ -279,7 +332,7 @@ class _Execution:
             return
         checkers = WITHIN_BOUNDS if self.is_bounded else ALWAYS
         final = FinalState(self.sim)
-        for _, workload in self.mix:
+        for workload in self.workloads:
             try:
                 await workload.read_final(final.read)
             except DynamoError as error:
@@ -288,7 +341,8 @@ class _Execution:
 
     def _report(self) -> Report:
         names = ("operations", "acknowledged", "unknown", "not_applied", "degraded")
-        done = [workload.statistics for _, workload in self.mix]
+        done = [workload.statistics for workload in self.workloads]
+        strong = [workload.statistics for workload in self.workloads if workload.is_strong]
         totals = {name: sum(getattr(each, name) for each in done) for name in names}
         found = len(self.violations)
         self.sim.trace.note("end", totals["operations"], totals["acknowledged"], found)
@@ -300,4 +354,6 @@ class _Execution:
             virtual_s=self.sim.now,
             trace=self.sim.trace.digest,
             events=self.sim.trace.events,
+            strong_calls=sum(each.operations for each in strong),
+            strong_unknown=sum(each.unknown for each in strong),
         )

@@ -103,6 +103,7 @@ def run_in_virtual_time(main: Callable[[Scheduler], Awaitable[T]], *, seed: int)
         _replaced(_run, "_r", _NeverReverses(0)),
         # Hypothesis sets this for the whole process, and trio would then reorder our batches.
         _replaced(_run, "_ALLOW_DETERMINISTIC_SCHEDULING", False),
+        _replaced(trio, "current_time", partial(getattr, clock, "_virtual_base")),
         _replaced(trio, "sleep", alarms.sleep),
         _replaced(trio, "sleep_until", alarms.sleep_until),
     ):

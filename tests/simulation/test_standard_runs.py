@@ -7,12 +7,14 @@ import logging
 import pytest
 
 from dynamo_py.net.link import LinkCore
+from dynamo_py.testing.conditions import ZONES
 from dynamo_py.testing.logs import LOGGERS, silence_logs
 from dynamo_py.testing.report import StandardRun, replay_command
+from dynamo_py.testing.scenarios import SCENARIOS
 from dynamo_py.testing.standard import FAULT_KINDS, SMALL, TLS, run_standard
 from dynamo_py.wire.frames import FRAME_BYTES_MAX, FrameDecoder
 
-ALONE = [kind for kind in FAULT_KINDS if kind not in (TLS, SMALL)]
+ALONE = [kind for kind in FAULT_KINDS if kind not in (TLS, SMALL, ZONES, *SCENARIOS)]
 """Each kind by itself: in a mix few faults of one kind happen, and others may hide what they do."""
 SEEDS_ALONE = (1, 2, 3)
 OPERATIONS_MIN = 50
@@ -28,6 +30,7 @@ FEW_KINDS = [
     (2, "founder,older,founding,pause,sleep,address"),
     (1, "machine,tls,split,crash"),
     (1, "small,split,crash,join,leave,wipe"),
+    (2, "far,zones,stall,replies"),
     (2, "older,jump"),
     (26, "jump"),
     (23, "founding,wipe,rollback,isolation,rescue"),
@@ -98,4 +101,5 @@ def test_a_run_with_all_kinds_of_faults_breaks_no_promise(seed, faults):
 
 
 def test_every_kind_of_fault_is_tried():
-    assert {kind for _, faults in FEW_KINDS for kind in faults.split(",")} == set(FAULT_KINDS)
+    tried = {kind for _, faults in FEW_KINDS for kind in faults.split(",")}
+    assert tried == set(FAULT_KINDS) - set(SCENARIOS)

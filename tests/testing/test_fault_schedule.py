@@ -29,6 +29,7 @@ class Course:
             FaultKind("impossible", self.refuse),
             FaultKind("endless", self.begin, ended=""),
             FaultKind("ordered", self.begin_task),
+            FaultKind("brief", self.begin, lasts_s_max=0.1),
             FaultKind("copy", self.begin),
             FaultKind("split", self.begin, excludes="copy"),
         )
@@ -108,7 +109,7 @@ def test_every_node_answers_while_a_copy_of_its_directory_runs():
     others = {name for name, kind in KINDS.items() if kind.excludes != "copy"}
     assert others == {
         *("memory", "loss", "delay", "firewall", "slow", "full", "rot", "jump", "drift"),
-        *("join", "leave", "copy"),
+        *("join", "leave", "copy", "replies"),
     }
 
 
@@ -194,3 +195,9 @@ async def test_tasks_of_faults_run_until_the_schedule_ends(course, autojump_cloc
         assert here.ended
         assert here.at_work == len(here.began)
     assert (here.at_work, here.have_all_ended) == (0, True)
+
+
+async def test_a_kind_can_limit_the_duration_of_its_faults(course, autojump_clock):
+    here = course(1, ["brief"])
+    await here.schedule.run(50.0)
+    assert 0 < max(at_s - here.began[number] for number, at_s in here.ended) <= 0.1

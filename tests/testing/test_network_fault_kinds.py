@@ -161,3 +161,12 @@ def test_a_single_node_cannot_be_split(kind):
 
 def test_three_nodes_have_no_ring_of_majorities():
     assert Fabric(3).begin("majorities", 1) is None
+
+
+def test_lost_replies_block_only_the_way_from_one_node_to_clients(fabric):
+    for seed in SEEDS:
+        fault = fabric.begin("replies", seed)
+        assert len({source for source, _ in fabric.blocked} & set(fabric.nodes)) == 1
+        assert {target for _, target in fabric.blocked} <= set(CLIENTS)
+        fault.end()
+        assert not fabric.wrong()

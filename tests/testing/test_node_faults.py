@@ -550,3 +550,19 @@ def test_the_end_of_a_clock_drift_keeps_a_jump():
         assert faults.clock_drift(injector) is not None
 
     simulate(main)
+
+
+def test_a_stall_pauses_one_or_two_nodes_and_may_restart_another():
+    async def main(sim):
+        seen = set()
+        for seed in range(10):
+            boots = sum(host.boots for host in sim.hosts)
+            fault = faults.stall(injector_of(sim, seed=seed))
+            paused = sum(host.is_paused for host in sim.hosts)
+            fault.end()
+            await trio.sleep(0.1)
+            assert all(host.is_running and not host.is_paused for host in sim.hosts)
+            seen.add((paused, sum(host.boots for host in sim.hosts) - boots))
+        return seen
+
+    assert simulate(main) == {(1, 0), (1, 1), (2, 0), (2, 1)}

@@ -206,3 +206,9 @@ def test_faults_and_results_are_part_of_the_trace(monkeypatch):
         [text] for _, text in report.timeline
     ]
     assert noted[report.events - 1] == ("end", report.operations, report.acknowledged, 0)
+
+
+def test_the_report_counts_strong_calls_separately():
+    mixed, strong = (run(faults="none", workloads=name) for name in ("standard", "strong"))
+    assert 0 < mixed.strong_calls < mixed.operations
+    assert (strong.strong_calls, strong.strong_unknown) == (strong.operations, strong.unknown)

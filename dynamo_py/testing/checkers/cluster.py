@@ -42,6 +42,19 @@ def check_all_is_decided(proposals: Mapping[str, int]) -> list[str]:
     return [f"{node} keeps {count} proposals" for node, count in sorted(proposals.items()) if count]
 
 
+def check_zones(zones: Mapping[int, Sequence[str]]) -> list[str]:
+    """Finds partitions that do not use as many zones as they could.
+
+    ``zones`` has the zone of each primary, by partition.
+    """
+    count = len({zone for each in zones.values() for zone in each})
+    return [
+        f"partition {partition} has its replicas in {' '.join(each)}, of {count} zones"
+        for partition, each in zones.items()
+        if len(set(each)) < min(count, len(each))
+    ]
+
+
 class NodeOwnership(NamedTuple):
     """What one node reports of the ring."""
 

@@ -45,6 +45,16 @@ def check_linearizable(history: History) -> list[str]:
     )
 
 
+def check_absence_matches(history: History) -> list[str]:
+    """Finds writes that expected no value and were refused although the key had no value."""
+    return sorted(
+        f"{write.key}: {_described(write)} expected no value, and was refused without one"
+        for each in by_key(history)
+        for write in each.writes.values()
+        if write.found == NOTHING and not write.is_delete and not _replaced(each, write)
+    )
+
+
 @dataclass(eq=False, slots=True)
 class _Operation:
     """A read, or a write that may have happened."""

@@ -20,13 +20,7 @@ from dynamo_py.errors import ConditionFailed, DynamoError
 from dynamo_py.testing.checkers import Checker
 from dynamo_py.testing.history import History, Outcome, RecordedRead, RecordedWrite
 from dynamo_py.testing.workloads.expected_values import ExpectedValues
-from dynamo_py.testing.workloads.workload import (
-    TIMEOUT_S,
-    Client,
-    FinalReader,
-    Workload,
-    outcome_of,
-)
+from dynamo_py.testing.workloads.workload import Client, FinalReader, Workload, outcome_of
 
 TTL_S = 1800.0
 """Some values have this long to live. No run lasts that long, so none of them may expire, also
@@ -83,7 +77,7 @@ class HistoryWorkload(Workload):
         on_answer = self.on_get(key)
         try:
             found = await client.store.bucket(self.name, codec=self.codec).get(
-                key, timeout=TIMEOUT_S
+                key, timeout=client.timeout_s
             )
         except DynamoError:
             self.statistics.count(Outcome.NOT_APPLIED)
@@ -135,14 +129,14 @@ class HistoryWorkload(Workload):
         found: frozenset[str] | None = None
         try:
             if value is None:
-                stored = await bucket.delete(key, context=covered, timeout=TIMEOUT_S)
+                stored = await bucket.delete(key, context=covered, timeout=client.timeout_s)
             else:
                 ttl = TTL_S if client.random.random() < TTL_SHARE else None
                 if is_forced:
-                    stored = await bucket.overwrite(key, value, ttl=ttl, timeout=TIMEOUT_S)
+                    stored = await bucket.overwrite(key, value, ttl=ttl, timeout=client.timeout_s)
                 else:
                     stored = await bucket.put(
-                        key, value, context=covered, ttl=ttl, timeout=TIMEOUT_S
+                        key, value, context=covered, ttl=ttl, timeout=client.timeout_s
                     )
             # A delete that no node acknowledged had nothing to delete.
             outcome = Outcome.ACKNOWLEDGED if stored.acked else Outcome.NOT_APPLIED

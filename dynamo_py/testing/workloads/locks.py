@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import AsyncExitStack
+from dataclasses import dataclass, replace
 
 import trio
 
@@ -12,56 +13,90 @@ from dynamo_py.errors import DynamoError
 from dynamo_py.testing.checkers import Checker
 from dynamo_py.testing.checkers.locks import Held, check_locks
 from dynamo_py.testing.history import Outcome
-from dynamo_py.testing.workloads.workload import TIMEOUT_S, Client, FinalReader, Workload
+from dynamo_py.testing.workloads.workload import (
+    TIMEOUT_S,
+    Client,
+    FinalReader,
+    Workload,
+    outcome_of,
+)
 
 TTL_S = 1.0
 WAIT_S = 3.0
 HELD_S_MAX = 1.2
 """Longer than `TTL_S`, so some leases end before they are released."""
-RENEWALS_SHARE = 0.4
-ABANDONED_SHARE = 0.2
-"""The share of leases whose holders end without a word."""
+
+
+@dataclass(frozen=True, slots=True)
+class Habits:
+    """How holders treat their leases. Shares are between 0 and 1."""
+
+    held_s_max: float = HELD_S_MAX
+    renewals_share: float = 0.4
+    abandoned_share: float = 0.2
+    """The share of leases that are never released."""
+    raced_share: float = 0.0
+    """The share of releases during which a renewal is in flight."""
+
+
+BRIEFLY = Habits(held_s_max=0.0, renewals_share=0.0, abandoned_share=0.0)
+"""Takes the lock and releases it immediately."""
 
 
 class Locks(Workload):
     """One lock, for which all clients wait."""
 
-    def __init__(self, name: str = "locks") -> None:
+    def __init__(self, name: str = "locks", habits: Habits | None = None) -> None:
         super().__init__(name)
-        self._leases: list[Held] = []
+        self.is_strong = True
+        self.leases: list[Held] = []
+        self.on_renewal: Callable[[Client], None] = lambda client: None
+        """Called just before a holder renews its lease."""
+        self._habits = habits or Habits()
 
     async def step(self, client: Client) -> None:
         """Waits for the lock, and holds it for a while."""
-        outcome = Outcome.NOT_APPLIED
-        try:
-            async with AsyncExitStack() as stack:
-                lock = client.store.lock(self.name, ttl=TTL_S, wait=WAIT_S)
+        async with AsyncExitStack() as stack:
+            lock = client.store.lock(self.name, ttl=TTL_S, wait=WAIT_S)
+            try:
                 lease = await stack.enter_async_context(lock)
-                outcome = Outcome.ACKNOWLEDGED
-                await self._hold(client, lease)
-                if client.random.random() < ABANDONED_SHARE:
-                    stack.pop_all()
-        except DynamoError:
-            pass  # The lock was not free, or not held for long enough.
-        finally:
-            self.statistics.count(outcome)
+            except DynamoError as error:
+                self.statistics.count(outcome_of(error))
+                return
+            self.statistics.count(Outcome.ACKNOWLEDGED)
+            held = await self._hold(client, lease)
+            release = stack.pop_all()
+        if client.random.random() >= self._habits.abandoned_share:
+            async with trio.open_nursery() as nursery:
+                if client.random.random() < self._habits.raced_share:
+                    nursery.start_soon(self._renew, lease)
+                    await trio.sleep(client.random.uniform(0, 0.001))
+                await self.settle(release.aclose(), lambda outcome: None)
+            held = replace(held, left_after_release_s=lease.left)
+        self.leases.append(held)
 
-    async def _hold(self, client: Client, lease: Lease) -> None:
-        since_s = client.now()
+    async def _hold(self, client: Client, lease: Lease) -> Held:
+        since_s, renewed_s = client.now(), None
         until_s = since_s + lease.left
-        try:
-            await trio.sleep(client.random.uniform(0, HELD_S_MAX))
-            if lease.left and client.random.random() < RENEWALS_SHARE:
-                await lease.renew(timeout=TIMEOUT_S)
-                until_s = client.now() + lease.left
-                await trio.sleep(client.random.uniform(0, HELD_S_MAX))
-        finally:
-            ended_s = min(until_s, client.now())
-            self._leases.append(Held(client.name, lease.token, since_s, ended_s))
+        await trio.sleep(client.random.uniform(0, self._habits.held_s_max))
+        if lease.left and client.random.random() < self._habits.renewals_share:
+            self.on_renewal(client)
+            if await self._renew(lease):
+                renewed_s = client.now()
+                if lease.left:
+                    until_s = renewed_s + lease.left
+                await trio.sleep(client.random.uniform(0, self._habits.held_s_max))
+        return Held(client.name, lease.token, since_s, min(until_s, client.now()), renewed_s)
+
+    async def _renew(self, lease: Lease) -> bool:
+        """Renews the lease, and returns whether that succeeded."""
+        outcomes: list[Outcome] = []
+        await self.settle(lease.renew(timeout=TIMEOUT_S), outcomes.append)
+        return outcomes == [Outcome.ACKNOWLEDGED]
 
     async def read_final(self, read: FinalReader) -> None:
         """Nothing: who holds the lock in the end does not matter."""
 
     def violations(self, checkers: Iterable[Checker], *, is_lossless: bool) -> list[str]:
         """Two holders at once, and tokens that did not rise."""
-        return check_locks(self.name, self._leases) if is_lossless else []
+        return check_locks(self.name, self.leases) if is_lossless else []

@@ -5,6 +5,7 @@ What clients see must fit one order of the changes (`dynamo_py.testing.checkers.
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Iterable
 
@@ -16,13 +17,7 @@ from dynamo_py.testing.history import Outcome, RecordedWrite
 from dynamo_py.testing.workloads.history_workload import write_of
 from dynamo_py.testing.workloads.keys import numbered
 from dynamo_py.testing.workloads.registers import Registers
-from dynamo_py.testing.workloads.workload import (
-    TIMEOUT_S,
-    Client,
-    FinalReader,
-    Workload,
-    outcome_of,
-)
+from dynamo_py.testing.workloads.workload import Client, FinalReader, Workload, outcome_of
 from dynamo_py.wire.client.buckets import STRONG
 
 READS_SHARE = 0.25
@@ -35,14 +30,15 @@ class StrongRegisters(Registers):
 
     def __init__(self, name: str = f"{STRONG}registers", *, keys_count: int = 3) -> None:
         super().__init__(name, keys_count=keys_count)
-        self._actions |= {self._overwrite_any: 8, self._delete_any: 4, self._update: 20}
+        self._actions |= {self.overwrite: 8, self._delete_any: 4, self._update: 20}
 
     async def step(self, client: Client) -> None:
         """Takes a few actions, one after the other."""
         for _ in range(client.random.randint(1, ACTIONS_MAX)):
             await super().step(client)
 
-    async def _overwrite_any(self, client: Client, key: str) -> None:
+    async def overwrite(self, client: Client, key: str) -> None:
+        """Puts a new value, whatever the key holds."""
         value = self._new_value(client)
         self._remember(client, key, await self._write(client, key, value, None, is_forced=True))
 
@@ -60,7 +56,7 @@ class StrongRegisters(Registers):
 
         began_s, outcome = client.now(), Outcome.UNKNOWN
         try:
-            await client.store.bucket(self.name).update(key, change, timeout=TIMEOUT_S)
+            await client.store.bucket(self.name).update(key, change, timeout=client.timeout_s)
             outcome = Outcome.ACKNOWLEDGED
         except DynamoError as error:
             outcome = outcome_of(error)
@@ -85,20 +81,30 @@ class StrongCounters(Workload):
 
     def __init__(self, name: str = f"{STRONG}counters", *, keys_count: int = 2) -> None:
         super().__init__(name)
-        self._keys = numbered("counter", keys_count)
+        self.keys = numbered("counter", keys_count)
         self._history: defaultdict[str, list[Counted]] = defaultdict(list)
         self._final: dict[str, int] = {}
 
     async def step(self, client: Client) -> None:
         """Adds 1 to a counter, or reads it."""
-        key = client.random.choice(self._keys)
+        key = client.random.choice(self.keys)
+        await self._call(client, key, is_read=client.random.random() < READS_SHARE)
+
+    async def add(self, client: Client, key: str) -> None:
+        """Adds 1 to a counter."""
+        await self._call(client, key, is_read=False)
+
+    async def read(self, client: Client, key: str) -> None:
+        """Reads a counter."""
+        await self._call(client, key, is_read=True)
+
+    async def _call(self, client: Client, key: str, *, is_read: bool) -> None:
         counter = client.store.bucket(self.name).counter(key)
-        is_read = client.random.random() < READS_SHARE
         began_s, outcome = client.now(), Outcome.UNKNOWN
         number: int | None = None
         try:
             call = counter.value if is_read else counter.add
-            number = await call(timeout=TIMEOUT_S)
+            number = await call(timeout=client.timeout_s)
             outcome = Outcome.ACKNOWLEDGED
         except DynamoError as error:
             outcome = Outcome.NOT_APPLIED if is_read else outcome_of(error)
@@ -110,11 +116,11 @@ class StrongCounters(Workload):
 
     async def read_final(self, read: FinalReader) -> None:
         """Reads each counter."""
-        for key in self._keys:
+        for key in self.keys:
             self._final[key] = (await read(self.name, key)).one(0)
 
     def violations(self, checkers: Iterable[Checker], *, is_lossless: bool) -> list[str]:
-        """Numbers that two clients got or that are out of order, and additions that are lost."""
+        """Counters whose history is not linearizable, and additions that are lost."""
         if not is_lossless:
             return []
         additions = {
@@ -130,5 +136,7 @@ class StrongCounters(Workload):
             attempted={key: len(each_key) for key, each_key in additions.items()},
         )
         for key, history in sorted(self._history.items()):
-            wrong += check_numbers(key, history)
+            final = [self._final[key]] if key in self._final else []
+            last = [Counted("the final read", math.inf, math.inf, each, True) for each in final]
+            wrong += check_numbers(key, [*history, *last])
         return [f"{self.name}: {line}" for line in wrong]

@@ -14,6 +14,7 @@ from dynamo_py.client.results import Fetched
 from dynamo_py.errors import DynamoError
 from dynamo_py.testing.checkers import Checker
 from dynamo_py.testing.history import Outcome
+from dynamo_py.wire.client.buckets import STRONG
 
 TIMEOUT_S = 5.0
 """The timeout of each call, in virtual seconds."""
@@ -30,6 +31,8 @@ class Client:
     store: Store
     random: random.Random
     now: Callable[[], float]
+    timeout_s: float = TIMEOUT_S
+    """The timeout of its calls on registers and strong counters."""
 
 
 @dataclass(slots=True)
@@ -64,6 +67,7 @@ class Workload:
         """``name`` is also the name of the bucket."""
         self.name = name
         self.statistics = Statistics()
+        self.is_strong = name.startswith(STRONG)
 
     async def step(self, client: Client) -> None:
         """Does one get, put or update of ``client``. Raises no `DynamoError`."""

@@ -9,6 +9,7 @@ from dynamo_py.testing.checkers.cluster import (
     check_no_hints_are_left,
     check_ownership,
     check_replicas_are_equal,
+    check_zones,
 )
 
 MEMBERS = ("n1", "n2")
@@ -59,3 +60,10 @@ def test_proposals_that_are_left_are_reported():
 
 def test_hints_that_are_left_are_reported():
     assert check_no_hints_are_left({"n2": 3, "n1": 0}) == ["n2 keeps 3 hints"]
+
+
+def test_a_partition_whose_replicas_share_one_of_two_zones_is_found():
+    assert check_zones({0: ["a", "a", "a"]}) == []
+    assert check_zones({0: ["a", "b", "a"], 1: ["a", "a", "a"]}) == [
+        "partition 1 has its replicas in a a a, of 2 zones"
+    ]

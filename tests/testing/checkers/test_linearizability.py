@@ -13,7 +13,7 @@ from itertools import chain, combinations, permutations
 
 import pytest
 
-from dynamo_py.testing.checkers.linearizability import check_linearizable
+from dynamo_py.testing.checkers.linearizability import check_absence_matches, check_linearizable
 from dynamo_py.testing.history import History, Outcome, RecordedRead, RecordedWrite
 
 ACKNOWLEDGED, UNKNOWN, NOT_APPLIED = Outcome.ACKNOWLEDGED, Outcome.UNKNOWN, Outcome.NOT_APPLIED
@@ -195,6 +195,13 @@ def test_an_earlier_attempt_of_a_refused_put_may_have_happened(outcome: Outcome)
     seen = history(A, refused, read(3, "b"), put("c", 4, "b"), read(7, "c"))
     assert bool(check_linearizable(seen)) is (outcome is NOT_APPLIED)
     assert check_linearizable(history(A, refused, put("c", 4, "a"), read(7, "b")))
+
+
+def test_a_put_that_expected_no_value_is_not_refused_without_one() -> None:
+    deleted = A, delete("d", 2, "a")
+    assert check_absence_matches(history(*deleted, put("b", 3, "a", found=[]))) == []
+    assert check_absence_matches(history(*deleted, put("b", 3, found=[])))
+    assert check_absence_matches(history(*deleted, put("b", 3, "d", found=[])))
 
 
 def test_the_operation_is_named_with_what_there_can_have_been() -> None:

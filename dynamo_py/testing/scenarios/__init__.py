@@ -1,0 +1,43 @@
+"""Scenarios: sequences of events that independent random faults almost never produce.
+
+A standard run plays at most one scenario, on its new cluster and before its random faults. The
+outline of a scenario is fixed, and the seed draws its nodes, keys and timing. The scenario leaves
+all nodes running. Its keys are checked at the end of the run, so they must survive the random
+faults too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+
+from dynamo_py.testing.scenarios import clients, liveness, members
+from dynamo_py.testing.scenarios.testbed import Stalled, Testbed
+
+__all__ = ["SCENARIOS", "Scenario", "Stalled", "Testbed"]
+
+
+@dataclass(frozen=True, slots=True)
+class Scenario:
+    """A scenario, and the cluster that it needs."""
+
+    play: Callable[[Testbed], Awaitable[None]]
+    cost_s: float
+    """The seconds of random faults that it replaces, so that the run's CPU time stays the same."""
+    nodes: tuple[int, ...] = ()
+    """The initial size of the cluster is drawn from these. If empty, the run decides."""
+    needs_distance: bool = False
+    """Whether it mostly runs with permanent latencies."""
+
+
+SCENARIOS = {
+    "crowd": Scenario(clients.crowd, 15.0, nodes=(3, 3, 4)),
+    "idle": Scenario(clients.idle, 15.0, nodes=(3,)),
+    "leases": Scenario(clients.leases, 10.0),
+    "grow": Scenario(members.grow, 15.0, nodes=(1, 2, 2, 2)),
+    "move": Scenario(members.move, 15.0, nodes=(3,)),
+    "downgrade": Scenario(members.downgrade, 15.0, nodes=(3,)),
+    "recovery": Scenario(liveness.recovery, 15.0, nodes=(3, 3, 4), needs_distance=True),
+    "calm": Scenario(liveness.calm, 8.0, needs_distance=True),
+}
+"""All scenarios, by their names on the command line."""

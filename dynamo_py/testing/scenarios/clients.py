@@ -1,0 +1,179 @@
+"""Scenarios in which a fault meets a request at the worst moment."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+import trio
+
+from dynamo_py.client.locks import LOCKS
+from dynamo_py.runtime.lifetimes import background
+from dynamo_py.testing.checkers.linearizability import check_absence_matches
+from dynamo_py.testing.checkers.locks import check_leases
+from dynamo_py.testing.faults import STALL_S_MAX
+from dynamo_py.testing.hosts import Host
+from dynamo_py.testing.scenarios.testbed import Testbed, concurrently
+from dynamo_py.testing.workloads import Client
+from dynamo_py.testing.workloads.history_workload import Seen
+from dynamo_py.testing.workloads.locks import Habits, Locks
+from dynamo_py.testing.workloads.strong import StrongCounters, StrongRegisters
+from dynamo_py.wire.client.buckets import STRONG
+
+CROWD = (24, 48)
+"""Minimum and maximum number of clients on one key."""
+BURSTS = 2
+QUIET_S_MAX = 4.0
+IDLE_S = (60.0, 75.0)
+IDLE_CLIENTS = 16
+SHORT_TIMEOUT_S = 0.5
+LATE_S = 2.0
+"""How long a resumed node gets to execute the requests that waited for it."""
+HOLDERS = 4
+CONTEST_S = 10.0
+
+
+async def crowd(testbed: Testbed) -> None:
+    """Dozens of clients add to one strong counter in bursts, while its replicas stall and crash.
+
+    Their retries then arrive after many other writes to the key.
+    """
+    counters = testbed.add(StrongCounters(f"{STRONG}crowd", keys_count=1))
+    (key,) = counters.keys
+    async with testbed.clients(testbed.random.randint(*CROWD)) as clients:
+        testbed.note(f"crowd: {len(clients)} clients on one key")
+        for _ in range(BURSTS):
+            await counters.add(clients[0], key)
+            await trio.sleep(testbed.random.uniform(0, QUIET_S_MAX))
+            replicas = await testbed.replicas_of(counters.name, key)
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(_stall_and_crash, testbed, replicas)
+                await concurrently(clients, lambda client: counters.add(client, key))
+            for host in replicas:
+                host.start()
+            await testbed.converge()
+
+
+async def _stall_and_crash(testbed: Testbed, replicas: Sequence[Host]) -> None:
+    """Stalls either the coordinator or the other replicas. The coordinator usually crashes."""
+    coordinator, *others = replicas
+    stalled = [coordinator] if testbed.random.random() < 0.25 else others
+    testbed.note(f"stall: {' '.join(host.name for host in stalled)}")
+    for host in stalled:
+        host.pause()
+    await trio.sleep(testbed.random.uniform(0, STALL_S_MAX / 2))
+    if testbed.random.random() < 0.75:
+        testbed.note(f"crash: {coordinator.name}")
+        coordinator.crash()
+    await trio.sleep(testbed.random.uniform(0, STALL_S_MAX / 2))
+    for host in stalled:
+        host.resume()
+
+
+async def idle(testbed: Testbed) -> None:
+    """Clients are idle for a minute or more, and then write while a node is paused.
+
+    Their contexts are older than the collection of tombstones, and the node receives requests that
+    the clients have long given up. Each client has keys of its own.
+    """
+    registers = testbed.add(StrongRegisters(f"{STRONG}idle", keys_count=IDLE_CLIENTS))
+    counters = testbed.add(StrongCounters(f"{STRONG}idle counters", keys_count=IDLE_CLIENTS))
+    async with testbed.clients(IDLE_CLIENTS) as clients:
+        users = [
+            _IdleUser(client, number, registers, counters) for number, client in enumerate(clients)
+        ]
+        await concurrently(users, _IdleUser.prepare)
+        idle_s = testbed.random.uniform(*IDLE_S)
+        testbed.note(f"idle: no requests for {idle_s:.0f} s")
+        await trio.sleep(idle_s)
+        host = testbed.random.choice(testbed.hosts)
+        testbed.note(f"pause: {host.name}")
+        host.pause()
+        await concurrently(users, _IdleUser.write)
+        testbed.note(f"resumed: pause: {host.name}")
+        host.resume()
+        await trio.sleep(LATE_S)
+        await concurrently(users, _IdleUser.read)
+    testbed.violations += [
+        f"{registers.name}: {line}" for line in check_absence_matches(registers.history)
+    ]
+
+
+class _IdleUser:
+    """One client of `idle`, with its register and its counter."""
+
+    def __init__(
+        self, client: Client, number: int, registers: StrongRegisters, counters: StrongCounters
+    ) -> None:
+        self._client = client
+        self._registers, self._register = registers, registers.keys[number]
+        self._counters, self._counter = counters, counters.keys[number]
+        self._seen: Seen | None = None
+
+    async def prepare(self) -> None:
+        """Leaves a value or a tombstone in the register, and remembers its context."""
+        await self._registers.put(self._client, self._register, context=None)
+        await self._maybe_delete()
+        self._seen = await self._registers.get(self._client, self._register)
+
+    async def write(self) -> None:
+        """Writes to both keys, and reads them to learn the outcomes."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._write_register)
+            await self._counters.add(self._impatient_or_not(), self._counter)
+            await self._counters.read(self._client, self._counter)
+
+    async def read(self) -> None:
+        """Reads both keys."""
+        await self._registers.get(self._client, self._register)
+        await self._counters.read(self._client, self._counter)
+
+    async def _write_register(self) -> None:
+        client = self._impatient_or_not()
+        if client.random.random() < 0.25:
+            await self._registers.overwrite(client, self._register)
+        else:
+            context = client.random.choice((None, self._seen))
+            await self._registers.put(client, self._register, context=context)
+        # After a delete, a refused put that expected no value would succeed if it ran again.
+        await self._maybe_delete()
+
+    async def _maybe_delete(self) -> None:
+        seen = await self._registers.get(self._client, self._register)
+        if seen is not None and not seen.is_empty and self._client.random.random() < 0.5:
+            await self._registers.delete(self._client, self._register, context=seen)
+
+    def _impatient_or_not(self) -> Client:
+        if self._client.random.random() < 0.5:
+            return replace(self._client, timeout_s=SHORT_TIMEOUT_S)
+        return self._client
+
+
+async def leases(testbed: Testbed) -> None:
+    """Clients compete for a lock, while replies to renewals are lost and releases race them."""
+    habits = Habits(held_s_max=0.3, renewals_share=0.6, abandoned_share=0.1, raced_share=0.7)
+    locks = testbed.add(Locks("contested", habits))
+    coordinator = (await testbed.replicas_of(LOCKS, locks.name))[0]
+    testbed.note(f"leases: {coordinator.name} loses replies to renewals")
+    end_s = testbed.sim.now + CONTEST_S
+
+    async def lose_replies(client: Client) -> None:
+        heal = testbed.sim.network.block([(coordinator.machine, client.name)])
+        try:
+            await trio.sleep(testbed.random.uniform(0.5, 3.0))
+        finally:
+            heal()
+
+    def on_renewal(client: Client) -> None:
+        if testbed.random.random() < 0.5:
+            nursery.start_soon(lose_replies, client)
+
+    async def compete(client: Client) -> None:
+        while testbed.sim.now < end_s:
+            await locks.step(client)
+            await trio.sleep(client.random.uniform(0, 0.5))
+
+    async with testbed.clients(HOLDERS) as clients, background() as nursery:
+        locks.on_renewal = on_renewal
+        await concurrently(clients, compete)
+    testbed.violations += check_leases(locks.name, locks.leases)

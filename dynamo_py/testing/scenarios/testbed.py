@@ -1,0 +1,94 @@
+"""`Testbed`: the clients, workloads and controls that a scenario uses."""
+
+from __future__ import annotations
+
+import itertools
+import random
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass, field
+from typing import TypeVar
+
+import trio
+
+from dynamo_py.runtime.lifetimes import for_each
+from dynamo_py.testing.hosts import Host
+from dynamo_py.testing.simulation import Simulation
+from dynamo_py.testing.workloads import Client, Workload
+
+T = TypeVar("T")
+W = TypeVar("W", bound=Workload)
+
+PATIENCE_S = 120.0
+"""Maximum time that a scenario waits for the cluster to finish a step."""
+POLL_S = 0.25
+
+
+class Stalled(Exception):
+    """The cluster did not finish a step of a scenario, although no fault was in force."""
+
+
+@dataclass(slots=True)
+class Testbed:
+    """A healthy cluster on which one scenario plays."""
+
+    sim: Simulation
+    random: random.Random
+    note: Callable[[str], None]
+    """Adds a line to the timeline of the run."""
+    workloads: list[Workload] = field(default_factory=list)
+    """The run checks these at its end, together with its own workloads."""
+    violations: list[str] = field(default_factory=list)
+    _names: Iterator[str] = field(default_factory=lambda: (f"s{k}" for k in itertools.count(1)))
+    """No name is used twice, because a client's write ids follow from its name."""
+
+    @property
+    def hosts(self) -> list[Host]:
+        """The hosts that are not retired."""
+        return [host for host in self.sim.hosts if not host.is_retired]
+
+    def add(self, workload: W) -> W:
+        """Adds ``workload`` to the checked `workloads`, and returns it."""
+        self.workloads.append(workload)
+        return workload
+
+    @asynccontextmanager
+    async def clients(self, count: int) -> AsyncIterator[list[Client]]:
+        """Connects ``count`` clients, each on a host of its own."""
+        async with AsyncExitStack() as stack:
+            clients = []
+            for name in itertools.islice(self._names, count):
+                store = await stack.enter_async_context(self.sim.client(name))
+                generator = random.Random(self.random.getrandbits(64))
+                clients.append(Client(name, store, generator, trio.current_time))
+            yield clients
+
+    async def replicas_of(self, bucket: str, key: str) -> list[Host]:
+        """The hosts of a key's primaries, with the coordinator first."""
+        explained = await self.sim.store.admin.explain(bucket, key)
+        hosts = [host for host in self.hosts if host.name in explained.primaries]
+        return sorted(hosts, key=lambda host: host.name != explained.coordinator)
+
+    async def wait_for(self, what: str, condition: Callable[[], bool]) -> None:
+        """Waits until ``condition`` holds. Raises `Stalled` after `PATIENCE_S`."""
+        end_s = self.sim.now + PATIENCE_S
+        while not condition():
+            if self.sim.now > end_s:
+                raise Stalled(f"waited {PATIENCE_S:g} s without success for {what}")
+            await trio.sleep(POLL_S)
+
+    async def converge(self) -> None:
+        """Waits until the cluster has converged. Raises `Stalled`."""
+        await self.wait_for("the cluster to converge", self.sim.is_converged)
+
+    async def restart(self, hosts: Iterable[Host]) -> None:
+        """Restarts ``hosts`` at the same moment, and waits for convergence."""
+        for host in hosts:
+            host.crash()
+            host.start()
+        await self.converge()
+
+
+async def concurrently(items: Sequence[T], action: Callable[[T], Awaitable[None]]) -> None:
+    """Calls ``action`` with all ``items`` concurrently."""
+    await for_each(items, action, at_once=len(items))
