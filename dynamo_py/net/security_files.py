@@ -31,7 +31,7 @@ _KEY_LABELS = ("PRIVATE KEY", "PARAMETERS")
 
 _UTF_16_MARKS = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 _BINARY = re.compile(rb"[\x00-\x08\x0e-\x19\x1b-\x1f]")
-_BLOCK = re.compile(rb"-----BEGIN ([A-Z0-9 ]+)-----((?:[^-]++|-(?!----))*+)-----END \1-----")
+_BLOCK = re.compile(rb"-----BEGIN ([A-Z0-9 ]+)-----([^-]*(?:-(?!----)[^-]*)*)-----END \1-----")
 _BLOCK_REMAINS = re.compile(
     rb"""
       -(BEGIN|END)\b | \b(BEGIN|END)\ [A-Z0-9\ ]+-     # a marker without its counterpart
