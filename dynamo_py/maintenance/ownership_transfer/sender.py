@@ -8,8 +8,8 @@ Only a token's present owner does that, in these steps:
     new table entry   written to this node's disk, then announced to all members
 
 A new owner can make a third node a primary as well, so the nodes that need a copy are found by
-comparing the preference lists before and after. A copy may vote at once where this node alone
-leaves the list: the copy takes its place. Elsewhere it gets its vote later (`Bootstrap`).
+comparing the preference lists before and after. A copy may vote immediately only if it replaces
+this node's copy (`dynamo_py.cluster.majorities`). Otherwise it gets its vote later (`Bootstrap`).
 
 Tokens that are copied at about the same time are transferred in one batch, because each new ring
 makes all nodes recompute their placement at the same moment, which clients notice. A batch that
@@ -27,9 +27,10 @@ from typing import NamedTuple
 import trio
 
 from dynamo_py import ring
+from dynamo_py.cluster.majorities import is_replacement
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.state import ClusterState
-from dynamo_py.cluster.view import ClusterView
+from dynamo_py.cluster.view import ClusterView, Placement
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.maintenance.anti_entropy.exchange import AntiEntropy
 from dynamo_py.maintenance.ownership_transfer.target_ring import TargetRing
@@ -298,7 +299,7 @@ class TransferSender:
         if not copies.issuperset(_new_primaries(changes)):
             raise NodeUnavailable("the ring has changed: a new primary has no copy yet")
         requests = [
-            (receiver, self._confirm_request(view, change, after.digest(change.partition)))
+            (receiver, _confirm_request(view, change.partition, after))
             for change in changes
             for receiver in change.gainers
         ]
@@ -318,7 +319,18 @@ class TransferSender:
             await self._store(entries)
         for _, request in requests:
             if request.next_placement:
-                self._on_replaced(request.partition)
+                self._give_up_vote(view, request)
+
+    def _give_up_vote(self, before: ClusterView, request: ConfirmCopy) -> None:
+        """Act on the fact that a successor has inherited this node's vote in a partition."""
+        view, partition = self._membership.view, request.partition
+        if view.placement.digest(partition) == request.next_placement:
+            self._on_replaced(partition)
+        elif view.is_primary(partition, view.me):
+            # Another change arrived while the entries were being stored, and keeps this node among
+            # the primaries. Its vote must not count twice, so it bootstraps like a new primary.
+            holders = {*before.route(partition).primaries, *view.route(partition).primaries}
+            self._voting_copies.hold(partition, holders - {view.me})
 
     def _send_mirrored(
         self, receiver: bytes, partition: int, key: bytes, record: bytes, on_reply: OnReply
@@ -343,15 +355,13 @@ class TransferSender:
         self.tokens_left -= len(entries)
         log.info("tokens transferred", count=len(entries), left=self.tokens_left)
 
-    def _confirm_request(
-        self, view: ClusterView, change: ring.Change, next_placement: int
-    ) -> ConfirmCopy:
-        """The request to a new primary, whose copy may vote at once if only this node leaves."""
-        takes_our_place = set(change.losers) <= {view.me}
-        placement_digest = view.placement.digest(change.partition)
-        return ConfirmCopy(
-            change.partition, placement_digest, view.me, next_placement if takes_our_place else 0
-        )
+
+def _confirm_request(view: ClusterView, partition: int, after: Placement) -> ConfirmCopy:
+    """The request to a new primary, whose copy may vote immediately if it replaces this node's."""
+    old, new = view.preference_list(partition), after.preference_list(partition)
+    inherits_vote = is_replacement(old.primaries, new.primaries, view.me)
+    next_placement = after.digest(partition) if inherits_vote else 0
+    return ConfirmCopy(partition, view.placement.digest(partition), view.me, next_placement)
 
 
 def _new_primaries(changes: Iterable[ring.Change]) -> list[tuple[int, bytes]]:

@@ -1,11 +1,12 @@
 """Fills this node's non-voting copies from the other replicas, until they may vote.
 
-A copy becomes non-voting when this node gains a partition, and when records of it are lost. It may
-vote again once it was exchanged with each of its *sources*, what they sent is committed, and that
-fact is on disk. The sources of a partition that was gained are its primaries before and after the
-change of the ownership table: all of them, since a single change may give the partition more than
-one new primary. A source that is non-voting itself counts like any other; what it has lost itself
-cannot be had from it, and is not waited for.
+A copy becomes non-voting when this node gains a partition, when records of it are lost, and when so
+many primaries go that a majority of the rest could miss a write (`dynamo_py.cluster.majorities`).
+It may vote again once it was exchanged with each of its *sources*, their records are committed, and
+that fact is on disk. After a change of the placement, the sources are the primaries before and
+after the change: all of them, since a single change may give the partition more than one new
+primary. A source that is non-voting itself counts like any other; records that it has lost are not
+waited for.
 
 `dynamo_py.replica.voting` keeps the list of sources.
 """
@@ -14,6 +15,7 @@ from __future__ import annotations
 
 import trio
 
+from dynamo_py.cluster.majorities import must_catch_up
 from dynamo_py.cluster.view import Placement
 from dynamo_py.errors import DynamoError
 from dynamo_py.maintenance.anti_entropy.exchange import AntiEntropy
@@ -61,14 +63,22 @@ class Bootstrap:
                 continue
             was, now = old.primaries, new.primaries
             if view.me in now and view.me not in was:
-                if self._receiver.is_confirmed(partition, after.digest(partition)):
+                if self._inherits_vote(partition, was, after):
                     self._voting_copies.hold(partition, ())
                 else:
                     self._begin(partition, (*was, *now))
-            elif view.me in now:
-                self._add_sources(partition, [node for node in now if node not in was])
-            else:
+            elif view.me not in now:
                 self._voting_copies.drop(partition)
+            elif must_catch_up(len(was), len(now)):
+                self._wait_for(partition, (*was, *now, *self._voting_copies.sources(partition)))
+            else:
+                self._add_sources(partition, [node for node in now if node not in was])
+
+    def _inherits_vote(self, partition: int, was: tuple[bytes, ...], after: Placement) -> bool:
+        """Whether this node replaces a primary that has handed its copy over."""
+        # A giver of release 0.3 or earlier also confirms the copy of an additional primary.
+        is_same_count = len(was) == len(after.preference_list(partition).primaries)
+        return is_same_count and self._receiver.is_confirmed(partition, after.digest(partition))
 
     def _add_sources(self, partition: int, gaining: list[bytes]) -> None:
         """Make the partition's new primaries sources as well, if this copy still has some.
@@ -103,10 +113,14 @@ class Bootstrap:
                 self._begin(partition, primaries)
 
     def _begin(self, partition: int, holders: tuple[bytes, ...]) -> None:
+        self._wait_for(partition, holders)
+        self._anti_entropy.tree_builder.trees.mark_dirty(partition)
+
+    def _wait_for(self, partition: int, holders: tuple[bytes, ...]) -> None:
+        """Let the copy vote only after an exchange with each of ``holders``."""
         view = self._view()
         others = [node for node in holders if node != view.me and not view.members.is_removed(node)]
         self._voting_copies.hold(partition, others)
-        self._anti_entropy.tree_builder.trees.mark_dirty(partition)
         self._work.set()
 
     def notify(self) -> None:
