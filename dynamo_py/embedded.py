@@ -10,7 +10,7 @@ import math
 import os
 import socket
 import threading
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -22,7 +22,8 @@ import trio
 
 from dynamo_py.client.bucket import Store
 from dynamo_py.client.foreign_names import OF_A_NODE, answers
-from dynamo_py.client.requests import Task, opened_before_fork, store_closed
+from dynamo_py.client.on_trio import repeat_in
+from dynamo_py.client.requests import Step, Task, opened_before_fork, store_closed
 from dynamo_py.config import config_from_mapping
 from dynamo_py.errors import InvalidRequest, NodeUnavailable, WrongState
 from dynamo_py.net.event_loop import STAY_S, event_loop
@@ -108,6 +109,10 @@ class EmbeddedRequests:
     async def in_parallel(self, task: Task, count: int) -> None:
         """As `Requests.in_parallel`."""
         await in_parallel(task, count)
+
+    def repeat(self, step: Step, delay_s: float) -> Callable[[], None]:
+        """As `Requests.repeat`."""
+        return repeat_in(self._node.handlers.nursery, step, delay_s)
 
     async def ask(self, message: Message, *, timeout_s: float) -> Message:
         """Have the node carry out ``message``; raises its error."""

@@ -205,25 +205,50 @@ class ConditionFailed(WrongState):
     """In a strong bucket what there is now, as a get returns it; None elsewhere."""
 
     def __init__(
-        self, message: str, *, record: str = "", now_ms: int = 0, outcome: Outcome | None = None
+        self,
+        message: str,
+        *,
+        record: str = "",
+        now_ms: int = 0,
+        age_ms: int = 0,
+        waiters_ahead: int = 0,
+        outcome: Outcome | None = None,
     ) -> None:
         """``record`` is what there is now, encoded, as base64; empty if there is nothing.
 
         ``now_ms`` is the time by which its values expire, and 0 where the node says nothing of the
-        key.
+        key. If the key is a lock, ``age_ms`` is a lower bound on the age of its value, and
+        ``waiters_ahead`` is the number of clients that have waited longer for it.
         """
         super().__init__(message, outcome=outcome)
         self.record = record
         self.now_ms = now_ms
+        self.age_ms = age_ms
+        self.waiters_ahead = waiters_ahead
 
     def facts(self) -> dict[str, object]:
-        return {"record": self.record, "now_ms": self.now_ms}
+        return {
+            "record": self.record,
+            "now_ms": self.now_ms,
+            "age_ms": self.age_ms,
+            "waiters_ahead": self.waiters_ahead,
+        }
 
 
 class Locked(WrongState):
     """Another program holds the lock, and has not released it in time."""
 
     retryable = True
+    holder: str = ""
+    """The holder's host name and process id, such as ``"web1:4711"``, or a random id if the holder
+    runs release 0.3. Empty if the lock is about to pass to a program that has waited longer."""
+
+    def __init__(self, message: str, *, holder: str = "", outcome: Outcome | None = None) -> None:
+        super().__init__(message, outcome=outcome)
+        self.holder = printable(holder)
+
+    def facts(self) -> dict[str, object]:
+        return {"holder": self.holder}
 
 
 class LockLost(WrongState):

@@ -30,7 +30,7 @@ from dynamo_py.client.foreign_names import (
     answers,
     answers_to,
 )
-from dynamo_py.client.locks import LOCKS, Lease, Sightings
+from dynamo_py.client.locks import Lease, Sightings
 from dynamo_py.client.properties import QuorumLike, TtlLike, read_quorum, ttl_ms, write_quorum
 from dynamo_py.client.requests import TIMEOUT_S, Countdown, Requests, expected
 from dynamo_py.client.results import (
@@ -60,8 +60,10 @@ from dynamo_py.errors import (
 from dynamo_py.observability.tracing import recorder
 from dynamo_py.resolve import Resolver, last_write_wins
 from dynamo_py.resolve import named as resolver_named
+from dynamo_py.runtime.process_id import host_and_pid
 from dynamo_py.wire.client import values as wire
 from dynamo_py.wire.client.buckets import BucketProperties, is_strong
+from dynamo_py.wire.client.locks import LOCKS
 from dynamo_py.wire.client.values import NewValue
 from dynamo_py.wire.keys import bucket_prefix, prefixed_key
 
@@ -99,8 +101,18 @@ class Store:
     admin: Admin
     """The cluster: its nodes and the properties of its buckets."""
 
-    def __init__(self, requests: Requests, *, codec: str | None = None) -> None:
-        """``codec`` is for buckets that name none in `bucket` or in their properties."""
+    def __init__(
+        self,
+        requests: Requests,
+        *,
+        codec: str | None = None,
+        process_name: Callable[[], str] = host_and_pid,
+    ) -> None:
+        """``codec`` is for buckets that name none in `bucket` or in their properties.
+
+        ``process_name`` returns the name under which this store holds locks.
+        """
+        self._process_name = process_name
         self._requests = requests = recorder().requests(requests)
         self._codec = RAW if codec is None else codec_named(codec)
         self.admin = Admin(requests)
@@ -122,15 +134,28 @@ class Store:
         merge = _resolver_from(resolver)
         return Bucket(self._requests, name, given, usual_codec=self._codec, resolver=merge)
 
-    def lock(self, name: str, *, ttl: TtlLike = 30, wait: float | timedelta = 10) -> Lease:
+    def lock(
+        self, name: str, *, ttl: TtlLike = 30, wait: float | timedelta = 10, renew: bool = False
+    ) -> Lease:
         """A lock that is held while the body of ``async with`` runs.
 
         ``async with store.lock("nightly") as lease:`` raises `Locked` if the lock does not become
-        free within ``wait`` seconds. Others take it over once they have seen it held for ``ttl``
-        seconds, at least 1, without being renewed by `Lease.renew`.
+        free within ``wait`` seconds. Waiters get the lock in the order of their arrival.
+
+        Others may take the lock over if it is not renewed for ``ttl`` seconds, at least 1. Call
+        `Lease.renew` in time, or pass ``renew=True`` to renew it in the background.
         """
         locks = Bucket(self._requests, LOCKS, RAW)
-        return Lease(self._requests, locks, self._sightings, name, ttl=ttl, wait=wait)
+        return Lease(
+            self._requests,
+            locks,
+            self._sightings,
+            name,
+            holder=self._process_name(),
+            ttl=ttl,
+            wait=wait,
+            renew=renew,
+        )
 
 
 @answers(OF_A_BUCKET)

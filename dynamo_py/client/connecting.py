@@ -69,7 +69,7 @@ async def connect_in(
 ) -> AsyncIterator[Store]:
     """As `connect`, in the given environment."""
     requests = TrioRequests(environment, addresses, cluster=cluster, access=access, stats=stats)
-    store = Store(requests, codec=codec)
+    store = Store(requests, codec=codec, process_name=environment.process_name)
     try:
         async with background() as nursery:
             nursery.start_soon(requests.run)

@@ -7,6 +7,7 @@ connections, and `_Answer` is the future that a task waits for.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 
 from dynamo_py.client.arguments import OPEN, ClientSecurity
 from dynamo_py.client.asyncio_links import AsyncioLinks, Connect, cancel, connect_tcp, look_up
@@ -16,6 +17,7 @@ from dynamo_py.client.requests import (
     REFRESH_S,
     ClosedLinks,
     RemoteRequests,
+    Step,
     Task,
     opened_before_fork,
 )
@@ -89,6 +91,7 @@ class AsyncioRequests(RemoteRequests):
         self._links = self._open_links = recorder().links(links)
         self._is_stale = False
         self._refreshing: asyncio.Task[None] | None = None
+        self._repeating: set[asyncio.Task[None]] = set()
 
     async def connect(self) -> None:
         """Wait for a first node and its ring; `NodeUnavailable` if no address answers."""
@@ -108,7 +111,7 @@ class AsyncioRequests(RemoteRequests):
             self._check_loop()
         self._links = ClosedLinks()
         if not self._loop.is_closed():
-            tasks = self._open_links.close()
+            tasks = [*self._open_links.close(), *self._repeating]
             await cancel([*tasks, *([self._refreshing] if self._refreshing else [])])
 
     def _answer(self) -> _Answer:
@@ -135,6 +138,22 @@ class AsyncioRequests(RemoteRequests):
             await asyncio.gather(*tasks)
         finally:
             await cancel(tasks)
+
+    def repeat(self, step: Step, delay_s: float) -> Callable[[], None]:
+        """As `Requests.repeat`."""
+
+        async def run(next_s: float | None) -> None:
+            while next_s is not None:
+                await asyncio.sleep(next_s)
+                next_s = await step()
+
+        def stop() -> None:
+            task.cancel()
+
+        task = self._loop.create_task(run(delay_s))
+        self._repeating.add(task)
+        task.add_done_callback(self._repeating.discard)
+        return stop
 
     # --- the ring ------------------------------------------------------------------------------
 

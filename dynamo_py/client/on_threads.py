@@ -13,7 +13,8 @@ What happens to a call:
    closed, so that no reply can reach another call.
 
 Nothing runs between calls. A slow node is probed, a lost one is dialled again, and the ring is
-fetched again by threads that a call starts and does not wait for.
+fetched again by threads that a call starts and does not wait for. A lock with ``renew=True`` has
+such a thread too.
 """
 
 from __future__ import annotations
@@ -38,6 +39,7 @@ from dynamo_py.client.requests import (
     REFRESH_S,
     ClosedLinks,
     RemoteRequests,
+    Step,
     Task,
 )
 from dynamo_py.client.waits import Moment, ReplyWait, Wait, run_all, run_until, wait_for
@@ -215,6 +217,18 @@ class ThreadedRequests(RemoteRequests):
         """As `Requests.in_parallel`: all in the thread of the call."""
         current_call.get().is_simple = False
         await run_all([task() for _ in range(count)])
+
+    def repeat(self, step: Step, delay_s: float) -> Callable[[], None]:
+        """As `Requests.repeat`, in a new thread. Raises `RuntimeError` if none can be started."""
+        stopped = threading.Event()
+
+        def run(next_s: float | None) -> None:
+            while next_s is not None and not stopped.wait(next_s):
+                next_s = self.run(step())
+
+        if in_background(partial(run, delay_s)) is None:
+            raise RuntimeError("cannot start a thread for background work")
+        return stopped.set
 
     def _probe(self, address: str, message: Get, measured: Latencies[str], now: float) -> None:
         async def ask() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from threading import get_ident
 
 import trio
@@ -15,6 +16,7 @@ from dynamo_py.client.requests import (
     REFRESH_S,
     ClosedLinks,
     RemoteRequests,
+    Step,
     Task,
     opened_before_fork,
 )
@@ -36,6 +38,7 @@ class TrioRequests(RemoteRequests):
     """Requests over links that are kept while `run` runs."""
 
     _links: Links | ClosedLinks
+    _nursery: trio.Nursery
 
     def __init__(
         self,
@@ -82,6 +85,7 @@ class TrioRequests(RemoteRequests):
         """Keep the links and the ring up to date until cancelled."""
         self._thread = get_ident()
         async with trio.open_nursery() as nursery:
+            self._nursery = nursery
             nursery.start_soon(self._open_links.run)
             nursery.start_soon(self._refresh)
 
@@ -132,6 +136,24 @@ class TrioRequests(RemoteRequests):
         """As `Requests.in_parallel`."""
         self._check_thread()
         await in_parallel(task, count)
+
+    def repeat(self, step: Step, delay_s: float) -> Callable[[], None]:
+        """As `Requests.repeat`."""
+        return repeat_in(self._nursery, step, delay_s)
+
+
+def repeat_in(nursery: trio.Nursery, step: Step, delay_s: float) -> Callable[[], None]:
+    """As `Requests.repeat`, in a task of ``nursery``."""
+    scope = trio.CancelScope()
+
+    async def run(next_s: float | None) -> None:
+        with scope:
+            while next_s is not None:
+                await trio.sleep(next_s)
+                next_s = await step()
+
+    nursery.start_soon(run, delay_s)
+    return scope.cancel
 
 
 def _refuse(link: Link, frame: Frame) -> None:

@@ -82,6 +82,8 @@ RING_S = 5.0
 
 M = TypeVar("M", bound=Message)
 Task = Callable[[], Coroutine[Any, Any, None]]
+Step = Callable[[], Coroutine[Any, Any, float | None]]
+"""One round of background work. Returns the seconds until the next round, or None to stop."""
 
 
 class Asking(Protocol):
@@ -144,6 +146,10 @@ class Requests(Asking, Protocol):
 
     def shield(self) -> AbstractContextManager[object]:
         """In its body requests go on although the caller was cancelled."""
+        ...
+
+    def repeat(self, step: Step, delay_s: float) -> Callable[[], None]:
+        """Run ``step`` in the background, first after ``delay_s``. Returns a function to stop."""
         ...
 
 

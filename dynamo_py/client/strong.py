@@ -94,7 +94,14 @@ def refusal(put: Put, error: ConditionFailed, found: Fetched) -> ConditionFailed
             "the key has been written since it was read: go on from what it has now, or use update"
         )
     outcome: Outcome = "unknown" if may_have_happened(put, error) else "not_applied"
-    return ConditionFailed(message, record=error.record, now_ms=error.now_ms, outcome=outcome)
+    return ConditionFailed(
+        message,
+        record=error.record,
+        now_ms=error.now_ms,
+        age_ms=error.age_ms,
+        waiters_ahead=error.waiters_ahead,
+        outcome=outcome,
+    )
 
 
 def _knows_nothing_of(refused: Put, found: Fetched) -> bool:

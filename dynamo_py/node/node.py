@@ -210,6 +210,7 @@ class Node:
         )
         self.copies.on_damage.subscribe(self.background.on_damage)
         self.copies.proposals.open(state.partitions)
+        self.copies.time_proposed_locks()
         self.handlers = RequestHandlers(self, peers, warnings)
         # Repair may fill a damaged copy with what the others have as copies, which may be older.
         self.copies.on_damage.subscribe(self.handlers.coordinator.forget_ballots)

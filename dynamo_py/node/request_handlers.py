@@ -30,6 +30,7 @@ from dynamo_py.server.ballot_requests import BallotRequests
 from dynamo_py.server.client_requests import ClientRequests
 from dynamo_py.server.config_requests import ConfigRequests, RunningConfig
 from dynamo_py.server.exchange_requests import ExchangeRequests
+from dynamo_py.server.lock_requests import LockRequests
 from dynamo_py.server.metrics import metrics_of
 from dynamo_py.server.peer_requests import PeerRequests
 from dynamo_py.server.replica_requests import ReplicaRequests, not_serving_yet
@@ -55,7 +56,8 @@ class RequestHandlers:
         self._peers = peers
         self._warnings = warnings
         self._on_unexpected = node.unexpected_errors.note
-        self._nursery: trio.Nursery
+        self.nursery: trio.Nursery
+        """Runs tasks until the node stops; set by `start`."""
         self._settings = RunningConfig(
             node.config, in_force=self._settings_in_force, apply=node.configure
         )
@@ -121,6 +123,11 @@ class RequestHandlers:
             administration=self.administration.answer,
             requests_max=self._node.config.server.client_requests_max,
             timers=self._node.timers,
+            locks=LockRequests(
+                self._node.copies.lease_ages,
+                partition_of=lambda key: self._view().partition_of(key),
+                monotonic=self._node.clock.monotonic,
+            ),
             on_latency=self._node.background.throttle.record_latency,
             in_flight=self._peers.in_flight,
             is_serving=self.is_serving,
@@ -194,7 +201,7 @@ class RequestHandlers:
         )
 
         def admit(link: Link, frame: Frame, join: Join) -> None:
-            self._nursery.start_soon(admissions.answer, link, frame, join)
+            self.nursery.start_soon(admissions.answer, link, frame, join)
 
         return admit
 
@@ -202,7 +209,7 @@ class RequestHandlers:
 
     async def start(self, nursery: trio.Nursery) -> None:
         """Answer requests at the node's ports, in tasks of ``nursery``."""
-        self._nursery = nursery
+        self.nursery = nursery
         await nursery.start(self.clients.run)
         connections, control = self._node.connections, self._node.connections.access_control
         # Nodes that had no cluster when they made these links may have joined another one since.

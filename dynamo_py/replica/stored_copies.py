@@ -12,6 +12,7 @@ from dynamo_py.replica.collection_candidates import CollectionCandidates, is_gon
 from dynamo_py.replica.index import ENTRIES, Index, KnownBuckets
 from dynamo_py.replica.index_parts import IndexParts
 from dynamo_py.replica.inspections import Inspections
+from dynamo_py.replica.lease_ages import LeaseAges
 from dynamo_py.replica.proposals import PROPOSAL, Proposals
 from dynamo_py.replica.replica import Replica
 from dynamo_py.replica.trees import Trees
@@ -19,8 +20,9 @@ from dynamo_py.ring import is_sorted
 from dynamo_py.runtime.environment import Environment
 from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.storage.committer import Committer
-from dynamo_py.storage.engine import RowChange, Space
+from dynamo_py.storage.engine import KeyRange, RowChange, Space
 from dynamo_py.storage.node_storage import NodeStorage
+from dynamo_py.wire.client.locks import LOCK_PREFIX
 
 
 class StoredCopies:
@@ -65,13 +67,14 @@ class StoredCopies:
             clock,
             wall_ms=wall_ms,
             on_damage=self._on_damage,
-            on_change=self.trees.note,
+            on_change=self._on_change,
             on_record=self._on_record,
             derive=self.index.changes,
             hint_bytes_max=config.hint_bytes,
             before_fields=storage.allow_fields,
         )
         self.replica.records.is_alone = True  # Until there is another member.
+        self.lease_ages = LeaseAges(environment.clock.monotonic, self.replica.copy_or_nothing)
         self.inspections = Inspections(
             self.store, self.replica.hints, storage.engine.get, wall_ms=wall_ms
         )
@@ -100,6 +103,20 @@ class StoredCopies:
         self.proposals.load()
         self.index.parts.load()
         self.trees.mark_all_dirty()
+        self.lease_ages.reset()
+
+    def time_proposed_locks(self) -> None:
+        """Start timing the locks that a crash has left as proposals, which become copies later."""
+        locks = KeyRange(LOCK_PREFIX, LOCK_PREFIX[:-1] + b"\1")
+        for (_, key), proposal in self.proposals.among(locks):
+            self.lease_ages.observe(key, None, proposal.record)
+
+    def _on_change(
+        self, partition: int, key: bytes, before: bytes | None, after: bytes | None, digest: int
+    ) -> None:
+        self.trees.note(partition, key, before, after, digest)
+        if key.startswith(LOCK_PREFIX):
+            self.lease_ages.observe(key, before, after)
 
     def _on_record(self, partition: int, key: bytes, record: Record | None) -> None:
         self.proposals.note_copy(partition, key, record)

@@ -15,6 +15,8 @@ from typing import NamedTuple, Protocol, TypeVar
 
 import msgspec
 
+from dynamo_py.runtime.process_id import host_and_pid
+
 T = TypeVar("T")
 
 
@@ -263,3 +265,5 @@ class Environment(ClockAndRandom, frozen=True):
     phases: Callable[[], Phases] = NoPhases
     """Returns those of the present event loop."""
     look_up: LookUp = as_given
+    process_name: Callable[[], str] = host_and_pid
+    """Returns the name under which this process holds locks."""

@@ -23,6 +23,11 @@ def process_id() -> int:
     return _known[0] or _ask()
 
 
+def host_and_pid() -> str:
+    """Return a name by which an operator can find this process, such as ``web1:4711``."""
+    return f"{os.uname().nodename}:{process_id()}"
+
+
 def _ask() -> int:
     found = os.getpid()
     with suppress(OSError):  # The kernel would not forget it at a fork: it is asked each time.

@@ -44,11 +44,13 @@ from dynamo_py.runtime.process_limits import refusal_of
 from dynamo_py.server.access_control import REMOTE, AccessControl
 from dynamo_py.server.activity import ActivityMeter
 from dynamo_py.server.dispatch import TRACED, without_trace
+from dynamo_py.server.lock_requests import LockRequests
 from dynamo_py.server.replica_requests import not_serving_yet
 from dynamo_py.server.upload_quota import UploadQuota
 from dynamo_py.server.workers import Workers
 from dynamo_py.wire.client.backups import RestoreMany
 from dynamo_py.wire.client.finding import Find
+from dynamo_py.wire.client.locks import LOCK_PREFIX
 from dynamo_py.wire.client.values import (
     AskRoom,
     Copy,
@@ -160,6 +162,7 @@ class ClientRequests:
         administration: Administer,
         requests_max: int,
         timers: Timers,
+        locks: LockRequests,
         on_latency: Callable[[float], object] = lambda latency_s: None,
         in_flight: InFlight | None = None,
         is_serving: Callable[[], bool] = lambda: True,
@@ -182,6 +185,7 @@ class ClientRequests:
         self._coordinator = coordinator
         self._bulk_writer = BulkWriter(coordinator)
         self._finder = finder
+        self._locks = locks
         self._monotonic = monotonic
         self._ring_digest = ring_digest
         self._administration = administration
@@ -195,8 +199,7 @@ class ClientRequests:
         self._activity = activity or ActivityMeter(monotonic)
         self.upload_quota = UploadQuota(monotonic, timers)
         """For large values that clients send."""
-        self._stopping = ""
-        """Why all requests are refused while the node stops; else empty."""
+        self._stopping = ""  # Why all requests are refused while the node stops.
         self._drained = ""
         """Why requests about keys are refused once the node is drained; else empty."""
         self._shortage = ""
@@ -424,6 +427,8 @@ class ClientRequests:
 
     def _start(self, job: _Job) -> None:
         """Add ``job`` to a batch if it can go with others; else give it a task."""
+        if isinstance(job.message, Put) and job.message.key.startswith(LOCK_PREFIX):
+            job.message, job.reply = self._locks.admit(job.message, job.reply)
         self._count += 1
         job.ticket = self._in_flight.register(None)
         job.began_s = self._monotonic()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from contextlib import suppress
 
 import trio
@@ -11,11 +12,13 @@ from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.peers import PeerAsking
 from dynamo_py.errors import DynamoError
 from dynamo_py.maintenance.peer_calls import ask
+from dynamo_py.observability.printable import printable
 from dynamo_py.ring import position_of
 from dynamo_py.server.all_members import ANSWER_S
 from dynamo_py.server.replica_requests import ANY_PLACEMENT
 from dynamo_py.wire.client.buckets import is_strong
 from dynamo_py.wire.client.cluster import Explanation, Holding
+from dynamo_py.wire.client.locks import LOCK_PREFIX, decode_claim
 from dynamo_py.wire.peer.ballots import AskPromise
 from dynamo_py.wire.peer.replicas import ReplicaGet, ReplicaGets, ReplicaRecord
 
@@ -33,6 +36,7 @@ async def explain(
     fallbacks = list(view.placement.fallbacks(partition))
     holdings: dict[bytes, Holding] = {}
     undecided: list[str] = []
+    lock_copies: list[Record] = []
 
     async def ask_one(node: bytes) -> None:
         request = ReplicaGets([ReplicaGet(partition, key, ANY_PLACEMENT)])
@@ -44,6 +48,8 @@ async def explain(
             answer = error
         holdings[node] = _holding(view, partition, node, answer, now_ms)
         if is_strong(key) and isinstance(answer, ReplicaRecord):
+            if key.startswith(LOCK_PREFIX) and answer.record is not None:
+                lock_copies.append(decode_record(answer.record))
             with suppress(DynamoError):
                 if await _has_proposal(peers, view, node, partition, key):
                     undecided.append(view.name_of(node))
@@ -61,7 +67,15 @@ async def explain(
         slow,
         next((view.name_of(n) for n in primaries if is_strong(key) and view.is_up(n)), ""),
         sorted(undecided),
+        _holder_in(lock_copies, now_ms),
     )
+
+
+def _holder_in(copies: Iterable[Record], now_ms: int) -> str:
+    """Return the holder named in the newest copy of a lock, or "" if the lock is free."""
+    newest = max(copies, key=lambda record: record.vector.number, default=Record())
+    claims = (decode_claim(each.value) for each in newest.siblings if each.is_value_at(now_ms))
+    return next((printable(claim.holder) for claim in claims if claim is not None), "")
 
 
 async def _has_proposal(

@@ -371,8 +371,8 @@ class Scanned:
 class Lease:
     """A lock that is held while the body of ``with`` runs.
 
-    It is lost if it is not renewed within its ``ttl`` and another program takes it. Then `renew`
-    raises `LockLost`, and so does the end of the body unless that has raised something else.
+    The lock is lost if it is not renewed within its ``ttl`` and another program takes it. Then
+    `renew` raises `LockLost`, and so does the end of the body, unless the body has raised an error.
     """
 
     def __init__(self, calls: AsyncLease, runner: Runner) -> None:
@@ -381,12 +381,12 @@ class Lease:
 
     @property
     def token(self) -> int:
-        """Greater than that of every earlier holder: so others can refuse who comes too late."""
+        """The fencing token: greater than the token of every earlier holder."""
         return self._calls.token
 
     @property
     def left(self) -> float:
-        """For how many seconds the lock is surely held. At 0 others may have taken it."""
+        """The seconds for which the lock is certainly held. At 0, others may have taken it."""
         return self._calls.left
 
     def renew(self, *, timeout: float = TIMEOUT_S) -> None:
@@ -398,7 +398,11 @@ class Lease:
         return self._runner.run(self._calls.renew(timeout=timeout))
 
     def release(self, *, timeout: float = TIMEOUT_S) -> None:
-        """Release the lock before the end of the body."""
+        """Release the lock before the end of the body.
+
+        Raises `LockLost` if another program has taken it. After any other error the lock becomes
+        free at the latest when its ``ttl`` ends.
+        """
         return self._runner.run(self._calls.release(timeout=timeout))
 
     def __enter__(self) -> Lease:
@@ -406,7 +410,7 @@ class Lease:
         return Lease(self._runner.run(self._calls.__aenter__()), self._runner)
 
     def __exit__(self, kind: object, error: object, traceback: object) -> None:
-        """Release it."""
+        """Release the lock."""
         return self._runner.run(self._calls.__aexit__(kind, error, traceback))
 
 
@@ -542,14 +546,18 @@ class Store:
         """
         return Bucket(self._calls.bucket(name, codec=codec, resolver=resolver), self._runner)
 
-    def lock(self, name: str, *, ttl: TtlLike = 30, wait: float | timedelta = 10) -> Lease:
+    def lock(
+        self, name: str, *, ttl: TtlLike = 30, wait: float | timedelta = 10, renew: bool = False
+    ) -> Lease:
         """A lock that is held while the body of ``with`` runs.
 
         ``with store.lock("nightly") as lease:`` raises `Locked` if the lock does not become
-        free within ``wait`` seconds. Others take it over once they have seen it held for ``ttl``
-        seconds, at least 1, without being renewed by `Lease.renew`.
+        free within ``wait`` seconds. Waiters get the lock in the order of their arrival.
+
+        Others may take the lock over if it is not renewed for ``ttl`` seconds, at least 1. Call
+        `Lease.renew` in time, or pass ``renew=True`` to renew it in the background.
         """
-        return Lease(self._calls.lock(name, ttl=ttl, wait=wait), self._runner)
+        return Lease(self._calls.lock(name, ttl=ttl, wait=wait, renew=renew), self._runner)
 
 
 @answers(OF_A_BUCKET)

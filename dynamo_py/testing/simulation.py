@@ -279,6 +279,7 @@ class Simulation:
             self.streams.named(f"client {name}"),
             self.network.transport(name),
             _inline,
+            process_name=lambda: name,
         )
         addresses = tuple(host.config.listen or "" for host in self.hosts)
         async with connect_in(environment, addresses, access=self.access) as store:

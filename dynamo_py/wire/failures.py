@@ -25,7 +25,12 @@ _FACTS: dict[type[DynamoError], dict[str, tuple[Any, Any]]] = {
     errors.Overloaded: {"retry_after": (float, 0.1)},
     errors.SiblingsFound: {"count": (int, 0)},
     errors.TooManySiblings: {"count": (int, 0), "limit": (int, 0)},
-    errors.ConditionFailed: {"record": (str, ""), "now_ms": (int, 0)},
+    errors.ConditionFailed: {
+        "record": (str, ""),
+        "now_ms": (int, 0),
+        "age_ms": (int, 0),
+        "waiters_ahead": (int, 0),
+    },
     errors.NodeRemoved: {"standing": (str, "")},
 }
 """The facts of errors that have any: the type of each, and what stands for a missing one."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from datetime import timedelta
 
 import pytest
@@ -317,10 +318,26 @@ def test_a_lock_has_one_holder_and_rising_tokens(run, address, name):
             await lease.renew(timeout=PLENTY_S)
             assert lease.token > 0
             assert 0 < lease.left <= 30
-            with pytest.raises(Locked):
+            with pytest.raises(Locked) as refused:
                 await store.lock(name, wait=0).__aenter__()
+            assert refused.value.holder == f"{os.uname().nodename}:{os.getpid()}"
         async with store.lock(name, wait=0) as later:
             assert later.token > lease.token
             await later.release()
+
+    run(main, address)
+
+
+def test_a_lock_is_renewed_in_the_background(run, address, name, monkeypatch):
+    monkeypatch.setattr("dynamo_py.client.locks.RENEW_AFTER_SHARE", 0)
+    monkeypatch.setattr("dynamo_py.client.locks.RENEW_RETRY_SHARE", 0.0001)
+
+    async def main(store) -> None:
+        locks, writes = store.bucket("strong/locks"), set()
+        async with store.lock(name, renew=True) as lease:
+            while len(writes) < 3:
+                writes.add((await locks.get(name, timeout=PLENTY_S)).siblings[0].dot)
+        assert lease.left == 0
+        assert not await locks.get(name, timeout=PLENTY_S)
 
     run(main, address)

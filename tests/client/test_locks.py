@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from dynamo_py.client.bucket import Store
-from dynamo_py.client.locks import LOCKS, Sightings
+from dynamo_py.client.locks import Sightings
 from dynamo_py.errors import (
     DeadlineExceeded,
     InvalidRequest,
@@ -20,6 +20,7 @@ from dynamo_py.errors import (
     WrongState,
 )
 from dynamo_py.wire.client import values as wire
+from dynamo_py.wire.client.locks import LOCKS
 
 KEY = LOCKS.encode() + b"\0nightly"
 TTL_S = 30.0
@@ -262,6 +263,54 @@ async def test_a_lock_may_be_released_early_and_once(store, other, autojump_cloc
             pass
 
 
+def delay_next_answer(memory, meanwhile) -> None:
+    """The next request is carried out, and answered after ``meanwhile``."""
+
+    async def ask(message, *, timeout_s):
+        del memory.ask
+        reply = await memory.ask(message, timeout_s=timeout_s)
+        await meanwhile()
+        return reply
+
+    memory.ask = ask
+
+
+async def test_a_late_answer_does_not_renew_a_lock_that_was_taken(
+    store, other, memory, autojump_clock
+):
+    lease = await store.lock("nightly", ttl=1).__aenter__()
+    delay_next_answer(memory, lambda: hold_and_die(other))
+    with pytest.raises(LockLost):
+        await lease.renew()
+
+
+async def test_a_renewal_in_flight_does_not_revive_a_released_lease(store, memory, autojump_clock):
+    async with store.lock("nightly") as lease:
+        delay_next_answer(memory, lease.release)
+        with pytest.raises(WrongState, match="released already"):
+            await lease.renew()
+        assert lease.left == 0
+    assert not await store.bucket(LOCKS).get("nightly")
+
+
+async def test_a_release_whose_answer_was_lost_is_not_a_lost_lock(
+    store, other, memory, autojump_clock
+):
+    async with store.lock("nightly") as lease:
+        lose_answers(memory, count=1, is_carried_out=True)
+        with pytest.raises(NodeUnavailable):
+            await lease.release()
+        await hold_and_die(other)
+    assert await store.bucket(LOCKS).get("nightly"), "the next holder keeps the lock"
+
+
+async def test_a_holder_of_release_0_3_is_named_by_its_id(store, autojump_clock):
+    await store.bucket(LOCKS).put("nightly", b'{"id":"c0ffee","ttl_s":30.0}')
+    with pytest.raises(Locked) as refused:
+        await store.lock("nightly", wait=0).__aenter__()
+    assert refused.value.holder == "c0ffee"
+
+
 async def test_a_lease_that_has_not_begun_holds_nothing(store, autojump_clock):
     lease = store.lock("nightly")
     assert (lease.token, lease.left) == (0, 0)
@@ -278,6 +327,7 @@ async def test_a_lease_that_has_not_begun_holds_nothing(store, autojump_clock):
         ({"ttl": None}, "at least 1 s"),
         ({"wait": -1}, "0 to try once"),
         ({"wait": None}, "0 to try once"),
+        ({"renew": 10}, "True or False"),
     ],
 )
 def test_what_no_lock_can_have_is_refused_at_once(store, arguments, message):

@@ -12,8 +12,10 @@ import trio.testing
 from dynamo_py.coordinator.coordinator import KeyRequest
 from dynamo_py.coordinator.in_flight import InFlight
 from dynamo_py.net.timers import Timers
+from dynamo_py.replica.lease_ages import LeaseAges
 from dynamo_py.runtime.environment import NoPhases
 from dynamo_py.server.client_requests import ClientRequests
+from dynamo_py.server.lock_requests import LockRequests
 from dynamo_py.wire.client.values import Copy, Fetched, Put, Scan, Stored
 from dynamo_py.wire.codec import encode_body
 from dynamo_py.wire.failures import to_error
@@ -119,6 +121,11 @@ class Door:
             administration=self._administer,
             requests_max=REQUESTS_MAX,
             timers=Timers(trio.current_time),
+            locks=LockRequests(
+                LeaseAges(lambda: 0.0, lambda partition, key: None),
+                partition_of=lambda key: 0,
+                monotonic=trio.current_time,
+            ),
             on_latency=self.latencies.append,
             in_flight=self.in_flight,
             is_serving=lambda: self.is_serving,

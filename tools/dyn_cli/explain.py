@@ -25,6 +25,7 @@ async def explain(store: Store, timeout_s: float, key: bytes, bucket: str) -> An
     fallbacks  the nodes that hold its writes while primaries are down, in order
     decides    in a strong bucket the primary that coordinates all changes
     undecided  the nodes with a change that a majority may not have accepted
+    holder     of a lock (--bucket strong/locks) the holder's host name and process id
     holds      record, tombstone (the key was deleted), hint or nothing
     votes      whether the node's copy is complete, and so counts in reads
     dots       the writes that the copy comes from; equal dots mean equal copies
@@ -76,6 +77,8 @@ def _text(
     if found.coordinator:
         yield f"decides    {found.coordinator}"
         yield f"undecided  {', '.join(found.undecided) or 'nothing'}"
+    if found.holder:
+        yield f"holder     {found.holder}"
     yield ""
     yield TextTable(
         ("node", "role", "state", "holds", "votes", "siblings", "dots", "hint for"),

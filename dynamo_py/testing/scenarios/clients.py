@@ -7,7 +7,6 @@ from dataclasses import replace
 
 import trio
 
-from dynamo_py.client.locks import LOCKS
 from dynamo_py.runtime.lifetimes import background
 from dynamo_py.testing.checkers.linearizability import check_absence_matches
 from dynamo_py.testing.checkers.locks import check_leases
@@ -19,6 +18,7 @@ from dynamo_py.testing.workloads.history_workload import Seen
 from dynamo_py.testing.workloads.locks import Habits, Locks
 from dynamo_py.testing.workloads.strong import StrongCounters, StrongRegisters
 from dynamo_py.wire.client.buckets import STRONG
+from dynamo_py.wire.client.locks import LOCKS
 
 CROWD = (24, 48)
 """Minimum and maximum number of clients on one key."""

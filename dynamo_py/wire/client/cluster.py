@@ -130,7 +130,7 @@ class Holding(Message, frozen=True):
     hinted_for: list[str]
 
 
-@message(21, fields_before=(6, 6))
+@message(21, fields_before=(6, 6, 8))
 class Explanation(Message, frozen=True):
     """The answer to `Explain`."""
 
@@ -146,6 +146,8 @@ class Explanation(Message, frozen=True):
     """In a strong bucket the primary that decides on the key."""
     undecided: list[str] = []
     """The nodes that have accepted a record of which they do not know whether it was chosen."""
+    holder: str = ""
+    """If the key is a lock that is held: the holder's host name and process id."""
 
 
 @request(20, needs=read_of("key"))

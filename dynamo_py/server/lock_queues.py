@@ -1,0 +1,59 @@
+"""The order in which waiting clients get a lock: the one that has waited longest comes first.
+
+The queues are only in memory, and mutual exclusion does not depend on them. Waiters poll, and say
+each time how long they have waited. So another coordinator has the same order after one round of
+polls, and a waiter that has died drops out because it no longer polls.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, insort
+from collections import OrderedDict
+from typing import NamedTuple
+
+SILENCE_S_MAX = 1.5
+"""Maximum time for which a waiter stays in its queue without polling. Clients pause for at most
+0.5 s, which leaves 1 s for the round trip."""
+WAITERS_MAX = 10_000
+"""Maximum number of waiters in all queues. Beyond it, the longest silent waiter is evicted."""
+
+
+class _Waiter(NamedTuple):
+    arrived_s: float
+    polled_s: float
+
+
+class LockQueues:
+    """The waiters that poll this node, by lock."""
+
+    def __init__(self) -> None:
+        self._waiters: OrderedDict[tuple[bytes, str], _Waiter] = OrderedDict()
+        """By key and waiter id, in the order of their last polls."""
+        self._queues: dict[bytes, list[tuple[float, str]]] = {}
+        """By key: the arrival time and id of each waiter, sorted."""
+
+    def poll(self, key: bytes, waiter: str, *, waited_s: float, now_s: float) -> int:
+        """Add a waiter to the queue or keep it there. Returns the number of waiters ahead of it."""
+        known = self._waiters.pop((key, waiter), None)
+        arrived_s = now_s - waited_s if known is None else known.arrived_s
+        self._waiters[key, waiter] = _Waiter(arrived_s, now_s)
+        if known is None:
+            insort(self._queues.setdefault(key, []), (arrived_s, waiter))
+        self._evict(now_s)
+        return bisect_left(self._queues[key], (arrived_s, waiter))
+
+    def remove(self, key: bytes, waiter: str) -> None:
+        """Remove a waiter that has the lock or has given up, if it is in the queue."""
+        known = self._waiters.pop((key, waiter), None)
+        if known is not None:
+            queue = self._queues[key]
+            del queue[bisect_left(queue, (known.arrived_s, waiter))]
+            if not queue:
+                del self._queues[key]
+
+    def _evict(self, now_s: float) -> None:
+        while True:  # The waiter that has just polled always stays.
+            (key, waiter), oldest = next(iter(self._waiters.items()))
+            if now_s - oldest.polled_s <= SILENCE_S_MAX and len(self._waiters) <= WAITERS_MAX:
+                return
+            self.remove(key, waiter)
