@@ -24,6 +24,7 @@ from dynamo_py.client.bucket import Store
 from dynamo_py.client.foreign_names import OF_A_NODE, answers
 from dynamo_py.client.on_trio import repeat_in
 from dynamo_py.client.requests import Step, Task, opened_before_fork, store_closed
+from dynamo_py.client.trio_waits import TrioWakeup, run_to_end
 from dynamo_py.config import config_from_mapping
 from dynamo_py.errors import InvalidRequest, NodeUnavailable, WrongState
 from dynamo_py.net.event_loop import STAY_S, event_loop
@@ -105,6 +106,14 @@ class EmbeddedRequests:
     def shield(self) -> trio.CancelScope:
         """As `Requests.shield`."""
         return trio.CancelScope(shield=True)
+
+    def wakeup(self) -> TrioWakeup:
+        """As `Requests.wakeup`."""
+        return TrioWakeup()
+
+    async def run_to_end(self, task: Task) -> None:
+        """As `Requests.run_to_end`."""
+        await run_to_end(task)
 
     async def in_parallel(self, task: Task, count: int) -> None:
         """As `Requests.in_parallel`."""

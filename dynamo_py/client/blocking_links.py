@@ -112,6 +112,11 @@ class Call:
         for address, link in self.links.items():
             self.pool.give_back(address, link)
 
+    def release_links(self) -> None:
+        """Give back the idle links early. A later request takes new ones."""
+        for address in [address for address, link in self.links.items() if link.is_reusable]:
+            self.pool.give_back(address, self.links.pop(address))
+
     def move_to(self, pool: Pool) -> None:
         """Go on in a process that was forked during the call, which has a pool of its own."""
         links, self.links, self.pool = self.links, {}, pool

@@ -8,10 +8,9 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from datetime import timedelta
-from enum import Enum
 from functools import partial
 from operator import itemgetter
-from typing import Any, Final, TypeVar, cast
+from typing import Any, TypeVar, cast
 
 import msgspec
 
@@ -40,22 +39,22 @@ from dynamo_py.client.results import (
     change_id,
     context_bytes,
     fetched,
+    nothing_deleted,
     stored,
 )
 from dynamo_py.client.scan_ranges import scan_range
 from dynamo_py.client.scanned import Found, Scanned, key_of, keys_left
 from dynamo_py.client.scanning import BucketScan
-from dynamo_py.client.values import RAW, Codec, codec_named, refuse_coroutine
+from dynamo_py.client.siblings import merged, resolver_from
+from dynamo_py.client.update_queue import UpdateQueues
+from dynamo_py.client.updates import Target, Update
+from dynamo_py.client.values import RAW, Codec, codec_named
 from dynamo_py.config import LAST_WRITE_WINS, STRONG_VALUE_BYTES_MAX, VALUE_BYTES_MAX
 from dynamo_py.errors import (
     ConditionFailed,
-    DeadlineExceeded,
     DynamoError,
     InvalidRequest,
-    NodeUnavailable,
-    SiblingsFound,
     SomeFailed,
-    WrongState,
 )
 from dynamo_py.observability.tracing import recorder
 from dynamo_py.resolve import Resolver, last_write_wins
@@ -67,13 +66,6 @@ from dynamo_py.wire.client.locks import LOCKS
 from dynamo_py.wire.client.values import NewValue
 from dynamo_py.wire.keys import bucket_prefix, prefixed_key
 
-PAUSE_S = 0.02
-PAUSE_S_MAX = 0.5
-"""How long `Bucket.update` waits at most before it merges siblings again: twice as long each time,
-from the first to the second of these."""
-CHANGE_PAUSE_S = 0.004
-"""How long `Bucket.update` waits at most before its third try, where others write the key; twice as
-long each time, up to `PAUSE_S_MAX`."""
 IN_FLIGHT_MAX = 64
 """Keys that calls for many keys ask for at a time."""
 
@@ -82,16 +74,6 @@ Key = str | bytes
 Values = Mapping[str, Any] | Mapping[bytes, Any] | Mapping[Key, Any]
 """Values by key. Type checkers take no mapping of str for one of `Key`."""
 R = TypeVar("R")
-
-
-class _Delete(Enum):
-    """The type of `DELETE`, by which type checkers tell it from values."""
-
-    DELETE = "DELETE"
-
-
-DELETE: Final = _Delete.DELETE
-"""What the function given to `Bucket.update` returns to delete the key."""
 
 
 @answers(OF_A_STORE)
@@ -115,6 +97,7 @@ class Store:
         self._process_name = process_name
         self._requests = requests = recorder().requests(requests)
         self._codec = RAW if codec is None else codec_named(codec)
+        self._queues = UpdateQueues(requests.monotonic)
         self.admin = Admin(requests)
         self._sightings = Sightings(requests.monotonic)
 
@@ -131,8 +114,15 @@ class Store:
         """
         strong.warn_of_wrong_order(name)
         given = None if codec is None else codec_named(codec)
-        merge = _resolver_from(resolver)
-        return Bucket(self._requests, name, given, usual_codec=self._codec, resolver=merge)
+        merge = resolver_from(resolver)
+        return Bucket(
+            self._requests,
+            name,
+            given,
+            usual_codec=self._codec,
+            resolver=merge,
+            queues=self._queues,
+        )
 
     def lock(
         self, name: str, *, ttl: TtlLike = 30, wait: float | timedelta = 10, renew: bool = False
@@ -181,12 +171,15 @@ class Bucket:
         *,
         usual_codec: Codec = RAW,
         resolver: Resolver | None = None,
+        queues: UpdateQueues | None = None,
     ) -> None:
         """Without a ``codec`` that of the bucket's properties is used, else the usual one.
 
-        Without a ``resolver`` that of the properties is used, and only by `update`.
+        Without a ``resolver`` that of the properties is used, and only by `update`. Buckets
+        with the same ``queues`` order their updates together.
         """
         self._requests = requests
+        self._queues = UpdateQueues(requests.monotonic) if queues is None else queues
         self._resolver = resolver
         self._prefix = bucket_prefix(name)
         self._is_strong = is_strong(self._prefix)
@@ -242,7 +235,7 @@ class Bucket:
         found = fetched(key, reply, decode, is_last_write_wins=is_last_write_wins)
         if resolver is None or is_last_write_wins or len(found.siblings) < 2:
             return found
-        chosen = msgspec.structs.replace(found.siblings[-1], value=_merged(found, resolver))
+        chosen = msgspec.structs.replace(found.siblings[-1], value=merged(found, resolver))
         return msgspec.structs.replace(found, chosen=(chosen,))
 
     async def _seen(self, key: Key, timeout_s: float) -> Fetched:
@@ -318,7 +311,7 @@ class Bucket:
         if context is None:
             found = await self._seen(key, left())
             if not found.exists:
-                return _nothing_deleted(found)
+                return nothing_deleted(found)
             context = found
         return await self._write(key, None, context_bytes(context), quorum, left())
 
@@ -365,7 +358,10 @@ class Bucket:
         ``change`` is a plain function; it gets the value, or None, and returns the new one, or
         `DELETE`. It is called again where another client has written the key meanwhile, so that the
         changes of all clients count. The new value expires after ``ttl`` seconds; without it a
-        value that expires keeps its end, unless the bucket has a ttl.
+        value that expires keeps its expiry time, unless the bucket has a ttl.
+
+        Concurrent updates of one key through the same `Store` take turns, and several of them share
+        one read and one write. After a conflict with another client, the call backs off.
 
         Clients that do not reach the same nodes, as in a network split, still leave siblings.
         ``resolve`` merges them before the change: it gets a list of values, oldest first, and
@@ -379,127 +375,28 @@ class Bucket:
                 f"change: a function that gets the value, not a {type(change).__name__}: to store a"
                 " value as it is, use overwrite"
             )
-        resolve = _resolver_from(resolve)
+        resolve = resolver_from(resolve)
         if self._is_strong:
             strong.refuse_resolver(resolve)
-        left = Countdown(self._requests, timeout)
-        # Where the last write wins, readers pick one of the siblings: there is nothing to merge.
-        is_done_at_once = resolve is None and self._is_last_write_wins(self._properties())
-        if resolve is None and not is_done_at_once:
+        properties = self._properties()
+        # If the last write wins, readers pick one of the siblings, so there is nothing to merge.
+        merges_siblings = resolve is not None or not self._is_last_write_wins(properties)
+        if resolve is None and merges_siblings:
             resolve = self._resolver
-            if resolve is None and self._properties().resolver:
-                resolve = resolver_named(self._properties().resolver)
-        make_it = partial(self._change, change, resolve, ttl, left)
-        done = await self._until_unchanged(key, make_it, left)
-        if is_done_at_once or done.siblings_count < 2:
-            return done
-        try:
-            return await self._merge_siblings(key, done, resolve, ttl, left)
-        except DynamoError as error:
-            error.outcome = "unknown"  # The update was written, whatever failed after that.
-            raise
-
-    async def _change(
-        self,
-        change: Callable[[Any], Any],
-        resolve: Resolver | None,
-        ttl: TtlLike,
-        left: Countdown,
-        found: Fetched,
-    ) -> Stored:
-        """Put ``change(value)`` in place of what was ``found``."""
-        _refuse_data_type(found)
-        if self._is_strong and len(found.siblings) > 1 and not found.are_equal:
-            raise strong.siblings_from_before(found.key, len(found.siblings))
-        value = change(_resolved(found, resolve))
-        if value is None:
-            raise InvalidRequest(
-                "the function given to update returned None: have it return the new value, or"
-                " dynamo_py.DELETE"
-            )
-        if value is DELETE and not found.exists:
-            return _nothing_deleted(found)
-        try:
-            return await self._replace(found.key, value, found, ttl, left(), is_change=True)
-        except ConditionFailed as error:
-            if error.outcome == "unknown":
-                raise _may_be_changed(found.key) from None
-            raise
-
-    async def _until_unchanged(
-        self, key: Key, write: Callable[[Fetched], Awaitable[Stored]], left: Countdown
-    ) -> Stored:
-        """Read and write, once more each time that another client has written in between."""
-        found, pause_s = await self.get(key, timeout=left()), 0.0
-        while True:
-            try:
-                return await write(found)
-            except ConditionFailed as error:
-                now = error.found
-            if left() <= pause_s:
-                raise DeadlineExceeded(
-                    f"other clients have written {key!r} each time since it was read: give this"
-                    " call more time, or use a counter, a set or a map",
-                    outcome="not_applied",
-                )
-            if now is None:
-                await self._requests.pause(pause_s)
-                pause_s = min(2 * pause_s or CHANGE_PAUSE_S, PAUSE_S_MAX)
-                now = await self.get(key, timeout=left())
-            found = now
-
-    async def _replace(
-        self,
-        key: Key,
-        value: Any,
-        found: Fetched,
-        ttl: TtlLike,
-        timeout_s: float,
-        *,
-        is_change: bool = False,
-    ) -> Stored:
-        if ttl is None and not self._properties().ttl_ms:
-            ttl = _ttl_of(found)
-        is_delete = value is DELETE
-        return await self._write(
+            if resolve is None and properties.resolver:
+                resolve = resolver_named(properties.resolver)
+        target = Target(
             key,
-            None if is_delete else self._encoded(value),
-            context_bytes(found),
-            wire.Quorum(),
-            timeout_s,
-            ttl_ms=0 if is_delete else ttl_ms(ttl),
-            is_change=is_change,
+            self._key(key),
+            self._is_strong,
+            bool(properties.ttl_ms),
+            self._codec(properties),
+            self._fetched,
+            self._encoded,
+            self._write,
         )
-
-    async def _merge_siblings(
-        self,
-        key: Key,
-        done: Stored,
-        resolve: Resolver | None,
-        ttl: TtlLike,
-        left: Countdown,
-    ) -> Stored:
-        """Put the merged value until the key has no siblings, or another client has merged them.
-
-        Only nodes before release 0.3 leave any: they put a changed value beside another one.
-        """
-        pause_s = PAUSE_S
-        while done.siblings_count > 1:
-            found = await self.get(key, timeout=left())
-            if len(found.siblings) < 2:
-                return msgspec.structs.replace(done, siblings_count=1)
-            value = _resolved(found, resolve)
-            if left() <= pause_s:
-                raise SiblingsFound(
-                    f"{key!r} still has several values: other clients go on writing it. Give this"
-                    " call more time, or use a counter, a set or a map",
-                    count=done.siblings_count,
-                )
-            done = await self._replace(key, value, found, ttl, left())
-            if done.siblings_count > 1:
-                await self._requests.pause(pause_s)
-                pause_s = min(2 * pause_s, PAUSE_S_MAX)
-        return done
+        update = Update(self._requests, self._queues, target, change, resolve, ttl, timeout)
+        return await update.run(merges_siblings=merges_siblings)
 
     def counter(self, key: Key) -> Counter:
         """The counter at ``key``."""
@@ -762,66 +659,8 @@ def _distinct(keys: Iterable[Key]) -> list[Key]:
     return list(distinct)
 
 
-def _nothing_deleted(found: Fetched) -> Stored:
-    return Stored(found.context, (), (), found.degraded, 0, 0)
-
-
 def _all_stored(found: dict[Key, Stored | DynamoError]) -> dict[Key, Stored]:
     errors = {key: each for key, each in found.items() if isinstance(each, DynamoError)}
     if errors:
         raise SomeFailed(errors)
     return cast(dict[Key, Stored], found)
-
-
-def _may_be_changed(key: Key) -> NodeUnavailable:
-    return NodeUnavailable(
-        f"the node that was to change {key!r} has not answered, and others have written it since:"
-        " read it to see whether the change was made",
-        outcome="unknown",
-    )
-
-
-def _ttl_of(found: Fetched) -> float | None:
-    """How long the value has left, the longest of several; None if one of them never expires."""
-    left = [sibling.ttl for sibling in found.siblings]
-    return None if None in left else max(filter(None, left), default=None)
-
-
-def _refuse_data_type(found: Fetched) -> None:
-    for sibling in found.siblings:
-        if sibling.type:
-            call = "set_of" if sibling.type == "set" else sibling.type
-            raise WrongState(
-                f"{found.key!r} holds a {sibling.type}: change it by bucket.{call}({found.key!r})"
-            )
-
-
-def _resolved(found: Fetched, resolve: Resolver | None) -> Any:
-    """The value of ``found``; ``resolve`` merges siblings. None if there is no value."""
-    if len(found.siblings) > 1 and resolve is not None:
-        return _merged(found, resolve)
-    return found.one()
-
-
-def _resolver_from(given: str | Resolver | None) -> Resolver | None:
-    """The resolver that a caller passes, by name or as a function; raises `InvalidRequest`."""
-    if isinstance(given, str):
-        return resolver_named(given)
-    if given is not None and not callable(given):
-        raise InvalidRequest(
-            f"a resolver is a function of the list of values, or the name of one, not {given!r}"
-        )
-    return given
-
-
-def _merged(found: Fetched, resolver: Resolver) -> Any:
-    """One value of several. Refuses None that none of them is: a forgotten ``return``."""
-    values = [sibling.value for sibling in found.siblings]
-    merged = resolver(values)
-    refuse_coroutine(merged)
-    if merged is None and all(value is not None for value in values):
-        raise InvalidRequest(
-            f"the resolver returned None for the values of {found.key!r}: have it return the one"
-            " that it makes of them"
-        )
-    return merged

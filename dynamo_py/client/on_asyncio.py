@@ -13,6 +13,7 @@ from dynamo_py.client.arguments import OPEN, ClientSecurity
 from dynamo_py.client.asyncio_links import AsyncioLinks, Connect, cancel, connect_tcp, look_up
 from dynamo_py.client.node_stats import of_this_event_loop
 from dynamo_py.client.requests import (
+    GRACE_S,
     REFRESH_DOWN_S,
     REFRESH_S,
     ClosedLinks,
@@ -51,6 +52,26 @@ class _Answer:
         if isinstance(self._reply, DynamoError):
             raise self._reply
         return self._reply
+
+
+class _Wakeup:
+    """A `Wakeup` for an asyncio task."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._loop = loop
+        self._event = asyncio.Event()
+
+    def set(self) -> None:
+        if not self._loop.is_closed():  # Abandoned tasks may be collected after the loop's end.
+            self._event.set()
+
+    async def wait(self, timeout_s: float) -> None:
+        timer = self._loop.call_later(timeout_s, self._event.set)
+        try:
+            await self._event.wait()
+        finally:
+            timer.cancel()
+        self._event.clear()
 
 
 class AsyncioRequests(RemoteRequests):
@@ -129,6 +150,23 @@ class AsyncioRequests(RemoteRequests):
 
     async def _sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
+
+    def wakeup(self) -> _Wakeup:
+        """As `Requests.wakeup`."""
+        self._check_loop()
+        return _Wakeup(self._loop)
+
+    async def run_to_end(self, task: Task) -> None:
+        """As `Requests.run_to_end`."""
+        running = asyncio.create_task(task())
+        try:
+            await asyncio.shield(running)
+        except asyncio.CancelledError:
+            try:
+                await asyncio.wait([running], timeout=GRACE_S)
+            finally:
+                await cancel([running])
+            raise
 
     async def in_parallel(self, task: Task, count: int) -> None:
         """As `Requests.in_parallel`."""

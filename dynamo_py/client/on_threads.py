@@ -63,6 +63,21 @@ OTHERS_S = 0.25
 it, as uWSGI does, and a process can hang that was forked while another thread ran Python."""
 
 
+class _Wakeup:
+    """A `Wakeup` for a thread. Waiting blocks the whole call."""
+
+    def __init__(self) -> None:
+        self._event = threading.Event()
+
+    def set(self) -> None:
+        self._event.set()
+
+    async def wait(self, timeout_s: float) -> None:
+        current_call.get().release_links()  # The thread that this one waits for needs them.
+        if self._event.wait(timeout_s):
+            self._event.clear()
+
+
 class ThreadedRequests(RemoteRequests):
     """Requests of any number of threads. `run` runs a call, and `close` ends all."""
 
@@ -212,6 +227,14 @@ class ThreadedRequests(RemoteRequests):
     async def _sleep(self, seconds: float) -> None:
         until = self.monotonic() + seconds
         await wait_for(Moment(self.monotonic, until, self._pool.closing))
+
+    def wakeup(self) -> _Wakeup:
+        """As `Requests.wakeup`."""
+        return _Wakeup()
+
+    async def run_to_end(self, task: Task) -> None:
+        """As `Requests.run_to_end`: threads are not cancelled."""
+        await task()
 
     async def in_parallel(self, task: Task, count: int) -> None:
         """As `Requests.in_parallel`: all in the thread of the call."""

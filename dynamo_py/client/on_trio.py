@@ -20,6 +20,7 @@ from dynamo_py.client.requests import (
     Task,
     opened_before_fork,
 )
+from dynamo_py.client.trio_waits import TrioWakeup, run_to_end
 from dynamo_py.errors import DynamoError
 from dynamo_py.net.link import NoTimestamps
 from dynamo_py.net.links import Links
@@ -131,6 +132,15 @@ class TrioRequests(RemoteRequests):
     def shield(self) -> trio.CancelScope:
         """As `Requests.shield`."""
         return trio.CancelScope(shield=True)
+
+    def wakeup(self) -> TrioWakeup:
+        """As `Requests.wakeup`."""
+        self._check_thread()
+        return TrioWakeup()
+
+    async def run_to_end(self, task: Task) -> None:
+        """As `Requests.run_to_end`."""
+        await run_to_end(task)
 
     async def in_parallel(self, task: Task, count: int) -> None:
         """As `Requests.in_parallel`."""

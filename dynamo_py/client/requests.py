@@ -77,6 +77,8 @@ PAUSED_S = 0.02
 """A node that takes longer with its copy has paused: for a while three are asked for theirs."""
 PROBE_S = 1.0
 """How long a slow node may take with a get that only probes it."""
+GRACE_S = 1.0
+"""Maximum time by which `Requests.run_to_end` delays a cancellation."""
 RING_S = 5.0
 """How long fetching the ring may take."""
 
@@ -116,6 +118,18 @@ class Asking(Protocol):
         ...
 
 
+class Wakeup(Protocol):
+    """Lets one caller of a store wake another."""
+
+    def set(self) -> None:
+        """End the current wait, or the next one if there is none."""
+        ...
+
+    async def wait(self, timeout_s: float) -> None:
+        """Wait for `set`, or until ``timeout_s`` has passed."""
+        ...
+
+
 class Requests(Asking, Protocol):
     """Where a `Store` sends its requests: a cluster, or a node in this process."""
 
@@ -150,6 +164,14 @@ class Requests(Asking, Protocol):
 
     def repeat(self, step: Step, delay_s: float) -> Callable[[], None]:
         """Run ``step`` in the background, first after ``delay_s``. Returns a function to stop."""
+        ...
+
+    def wakeup(self) -> Wakeup:
+        """Return a new `Wakeup` that the calling task or thread can wait for."""
+        ...
+
+    async def run_to_end(self, task: Task) -> None:
+        """Run ``task``. If the caller is cancelled, the task first gets `GRACE_S` to finish."""
         ...
 
 

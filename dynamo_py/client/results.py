@@ -238,6 +238,11 @@ def stored(reply: wire.Stored) -> Stored:
     )
 
 
+def nothing_deleted(found: Fetched) -> Stored:
+    """Return the result of a delete that had no value to delete, and so wrote nothing."""
+    return Stored(found.context, (), (), found.degraded, 0, 0)
+
+
 def dot_text(dot: Dot) -> str:
     """The text of a dot, to be shown."""
     return f"{dot.boot:016x}.{dot.life}:{dot.counter}"

@@ -678,7 +678,10 @@ class Bucket:
         ``change`` is a plain function; it gets the value, or None, and returns the new one, or
         `DELETE`. It is called again where another client has written the key meanwhile, so that the
         changes of all clients count. The new value expires after ``ttl`` seconds; without it a
-        value that expires keeps its end, unless the bucket has a ttl.
+        value that expires keeps its expiry time, unless the bucket has a ttl.
+
+        Concurrent updates of one key through the same `Store` take turns, and several of them share
+        one read and one write. After a conflict with another client, the call backs off.
 
         Clients that do not reach the same nodes, as in a network split, still leave siblings.
         ``resolve`` merges them before the change: it gets a list of values, oldest first, and

@@ -27,6 +27,7 @@ from dynamo_py.causality import (
 )
 from dynamo_py.causality.hlc import COUNTER_BITS
 from dynamo_py.causality.version_vector import ORDERED
+from dynamo_py.client.trio_waits import TrioWakeup, run_to_end
 from dynamo_py.errors import ConditionFailed, DynamoError
 from dynamo_py.net.link import NoTimestamps
 from dynamo_py.net.listener import Listener
@@ -270,6 +271,12 @@ class MemoryRequests:
 
     def shield(self) -> trio.CancelScope:
         return trio.CancelScope(shield=True)
+
+    def wakeup(self) -> TrioWakeup:
+        return TrioWakeup()
+
+    async def run_to_end(self, task) -> None:
+        await run_to_end(task)
 
     async def in_parallel(self, task, count: int) -> None:
         await in_parallel(task, count)

@@ -8,10 +8,10 @@ import pytest
 import trio
 import trio.testing
 
-from dynamo_py import resolve
+from dynamo_py import DELETE, resolve
 from dynamo_py.causality import EMPTY, encode_context
 from dynamo_py.client import scanning
-from dynamo_py.client.bucket import DELETE, Bucket, Store
+from dynamo_py.client.bucket import Bucket, Store
 from dynamo_py.config import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from dynamo_py.errors import (
     ConditionFailed,

@@ -7,8 +7,7 @@ from datetime import timedelta
 
 import pytest
 
-from dynamo_py import resolve, sync
-from dynamo_py.client.bucket import DELETE
+from dynamo_py import DELETE, resolve, sync
 from dynamo_py.errors import (
     ConditionFailed,
     DeadlineExceeded,

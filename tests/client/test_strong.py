@@ -101,8 +101,8 @@ async def test_a_change_is_made_again_from_what_refused_it(seats, memory, autoju
     await seats.update("12A", lambda left: (left or 0) - 1)
     assert (await seats.get("12A")).one() == 101
     asked = [type(each) for each in memory.asked]
-    assert asked == [wire.Get, *4 * [wire.Put], wire.Get]
-    assert trio.current_time() == began, "nobody has waited"
+    assert asked == [wire.Get, wire.Put, wire.Put, *2 * [wire.Get, wire.Put], wire.Get]
+    assert trio.current_time() > began, "it backs off from the second conflict on"
 
 
 async def test_many_clients_change_one_key_and_every_change_counts(memory, autojump_clock):

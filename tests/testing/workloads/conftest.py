@@ -11,6 +11,7 @@ import trio
 
 import dynamo_py
 from dynamo_py.client.bucket import Store
+from dynamo_py.client.trio_waits import TrioWakeup, run_to_end
 from dynamo_py.embedded import EmbeddedRequests
 from dynamo_py.testing.workloads import Client, Workload
 from dynamo_py.wire import messages as wire
@@ -63,6 +64,12 @@ class Spoiled:
 
     def shield(self) -> AbstractContextManager[object]:
         return self._honest.shield()
+
+    def wakeup(self) -> TrioWakeup:
+        return TrioWakeup()
+
+    async def run_to_end(self, task) -> None:
+        await run_to_end(task)
 
     async def in_parallel(self, task, count: int) -> None:
         await self._honest.in_parallel(task, count)
