@@ -7,6 +7,9 @@ Starting at the partition's token and going clockwise, each distinct node counts
   domain* already has a primary is passed over. That is its zone if `Ring.zones_in_force`, else its
   machine.
 - With fewer machines than primaries, each machine has one, then each a second one, and so on.
+- With fewer zones than primaries and `Ring.spreads_over_zones`, the primaries are chosen one by
+  one. Each is the first node whose zone has the fewest primaries so far and, among those nodes,
+  whose machine has the fewest. A list that is already spread evenly without this rule is unchanged.
 - All other nodes are the *fallbacks*: each may stand in for a primary that is down. The first ones
   are on machines of their own, without a primary; otherwise the order is clockwise.
 
@@ -19,9 +22,9 @@ Lists depend on the ring alone, and not on which nodes are up.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import chain
+from itertools import chain, islice
 from typing import cast
 
 from .ring import Machine, Node, Ring, Zone
@@ -50,7 +53,7 @@ class PreferenceLists:
     Threads may share an instance: at worst, two of them compute the same list.
     """
 
-    __slots__ = ("_domain_of", "_earlier", "_lists", "_rounds", "ring")
+    __slots__ = ("_domain_of", "_earlier", "_lists", "_rounds", "_zones", "ring")
 
     def __init__(self, ring: Ring) -> None:
         self.ring = ring
@@ -61,6 +64,11 @@ class PreferenceLists:
             ring.zone_of if ring.zones_in_force else ring.machine_of
         )
         self._rounds = _rounds(Counter(map(self._domain_of, ring.nodes)), ring.replicas_in_force)
+        self._zones: dict[Zone, dict[Node, Machine]] = {}
+        """The nodes of each zone with their machines, if primaries are spread over few zones."""
+        if ring.spreads_over_zones and ring.has_few_zones:
+            for node in ring.nodes:
+                self._zones.setdefault(ring.zone_of(node), {})[node] = ring.machine_of(node)
 
     def after(self, ring: Ring) -> PreferenceLists:
         """The preference lists of ``ring``, a later state of this one. O(Q).
@@ -123,7 +131,10 @@ class PreferenceLists:
             assert len(found.primaries) == ring.replicas_in_force
             count = len(found.walked)
             assert found.walked == tuple((partition + i) % ring.partitions for i in range(count))
-            assert len(set(map(self._domain_of, found.primaries))) == self._rounds[0]
+            if self._zones:
+                assert set(map(ring.zone_of, found.primaries)) == self._zones.keys()
+            else:
+                assert len(set(map(self._domain_of, found.primaries))) == self._rounds[0]
 
     def _clockwise_from(self, partition: int) -> Iterator[int]:
         return chain(range(partition, self.ring.partitions), range(partition))
@@ -133,11 +144,21 @@ class PreferenceLists:
 
         Then a list can only change if the owner of a token in its ``walked`` does.
         """
-        return self._rounds == later._rounds and all(
-            self._domain_of(node) == later._domain_of(node) for node in self.ring.nodes
+        return (
+            self._rounds == later._rounds
+            and self._zones == later._zones
+            and all(self._domain_of(node) == later._domain_of(node) for node in self.ring.nodes)
         )
 
     def _compute(self, partition: int) -> PreferenceList:
+        found = self._spread_over_zones(partition) if self._zones else self._in_rounds(partition)
+        earlier = None if self._earlier is None else self._earlier[partition]
+        if earlier == found:
+            found = earlier
+        self._lists[partition] = found
+        return found
+
+    def _in_rounds(self, partition: int) -> PreferenceList:
         owners, domain_of = self.ring.owners, self._domain_of
         primaries: tuple[Node, ...] = ()
         walked: list[int] = []
@@ -152,12 +173,43 @@ class PreferenceLists:
                     if len(chosen) == count:
                         break
             primaries += tuple(chosen.values())
-        found = PreferenceList(primaries, tuple(walked))
-        earlier = None if self._earlier is None else self._earlier[partition]
-        if earlier == found:
-            found = earlier
-        self._lists[partition] = found
-        return found
+        return PreferenceList(primaries, tuple(walked))
+
+    def _spread_over_zones(self, partition: int) -> PreferenceList:
+        ring = self.ring
+        distances: dict[Node, int] = {}
+        """The primaries so far, each with the number of tokens before its first one."""
+        by_zone: Counter[Zone] = Counter()
+        by_machine: Counter[Machine] = Counter()
+        for _ in range(sum(self._rounds)):
+            lowest = self._lowest_counts(distances, by_zone, by_machine)
+            for distance, token in enumerate(self._clockwise_from(partition)):
+                owner = ring.owners[token]
+                zone, machine = ring.zone_of(owner), ring.machine_of(owner)
+                if owner not in distances and (by_zone[zone], by_machine[machine]) == lowest:
+                    distances[owner] = distance
+                    by_zone[zone] += 1
+                    by_machine[machine] += 1
+                    break
+        # In the order of `_in_rounds`, so that the same primaries make the same list.
+        clockwise = sorted(distances, key=distances.__getitem__)
+        machines = [ring.machine_of(node) for node in clockwise]
+        round_of = {node: machines[:at].count(machines[at]) for at, node in enumerate(clockwise)}
+        walked = islice(self._clockwise_from(partition), max(distances.values()) + 1)
+        return PreferenceList(tuple(sorted(clockwise, key=round_of.__getitem__)), tuple(walked))
+
+    def _lowest_counts(
+        self, chosen: Container[Node], by_zone: Counter[Zone], by_machine: Counter[Machine]
+    ) -> tuple[int, int]:
+        """The fewest primaries in the zone, and then on the machine, of a node not yet chosen."""
+        found = []
+        for zone, machines in self._zones.items():
+            for node, machine in machines.items():
+                if node not in chosen:
+                    found.append((by_zone[zone], by_machine[machine]))
+                    if not by_machine[machine]:
+                        break  # No other node of this zone can have fewer.
+        return min(found)
 
 
 def _rounds(nodes_by_domain: Counter[Zone | Machine], primaries: int) -> tuple[int, ...]:

@@ -26,14 +26,18 @@ class Ring:
     """The owner of each token, the configured number of replicas (N), and where the nodes are.
 
     ``owners[t]`` owns token t. ``zones`` and ``machines`` may lack owners, and may name nodes that
-    own nothing. Raises `ValueError` when the number of owners is not a power of two in 1..65536, or
-    when ``replicas`` is below 1. Not hashable.
+    own nothing. With ``spreads_over_zones``, replicas are spread evenly over the zones even if
+    there are fewer zones than replicas; without it, zones are ignored in that case.
+
+    Raises `ValueError` when the number of owners is not a power of two in 1..65536, or when
+    ``replicas`` is below 1. Not hashable.
     """
 
     owners: tuple[Node, ...]
     replicas: int
     zones: Mapping[Node, str] = field(default_factory=dict)
     machines: Mapping[Node, str] = field(default_factory=dict)
+    spreads_over_zones: bool = False
 
     def __post_init__(self) -> None:
         check_partitions(len(self.owners))
@@ -66,6 +70,14 @@ class Ring:
         """
         nodes = set(self.owners)
         return len({self.zone_of(node) for node in nodes}) >= min(self.replicas, len(nodes))
+
+    @property
+    def has_few_zones(self) -> bool:
+        """Whether the owners are in several zones, but in fewer than there are primaries. O(Q).
+
+        Only then does ``spreads_over_zones`` have an effect.
+        """
+        return 1 < len(set(map(self.zone_of, set(self.owners)))) < self.replicas_in_force
 
     def tokens_of(self, node: Node) -> tuple[int, ...]:
         """The tokens that ``node`` owns, ascending. O(Q)."""

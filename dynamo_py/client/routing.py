@@ -72,7 +72,8 @@ class Routing:
         self._orders: dict[int, list[str]] = {}
         self._comparable: dict[int, list[str]] = {}
         try:
-            self._lists = PreferenceLists(Placed(owners, ring.replicas, zones, machines))
+            placed = Placed(owners, ring.replicas, zones, machines, ring.spreads_over_zones)
+            self._lists = PreferenceLists(placed)
         except ValueError as error:
             raise ProtocolError(f"a ring that cannot be: {error}") from None
 

@@ -25,6 +25,7 @@ from dynamo_py.wire.levels import (
     LEVEL_WITH_ACCESS,
     LEVEL_WITH_FIELDS,
     LEVEL_WITH_MACHINES,
+    LEVEL_WITH_ZONE_SPREAD,
     Terms,
     decode_terms,
 )
@@ -106,10 +107,12 @@ class Handshakes:
         """The lowest level of messages with which this node accepts other nodes."""
         has_users = self._is_member and self._membership.view.access.entries
         has_machines = self._is_member and self._membership.view.members.machines
+        is_spread = self._is_member and self._membership.view.members.spreads_over_zones
         return max(
             LEVEL_WITH_ACCESS if has_users else 0,
             LEVEL_WITH_FIELDS if self._storage.has_fields else 0,
             LEVEL_WITH_MACHINES if has_machines else 0,
+            LEVEL_WITH_ZONE_SPREAD if is_spread else 0,
         )
 
     def hello(self, address: str) -> Hello:

@@ -1,7 +1,8 @@
 """The member map: which nodes belong to the cluster, with their weight, zone and machine.
 
 Operators change it on any node (`dynamo_py.cluster.changes`), and the nodes' maps are merged member
-by member. Whether a member is up is not part of it.
+by member. Whether a member is up is not part of it. The map also holds the rule by which the
+members' zones decide the placement (`dynamo_py.maintenance.ownership_transfer.zone_switch`).
 """
 
 from __future__ import annotations
@@ -48,13 +49,18 @@ T = TypeVar("T", bound=Named)
 class MemberMap:
     """An immutable map of node id to `MemberEntry`; a change makes another map."""
 
-    __slots__ = ("_by_node", "digest")
+    __slots__ = ("_by_node", "digest", "spreads_over_zones")
 
-    def __init__(self, entries: Iterable[MemberEntry] = ()) -> None:
+    def __init__(
+        self, entries: Iterable[MemberEntry] = (), *, spreads_over_zones: bool = False
+    ) -> None:
         self._by_node: Mapping[bytes, MemberEntry] = {
             entry.node: entry for entry in sorted(entries)
         }
-        self.digest = mmh3.hash64(_encode(stored_entries(self.entries)), signed=False)[0]
+        self.spreads_over_zones = spreads_over_zones
+        # Under the old rule the digest must be the one that earlier releases compute.
+        encoded = _encode(stored_entries(self.entries)) + (b"\x01" if spreads_over_zones else b"")
+        self.digest = mmh3.hash64(encoded, signed=False)[0]
 
     @property
     def entries(self) -> list[MemberEntry]:
@@ -80,7 +86,7 @@ class MemberMap:
     def ring(self, owners: Sequence[bytes], replicas: int) -> ring.Ring:
         """The ring of these owners, with the members' zones and machines."""
         zones = {entry.node: entry.zone for entry in self._by_node.values() if entry.zone}
-        return ring.Ring(tuple(owners), replicas, zones, self.machines)
+        return ring.Ring(tuple(owners), replicas, zones, self.machines, self.spreads_over_zones)
 
     def get(self, node: bytes) -> MemberEntry | None:
         """The entry of ``node``, if it was ever a member."""
@@ -102,14 +108,22 @@ class MemberMap:
             by_name[entry.name].append(entry)
         return [entries for entries in by_name.values() if len(entries) > 1]
 
-    def merged(self, entries: Iterable[MemberEntry]) -> MemberMap:
-        """The map with every entry that takes precedence over its own; itself if none does."""
+    def merged(
+        self, entries: Iterable[MemberEntry], *, spreads_over_zones: bool = False
+    ) -> MemberMap:
+        """The map with every entry that takes precedence over its own; itself if nothing changes.
+
+        ``spreads_over_zones`` can be switched on, but never off.
+        """
+        spreads_over_zones |= self.spreads_over_zones
         merged = dict(self._by_node)
         for entry in entries:
             held = merged.get(entry.node)
             if held is None or _precedence(entry) > _precedence(held):
                 merged[entry.node] = entry
-        return self if merged == self._by_node else MemberMap(merged.values())
+        if merged == self._by_node and spreads_over_zones == self.spreads_over_zones:
+            return self
+        return MemberMap(merged.values(), spreads_over_zones=spreads_over_zones)
 
 
 def is_called(member: Named, name: str) -> bool:

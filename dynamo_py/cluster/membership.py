@@ -222,7 +222,11 @@ class Membership:
         ``is_authenticated`` says whether the peer has shown a node's certificate, where nodes do.
         """
         return table.cluster_id == self.state.cluster_id and self.state.merge(
-            table.entries, table.members, table.buckets, table.access if is_authenticated else ()
+            table.entries,
+            table.members,
+            table.buckets,
+            table.access if is_authenticated else (),
+            spreads_over_zones=table.spreads_over_zones,
         )
 
     def link_lost(self, address: str, *, has_moved_there: bool = False) -> None:

@@ -43,7 +43,7 @@ class ClusterState:
         self.cluster_id = stored.cluster_id
         self.partitions = stored.partitions
         self.replicas = stored.replicas
-        self.members = MemberMap(stored.members)
+        self.members = MemberMap(stored.members, spreads_over_zones=stored.spreads_over_zones)
         self.buckets = BucketMap(stored.buckets)
         self.access = AccessMap(stored.access)
         self._deciding: list[Table] = []
@@ -66,10 +66,12 @@ class ClusterState:
         members: Iterable[MemberEntry],
         buckets: Iterable[BucketEntry] = (),
         access: Iterable[AccessEntry] = (),
+        *,
+        spreads_over_zones: bool = False,
     ) -> bool:
         """Apply the entries that are newer than the known ones; return whether any were."""
         table = self.table.merged(entries)
-        merged = self.members.merged(members)
+        merged = self.members.merged(members, spreads_over_zones=spreads_over_zones)
         properties = self.buckets.merged(buckets)
         users = self.access.merged(access)
         is_placement_new = table is not self.table or merged is not self.members
@@ -110,6 +112,16 @@ class ClusterState:
             self._deciding.remove(news)
         self.merge(news.entries, news.members, news.buckets, news.access)
         self.on_decided(news)
+
+    async def spread_over_zones(self) -> None:
+        """Switch to the rule that spreads replicas over few zones, and announce it.
+
+        Raises `StorageError`; the rule is switched all the same, and spreads by gossip.
+        """
+        # Applied before it is stored, unlike a decision: the rule then reaches the disk together
+        # with the sources of the copies that this node gains by it.
+        self.merge((), (), spreads_over_zones=True)
+        await self.decide()
 
     async def drop_gone(self, *, is_allowed: bool) -> None:
         """Drop the entries of buckets, users and rights that are gone, if they are many.
@@ -158,6 +170,7 @@ class ClusterState:
             list(members),
             list(buckets),
             list(access),
+            self.members.spreads_over_zones,
         )
 
     def digest(self) -> tuple[int, int, int, int]:
@@ -182,8 +195,11 @@ class ClusterState:
         stored = msgspec.structs.replace(
             table, members=stored_entries(table.members), buckets=stored_buckets(table.buckets)
         )
-        # Release 0.1 can read the state of a cluster without users.
-        row = stored if table.access else msgspec.structs.astuple(stored)[:-1]
+        # Unused fields are left out, so that earlier releases can read the state: release 0.3
+        # while the cluster has the old rule for zones, and release 0.1 if it has no users either.
+        row = msgspec.structs.astuple(stored)
+        if not table.spreads_over_zones:
+            row = row[:-1] if table.access else row[:-2]
         return RowChange(Space.META, 0, KEY, _FORMAT + _encode(row))
 
     def _check(self) -> None:

@@ -8,7 +8,7 @@ placement digest for a partition agree on its primaries.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import islice
 
@@ -25,11 +25,12 @@ from dynamo_py.ring import (
     PreferenceLists,
     Ring,
     change_of,
+    changes,
     partition_of,
     position_of,
 )
 from dynamo_py.wire.client.buckets import is_strong
-from dynamo_py.wire.levels import release_of
+from dynamo_py.wire.levels import LEVEL_WITH_ZONE_SPREAD, release_of
 from dynamo_py.wire.peer.membership import TableEntry
 
 UP = "up"
@@ -132,6 +133,15 @@ class Placement:
         digests = map(self.digest, range(self.ring.partitions))
         return digest_of((), b"".join(each.to_bytes(8, "big") for each in digests))
 
+    @cached_property
+    def unspread_partitions(self) -> tuple[int, ...]:
+        """The partitions that would get other primaries by `Ring.spreads_over_zones`."""
+        ring = self.ring
+        if ring.spreads_over_zones or not ring.has_few_zones:
+            return ()
+        spread = replace(ring, spreads_over_zones=True)
+        return tuple(change.partition for change in changes(ring, spread))
+
     def partitions_of(self, node: bytes) -> frozenset[int]:
         """The partitions of which ``node`` is a primary."""
         found = self._partitions.get(node)
@@ -185,6 +195,8 @@ class ClusterView:
     def client_digest(self) -> int:
         """A digest of what clients get with the ring: owners, buckets, which nodes are drained."""
         digest = self.placement.table.digest ^ self.buckets.digest
+        if self.ring.spreads_over_zones:
+            digest ^= digest_of((), b"spreads over zones")
         if self.drained:  # So that clients hear of it by their next request to any node.
             digest ^= digest_of((), b"".join(sorted(self.drained)))
         return digest
@@ -273,20 +285,36 @@ class ClusterView:
         return node in self.placement.preference_list(partition).primaries
 
     def shared_places(self) -> list[str]:
-        """A warning if there are fewer machines than replicas, or else fewer zones."""
+        """Warnings about replicas of a key that share a machine or a zone."""
         ring = self.ring
-        replicas, nodes = ring.replicas_in_force, ring.nodes
-        for kind, labels, place_of in (
+        warnings = self._zone_rule_warnings()
+        replicas, lists = ring.replicas_in_force, self.placement.preference_lists
+        for kind, labels, domain_of in (
             ("machine", ring.machines, ring.machine_of),
             ("zone", ring.zones, ring.zone_of),
         ):
-            count = len(set(map(place_of, nodes)))
-            if count < replicas and labels:
-                places = f"1 {kind}" if count == 1 else f"{count} {kind}s"
-                return [
-                    f"the {replicas} replicas of each key are on {places}: add nodes on others, so"
-                    " that the loss of one takes one replica"
-                ]
+            if kind == "zone" and self.placement.unspread_partitions:
+                break  # The warning about the pending switch says more.
+            counts = {len(set(map(domain_of, each.primaries))) for each in lists}
+            if labels and (count := min(counts)) < replicas:
+                keys = "each key" if len(counts) == 1 else "some keys"
+                domains = f"1 {kind}" if count == 1 else f"{count} {kind}s"
+                advice = "add nodes on others, so that the loss of one takes one replica"
+                return [f"the {replicas} replicas of {keys} are on {domains}: {advice}", *warnings]
+        return warnings
+
+    def _zone_rule_warnings(self) -> list[str]:
+        """A warning if the switch to spreading over zones is pending, or locks a member out."""
+        release = release_of(LEVEL_WITH_ZONE_SPREAD)
+        older = sorted(n.name for n in self.nodes.values() if 0 <= n.level < LEVEL_WITH_ZONE_SPREAD)
+        upgrade = f": upgrade {', '.join(older)}" if older else ""
+        if count := len(self.placement.unspread_partitions):
+            return [
+                f"{count} of {self.ring.partitions} partitions have too many replicas in one zone;"
+                f" they are spread once every member is up and runs release {release}{upgrade}"
+            ]
+        if older and self.ring.spreads_over_zones:
+            return [f"replicas are spread over zones, which needs release {release}{upgrade}"]
         return []
 
     def name_of(self, node: bytes) -> str:

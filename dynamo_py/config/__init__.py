@@ -186,8 +186,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The cluster's name, the same on all its nodes. A node of another one is refused: give each
     cluster its own."""
     zone: Annotated[str, LABEL, SINCE_JOINING] = ""
-    """What may fail as a whole, such as a rack or a datacentre: replicas are placed in different
-    zones, where there are as many. Empty: a zone of its own."""
+    """What may fail as a whole, such as a rack or a datacentre: the replicas of each key are
+    spread evenly over the zones. Empty: a zone of its own."""
     machine: Annotated[str, LABEL, SINCE_JOINING] = ""
     """A name for the node's machine, the same for all nodes that run on it: replicas are placed on
     different machines, or evenly on too few. Empty: a machine of its own. ``processes`` sets it;

@@ -30,6 +30,7 @@ from dynamo_py.maintenance.ownership_transfer.regrouping import Regrouping
 from dynamo_py.maintenance.ownership_transfer.sender import TransferSender
 from dynamo_py.maintenance.ownership_transfer.takeover import Takeover
 from dynamo_py.maintenance.ownership_transfer.target_ring import TargetRing
+from dynamo_py.maintenance.ownership_transfer.zone_switch import switch_when_due
 from dynamo_py.maintenance.recovery.bootstrap import Bootstrap
 from dynamo_py.maintenance.recovery.discard import discard_all
 from dynamo_py.maintenance.recovery.progress import OwnProgress
@@ -97,9 +98,9 @@ class Background:
             random_=random_,
             after_s=config.forget_after_s,
         )
-        target_ring = TargetRing(membership, environment.offload, monotonic=clock.monotonic)
-        self.sender = self._sender(target_ring, voting_copies)
-        self._takeover = Takeover(membership, target_ring, answering_at)
+        self.target_ring = TargetRing(membership, environment.offload, monotonic=clock.monotonic)
+        self.sender = self._sender(self.target_ring, voting_copies)
+        self._takeover = Takeover(membership, self.target_ring, answering_at)
         self._departure = Departure(membership, links, is_empty=copies.is_empty, on_left=on_left)
         self.rollback_detection = RollbackDetection(
             progress,
@@ -128,6 +129,7 @@ class Background:
         loops = (
             ("transfer sender", self.sender.run),
             ("takeover", self._takeover.run),
+            ("zone switch", partial(switch_when_due, self._membership, self.anti_entropy.peers)),
             ("leave", self._departure.run),
             ("bootstrap", self.bootstrap.run),
             ("hash trees", self.tree_builder.run),

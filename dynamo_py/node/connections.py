@@ -36,6 +36,7 @@ from dynamo_py.server.access_control import access_control_of
 from dynamo_py.storage.node_storage import NodeStorage
 from dynamo_py.wire.frames import Frame
 from dynamo_py.wire.handshake import CLIENT
+from dynamo_py.wire.levels import LEVEL_WITH_ZONE_SPREAD
 from dynamo_py.wire.peer.membership import AskProgress
 
 if TYPE_CHECKING:
@@ -176,10 +177,19 @@ class Connections:
         """End the connections of nodes and users that were removed."""
         self._view = view
         self.removal.on_view(view)
+        self._close_links_of_older_nodes(view)
         if self.access_control is not None and self.access_control.on_view(view):
             # Rights end at once, connections later: users who change their own password get the
             # answer first.
             self._timers.set(REFUSED_AFTER_S, self._end_invalid_logins)
+
+    def _close_links_of_older_nodes(self, view: ClusterView) -> None:
+        """Disconnect older nodes that connected just before replicas were spread over zones."""
+        if view.members.spreads_over_zones and view.level < LEVEL_WITH_ZONE_SPREAD:
+            nodes = view.nodes.values()
+            older = {seen.node for seen in nodes if 0 <= seen.level < LEVEL_WITH_ZONE_SPREAD}
+            reason = WrongState("its release places replicas by another rule")
+            self.incoming_links.close_if(older.__contains__, reason)
 
     def configure(self, config: NodeConfig) -> None:
         """Go on with other settings, and end the connections that they forbid."""

@@ -20,6 +20,7 @@ from dynamo_py.cluster.discovery import Discovery
 from dynamo_py.cluster.founder_election import Voter
 from dynamo_py.cluster.founding import FoundingContext, initial_cluster_state
 from dynamo_py.cluster.lasting_settings import ignored_settings
+from dynamo_py.cluster.members import JOINING, MEMBER
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.second_cluster import SecondCluster
 from dynamo_py.cluster.seeds import Seeds
@@ -283,18 +284,30 @@ class Node:
         await self.connections.serve(listening, handle)
 
     async def wait_ready(self) -> None:
-        """Wait until this node serves, has tokens, and may vote for every partition it holds."""
+        """Wait until `is_ready` is true."""
         while not self.is_ready:
             with trio.move_on_after(0.1):
                 await self.membership.changed.wait()
 
     @property
     def is_ready(self) -> bool:
-        """Whether this node serves, has tokens, and may vote for every partition it holds."""
+        """Whether this node serves, awaits no first token, and votes in all its partitions."""
         if not self.has_cluster:
             return False
-        owns_tokens = self.config.weight == 0 or self.view.me in self.view.ring.nodes
-        return owns_tokens and self.handlers.is_serving() and not self.voting_copies.non_voting()
+        is_voting = self.handlers.is_serving() and not self.voting_copies.non_voting()
+        return is_voting and not self._why_without_tokens()
+
+    def _why_without_tokens(self) -> str:
+        """Why this node owns no token; empty if it owns some, or is a member that gets none."""
+        view = self.view
+        member = view.members.get(view.me)
+        if view.me in view.ring.owners or member is None or not member.weight:
+            return ""
+        if member.state == JOINING:
+            return "this node is staged to join: `dyn-cli cluster plan`, then `commit`"
+        if member.state != MEMBER:
+            return "this node is leaving the cluster, and has given its tokens away"
+        return "" if self.background.target_ring.is_spare else "this node owns no token yet"
 
     def why_not_serving(self) -> str:
         """Why this node does not serve requests, in one line; empty if it does."""
@@ -309,9 +322,9 @@ class Node:
         if not self.handlers.is_serving():
             return not_serving_yet(self.view).message
         copies = self.voting_copies
-        if self.config.weight and len(copies.incomplete()) == len(copies.held()):
+        if 0 < len(copies.incomplete()) == len(copies.held()):
             return "this node has no complete copy yet: it is being filled"
-        return ""
+        return self._why_without_tokens()
 
     @property
     def is_disk_full(self) -> bool:

@@ -28,6 +28,7 @@ from dynamo_py.server.administration import Administration
 from dynamo_py.server.audit_sharing import AuditSharing
 from dynamo_py.server.ballot_requests import BallotRequests
 from dynamo_py.server.client_requests import ClientRequests
+from dynamo_py.server.cluster_status import spare_warning
 from dynamo_py.server.config_requests import ConfigRequests, RunningConfig
 from dynamo_py.server.exchange_requests import ExchangeRequests
 from dynamo_py.server.lock_requests import LockRequests
@@ -261,7 +262,7 @@ class RequestHandlers:
     def stats(self) -> NodeFacts:
         """This node's own stats."""
         view, store, connections = self._view(), self._node.copies.store, self._node.connections
-        stored = store.stats()
+        stored, is_spare = store.stats(), self._node.background.target_ring.is_spare
         return NodeFacts(
             self._node.config.name,
             view.table.version,
@@ -278,10 +279,12 @@ class RequestHandlers:
             store.disk.is_full,
             [
                 *self._warnings,
+                *([spare_warning(view.ring.partitions)] if is_spare else []),
                 *connections.security.warnings(connections.ports.addresses),
                 *filter(None, [store.disk.why_broken]),
             ],
             self.administration.draining.is_asked,
+            is_spare,
         )
 
     def metrics(self) -> dict[str, float]:

@@ -132,6 +132,7 @@ class Administration:
             [RingNode(n.node, n.name, n.client_address, n.zone, n.state, n.machine) for n in nodes],
             [index.get(owner, NOBODY) for owner in view.table.owners],
             view.buckets.entries,
+            view.ring.spreads_over_zones,
         )
 
     async def _explain(self, asked: Explain) -> Explanation:

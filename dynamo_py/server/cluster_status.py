@@ -146,8 +146,16 @@ def _node_waits(
     if seen.membership == LEAVING:
         left = counted(tokens, "token", "tokens") if tokens else "copies or hints"
         yield f"is leaving: it has {left} to give away"
-    elif seen.membership == MEMBER and seen.weight and not tokens:
+    elif seen.membership == MEMBER and seen.weight and not tokens and not (found and found.spare):
         yield "owns no token yet"
+
+
+def spare_warning(partitions: int) -> str:
+    """The warning of a node that gets no token."""
+    return (
+        f"gets no token, because its share of the {partitions} partitions is less than one: it"
+        " serves requests, but stores no replicas until another node leaves"
+    )
 
 
 def _tombstone_waits(stats: Stats) -> list[str]:

@@ -45,6 +45,7 @@ from dynamo_py.wire.client.members import (
     Loss,
     Plan,
 )
+from dynamo_py.wire.levels import LEVEL_WITH_ZONE_SPREAD
 from dynamo_py.wire.peer.membership import MemberEntry
 from dynamo_py.wire.peer.transfers import GetSizes
 
@@ -216,9 +217,11 @@ class MemberRequests:
         after = changes.after_commit(members)
         sizes, silent = await self._sizes() if asked.is_sized else ({}, [])
         target = await self._target(owners, after)
+        # The cluster switches to this rule as soon as it makes a difference.
+        can_spread = not self._membership.view.names_below(LEVEL_WITH_ZONE_SPREAD)
         return plan_of(
             ClusterLayout(members, owners, replicas),
-            ClusterLayout(after, target, replicas),
+            ClusterLayout(after.merged((), spreads_over_zones=can_spread), target, replicas),
             sizes,
             staged=changes.staged_changes(members),
             problem=await self._problem(members, after),

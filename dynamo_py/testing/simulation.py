@@ -30,6 +30,7 @@ from dynamo_py.client.bucket import Store
 from dynamo_py.client.connecting import connect_in
 from dynamo_py.cluster.members import JOINING
 from dynamo_py.config import NodeConfig, SecurityConfig
+from dynamo_py.maintenance.ownership_transfer.zone_switch import is_switch_due
 from dynamo_py.node.node import Node
 from dynamo_py.runtime.environment import Environment
 from dynamo_py.runtime.lifetimes import background
@@ -383,6 +384,7 @@ def _is_settled(node: Node) -> bool:
     view = node.view
     member = view.members.get(view.me)
     moves_nothing = node.background.sender.is_settled or len(view.up) < len(view.nodes)
+    moves_nothing &= not is_switch_due(view)
     return (node.is_ready and moves_nothing) or (member is not None and member.state == JOINING)
 
 

@@ -220,3 +220,15 @@ async def test_a_placement_with_further_entries_respects_zones(store, state):
     state.merge_entries([TableEntry(3, 0, 2, D)])
     for partition in range(Q):
         assert state.placement.deciding_entries(partition) == planned.deciding_entries(partition)
+
+
+async def test_the_rule_for_zones_is_stored_only_once_it_is_switched(store, state):
+    def stored_fields() -> int:
+        return len(msgspec.msgpack.decode(store.visible[ROW][1:]))
+
+    await save(store, state.message())
+    assert stored_fields() == 7, "as release 0.1 reads it"
+    await state.spread_over_zones()
+    state.merge([], [JOINER])
+    assert state.placement.ring.spreads_over_zones
+    assert ClusterState(store, load(store.restarted())).placement.ring.spreads_over_zones

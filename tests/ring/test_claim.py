@@ -429,3 +429,15 @@ def test_machines_with_equally_many_nodes_have_few_sets_of_replicas() -> None:
     # Of 8 possible ones: one for each half of the ring, and others only where the halves meet.
     commonest = Counter(frozenset(found.primaries) for found in lists).most_common(2)
     assert sum(count for _, count in commonest) >= 256 - 8
+
+
+@pytest.mark.parametrize("count", [6, 10, 20])
+def test_two_equal_zones_share_the_replicas_evenly(count: int) -> None:
+    zones = {bytes([number]) * 16: "ew"[number % 2] for number in range(count)}
+    nodes = list(zones)
+    owners = (nodes[0],) * 1024
+    for joined in range(2, count + 1):
+        owners = claim(owners, {node: Claimant(1, zones[node]) for node in nodes[:joined]}, 3)
+    lists = PreferenceLists(Ring(owners, 3, zones, spreads_over_zones=True)).all()
+    loads = Counter(node for found in lists for node in found.primaries)
+    assert max(loads.values()) <= 1.15 * 3 * 1024 / count

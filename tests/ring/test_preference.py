@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections import Counter
+from dataclasses import replace
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -20,12 +23,25 @@ def rings(draw: st.DrawFn) -> Ring:
     labels = st.sampled_from(["north", "south", "east", "west"])
     zones = draw(st.dictionaries(st.sampled_from(NODES), labels))
     machines = draw(st.dictionaries(st.sampled_from(NODES), st.sampled_from("abcd")))
-    return Ring(tuple(owners), draw(st.integers(1, 5)), zones, machines)
+    if draw(st.booleans()):  # Every node in one of a few zones.
+        zones = {node: draw(st.sampled_from("xyz"[: draw(st.integers(2, 3))])) for node in pool}
+    return Ring(tuple(owners), draw(st.integers(1, 5)), zones, machines, draw(st.booleans()))
 
 
 def distance_to(ring: Ring, partition: int, node: Node) -> int:
     """How many tokens after the partition's own the node's next one lies."""
     return min((token - partition) % ring.partitions for token in ring.tokens_of(node))
+
+
+def spread(nodes: list[Node], count: int, *domains: dict[Node, str]) -> list[Node]:
+    """``count`` of the nodes, in their order: each time the first in the least used domains."""
+    chosen: list[Node] = []
+    for _ in range(count):
+        left = [node for node in nodes if node not in chosen]
+        chosen.append(
+            min(left, key=lambda node: [[of[n] for n in chosen].count(of[node]) for of in domains])
+        )
+    return sorted(chosen, key=nodes.index)
 
 
 def model(ring: Ring, partition: int) -> tuple[list[Node], list[Node], int]:
@@ -34,14 +50,17 @@ def model(ring: Ring, partition: int) -> tuple[list[Node], list[Node], int]:
     count = min(ring.replicas, len(nodes))
     machines = {node: ring.machines.get(node, node.hex()) for node in nodes}
     domains = {node: ring.zones.get(node, machines[node]) for node in nodes}
+    candidates = nodes
     if len(set(domains.values())) < count:
+        if ring.spreads_over_zones:
+            candidates = spread(nodes, count, domains, machines)
         domains = machines
 
     def nodes_before(node: Node) -> int:
         """How many nodes of the same failure domain are nearer."""
-        return [domains[each] for each in nodes[: nodes.index(node)]].count(domains[node])
+        return [domains[each] for each in candidates[: candidates.index(node)]].count(domains[node])
 
-    primaries = sorted(nodes, key=nodes_before)[:count]
+    primaries = sorted(candidates, key=nodes_before)[:count]
     fallbacks, second_ones = [], []
     for node in nodes:
         if node not in primaries:
@@ -83,6 +102,23 @@ def test_with_fewer_zones_than_replicas_the_next_nodes_are_primaries() -> None:
     assert preference_list(ring, 0).primaries == (A, B, C)
 
 
+@given(rings())
+def test_replicas_are_spread_over_zones_as_evenly_as_their_nodes_allow(ring: Ring) -> None:
+    ring = replace(ring, spreads_over_zones=True)
+    sizes = Counter(map(ring.zone_of, ring.nodes))
+    for found in PreferenceLists(ring).all():
+        counts = Counter(map(ring.zone_of, found.primaries))
+        with_room = [zone for zone in sizes if counts[zone] < sizes[zone]]
+        assert all(counts[zone] >= max(counts.values()) - 1 for zone in with_room)
+
+
+@given(rings())
+def test_spreading_changes_no_list_that_keeps_its_primaries(ring: Ring) -> None:
+    old, new = (PreferenceLists(replace(ring, spreads_over_zones=on)) for on in (False, True))
+    for before, after in zip(old.all(), new.all(), strict=True):
+        assert before == after or set(before.primaries) != set(after.primaries)
+
+
 def test_a_machine_that_dies_takes_one_replica_of_a_key_and_no_fallback_before_the_others() -> None:
     ring = Ring((A, B, C, D), replicas=2, machines={A: "one", B: "one", C: "two"})
     lists = PreferenceLists(ring)
@@ -111,6 +147,7 @@ def test_the_lists_of_a_later_ring_are_right_and_equal_ones_stay_the_same_object
     for _ in range(data.draw(st.integers(0, 3))):
         token = data.draw(st.integers(0, ring.partitions - 1))
         later = later.flip(token, data.draw(st.sampled_from(NODES)))
+    later = replace(later, spreads_over_zones=data.draw(st.booleans()))
     after = before.after(later)
     for partition in range(ring.partitions):
         found = after.of_partition(partition)

@@ -88,6 +88,7 @@ class Cluster:
                 seen for node, seen in nodes.items() if node != N1 and seen.name not in self.down
             ],
             address_of=lambda node: f"{self._name(node)}:7701",
+            names_below=lambda level: [],
         )
 
     def _name(self, node: bytes) -> str:

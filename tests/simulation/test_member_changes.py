@@ -266,3 +266,30 @@ def test_an_old_directory_keeps_what_only_a_lost_node_had_besides():
         assert [(await bucket.get(key)).values for key in keys] == [(b"v",)] * len(keys)
 
     Simulation(seed=1, nodes=3, replicas=2, partitions=16, forget_after_s=1.0).run(main)
+
+
+def test_a_node_beyond_the_partitions_serves_and_gets_a_token_when_another_leaves():
+    async def main(sim: Simulation) -> None:
+        spare = sim.add()
+        await sim.wait_converged()
+        assert sim.nodes[spare].why_not_serving() == ""
+        status = await sim.store.admin.status()
+        assert status.waiting_for == []
+        assert any(line.startswith(f"n{spare}: gets no token") for line in status.warnings)
+        await sim.store.admin.leave("n1")
+        with trio.fail_after(30):
+            while not sim.nodes[spare].voting_copies.held():
+                await sim.nodes[spare].membership.changed.wait()
+        assert not any("token" in line for line in (await sim.store.admin.status()).warnings)
+
+    Simulation(nodes=4, partitions=4).run(main)
+
+
+def test_a_staged_node_says_that_it_waits_for_the_commit():
+    async def main(sim: Simulation) -> None:
+        staged = sim.add(is_staged=True)
+        await sim.wait_converged()
+        await sim.nodes[staged].background.rollback_detection.confirmed.wait()
+        assert "staged to join" in sim.nodes[staged].why_not_serving()
+
+    Simulation(nodes=3).run(main)

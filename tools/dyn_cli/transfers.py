@@ -163,8 +163,13 @@ async def _pending_transfers(store: Store, found: Transfers) -> list[str]:
         return pending
     # Just after a commit no transfer has begun yet: the plan says whether any will.
     plan = await store.admin.plan(sized=False)
-    has_begun = not plan.moves or plan.staged
-    return [] if has_begun else [f"{counted(len(plan.moves), 'token')} to move"]
+    if plan.staged:
+        return []
+    if plan.moves:
+        return [f"{counted(len(plan.moves), 'token')} to move"]
+    # Copies without moves: the cluster spreads its replicas over zones once all members are up.
+    is_spreading = plan.copies and all(node.state == "up" for node in status.nodes)
+    return [f"{counted(plan.copies, 'replica')} to move to another zone"] if is_spreading else []
 
 
 # --- --follow -------------------------------------------------------------------------------------

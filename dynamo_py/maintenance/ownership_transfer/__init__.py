@@ -12,6 +12,7 @@ or leave, a token's present owner gives it away:
 
 A member that was removed is dead and gives nothing away: others take its tokens over (takeover.py).
 A node that is to leave ends its membership when it holds nothing any more (leave.py). Keys that an
-earlier release placed elsewhere than today's are moved by regrouping.py.
+earlier release placed elsewhere than today's are moved by regrouping.py. A cluster with fewer zones
+than replicas starts to spread its replicas over them in zone_switch.py.
 docs/design/ownership-transfer.md says why no acknowledged write is lost on the way.
 """

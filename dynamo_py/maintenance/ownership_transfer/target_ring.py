@@ -36,6 +36,8 @@ class _Target(NamedTuple):
     start: tuple[bytes, ...]
     """The owners when it was computed."""
     owners: tuple[bytes, ...]
+    claimants: frozenset[bytes]
+    """The members that wanted tokens."""
 
 
 class TargetRing:
@@ -53,6 +55,20 @@ class TargetRing:
         """The present owners at the last call."""
         self._present_since_s = 0.0
 
+    @property
+    def is_spare(self) -> bool:
+        """Whether this node should own tokens by its weight, but its share rounds down to none.
+
+        That happens if the cluster has more nodes than partitions, or very unequal weights.
+        """
+        me, target = self._me, self._target
+        return (
+            target is not None
+            and me in target.claimants
+            and me not in target.owners
+            and me not in self._state.placement.ring.owners
+        )
+
     async def owners(self) -> tuple[bytes, ...] | None:
         """The target owner of each token; None if the cluster has changed during the computation.
 
@@ -63,7 +79,8 @@ class TargetRing:
         if present != self._present:
             self._present, self._present_since_s = present, self._monotonic()
         if self._target is None or not self._is_valid(self._target, present, members.digest):
-            target = _Target(members.digest, present, await self._claim(present, members))
+            wanting = frozenset(node for node, one in claimants(members).items() if one.weight)
+            target = _Target(members.digest, present, await self._claim(present, members), wanting)
             self._present_since_s = self._monotonic()
             # Moves towards the same target are fine: other nodes may have computed it sooner.
             if not self._is_valid(target, state.table.owners, state.members.digest):

@@ -27,7 +27,7 @@ class RingNode(NamedTuple):
     """Its machine; empty for all nodes if no member has named one."""
 
 
-@message(17)
+@message(17, fields_before=(7, 7, 7))
 class Ring(Message, frozen=True):
     """The answer to `GetRing`."""
 
@@ -40,6 +40,8 @@ class Ring(Message, frozen=True):
     owners: list[int]
     """For each token, from 0, the index into ``nodes`` of its owner; -1: none that is listed."""
     buckets: list[BucketEntry] = []
+    spreads_over_zones: bool = False
+    """Whether primaries are spread over the zones even if there are fewer zones than primaries."""
 
 
 def _own_ring(user: str, rights: Rights, asked: Message, answer: Ring) -> Ring:

@@ -90,7 +90,7 @@ class AccessEntry(NamedTuple):
         return f"AccessEntry({self.user!r}, {self.kind!r}, version={self.version})"
 
 
-@node_request(48, fields_before=(7,))
+@node_request(48, fields_before=(7, 8, 8))
 class Table(Request[Done], frozen=True):
     """What all nodes must agree on.
 
@@ -108,6 +108,9 @@ class Table(Request[Done], frozen=True):
     buckets: list[BucketEntry] = []
     access: list[AccessEntry] = []
     """Users, credentials and rights."""
+    spreads_over_zones: bool = False
+    """Whether replicas are spread over the zones even if there are fewer zones than replicas. Once
+    it is true on one node, it becomes true on all, and stays so."""
 
 
 @node_request(47)
@@ -217,7 +220,7 @@ class ElectFounder(Request[FounderVote], frozen=True):
     """The node to vote for; empty: only promise to take part in no earlier ballot."""
 
 
-@message(23, fields_before=(12,))
+@message(23, fields_before=(12, 15, 15))
 class NodeFacts(Message, frozen=True):
     """The answer to `GetNodeFacts`."""
 
@@ -243,6 +246,8 @@ class NodeFacts(Message, frozen=True):
     """Settings that it was started with and that do not hold, a line each."""
     drained: bool = False
     """Whether it refuses clients until it is restarted, or checks whether it may."""
+    spare: bool = False
+    """Whether it owns no token and will get none, because its share is less than one partition."""
 
 
 @node_request(22)

@@ -474,3 +474,22 @@ async def test_a_node_is_settled_if_it_has_nothing_to_give_in_the_present_state(
     assert not sender.is_settled
     await owner.run_round()
     assert sender.is_settled
+
+
+async def test_a_giver_that_stays_a_primary_by_a_concurrent_change_loses_its_vote(
+    make_owner, node_id
+):
+    owner = make_owner((0, 1, 2, 2))
+    owner.voting_copies.hold(0, ())
+    owner.set_target({0: 3})
+    decide = owner.state.decide
+
+    async def decide_after_another_change(entries) -> None:
+        owner.state.merge_entries([TableEntry(1, 0, 9, node_id(0))])
+        await decide(entries)
+
+    owner.state.decide = decide_after_another_change
+    await owner.run_round()
+    assert owner.membership.view.route(0).primaries == (node_id(3), node_id(0))
+    assert owner.voting_copies.sources(0) == (node_id(1), node_id(3))
+    assert 0 not in owner.replaced

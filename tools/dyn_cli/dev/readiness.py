@@ -76,6 +76,8 @@ def why_not_ready(status: Status | None, ids: Mapping[str, str | None]) -> str |
     if status is None:
         return NO_ANSWER
     seen = {node.id: node for node in status.nodes}
+    # With more nodes than partitions, some nodes never get a token.
+    is_every_token_needed = 0 < status.partitions == sum(n.tokens > 0 for n in status.nodes)
     for name, node_id in ids.items():
         node = None if node_id is None else seen.get(node_id)
         if node is None:
@@ -84,7 +86,7 @@ def why_not_ready(status: Status | None, ids: Mapping[str, str | None]) -> str |
             return f"{name} is {node.membership} and {node.state}"
         if node.membership != "member":
             continue  # A node that joins or leaves does not count: others hold the keys.
-        if node.weight and not node.tokens:
+        if node.weight and not node.tokens and not is_every_token_needed:
             return f"{name} owns no token yet"
         if node.incomplete:
             return f"{name} is still copying partitions"
