@@ -48,7 +48,7 @@ COMMANDS = LazyCommands(
         "incr": "dyn_cli.data_types:incr",
         "sadd": "dyn_cli.data_types:sadd",
         "srem": "dyn_cli.data_types:srem",
-        "lock": "dyn_cli.lock:lock",
+        "lock": "dyn_cli.lock.command:lock",
         "explain": "dyn_cli.explain:explain",
         "bucket": "dyn_cli.buckets:bucket_commands",
         "backup": "dyn_cli.backup:backup",

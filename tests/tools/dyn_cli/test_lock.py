@@ -1,58 +1,111 @@
-"""`lock`: a command gets the signals and the token, gives its status, and ends with the lock."""
+"""`lock`: a job gets its files, signals and terminal, and never outlasts its lease."""
 
 from __future__ import annotations
 
 import os
+import pty
 import signal
+import subprocess
+import sys
 import time
-from contextlib import nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import nullcontext, suppress
+from pathlib import Path
 from unittest.mock import MagicMock
 
 import pytest
 
 from dyn_cli.failures import Refused
-from dyn_cli.lock import LockedProgram
+from dyn_cli.lock.job import LockedJob
+from dyn_cli.lock.signals import held_signals
 from dyn_cli.main import run
+from dynamo_py import sync
 from dynamo_py.client.locks import DRIFT, POLL_S_MAX
-from dynamo_py.errors import LockLost
+from dynamo_py.errors import LockLost, NodeUnavailable
+
+PATIENCE_S = 30.0
+# Workers that resist SIGTERM, in the job's group and in a session of their own.
+STUBBORN = "trap '' TERM; (setsid sh -c 'echo $$ > worker; exec sleep 100' &); sleep 100"
 
 
 class FakeLease:
-    """A lease that can be renewed ``renewals`` times."""
+    """A lease that is renewed for as long as ``is_renewed`` returns true."""
 
     token = 7
 
-    def __init__(self, *, ttl_s: float, renewals: int = 1_000_000) -> None:
-        self._ttl_s = ttl_s
+    def __init__(self, ttl_s: float, is_renewed: Callable[[], bool] = lambda: True) -> None:
+        self.ttl_s = ttl_s
+        self._is_renewed = is_renewed
         self._ends_s = time.monotonic() + ttl_s
-        self.renewals = renewals
+        self.release = MagicMock()
 
     @property
     def left(self) -> float:
+        if self._is_renewed():
+            self._ends_s = time.monotonic() + self.ttl_s
         return max(0.0, self._ends_s - time.monotonic())
 
-    def renew(self, *, timeout: float) -> None:
-        if not self.renewals:
-            raise LockLost("taken")
-        self.renewals -= 1
-        self._ends_s = time.monotonic() + self._ttl_s
+
+@pytest.fixture(autouse=True)
+def _in_empty_directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
 
 
-def status_of(*program: str, ttl_s: float = 1000.0, renewals: int = 1) -> int:
-    return LockedProgram(program, FakeLease(ttl_s=ttl_s, renewals=renewals), ttl_s=ttl_s).run()
-
-
-def test_by_default_it_waits_long_enough_to_take_over_from_a_dead_holder(monkeypatch):
+@pytest.fixture
+def fake_store(monkeypatch) -> MagicMock:
     store = MagicMock()
-    store.lock.return_value = nullcontext(FakeLease(ttl_s=600))
+    store.lock.return_value = nullcontext(FakeLease(600))
     monkeypatch.setattr("dynamo_py.sync.connect", lambda *nodes: nullcontext(store))
+    return store
+
+
+def status_of(*program: str, lease: FakeLease | None = None) -> int:
+    lease = lease or FakeLease(1000)
+    with held_signals() as signals:
+        return LockedJob(program, lease, ttl_s=lease.ttl_s, signals=signals).run()
+
+
+def wait_until(is_so: Callable[[], object]) -> None:
+    deadline_s = time.monotonic() + PATIENCE_S
+    while not is_so():
+        assert time.monotonic() < deadline_s
+        time.sleep(0.01)
+
+
+def is_written(name: str) -> bool:
+    return Path(name).exists() and Path(name).read_text().endswith("\n")
+
+
+def pid_in(name: str) -> int:
+    wait_until(lambda: is_written(name))
+    return int(Path(name).read_text())
+
+
+def state_of(pid: int) -> str:
+    """The state as ps(1) shows it, or "" if the process has ended."""
+    with suppress(OSError):
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0].strip("ZX")
+    return ""
+
+
+# --- in this process, with a fake lease -----------------------------------------------------------
+
+
+def test_by_default_it_waits_long_enough_to_take_over_from_a_dead_holder(fake_store):
     assert run(["lock", "nightly", "--ttl", "600", "--", "true"]) == 0
-    assert store.lock.call_args.kwargs["wait"] > 600 * (1 + DRIFT) + POLL_S_MAX
+    assert fake_store.lock.call_args.kwargs["wait"] > 600 * (1 + DRIFT) + POLL_S_MAX
+
+
+@pytest.mark.parametrize("error", [NodeUnavailable("no node answered"), LockLost("taken")])
+def test_a_failed_release_does_not_replace_the_exit_status(fake_store, error, capsys):
+    fake_store.lock.return_value.enter_result.release.side_effect = error
+    assert run(["lock", "nightly", "--", "sh", "-c", "exit 42"]) == 42
+    assert "the lock was" in capsys.readouterr().err
 
 
 def test_a_command_gets_the_token_and_gives_its_status():
     assert status_of("sh", "-c", "exit $DYN_LOCK_TOKEN") == 7
-    assert status_of("sh", "-c", "kill -9 $$") == 128 + 9
+    assert status_of("sh", "-c", "kill -PIPE $$") == 128 + signal.SIGPIPE
 
 
 def test_a_program_that_cannot_run_has_the_status_of_a_shell(tmp_path, capsys):
@@ -61,46 +114,65 @@ def test_a_program_that_cannot_run_has_the_status_of_a_shell(tmp_path, capsys):
     assert status_of(str(tmp_path)) == 126
 
 
-def test_signals_are_passed_on(monkeypatch):
-    """The command sends one to its parent, and waits for it to come back."""
-    # Where the tests run in the background of a shell script, it has SIGINT ignored.
-    monkeypatch.setattr(signal, "getsignal", lambda number: signal.SIG_DFL)
-    for name, number in {"TERM": 15, "INT": 2, "USR1": 10}.items():
-        script = f"trap 'exit {number}' {name}; kill -{name} $PPID; while :; do sleep 0.01; done"
-        assert status_of("sh", "-c", script) == number
+def test_a_script_without_an_interpreter_line_runs_in_the_shell():
+    Path("script").write_text("exit $1")
+    Path("script").chmod(0o700)
+    assert status_of("./script", "9") == 9
 
 
-def test_the_lock_is_renewed_while_the_command_runs(tmp_path):
-    lease = FakeLease(ttl_s=0.3)
-    before = lease.renewals
-    file = tmp_path / "go on"
-    program = LockedProgram(
-        ["sh", "-c", f"until [ -e '{file}' ]; do sleep 0.01; done"], lease, ttl_s=0.3
-    )
-    renew = lease.renew
-
-    def renew_and_end(*, timeout: float) -> None:
-        renew(timeout=timeout)
-        if before - lease.renewals == 5:
-            file.touch()
-
-    lease.renew = renew_and_end
-    assert program.run() == 0
+def test_a_command_inherits_open_files():
+    with open("output", "w") as file:
+        os.set_inheritable(file.fileno(), True)
+        assert status_of("sh", "-c", f"echo apples > /dev/fd/{file.fileno()}") == 0
+    assert Path("output").read_text() == "apples\n"
 
 
-@pytest.mark.parametrize("script", ["sleep 1000 | sleep 1000", "trap '' TERM; sleep 1000"])
-def test_a_command_ends_with_all_that_it_started_once_the_lock_is_lost(
-    script, monkeypatch, tmp_path
-):
-    monkeypatch.setattr("dyn_cli.lock.GRACE_S", 0.05)
-    pipe = tmp_path / "held open by each process"
-    os.mkfifo(pipe)
-    end = os.open(pipe, os.O_RDONLY | os.O_NONBLOCK)
+@pytest.mark.parametrize("name", ["TERM", "USR1"])
+def test_signals_are_passed_on(name):
+    script = f"trap 'exit 3' {name}; kill -{name} {os.getpid()}; while :; do sleep 0.01; done"
+    assert status_of("sh", "-c", script) == 3
+
+
+def test_a_job_runs_for_longer_than_its_ttl_while_the_lease_is_renewed():
+    assert status_of("sleep", "1.1", lease=FakeLease(1)) == 0
+
+
+def test_the_lock_is_held_until_background_processes_have_ended():
+    assert status_of("sh", "-c", "(sleep 0.2; touch done) & exit 3") == 3
+    assert Path("done").exists()
+
+
+def test_a_daemon_that_has_detached_does_not_keep_the_lock():
+    daemon = "subprocess.Popen(['sleep', '100'], start_new_session=True)"
+    script = f"import subprocess; print({daemon}.pid, file=open('daemon', 'w'))"
+    assert status_of(sys.executable, "-IS", "-c", script) == 0
+    pid = pid_in("daemon")
+    assert state_of(pid)
+    os.kill(pid, signal.SIGKILL)
+    os.waitpid(pid, 0)
+
+
+def test_a_command_that_is_killed_takes_its_background_processes_along():
+    assert status_of("sh", "-c", "sleep 100 & echo $! > worker; kill -KILL $$") == 128 + 9
+    assert not state_of(pid_in("worker"))
+
+
+def test_the_whole_job_is_killed_if_the_lease_is_not_renewed():
     with pytest.raises(Refused, match="the lock was lost"):
-        status_of("sh", "-c", f"exec 3> '{pipe}'; {script}", ttl_s=0.3)
-    os.set_blocking(end, True)
-    assert os.read(end, 1) == b"", "nobody holds it any more"
-    os.close(end)
+        status_of("sh", "-c", STUBBORN, lease=FakeLease(1, lambda: not is_written("worker")))
+    assert not state_of(pid_in("worker"))
+
+
+def test_no_job_starts_with_an_expired_lease():
+    with pytest.raises(Refused, match="the lock was lost"):
+        status_of("touch", "started", lease=FakeLease(0, lambda: False))
+    assert not Path("started").exists()
+
+
+def test_the_job_is_killed_if_its_guard_dies():
+    with pytest.raises(Refused, match="guards the command has died"):
+        status_of("sh", "-c", "setsid sleep 100 & echo $! > worker; kill -KILL $PPID; wait")
+    assert not state_of(pid_in("worker"))
 
 
 @pytest.mark.parametrize(
@@ -115,3 +187,66 @@ def test_a_command_ends_with_all_that_it_started_once_the_lock_is_lost(
 def test_a_wrong_command_line_is_refused_before_a_node_is_asked(arguments, message, capsys):
     assert run(["lock", *arguments]) == 2
     assert message in capsys.readouterr().err
+
+
+# --- as a process, with a node --------------------------------------------------------------------
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory) -> Iterator[sync.EmbeddedNode]:
+    directory = tmp_path_factory.mktemp("node") / "data"
+    with sync.open_node(data_dir=directory, partitions=4, listen="127.0.0.1:0") as node:
+        yield node
+
+
+@pytest.fixture
+def start(node, request) -> Iterator[Callable[..., subprocess.Popen]]:
+    """``start(script, ttl_s)`` runs a script under the lock that has the test's name."""
+    started = []
+
+    def start(script: str, ttl_s: float, *, prefix=(), **options) -> subprocess.Popen:
+        words = [*prefix, sys.executable, "-m", "dyn_cli", "lock", request.node.name]
+        words += ["--node", node.addresses["client"], "--ttl", str(ttl_s), "--", "sh", "-c", script]
+        started.append(subprocess.Popen(words, **{"stdin": subprocess.DEVNULL, **options}))
+        return started[-1]
+
+    yield start
+    for process in started:
+        process.kill()
+        process.wait()
+
+
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "stopped"])
+def test_the_job_ends_before_the_next_holder_starts_if_dyn_cli_is(number, start, node, request):
+    process = start(STUBBORN, 2, process_group=0)
+    worker = pid_in("worker")
+    os.killpg(process.pid, number)
+    with node.store.lock(request.node.name, wait=PATIENCE_S):
+        assert not state_of(worker)
+    process.send_signal(signal.SIGCONT)
+    assert process.wait(PATIENCE_S) == (5 if number == signal.SIGSTOP else -number)
+
+
+def test_the_job_is_suspended_and_resumed_with_dyn_cli(start):
+    process = start("echo $$ > job; read line; exit 3", 60, process_group=0, stdin=subprocess.PIPE)
+    job = pid_in("job")
+    process.send_signal(signal.SIGTSTP)
+    wait_until(lambda: state_of(job) == state_of(process.pid) == "T")
+    process.send_signal(signal.SIGCONT)
+    process.communicate(b"\n", timeout=PATIENCE_S)
+    assert process.returncode == 3
+
+
+def test_a_job_reads_its_terminal_and_ctrl_c_ends_it_as_a_whole(start, node, request):
+    keyboard, terminal = pty.openpty()
+    script = "exec < /dev/null; read word < /dev/tty; sleep 100 & echo $! > $word; exec sleep 100"
+    prefix = ("env", "--default-signal=INT", "setsid", "--ctty")
+    process = start(script, 60, prefix=prefix, stdin=terminal)
+    os.write(keyboard, b"worker\n")
+    worker = pid_in("worker")
+    os.write(keyboard, b"\x03")
+    assert process.wait(PATIENCE_S) == -signal.SIGINT
+    assert not state_of(worker)
+    assert not node.store.bucket("strong/locks").get(request.node.name)
+    os.close(terminal)
+    os.close(keyboard)

@@ -1,0 +1,330 @@
+"""The guard: the parent process of a job, which ends the job before its lease expires.
+
+A stopped or killed dyn-cli can end nothing, so the guard is a separate process. It moves to its own
+session, where signals for the caller's process group do not reach it. It is a child subreaper
+(prctl(2)), so every process of the job stays its descendant, even after a double fork or setsid.
+
+dyn-cli runs this file as a script, which imports only the standard library in order to start
+quickly. They exchange messages of one word and one number over a socket pair.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import fcntl
+import math
+import os
+import select
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import suppress
+from typing import NamedTuple
+
+# Messages to the guard:
+EXPIRES = "expires"
+"""The lease was renewed, and now expires at this time of `now_s`."""
+FORWARD = "forward"
+"""Send this signal to the job."""
+TYPED = "typed"
+"""The terminal has already sent this signal to the job."""
+LOST = "lost"
+"""The lock is no longer held."""
+# Messages from the guard:
+STARTED = "started"
+LINGERING = "lingering"
+"""The command has ended, but processes that it started are still running."""
+EXITED = "exited"
+"""The job has ended. The number is the command's `subprocess.Popen.returncode`."""
+ABORTED = "aborted"
+"""The guard has ended the job because the lease was lost or about to expire."""
+NOT_STARTED = "not-started"
+"""The command could not be executed. The number is the errno."""
+
+ENDING_SIGNALS = (signal.SIGINT, signal.SIGQUIT, signal.SIGTERM)
+RELAYED_SIGNALS = (*ENDING_SIGNALS, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGTSTP)
+"""The signals that dyn-cli relays. They are blocked in dyn-cli, and stay blocked in the guard."""
+
+TERMINATE_SHARE = 1 / 6
+KILL_SHARE = 1 / 30
+"""The job gets SIGTERM and SIGKILL when these shares of the ttl are left."""
+GRACE_S = 1.0
+"""Maximum time between SIGTERM and SIGKILL if the lock is lost or dyn-cli has died."""
+LEFTOVER_GRACE_S = 5.0
+"""The same for processes that an interrupted command leaves behind, while the lock is held."""
+LINGER_S = 1.0
+"""How long the job may outlast the command before the user is told."""
+TICK_S = 0.25
+"""Maximum sleep. No event reports that a process has detached, or that the machine has resumed."""
+MARKER_FD_MIN = 64
+"""Minimum descriptor number of the marker pipe, well above those that shell scripts use."""
+
+_PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
+
+
+def now_s() -> float:
+    """Return a monotonic time that all processes share, and that includes system suspends."""
+    return time.clock_gettime(time.CLOCK_BOOTTIME)
+
+
+def set_subreaper(is_on: bool) -> None:
+    """Choose whether orphaned descendants become children of this process."""
+    _prctl(_PR_SET_CHILD_SUBREAPER, is_on)
+
+
+def _prctl(option: int, value: int) -> None:
+    arguments = map(ctypes.c_ulong, (value, 0, 0, 0))
+    if ctypes.CDLL(None, use_errno=True).prctl(option, *arguments):
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()), "prctl")
+
+
+class Process(NamedTuple):
+    """A process with its process group and its session."""
+
+    pid: int
+    group: int
+    session: int
+
+
+def descendants(without: Collection[int] = ()) -> list[Process]:
+    """Return this process's descendants, parents first, except the subtrees of ``without``."""
+    children: dict[int, list[Process]] = {}
+    for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
+        with suppress(OSError, ValueError), open(f"/proc/{pid}/stat", "rb") as file:
+            # The numbers follow the name, which may contain anything, and the state.
+            parent, group, session = map(int, file.read().rpartition(b")")[2].split()[1:4])
+            if pid not in without:
+                children.setdefault(parent, []).append(Process(pid, group, session))
+    found = children.pop(os.getpid(), [])
+    for process in found:
+        found += children.pop(process.pid, [])
+    return found
+
+
+def send_signal(processes: Iterable[Process], number: int) -> None:
+    """Signal each process that still exists and that this user may signal."""
+    for process in processes:
+        with suppress(ProcessLookupError, PermissionError):
+            os.kill(process.pid, number)
+
+
+class Channel:
+    """One end of the socket pair between dyn-cli and the guard. It never blocks."""
+
+    def __init__(self, connected: socket.socket) -> None:
+        connected.setblocking(False)
+        self._socket = connected
+        self.is_closed = False
+        """Whether the other process has ended."""
+
+    def fileno(self) -> int:
+        """Return the socket's file descriptor."""
+        return self._socket.fileno()
+
+    def send(self, word: str, number: float = 0) -> None:
+        """Send a message, or drop it if the other process no longer reads."""
+        with suppress(ConnectionError, BlockingIOError):
+            self._socket.send(f"{word} {number:f}".encode())
+
+    def receive(self) -> Iterator[tuple[str, float]]:
+        """Yield the messages that have arrived."""
+        while not self.is_closed:
+            try:
+                word, _, number = self._socket.recv(256).decode().partition(" ")
+            except BlockingIOError:
+                return
+            except ConnectionResetError:  # Reported once, before the remaining messages.
+                continue
+            if word:
+                yield word, float(number)
+            else:
+                self.is_closed = True
+
+
+class JobGuard:
+    """Starts one job and watches it until it has ended."""
+
+    def __init__(self, channel: Channel, *, ttl_s: float, expires_s: float) -> None:
+        self._channel = channel
+        self._ttl_s = ttl_s
+        self._expires_s = expires_s
+        self._command: subprocess.Popen[bytes]
+        self._group = self._session = 0
+        """The process group and the session in which the command was started."""
+        self._marker = select.poll()
+        """Reports when all processes have closed a pipe that the command has inherited."""
+        self._kill_at_s = math.inf
+        self._lingering_at_s = math.inf
+        self._is_interrupted = False
+        self._is_aborted = False
+        self._has_killed = False
+
+    def run(self, arguments: Sequence[str]) -> None:
+        """Run the job, and report how it has ended."""
+        if now_s() >= self._abort_at_s():
+            self._channel.send(ABORTED)
+            return
+        set_subreaper(True)
+        woken, wake = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+        signal.set_wakeup_fd(wake, warn_on_full_buffer=False)
+        signal.signal(signal.SIGCHLD, lambda *_: None)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGCHLD])
+        try:
+            self._start(arguments)
+        except OSError as error:
+            self._channel.send(NOT_STARTED, error.errno or 0)
+            return
+        self._channel.send(STARTED)
+        while self._reap() and not self._has_only_daemons():
+            self._read_messages()
+            self._enforce_deadlines()
+            self._sleep(woken)
+        self._channel.send(ABORTED if self._is_aborted else EXITED, self._command.returncode)
+
+    def _start(self, arguments: Sequence[str]) -> None:
+        # Only the terminal's foreground group may use the terminal, so there the command stays in
+        # the caller's group. Otherwise it gets its own, so that no signal reaches it twice.
+        has_terminal = _has_terminal()
+        if not has_terminal:
+            os.setsid()
+        self._session = os.getsid(0)
+        reading, writing = os.pipe()
+        self._marker.register(reading, select.POLLIN)
+        marker = fcntl.fcntl(writing, fcntl.F_DUPFD, MARKER_FD_MIN)
+        try:
+            self._command = _execute(arguments, has_own_group=not has_terminal)
+        finally:
+            os.close(writing)
+            os.close(marker)
+        self._group = os.getpgrp() if has_terminal else self._command.pid
+        if has_terminal:  # Only now, because the command had to inherit the terminal.
+            os.setsid()
+
+    def _reap(self) -> bool:
+        """Collect the children that have ended. Returns whether any are left."""
+        try:
+            while (ended := os.waitpid(-1, os.WNOHANG))[0]:
+                if ended[0] == self._command.pid and self._command.returncode is None:
+                    self._command.returncode = os.waitstatus_to_exitcode(ended[1])
+                    self._is_interrupted |= self._command.returncode < 0
+                    self._lingering_at_s = now_s() + LINGER_S
+        except ChildProcessError:
+            return False
+        return True
+
+    def _has_only_daemons(self) -> bool:
+        """Whether the command has ended by itself, and left only fully detached processes.
+
+        As with flock(1), a process that has closed its inherited files does not keep the lock. It
+        must also have left the session, because many libraries close the files of any child.
+        """
+        if self._command.returncode is None or self._is_interrupted or self._is_aborted:
+            return False
+        is_marker_closed = any(event & select.POLLHUP for _, event in self._marker.poll(0))
+        return is_marker_closed and all(each.session != self._session for each in descendants())
+
+    def _read_messages(self) -> None:
+        for word, number in self._channel.receive():
+            if word == EXPIRES:
+                self._expires_s = number
+            elif word == LOST:
+                self._abort(GRACE_S)
+            else:
+                self._is_interrupted |= number in ENDING_SIGNALS
+                if word == FORWARD:
+                    self._forward(int(number))
+        if self._channel.is_closed:
+            self._abort(GRACE_S)
+
+    def _forward(self, number: int) -> None:
+        """Signal the command and its process group, as timeout(1) does."""
+        processes = descendants()
+        if self._command.returncode is None and number not in (signal.SIGSTOP, signal.SIGCONT):
+            pid = self._command.pid
+            processes = [each for each in processes if each.pid == pid or each.group == self._group]
+        send_signal(processes, number)
+        if number in (*ENDING_SIGNALS, signal.SIGHUP):
+            send_signal(processes, signal.SIGCONT)  # A stopped process cannot handle the signal.
+
+    def _enforce_deadlines(self) -> None:
+        if now_s() >= self._abort_at_s():
+            self._abort(math.inf)
+        if self._is_interrupted and self._command.returncode is not None:
+            self._terminate(now_s() + LEFTOVER_GRACE_S)
+        if now_s() >= self._kill_at_s:  # In every round, because a process may just have forked.
+            send_signal(descendants(), signal.SIGKILL)
+            self._has_killed = True
+        elif now_s() >= self._lingering_at_s:
+            self._lingering_at_s = math.inf
+            self._channel.send(LINGERING)
+
+    def _abort_at_s(self) -> float:
+        return math.inf if self._is_aborted else self._expires_s - self._ttl_s * TERMINATE_SHARE
+
+    def _abort(self, grace_s: float) -> None:
+        self._is_aborted = True
+        self._terminate(min(now_s() + grace_s, self._expires_s - self._ttl_s * KILL_SHARE))
+
+    def _terminate(self, kill_at_s: float) -> None:
+        """Send SIGTERM to the whole job, once, and schedule SIGKILL."""
+        if self._kill_at_s == math.inf and now_s() < kill_at_s:
+            processes = descendants()
+            send_signal(processes, signal.SIGTERM)
+            send_signal(processes, signal.SIGCONT)
+        self._kill_at_s = min(self._kill_at_s, kill_at_s)
+
+    def _sleep(self, woken: int) -> None:
+        """Wait for a message, the end of a child, or the next deadline."""
+        events = select.poll()
+        events.register(woken, select.POLLIN)
+        if not self._channel.is_closed:
+            events.register(self._channel, select.POLLIN)
+        due_s = min(self._abort_at_s(), math.inf if self._has_killed else self._kill_at_s)
+        events.poll(1000 * max(0.0, min(TICK_S, due_s - now_s())))
+        with suppress(BlockingIOError):
+            os.read(woken, 4096)
+
+
+def _has_terminal() -> bool:
+    try:
+        os.close(os.open("/dev/tty", os.O_RDONLY | os.O_NONBLOCK))
+    except OSError:
+        return False
+    return True
+
+
+def _execute(arguments: Sequence[str], *, has_own_group: bool) -> subprocess.Popen[bytes]:
+    """Start a program as execvp(3) does, with all inherited files."""
+
+    def prepare() -> None:
+        _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)  # In case dyn-cli and the guard both die.
+        if has_own_group:
+            os.setpgid(0, 0)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, RELAYED_SIGNALS)
+
+    def start(*words: str) -> subprocess.Popen[bytes]:
+        return subprocess.Popen(words, close_fds=False, preexec_fn=prepare)  # The only thread.
+
+    try:
+        return start(*arguments)
+    except OSError as error:
+        if error.errno != errno.ENOEXEC:
+            raise
+    # A script without a "#!" line.
+    return start("/bin/sh", shutil.which(arguments[0]) or arguments[0], *arguments[1:])
+
+
+def main(descriptor: str, ttl_s: str, expires_s: str, *arguments: str) -> None:
+    """Guard the command ``arguments``. ``descriptor`` is the socket to dyn-cli."""
+    with socket.socket(fileno=int(descriptor)) as connected:
+        connected.set_inheritable(False)
+        JobGuard(Channel(connected), ttl_s=float(ttl_s), expires_s=float(expires_s)).run(arguments)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

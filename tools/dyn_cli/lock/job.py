@@ -1,0 +1,144 @@
+"""dyn-cli's side of a running job: starts the guard, and relays signals and renewals to it."""
+
+from __future__ import annotations
+
+import errno
+import math
+import os
+import signal
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from dyn_cli.failures import Refused
+from dyn_cli.lock import guard
+from dyn_cli.lock.signals import Received, next_signal, suspend
+from dyn_cli.output import note
+
+if TYPE_CHECKING:
+    from dynamo_py.sync.calls import Lease
+
+NOT_FOUND, NOT_EXECUTABLE = 127, 126
+KILLED = 128
+"""Exit statuses as in a shell. The number of the signal is added to `KILLED`."""
+TICK_S = 0.05
+"""How often the lease is checked for renewals."""
+RENEWAL_S_MIN = 0.01
+"""Minimum change of the expiry time that counts as a renewal, and not as measuring noise."""
+
+
+class LockedJob:
+    """A command with all its descendants, which runs while a lease is renewed in the background."""
+
+    def __init__(
+        self, arguments: Sequence[str], lease: Lease, *, ttl_s: float, signals: Collection[int]
+    ) -> None:
+        """``signals`` comes from `signals.held_signals`."""
+        self._arguments = arguments
+        self._lease = lease
+        self._ttl_s = ttl_s
+        self._signals = signals
+        self._channel: guard.Channel
+        self._reports: dict[str, int] = {}
+        """The messages that the guard has sent."""
+        self._expires_s = 0.0
+        """The expiry time that the guard knows, by `time.monotonic`."""
+        self._kill_guard_at_s = math.inf
+        self._has_seen_ctrl_c = False
+
+    @property
+    def was_ended_by_ctrl_c(self) -> bool:
+        """Whether the command has died of a SIGINT from the terminal."""
+        return self._has_seen_ctrl_c and self._reports.get(guard.EXITED) == -signal.SIGINT
+
+    def run(self) -> int:
+        """Run the job to its end, and return its exit status. Raises `Refused` if it is aborted."""
+        # A shell may have started children before it became dyn-cli, as for >(tee log).
+        unrelated = {each.pid for each in guard.descendants()}
+        ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        self._channel = guard.Channel(ours)
+        guard.set_subreaper(True)  # If the guard is killed, this process inherits the job.
+        try:
+            with theirs:
+                process = self._start_guard(theirs)
+            self._watch(process)
+        finally:
+            ours.close()
+            if self._reports.keys().isdisjoint((guard.EXITED, guard.ABORTED, guard.NOT_STARTED)):
+                _kill_descendants(unrelated)
+            guard.set_subreaper(False)
+        return self._status()
+
+    def _start_guard(self, connected: socket.socket) -> subprocess.Popen[bytes]:
+        connected.set_inheritable(True)
+        self._expires_s = time.monotonic() + self._lease.left
+        settings = (connected.fileno(), self._ttl_s, guard.now_s() + self._lease.left)
+        return subprocess.Popen(
+            [sys.executable, "-IS", guard.__file__, *map(str, settings), *self._arguments],
+            env={**os.environ, "DYN_LOCK_TOKEN": str(self._lease.token)},
+            close_fds=False,
+        )
+
+    def _watch(self, process: subprocess.Popen[bytes]) -> None:
+        while process.poll() is None:
+            received = next_signal(self._signals, TICK_S)
+            self._read_reports()
+            if received is not None and received.number in guard.RELAYED_SIGNALS:
+                self._relay(received)
+            self._report_lease()
+            if time.monotonic() >= self._kill_guard_at_s:  # It should have ended long ago.
+                process.kill()
+        self._read_reports()
+
+    def _read_reports(self) -> None:
+        for word, number in self._channel.receive():
+            self._reports[word] = int(number)
+            if word == guard.LINGERING:
+                note("the command has ended; waiting for the processes that it has left running")
+
+    def _report_lease(self) -> None:
+        # The clocks are read first, so that a pause in between makes the lease look shorter.
+        monotonic_s, shared_s, left_s = time.monotonic(), guard.now_s(), self._lease.left
+        if not left_s and self._kill_guard_at_s == math.inf:
+            self._channel.send(guard.LOST)
+            self._kill_guard_at_s = monotonic_s + 2 * guard.GRACE_S
+        elif left_s and monotonic_s + left_s > self._expires_s + RENEWAL_S_MIN:
+            # Only after a renewal, because `left` does not count the time of a system suspend.
+            self._expires_s = monotonic_s + left_s
+            self._channel.send(guard.EXPIRES, shared_s + left_s)
+
+    def _relay(self, received: Received) -> None:
+        number, is_typed = received
+        self._has_seen_ctrl_c |= is_typed and number == signal.SIGINT
+        is_delivered = is_typed and guard.STARTED in self._reports
+        if number != signal.SIGTSTP:
+            self._channel.send(guard.TYPED if is_delivered else guard.FORWARD, number)
+        elif is_delivered:
+            suspend()
+        else:
+            # SIGSTOP, because no process of the job may run on while nothing renews the lease.
+            self._channel.send(guard.FORWARD, signal.SIGSTOP)
+            suspend()
+            self._channel.send(guard.FORWARD, signal.SIGCONT)
+
+    def _status(self) -> int:
+        if (code := self._reports.get(guard.EXITED)) is not None:
+            return KILLED - code if code < 0 else code
+        if (code := self._reports.get(guard.NOT_STARTED)) is not None:
+            note(f"{self._arguments[0]}: {os.strerror(code)}")
+            return NOT_FOUND if code == errno.ENOENT else NOT_EXECUTABLE
+        if guard.ABORTED in self._reports or not self._lease.left:
+            raise Refused("the lock was lost, so the command was ended: give it a longer --ttl")
+        raise Refused("the process that guards the command has died, so the command was killed")
+
+
+def _kill_descendants(unrelated: Collection[int]) -> None:
+    """Kill what is left of the job, and wait until it has ended."""
+    while processes := guard.descendants(without=unrelated):
+        guard.send_signal(processes, signal.SIGKILL)
+        with suppress(ChildProcessError):
+            os.waitpid(processes[0].pid, 0)
