@@ -20,8 +20,9 @@ FAR = "far"
 ZONES = "zones"
 """The nodes are in two zones."""
 
-DISTANCES_S = (0.01, 0.04, 0.04, 0.08, 0.15)
-"""One-way latencies."""
+DISTANCES_S = (0.01, 0.04, 0.04, 0.06, 0.075)
+"""One-way latencies, for round trips of up to 150 ms. Gossip expects a round trip below its
+``ack_timeout_s`` of 200 ms, and keeps suspecting a node that is farther away."""
 FAR_SHARE = 0.2
 FAR_SHARE_IF_NEEDED = 0.9
 ZONES_SHARE = 0.2

@@ -93,7 +93,7 @@ def described_end(write: RecordedWrite) -> str:
     """The end of a write, as violations describe it."""
     if write.outcome is Outcome.ACKNOWLEDGED:
         return f"acknowledged at {write.ended_s:.3f} s"
-    return "its outcome unknown"
+    return "not applied" if write.outcome is Outcome.NOT_APPLIED else "its outcome unknown"
 
 
 def why_impossible(history: KeyHistory, name: str, *, by_s: float) -> str | None:
