@@ -19,7 +19,7 @@ from dyn_cli.security.files import SecurityFiles
 from dynamo_py.client.bucket import Store
 from dynamo_py.cluster.access import first_admin
 from dynamo_py.config import SecurityConfig
-from dynamo_py.errors import DynamoError, InvalidRequest
+from dynamo_py.errors import DynamoError, InvalidRequest, Locked, PermissionDenied
 from dynamo_py.net import node_security
 from dynamo_py.net.authority import DAYS, Authority
 from dynamo_py.net.node_keys import REVOKED
@@ -111,6 +111,20 @@ async def test_a_change_is_in_force_on_all_nodes_and_on_those_that_join_later(se
     async with secure.admin_at("n2") as store:
         await store.admin.revoke("ann", "write", bucket="carts")
     await cluster.wait_for(lambda: not any(secure.may_write()))
+
+
+async def test_the_right_to_write_to_a_prefix_is_enough_to_queue_for_its_locks(secure):
+    await secure.cluster.start_many(1)
+    address, tls = secure.cluster.runs["n1"].addresses["client"], str(secure.files / "ca.crt")
+    async with secure.admin_at("n1") as store:
+        await store.admin.add_user("ann", password="password")
+        await store.admin.grant("ann", "write", bucket="strong/locks", prefix="ann/")
+    async with dynamo_py.connect(address, tls=tls, credential="ann:password") as store:
+        async with store.lock("ann/job", renew=True):
+            with pytest.raises(Locked):
+                await store.lock("ann/job", wait=0.05).__aenter__()
+        with pytest.raises(PermissionDenied):
+            await store.lock("bob/job").__aenter__()
 
 
 async def test_a_node_that_was_away_does_not_bring_a_withdrawn_right_back(secure):
