@@ -22,8 +22,9 @@ from dynamo_py.caches.numbers import COUNTER, HeldValue, is_number
 from dynamo_py.causality import Sibling as RecordSibling
 from dynamo_py.causality import decode_context
 from dynamo_py.causality.data_types import END, TYPE_FIELD, TypeState, data_type_of, encode_state
+from dynamo_py.client.backoff import pause_s_max
 from dynamo_py.client.properties import ttl_ms
-from dynamo_py.client.requests import TIMEOUT_S, expected
+from dynamo_py.client.requests import TIMEOUT_S, Countdown, expected
 from dynamo_py.client.results import Fetched, Sibling, Stored, stored
 from dynamo_py.errors import DynamoError, InvalidRequest, SomeFailed, WrongState
 from dynamo_py.resolve import last_write_wins
@@ -39,6 +40,8 @@ CLEARED_AT_ONCE = 1_000
 UNCHANGED_MAX = 3
 """How often a write may be refused although nobody has changed the key: a read may miss what only
 the node that refuses it has. Then there is another reason."""
+RETRYING_S_MAX = 60.0
+"""Maximum time for which a write is retried while other clients keep changing its key."""
 
 T = TypeVar("T")
 M = TypeVar("M", bound=Message)
@@ -249,11 +252,20 @@ class CacheEntries:
 
     def _replace(self, key: str, write: Callable[[HeldValue], T]) -> T:
         """Call ``write`` with what ``key`` holds, again if others have changed that meanwhile."""
-        held, unchanged = self._held(key), 0
+        requests = self._bucket._calls._requests
+        left, started_s = Countdown(requests, RETRYING_S_MAX), requests.monotonic()
+        held, conflicts, unchanged = self._held(key), 0, 0
         while True:
             try:
                 return write(held)
             except WrongState:
+                conflicts += 1
+                if not left():
+                    raise
+                if conflicts > 1:
+                    pause_s = pause_s_max(conflicts, requests.monotonic() - started_s, left())
+                    self._bucket._runner.run(requests.pause(pause_s))
+                started_s = requests.monotonic()
                 before, held = held, self._held(key)
                 unchanged += held.record == before.record
                 if unchanged > UNCHANGED_MAX:
