@@ -11,14 +11,14 @@ import msgspec
 
 from dynamo_py.causality import Record, Sibling, SiblingWithFields, decode_record, encode_context
 from dynamo_py.causality.data_types import data_type_of, merged_state
-from dynamo_py.causality.hlc import milliseconds
+from dynamo_py.causality.hlc import milliseconds, timestamp_at
 from dynamo_py.client.results import dot_text
 from dynamo_py.client.values import value_of
 from dynamo_py.cluster.buckets import is_last_write_wins
 from dynamo_py.errors import UNREADABLE
 from dynamo_py.http.exchange import TEXT, HttpRequest, HttpResponse
 from dynamo_py.http.responses import GZIP_TAG, clean, http_date, weights_in
-from dynamo_py.http.riak import fields
+from dynamo_py.http.riak import dates, fields
 from dynamo_py.http.riak.conditions import has_conditions, refusal
 from dynamo_py.wire.client.buckets import BucketProperties
 from dynamo_py.wire.client.values import Fetched
@@ -77,6 +77,12 @@ class RiakObject:
         self.is_deleted = bool(record.siblings) and not siblings
         """Whether there was a value, and its delete, or its expiry, is still known."""
         self.context = encode_context(record.context()) if record.siblings else b""
+        self.validator_s = 0
+        """In a strong bucket, the date that conditions are compared with; otherwise 0."""
+        if record.vector.number and len(siblings) == 1:
+            self.validator_s = dates.validator_s(record)
+            dated = timestamp_at(self.validator_s * 1000)
+            siblings = (msgspec.structs.replace(siblings[0], timestamp=dated),)
         if len(siblings) > 1:
             plain = [sibling for sibling in siblings if not _data_type_of(sibling)]
             self.values = [_value_of(each, now_ms, properties) for each in plain]
@@ -103,7 +109,8 @@ class RiakObject:
         if not has_conditions(request.headers):
             return None
         headers, about = request.headers, value or self
-        return refusal(headers, tag=about.tag, modified_s=about.modified_s, is_read=is_read)
+        modified_s = self.validator_s or about.modified_s
+        return refusal(headers, tag=about.tag, modified_s=modified_s, is_read=is_read)
 
     def response(self, request: HttpRequest, up: str) -> HttpResponse:
         """The response to a get, or to a write that is answered with what there is then.

@@ -6,6 +6,9 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 
+import trio
+
+from dynamo_py.client.backoff import pause_s_max
 from dynamo_py.client.values import codec_named
 from dynamo_py.errors import (
     ConditionFailed,
@@ -37,7 +40,8 @@ from dynamo_py.http.parameters import (
     timeout_s_of,
 )
 from dynamo_py.http.resource import Resource, route
-from dynamo_py.http.riak.conditions import CONDITIONS, has_conditions
+from dynamo_py.http.riak.conditions import CONDITIONS, has_write_conditions, unmodified_since_s
+from dynamo_py.http.riak.dates import delay_s
 from dynamo_py.http.riak.found import RiakObject, found_in
 from dynamo_py.http.riak.names import key_of, path_of, place_of, view_of
 from dynamo_py.http.riak.written import fields_of
@@ -164,7 +168,7 @@ class Objects(Resource):
         if_absent = request.headers.get("if-none-match", "").strip() == "*"
         put = partial(self.put, request, key, request.body, if_absent=if_absent, fields=fields)
         try:
-            if has_conditions(request.headers) or UNCHANGED in request.headers:
+            if _is_conditional(request):
                 await self._write_if(request, key, put, is_delete=False)
             else:
                 await put(context or b"")
@@ -194,7 +198,7 @@ class Objects(Resource):
         """Delete what `X-Riak-Vclock` covers; without it, what there is."""
         prefix = place_of(self.node, request).prefix
         key = prefixed_key(prefix, key_of(request.parameters["key"]))
-        context, is_conditional = context_of(request), has_conditions(request.headers)
+        context, is_conditional = context_of(request), _is_conditional(request)
         takes_any = is_strong(key) and context is None and not is_conditional
         delete = partial(self.put, request, key, None, replaces_all=takes_any)
         if context is None or is_conditional:
@@ -216,11 +220,20 @@ class Objects(Resource):
         A strong bucket refuses that if somebody has written in between. The conditions may hold for
         that write too, as ``If-Match: *`` does: so they are checked again.
         """
-        given, monotonic = context_of(request), self.node.environment.clock.monotonic
+        given, environment = context_of(request), self.node.environment
+        monotonic, conflicts = environment.clock.monotonic, 0
+        since_s = unmodified_since_s(request.headers) if is_strong(key) else None
         end_s = monotonic() + timeout_s_of(request.query)
-        while monotonic() < end_s:
-            found = await self._read(request, key)
+        while (started_s := monotonic()) < end_s:
+            reply = await self.get(request, key)
+            found = self._found(key, reply)
             self._check_conditions(request, found)
+            if since_s is not None:
+                if not found.values:  # The date of a delete is forgotten with its tombstone.
+                    raise HttpError(412, "nothing is changed: the key has no value")
+                if wait_s := delay_s(since_s, found.validator_s, reply.now_ms):
+                    await trio.sleep(min(wait_s, max(0.0, end_s - monotonic())))
+                    continue
             if given is not None:
                 await write(given)
                 return
@@ -229,6 +242,10 @@ class Objects(Resource):
             with suppress(ConditionFailed):
                 await write(found.context if is_delete or is_strong(key) else b"")
                 return
+            now_s, conflicts = monotonic(), conflicts + 1
+            if conflicts > 1:
+                pause_s = pause_s_max(conflicts, now_s - started_s, max(0.0, end_s - now_s))
+                await trio.sleep(environment.random.uniform(0, pause_s))
         raise DeadlineExceeded("others keep writing this key: try again", outcome="not_applied")
 
     async def _check_readable(self, value: bytes, bucket: str, codec: str) -> None:
@@ -252,6 +269,10 @@ class Objects(Resource):
         if (status := found.refusal(request, is_read=False)) is not None:
             names = ", ".join(name for name in CONDITIONS if name in request.headers)
             raise HttpError(status, f"nothing is changed: {names} does not hold for the object")
+
+
+def _is_conditional(request: HttpRequest) -> bool:
+    return has_write_conditions(request.headers) or UNCHANGED in request.headers
 
 
 def _without_conditions(request: HttpRequest) -> HttpRequest:

@@ -190,6 +190,35 @@ def test_conditions_are_held_against_the_stored_object(ask):
     assert ask("GET", path)[1] == b"w"
 
 
+@pytest.mark.parametrize("first", ["PUT", "DELETE"])
+def test_only_one_writer_passes_with_the_same_date_in_a_strong_bucket(ask, first):
+    path = f"/types/strong/buckets/dates/keys/{first}"
+    ask("PUT", path, b"free", **TEXT)
+    date = ask("GET", path)[0].headers["Last-Modified"]
+    assert ask("GET", path, If_Modified_Since=date)[0].status == 304
+    body = b"ann" if first == "PUT" else None
+    assert ask(first, path, body, If_Unmodified_Since=date, **TEXT)[0].status == 204
+    assert ask("PUT", path, b"bob", If_Unmodified_Since=date, **TEXT)[0].status == 412
+    assert ask("DELETE", path, If_Unmodified_Since=date)[0].status == 412
+    assert ask("GET", path, If_Modified_Since=date)[0].status == (200 if body else 404)
+
+
+def test_an_ignored_condition_does_not_permit_an_overwrite_in_a_strong_bucket(ask):
+    path = "/types/strong/buckets/dates/keys/ignored"
+    ask("PUT", path, b"ann", **TEXT)
+    date = ask("GET", path)[0].headers["Last-Modified"]
+    for ignored in ({"If_Unmodified_Since": "soon"}, {"If_Modified_Since": date}):
+        assert ask("PUT", path, b"bob", **ignored, **TEXT)[0].status == 412
+
+
+def test_a_delete_checks_riaks_own_condition(ask):
+    path = "/types/strong/buckets/dates/keys/vclock"
+    ask("PUT", path, b"free", **TEXT)
+    seen = {"X_Riak_If_Not_Modified": ask("GET", path)[0].headers["X-Riak-Vclock"]}
+    assert ask("PUT", path, b"ann", **seen, **TEXT)[0].status == 204
+    assert ask("DELETE", path, **seen)[0].status == 409
+
+
 def test_conditions_are_exact_in_a_strong_bucket(node, ask):
     """Of clients that write at the same moment one succeeds."""
     path = "/types/strong/buckets/seats/keys/12A"
