@@ -37,6 +37,7 @@ from dynamo_py.http.failures import response_to
 from dynamo_py.http.routes import HttpRoute
 from dynamo_py.net.link import OnReply
 from dynamo_py.observability import tracing
+from dynamo_py.server.refusals import is_conflict
 from dynamo_py.wire.client.values import Copy, Get, GetCopy, Put, Scan
 from dynamo_py.wire.codec import NUMBERS, decode_body, encode_body
 from dynamo_py.wire.frames import Frame
@@ -147,8 +148,16 @@ class _Requests(_Observing):
             try:
                 return cast(Message, await self._observed.ask(message, timeout_s=timeout_s))
             except DynamoError as error:
-                span.set_attribute("error.type", type(error).__name__)
+                _mark_error(span, message, error)
                 raise
+
+
+def _mark_error(span: Span, message: Message, error: DynamoError) -> None:
+    if is_conflict(message, error):
+        # An OK status is final, so the exception that leaves the span does not make it an error.
+        span.set_status(Status(StatusCode.OK))
+    else:
+        span.set_attribute("error.type", type(error).__name__)
 
 
 def _about(message: Message) -> tuple[str, str]:
@@ -262,8 +271,12 @@ class _Coordinator(_Observing):
             context,
             kind=SpanKind.SERVER,
             attributes={"db.system.name": SYSTEM, "db.operation.name": operation},
-        ):
-            return cast(Message, await self._observed.carry_out(message, **options))
+        ) as span:
+            try:
+                return cast(Message, await self._observed.carry_out(message, **options))
+            except DynamoError as error:
+                _mark_error(span, message, error)
+                raise
 
 
 def _identity(message: Message) -> bytes | int:

@@ -122,6 +122,17 @@ async def test_an_error_over_http_is_named_by_its_status(recorded):
     assert [span.attributes.get("error.type") for span in spans] == ["503", "500", None]
 
 
+async def test_a_failed_condition_is_no_error_in_a_trace(tmp_path, recorded):
+    async with dynamo_py.open_node(data_dir=tmp_path, partitions=4) as node:
+        seats = node.store.bucket("strong/seats")
+        await seats.put("12A", b"ann")
+        with pytest.raises(dynamo_py.ConditionFailed):
+            await seats.put("12A", b"bob")
+    spans = recorded.get_finished_spans()
+    assert sum(span.name == "put strong/seats" for span in spans) == 2
+    assert all(span.status.is_ok and "error.type" not in span.attributes for span in spans)
+
+
 async def test_what_is_not_sampled_is_recorded_nowhere(nodes, recorded):
     recorded.clear()
     instrument(TracerProvider(sampler=ParentBased(ALWAYS_OFF)))

@@ -123,14 +123,14 @@ class ActivityMeter:
         return self._groups.metrics()
 
     def note_error(self, error: DynamoError, times: int = 1) -> None:
-        """Count an error that a client gets, or several do."""
+        """Count ``times`` requests that failed with ``error``."""
         kind = type(error).__name__
         count = self._errors.get(kind, (0, "", 0.0))[0]
         self._errors[kind] = (count + times, error.message[:TEXT_MAX], self._monotonic())
 
     @property
     def errors(self) -> int:
-        """How many errors clients got since the start."""
+        """The number of failed requests since the start."""
         return sum(count for count, _, _ in self._errors.values())
 
     def note(self, message: Get | Put, outcome: Message | DynamoError, latency_s: float) -> None:

@@ -45,6 +45,7 @@ from dynamo_py.server.access_control import REMOTE, AccessControl
 from dynamo_py.server.activity import ActivityMeter
 from dynamo_py.server.dispatch import TRACED, without_trace
 from dynamo_py.server.lock_requests import LockRequests
+from dynamo_py.server.refusals import is_conflict
 from dynamo_py.server.replica_requests import not_serving_yet
 from dynamo_py.server.upload_quota import UploadQuota
 from dynamo_py.server.workers import Workers
@@ -210,7 +211,7 @@ class ClientRequests:
         """Requests that have arrived in this iteration of the event loop."""
         self._copies_read = 0
         """The iteration of the event loop in which the last `GetCopy` has arrived."""
-        self.shed = 0
+        self.shed = self._conflicts = self._redirects = 0
         self.latencies = {Get: Histogram(), Put: Histogram()}
         """Of the gets and puts answered since the start."""
 
@@ -282,6 +283,7 @@ class ClientRequests:
                 remote = link.connection.remote
                 on_reply = self.access_control.admit(user, remote, message, on_reply, link.login)
             except DynamoError as error:
+                self._activity.note_error(error)
                 self._refuse(link, frame, error)
                 return
         if isinstance(message, GetCopy):
@@ -292,7 +294,7 @@ class ClientRequests:
     def handle_forwarded(self, link: Link, frame: Frame, message: Message) -> None:
         """Take a client's request that another node has sent on."""
         if not self._is_refused(link, frame):
-            on_reply = partial(self._reply, link, frame, message)
+            on_reply = partial(self._reply, link, frame, message, is_forwarded=True)
             self._take(link, frame, message, on_reply, is_forwarded=True)
 
     def _take(
@@ -341,7 +343,7 @@ class ClientRequests:
         try:
             return await reply.wait()
         except DynamoError as error:
-            self._activity.note_error(error)
+            self._count_error(message, error)
             raise
 
     def take_request(
@@ -352,6 +354,7 @@ class ClientRequests:
         ``user`` is None for a client that has shown no credential. ``on_reply`` is called once,
         with the answer or an error; perhaps before this returns.
         """
+        on_reply = partial(self._reply_without_link, message, on_reply)
         refusal = self._refusal(NUMBERS[type(message)])
         if refusal is not None:
             self.shed += 1
@@ -361,7 +364,6 @@ class ClientRequests:
             try:
                 on_reply = self.access_control.admit(user, REMOTE.get(), message, on_reply)
             except DynamoError as error:
-                self._activity.note_error(error)
                 on_reply(error)
                 return
         self._start(_Job(on_reply, message, timeout_s, is_local=True, user=user))
@@ -412,13 +414,17 @@ class ClientRequests:
         refusal = self._refusal(frame.number)
         if len(frame.body) > LARGE_VALUE_BYTES and frame.number not in _WITH_VALUES:
             refusal = _TOO_LONG
-        if refusal is not None:
+        if refusal is None:
+            return False
+        if refusal.message in (self._stopping, self._drained):
+            self._redirects += 1  # Planned, and the client turns to another node by itself.
+        else:
             self.shed += 1
-            self._refuse(link, frame, refusal)
-        return refusal is not None
+            self._activity.note_error(refusal)
+        self._refuse(link, frame, refusal)
+        return True
 
     def _refuse(self, link: Link, frame: Frame, error: DynamoError) -> None:
-        self._activity.note_error(error)
         link.reply_batched(frame, to_message(error))  # Many may be refused for the same reason.
         if len(frame.body) >= LARGE_VALUE_BYTES:
             self.upload_quota.free(self.upload_quota.take(link))
@@ -607,11 +613,34 @@ class ClientRequests:
         if not self._count:
             self._idle.set()
 
-    def _reply(
-        self, link: Link, frame: Frame, asked: Message, reply: Message | DynamoError
+    def _reply_without_link(
+        self, asked: Message, on_reply: OnReply, reply: Message | DynamoError
     ) -> None:
         if isinstance(reply, DynamoError):
-            self._activity.note_error(reply)
+            self._count_error(asked, reply)
+        on_reply(reply)
+
+    def _count_error(self, asked: Message, error: DynamoError) -> None:
+        if is_conflict(asked, error):
+            self._conflicts += 1
+        else:
+            self._activity.note_error(error)
+
+    def _reply(
+        self,
+        link: Link,
+        frame: Frame,
+        asked: Message,
+        reply: Message | DynamoError,
+        *,
+        is_forwarded: bool = False,
+    ) -> None:
+        if isinstance(reply, DynamoError):
+            is_starting = isinstance(reply, NodeUnavailable) and not self._is_serving()
+            if is_starting or isinstance(asked, GetCopy):
+                self._redirects += 1  # The client asks another node, or a coordinator.
+            elif not is_forwarded:  # The forwarding node counts the final outcome.
+                self._count_error(asked, reply)
             reply = to_message(reply)
         # A client that routed by an old ring fetches the new one then.
         is_stale = isinstance(asked, _ROUTED) and asked.ring != self._ring_digest()
@@ -624,6 +653,8 @@ class ClientRequests:
             "requests_shed_total": self.shed + self.upload_quota.refused,
             "requests_answered_total": self._answered,
             "requests_failed_total": self._activity.errors,
+            "requests_conflicted_total": self._conflicts,
+            "requests_redirected_total": self._redirects,
             **self._coordinator.metrics(),
         }
 

@@ -12,10 +12,12 @@ import trio.testing
 
 from dynamo_py.config import LARGE_VALUE_BYTES
 from dynamo_py.errors import (
+    ConditionFailed,
     NodeUnavailable,
     Overloaded,
     ProtocolError,
     QuorumNotMet,
+    WrongState,
 )
 from dynamo_py.server.upload_quota import QUOTA_BYTES
 from dynamo_py.wire.client.cluster import GetRing
@@ -303,3 +305,50 @@ async def test_a_node_that_does_not_serve_yet_shows_the_clusters_status(door):
     door.send(GetRing(), 1)
     await door.answered(1)
     assert door.link.replies[1] == (Done(), 0)
+
+
+def counted(door) -> set[str]:
+    metrics = door.requests.metrics()
+    kinds = ("failed", "shed", "conflicted", "redirected")
+    return {kind for kind in kinds if metrics[f"requests_{kind}_total"]}
+
+
+@pytest.mark.parametrize("way", ["link", "http", "embedded", "forwarded"])
+@pytest.mark.parametrize(
+    ("fields", "error", "kind"),
+    [
+        ({"if_unchanged": True}, ConditionFailed("written since"), "conflicted"),
+        ({"if_absent": True}, WrongState("the key exists already"), "conflicted"),
+        ({"data_type": "end"}, WrongState("no value"), "conflicted"),
+        ({"data_type": "counter"}, WrongState("this key holds a set"), "failed"),
+        ({"if_unchanged": True}, QuorumNotMet("too few", required=2), "failed"),
+    ],
+)
+async def test_a_failed_condition_is_not_counted_as_a_failure(door, way, fields, error, kind):
+    put = Put(KEY, b"v", b"", b"w" * 16, 0, Quorum(), DIGEST, **fields)
+    door.coordinator.error = error
+    door.coordinator.gate.set()
+    if way == "embedded":
+        with pytest.raises(type(error)):
+            await door.requests.ask(put, timeout_s=1)
+    elif way == "http":
+        door.requests.take_request(put, timeout_s=1, user=None, on_reply=lambda reply: None)
+    else:
+        door.send(put, 1, is_forwarded=way == "forwarded")
+    await trio.testing.wait_all_tasks_blocked()
+    assert door.coordinator.calls
+    assert counted(door) == (set() if way == "forwarded" else {kind})
+
+
+@pytest.mark.parametrize("reason", ["drained", "stopping", "starting"])
+async def test_a_redirect_is_not_counted_as_a_failure(door, reason):
+    if reason == "drained":
+        await door.requests.close_to_clients("this node is drained")
+    elif reason == "stopping":
+        await door.requests.finish()
+    else:
+        door.is_serving = False
+    door.send(GetCopy(KEY, DIGEST, True), 1)
+    door.send(Get(KEY, Quorum(), DIGEST), 2)
+    await trio.testing.wait_all_tasks_blocked()
+    assert counted(door) == {"redirected"}
