@@ -8,16 +8,16 @@ The clients for threads do so across all threads of the process.
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from random import Random
 from threading import get_ident
 from weakref import WeakValueDictionary
 
-from dynamo_py.net.latencies import Latencies
+from dynamo_py.client.distances import Distances
 from dynamo_py.runtime.process_id import process_id
 
 
-class LockedLatencies(Latencies[str]):
+class LockedDistances(Distances):
     """Latencies that threads measure at the same time."""
 
     def __init__(self) -> None:
@@ -32,12 +32,16 @@ class LockedLatencies(Latencies[str]):
         with self._lock:
             super().end(name, began, now, is_answered=is_answered)
 
+    def trial(self, first: str, others: Iterable[str], now: float) -> str | None:
+        with self._lock:
+            return super().trial(first, others, now)
+
 
 class NodeStats:
     """How long nodes take, what is in flight there, and which have failed, by address."""
 
     def __init__(
-        self, salt: bytes | None = None, latencies: Callable[[], Latencies[str]] = Latencies
+        self, salt: bytes | None = None, latencies: Callable[[], Distances] = Distances
     ) -> None:
         """``salt`` makes the order of nodes; ``latencies`` what measures gets, and puts."""
         self.salt = salt
@@ -82,5 +86,5 @@ def of_all_threads(random: Random) -> NodeStats:
     found = _by_owner.get(owner)
     # Two threads may each make one: both work.
     if found is None:
-        found = _by_owner[owner] = NodeStats(random.randbytes(16), LockedLatencies)
+        found = _by_owner[owner] = NodeStats(random.randbytes(16), LockedDistances)
     return found

@@ -31,6 +31,7 @@ from typing import Any, TypeVar
 from dynamo_py.client.arguments import OPEN, ClientSecurity
 from dynamo_py.client.blocking_links import Call, Pool, current_call
 from dynamo_py.client.blocking_sockets import Connect, LookUp, connect_tcp, look_up
+from dynamo_py.client.distances import Distances
 from dynamo_py.client.in_threads import in_background
 from dynamo_py.client.node_stats import of_all_threads
 from dynamo_py.client.requests import (
@@ -44,12 +45,11 @@ from dynamo_py.client.requests import (
 )
 from dynamo_py.client.waits import Moment, ReplyWait, Wait, run_all, run_until, wait_for
 from dynamo_py.errors import DynamoError, NodeUnavailable
-from dynamo_py.net.latencies import Latencies
 from dynamo_py.observability.tracing import recorder
 from dynamo_py.runtime.environment import ClockAndRandom
 from dynamo_py.runtime.process_id import process_id
 from dynamo_py.wire.client.cluster import Ring
-from dynamo_py.wire.client.values import Get
+from dynamo_py.wire.messages import Message
 
 T = TypeVar("T")
 
@@ -253,7 +253,7 @@ class ThreadedRequests(RemoteRequests):
             raise RuntimeError("cannot start a thread for background work")
         return stopped.set
 
-    def _probe(self, address: str, message: Get, measured: Latencies[str], now: float) -> None:
+    def _probe(self, address: str, message: Message, measured: Distances, now: float) -> None:
         async def ask() -> None:
             answer = self._answer()
             self._request(address, message, PROBE_S, now, measured, answer)

@@ -23,6 +23,7 @@ from dynamo_py.client.attempts import (
     no_node_answered,
 )
 from dynamo_py.client.copies import FirstTwoEqual
+from dynamo_py.client.distances import Distances
 from dynamo_py.client.node_stats import NodeStats
 from dynamo_py.client.routing import Router
 from dynamo_py.config import LARGE_VALUE_BYTES
@@ -38,7 +39,6 @@ from dynamo_py.errors import (
     WrongState,
 )
 from dynamo_py.net.handshake import Handshake
-from dynamo_py.net.latencies import Latencies
 from dynamo_py.net.link import OnReply
 from dynamo_py.wire.client.backups import RestoreMany
 from dynamo_py.wire.client.buckets import BucketEntry, BucketProperties
@@ -495,7 +495,16 @@ class RemoteRequests:
         if partition is None or get.quorum != _DEFAULT or get.only is not None:
             return ()
         copies = self._router.copies(partition, now, may_hedge=self._hedges)
-        return copies if len(copies) >= 2 and self._router.compares_copies(get.key) else ()
+        if len(copies) < 2 or not self._router.compares_copies(get.key):
+            return ()
+        measured = self._router.measured(get)
+        if measured is not None and now >= measured.next_trial_s:
+            # The farther of the two copies sets the latency, and the third may be nearer.
+            farther = max(copies, key=measured.floor_s)
+            address = self._router.trial(partition, farther, measured, now)
+            if address is not None and address not in copies:
+                self._probe(address, GetCopy(get.key, get.ring, False), measured, now)
+        return copies
 
     async def _compare_copies(
         self, get: Get, copies: Sequence[str], timeout_s: float, now: float
@@ -547,7 +556,7 @@ class RemoteRequests:
         message: Message,
         wait_s: float,
         now: float,
-        measured: Latencies[str] | None,
+        measured: Distances | None,
         on_reply: OnReply,
     ) -> None:
         """Ask one node, and measure how long it takes."""
@@ -567,7 +576,7 @@ class RemoteRequests:
         self,
         message: Message,
         partition: int | None,
-        measured: Latencies[str] | None,
+        measured: Distances | None,
         now: float,
     ) -> Sequence[str]:
         """The addresses to ask, in their order."""
@@ -578,17 +587,33 @@ class RemoteRequests:
             if message.needs_arbiter:
                 return self._router.arbiter_first(partition, order)
             if measured is not None and measured.is_suspect(order[0], now):
-                return self._around_slow(message, partition, order, measured, now)
+                order = self._around_slow(message, partition, order, measured, now)
+            if measured is not None and now >= measured.next_trial_s:
+                return self._with_trial(message, partition, order, measured, now)
         elif isinstance(message, _BULK) or (isinstance(message, Scan) and message.deletes):
             return self._router.in_turn(partition, order)
+        elif isinstance(message, Scan):
+            return self._router.for_scan(partition, order)
         return order
+
+    def _with_trial(
+        self, message: Message, partition: int, order: list[str], measured: Distances, now: float
+    ) -> list[str]:
+        """Measure a primary that may be nearer: with an extra get, or with this put itself."""
+        address = self._router.trial(partition, order[0], measured, now)
+        if address is None:
+            return order
+        if isinstance(message, Get):
+            self._probe(address, message, measured, now)
+            return order
+        return [address, *(each for each in order if each != address)]
 
     def _around_slow(
         self,
         message: Message,
         partition: int,
         order: list[str],
-        measured: Latencies[str],
+        measured: Distances,
         now: float,
     ) -> list[str]:
         """``order`` with slow nodes moved back, but for a probe of the slow one now and then.
@@ -603,7 +628,7 @@ class RemoteRequests:
         self._probe(order[0], message, measured, now)
         return around
 
-    def _probe(self, address: str, message: Get, measured: Latencies[str], now: float) -> None:
+    def _probe(self, address: str, message: Message, measured: Distances, now: float) -> None:
         """Send a get that is only measured."""
         self._request(address, message, PROBE_S, now, measured, _ignore)
 

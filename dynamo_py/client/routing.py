@@ -2,8 +2,8 @@
 
 Any primary of a key can coordinate its requests, and many requests at once cost a node little more
 than one, since it carries them out as a batch. So a client sends all it can to the same primary, up
-to `IN_FLIGHT_MAX` requests, and passes over slow and failed nodes. Clients differ in which primary
-comes first, so that the load is spread, but for those that share their `node_stats`. Bulk
+to `IN_FLIGHT_MAX` requests, and passes over far, slow and failed nodes. Clients differ in which
+primary comes first, so that the load is spread, but for those that share their `node_stats`. Bulk
 writes are batches already: with each partition it is another primary's turn.
 """
 
@@ -14,9 +14,10 @@ from functools import lru_cache, partial
 from hashlib import blake2b
 from itertools import chain
 
+from dynamo_py.client.distances import Distances
 from dynamo_py.client.node_stats import NodeStats
 from dynamo_py.errors import ProtocolError
-from dynamo_py.net.latencies import SLOW_S, Latencies
+from dynamo_py.net.latencies import SLOW_S
 from dynamo_py.ring import PreferenceLists, partition_of, position_of
 from dynamo_py.ring import Ring as Placed
 from dynamo_py.wire.client.buckets import (
@@ -203,7 +204,7 @@ class Router:
             self._stats.avoid_until = {a: s for a, s in avoid_until.items() if a != address}
 
     def order(
-        self, partition: int | None, now: float, measured: Latencies[str] | None = None
+        self, partition: int | None, now: float, measured: Distances | None = None
     ) -> list[str]:
         """The addresses to ask for a partition, in their order; None: for any other request.
 
@@ -223,13 +224,32 @@ class Router:
             order = self.routing.order(partition) or self.addresses
         if avoid_until:
             order = sorted(order, key=avoid_until.__contains__)
-        if partition is None or measured is None or measured.in_flight(order[0]) < IN_FLIGHT_MAX:
+        if partition is None or measured is None:
             return order
-        usable = self._usable(partition) or order
+        if order[0] in measured.far:
+            order = self._nearest_first(partition, order, measured)
+        if measured.in_flight(order[0]) < IN_FLIGHT_MAX:
+            return order
+        usable = sorted(self._usable(partition), key=order.index) or order
         chosen = min(
             usable, key=lambda address: max(measured.in_flight(address), IN_FLIGHT_MAX - 1)
         )
         return [chosen, *(address for address in order if address != chosen)]
+
+    def _nearest_first(self, partition: int, order: list[str], measured: Distances) -> list[str]:
+        first = measured.nearest_first(self._usable(partition))
+        return first + [address for address in order if address not in first]
+
+    def for_scan(self, partition: int, order: list[str]) -> list[str]:
+        """``order`` with the nearest primary first, as far as gets and puts have shown it."""
+        for measured in (self._stats.gets, self._stats.puts):
+            if order[0] in measured.far:
+                return self._nearest_first(partition, order, measured)
+        return order
+
+    def trial(self, partition: int, first: str, measured: Distances, now: float) -> str | None:
+        """Return a primary that may be nearer than ``first``, if it is time to measure one."""
+        return measured.trial(first, self._usable(partition), now)
 
     def prefer_coordinators(self, now: float) -> None:
         """Have gets compare no copies for `BUSY_S`, since nodes are busy or have failed."""
@@ -258,6 +278,8 @@ class Router:
         primaries = self.routing.comparable(partition)
         if not primaries or now < self._stats.busy_until_s:
             return []
+        if gets.far:
+            primaries = gets.nearest_first(primaries)
         is_hedged = may_hedge and now < self._stats.hedged_until_s
         if gets.in_flight(primaries[0]) and not (
             # One that has paused still owes an answer to an earlier get.
@@ -277,7 +299,7 @@ class Router:
         is_one_spare = len(free) == 3 or all(address in quick for address in free)
         return free if is_one_spare else []
 
-    def measured(self, message: Message) -> Latencies[str] | None:
+    def measured(self, message: Message) -> Distances | None:
         """The latencies of requests like ``message``, by address; None if they are not measured.
 
         Gets and puts are measured separately, since puts wait for disks.
@@ -289,7 +311,7 @@ class Router:
         return self._stats.puts if isinstance(message, Put) else None
 
     def around_slow(
-        self, partition: int, order: list[str], measured: Latencies[str], now: float
+        self, partition: int, order: list[str], measured: Distances, now: float
     ) -> list[str]:
         """``order`` with slow primaries after the others; the same object if none is slow."""
         usable = sorted(self._usable(partition), key=order.index)

@@ -22,7 +22,7 @@ Pure: moments are passed in, in seconds.
 from __future__ import annotations
 
 import math
-from collections.abc import Hashable, Iterable, Sequence
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from typing import Generic, TypeVar
 
 SLOW_FACTOR = 3.0
@@ -148,7 +148,11 @@ class Latencies(Generic[Name]):
 
     def slow(self, names: Sequence[Name], now: float) -> list[Name]:
         """Those of ``names`` that are slow, compared with the best of them. O(names)."""
-        expected = {name: self.expected_s(name, now) for name in names}
+        return self.slow_among({name: self.expected_s(name, now) for name in names})
+
+    @staticmethod
+    def slow_among(expected: Mapping[Name, float]) -> list[Name]:
+        """As `slow`, given the expected time of each peer in seconds."""
         best_s = min(expected.values(), default=0.0)
         bound_s = max(best_s * SLOW_FACTOR, best_s + SLOW_S)
         return [name for name, expected_s in expected.items() if expected_s > bound_s]

@@ -1,0 +1,166 @@
+"""Finds the nearest coordinator from the latencies that a client has measured. Pure.
+
+`dynamo_py.net.latencies` notices a node that is several times slower than usual. A distant
+coordinator is only twice as slow as a near one (two long round trips instead of one), but it stays
+so. To tell that from load and pauses, this module uses each node's *floor*: the lowest latency of
+its recent requests. A node is *far* if its floor is clearly above the lowest floor. Nodes that are
+about equally near keep the client's own order, so that the load stays spread.
+
+A client measures only the nodes that it asks. If its first choice could be far, it therefore sends
+a few *trial* requests to the other primaries, and repeats one occasionally.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Sequence
+
+from dynamo_py.net.latencies import PEERS_MAX, SLOW_S, Latencies
+
+FAR_FACTOR = 1.25
+FAR_S = 0.0015
+"""A floor is far if it exceeds `FAR_FACTOR` times the lowest floor by more than this."""
+NEAR_S = 0.003
+"""A node whose floor is below this is near enough: no trials are sent."""
+WINDOW_S = 2.0
+WINDOW_ANSWERS = 8
+"""The floor covers the current window and the previous one. A window ends when it has lasted
+`WINDOW_S` and has `WINDOW_ANSWERS` answers, so an idle client forgets nothing."""
+TRIALS = 3
+"""The number of answers that make a floor reliable. The first ones may include a cold start."""
+TRIAL_PAUSE_S = 0.05
+"""Minimum time between two trials."""
+RETRIAL_S = 30.0
+RETRIAL_ANSWERS = 128
+"""A node is tried again if it was not asked for `RETRIAL_S`, but at most once in `RETRIAL_ANSWERS`
+requests, so that trials stay below the 99th percentile."""
+
+
+class _Floor:
+    """The measurements of one node."""
+
+    __slots__ = ("answers", "asked_s", "floor_s", "trials", "window", "window_ends_s", "window_s")
+
+    def __init__(self, now: float) -> None:
+        self.floor_s = math.inf
+        self.answers = 0
+        self.trials = 0
+        """The number of trials since the floor was last in doubt."""
+        self.asked_s = now
+        self.window = 0
+        """The number of answers in the current window."""
+        self.window_s = math.inf
+        """The lowest latency in the current window."""
+        self.window_ends_s = now + WINDOW_S
+
+
+class Distances(Latencies[str]):
+    """The latencies of nodes by address, with their floors."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._floors: dict[str, _Floor] = {}
+        self._answers = 0
+        self._retrial_answers = RETRIAL_ANSWERS
+        self.far: frozenset[str] = frozenset()
+        """The nodes that are far compared with the nearest one. Replaced, never changed."""
+        self.next_trial_s = 0.0
+        """The time from which `trial` should be asked again."""
+
+    def end(self, name: str, began: float, now: float, *, is_answered: bool) -> None:
+        """As `Latencies.end`."""
+        Latencies.end(self, name, began, now, is_answered=is_answered)
+        node = self._floors.get(name) or self._add_floor(name, now)
+        node.asked_s = now
+        took_s = now - began
+        if not is_answered:
+            # An immediate failure costs nothing, and may only mean that the link is not up yet.
+            if took_s > SLOW_S:
+                node.trials = TRIALS
+            return
+        self._answers += 1
+        node.answers += 1
+        if node.answers == TRIALS:
+            node.trials = TRIALS
+        node.window += 1
+        if took_s < node.window_s:
+            node.window_s = took_s
+        if now >= node.window_ends_s and node.window >= WINDOW_ANSWERS:
+            self._end_window(node, now)
+        elif took_s < node.floor_s or node.answers == TRIALS:
+            node.floor_s = min(node.floor_s, took_s)
+            self._compare()
+
+    def _end_window(self, node: _Floor, now: float) -> None:
+        if node.window_s > _far_above_s(node.floor_s):
+            # Routes have changed, or the client has moved. Another node may be nearer now.
+            for other in self._floors.values():
+                if other is not node:
+                    other.trials = min(other.trials, TRIALS - 1)
+        node.floor_s, node.window_s = node.window_s, math.inf
+        node.window, node.window_ends_s, node.trials = 0, now + WINDOW_S, TRIALS
+        self._compare()
+
+    def _add_floor(self, name: str, now: float) -> _Floor:
+        if len(self._floors) >= PEERS_MAX:
+            del self._floors[min(self._floors, key=lambda each: self._floors[each].asked_s)]
+        node = self._floors[name] = _Floor(now)
+        return node
+
+    def _compare(self) -> None:
+        bound_s = _far_above_s(min(node.floor_s for node in self._floors.values()))
+        self.far = frozenset(
+            name
+            for name, node in self._floors.items()
+            if node.answers >= TRIALS and node.floor_s > bound_s
+        )
+
+    def floor_s(self, name: str) -> float:
+        """Return the lowest recent latency of a node; infinite if it has never answered."""
+        node = self._floors.get(name)
+        return math.inf if node is None else node.floor_s
+
+    def nearest_first(self, names: Sequence[str]) -> list[str]:
+        """Sort ``names`` by distance. Those that are about as near as the best keep their order."""
+        floors = {name: self.floor_s(name) for name in names}
+        bound_s = _far_above_s(min(floors.values(), default=0.0))
+        return sorted(names, key=lambda name: max(floors[name], bound_s))
+
+    def slow(self, names: Sequence[str], now: float) -> list[str]:
+        """As `Latencies.slow`, but a far node is no alternative to one that answers as usual.
+
+        Its latency expires while it is not asked, and it would then look fast.
+        """
+        if self.far.isdisjoint(names):
+            return super().slow(names, now)
+        return self.slow_among(
+            {
+                name: max(self.expected_s(name, now), self.floor_s(name) if name in self.far else 0)
+                for name in names
+            }
+        )
+
+    def trial(self, first: str, others: Iterable[str], now: float) -> str | None:
+        """Return one of ``others`` to measure instead of ``first``, if a trial is due."""
+        self.next_trial_s = now + TRIAL_PAUSE_S
+        chosen = self._floors.get(first)
+        if chosen is None or chosen.answers < WINDOW_ANSWERS or chosen.floor_s < NEAR_S:
+            return None
+        oldest, oldest_s = None, now - RETRIAL_S
+        for name in others:
+            if name == first or self.in_flight(name):
+                continue
+            node = self._floors.get(name) or self._add_floor(name, now)
+            if node.trials < TRIALS:
+                node.trials += 1
+                return name
+            if node.asked_s <= oldest_s:
+                oldest, oldest_s = name, node.asked_s
+        if oldest is None or self._answers < self._retrial_answers:
+            return None
+        self._retrial_answers = self._answers + RETRIAL_ANSWERS
+        return oldest
+
+
+def _far_above_s(lowest_s: float) -> float:
+    return lowest_s * FAR_FACTOR + FAR_S
