@@ -3,7 +3,8 @@
 Each node is asked once for its entries, whatever their partitions. All entries up to the end of the
 shortest page are known then. Each is compared with the merged record of its key: a replica may have
 missed the last change. Where indexes are not built yet, or a node is of an older release, all
-records of a partition are read in their place, which is slow, and gives the same.
+records of a partition are read in their place, which is slow, and gives the same. So are
+partitions with more oversized records than their replicas search (`dynamo_py.replica.index`).
 """
 
 from __future__ import annotations
@@ -22,12 +23,7 @@ from dynamo_py.coordinator.coordinator import Coordinator
 from dynamo_py.coordinator.peers import Peers
 from dynamo_py.coordinator.quorum import needs_of_get
 from dynamo_py.errors import DynamoError, InvalidRequest
-from dynamo_py.replica.index import (
-    entry_of,
-    indexed_fields,
-    split_entry,
-    terms_in,
-)
+from dynamo_py.replica.index import EntrySearch, indexed_fields, split_entry
 from dynamo_py.storage.engine import KeyRange
 from dynamo_py.wire.client.buckets import BucketProperties
 from dynamo_py.wire.client.finding import Find, FoundPage
@@ -165,6 +161,9 @@ class FindCoordinator:
                     found += ((position, get.key, fetched.record) for position in positions)
         page = match.left.until(end)
         shown = sorted((each for each in found if each[0] in page), reverse=asked.reverse)
+        if asked.each_term and (count := _fitting(shown)) < len(shown):
+            del shown[count:]
+            end = shown[-1][0]
         return FoundPage(
             [key for _, key, _ in shown],
             [record for _, _, record in shown],
@@ -189,6 +188,7 @@ class FindCoordinator:
             asked.limit,
             asked.reverse,
             view.placement.whole_digest,
+            asked.each_term,
         )
         wait_s = self._coordinator.left_s(deadline)
         answers.ask(self._peers, message, wait_s=wait_s / 2)
@@ -213,11 +213,11 @@ class FindCoordinator:
             assert isinstance(page, ScanPage)
             is_degraded |= page.degraded
             for key, record in zip(page.keys, page.records, strict=True):
-                held = match.entries(key, record, page.now_ms)
-                entries += (each for each in held if each in match.left)
-            entries.sort(reverse=asked.reverse)
-            is_cut = is_cut or len(entries) > asked.limit
-            del entries[asked.limit :]
+                if positions := match.positions(key, record, page.now_ms):
+                    entries += positions
+                    entries.sort(reverse=asked.reverse)
+                    is_cut = is_cut or len(entries) > asked.limit
+                    del entries[asked.limit :]
             start = page.next_start
         return _Source(entries, entries[-1] if is_cut else None, is_degraded)
 
@@ -226,33 +226,33 @@ class _Match:
     """What is looked for."""
 
     def __init__(self, asked: Find, properties: BucketProperties) -> None:
-        self._asked = asked
-        self.left = KeyRange(is_reversed=asked.reverse).after(asked.start)
-        self._fields = indexed_fields(properties)
+        self._search = EntrySearch(indexed_fields(properties), asked)
+        self.left = self._search.left
         self._has_one_winner = is_last_write_wins(properties)
         self.quorum = apply_read_defaults(properties, asked.quorum)
 
     def positions(self, key: bytes, record: bytes, now_ms: int) -> Sequence[bytes]:
-        """The entries at which to return a record: of several the first, or each if asked for.
+        """Return the next entries at which to return a record, judged by its visible values.
 
-        They are those of the record, and not of the indexes: it may have changed meanwhile.
+        They come from the record and not from the indexes, because it may have changed meanwhile.
+        There is one more than fits on a page, so that the caller notices that the page is full.
         """
-        entries = sorted(self.entries(key, record, now_ms), reverse=self._asked.reverse)
-        return entries if self._asked.each_term else entries[:1]
-
-    def entries(self, key: bytes, record: bytes, now_ms: int) -> set[bytes]:
-        """The entries of a record in the wanted range, by what readers see of it."""
-        asked, own_key = self._asked, split_routing_key(key)[1]
         decoded = decode_record(record)
         seen = decoded.values(now_ms)
         if self._has_one_winner:
             winner = decoded.winner(now_ms)
             seen = (winner,) if winner else ()
-        return {
-            entry_of(term, own_key)
-            for name, term in terms_in(self._fields, seen)
-            if name == asked.field and asked.low <= term and (not asked.high or term <= asked.high)
-        }
+        return self._search.entries(split_routing_key(key)[1], seen, limit=LIMIT_MAX + 1)
+
+
+def _fitting(found: Sequence[tuple[bytes, bytes, bytes]]) -> int:
+    """Return how many of these results fit on a page that repeats a record for each term."""
+    size_bytes = 0
+    for count, result in enumerate(found, 1):
+        size_bytes += sum(map(len, result))
+        if count >= LIMIT_MAX or size_bytes >= PAGE_BYTES_MAX:
+            return count
+    return len(found)
 
 
 def _check(view: ClusterView, asked: Find, properties: BucketProperties) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from functools import partial
+from typing import NamedTuple
 
 import trio
 
@@ -16,7 +17,8 @@ from dynamo_py.cluster.view import ClusterView
 from dynamo_py.maintenance.pages import Pages
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.commits import commit
-from dynamo_py.replica.index import ENTRIES, split_row
+from dynamo_py.replica.hash_tree import digest_of
+from dynamo_py.replica.index import ENTRIES, marker_of, split_row
 from dynamo_py.replica.index_parts import COMPLETE, IndexParts
 from dynamo_py.replica.stored_copies import StoredCopies
 from dynamo_py.storage.engine import ALL_KEYS, KeyRange, RowChange, Space, with_prefix
@@ -26,6 +28,13 @@ ROWS_AT_ONCE = 100
 """Records read, or entries compared with theirs, with one permit."""
 
 log = get_logger(__name__)
+
+
+class _Derived(NamedTuple):
+    """The entries that a record should have, and the digest of that record."""
+
+    digest: int
+    entries: set[bytes]
 
 
 class IndexBuilder:
@@ -86,20 +95,37 @@ class IndexBuilder:
 
     async def _sweep(self) -> None:
         """Remove the entries that their records do not have."""
-        copies, index = self._copies, self._copies.index
+        copies = self._copies
         read = partial(copies.store.scan, Space.META, ENTRIES, limit=ROWS_AT_ONCE)
+        known: dict[bytes, _Derived] = {}
         async for page in Pages(self._permit, read):
-            left = []
+            if self._changed.is_set():
+                return  # Builds come first, and `known` may be out of date. `run` starts again.
+            # Release 0.3 may have left a million entries of one record. Parse that record once.
+            before, known = known, {}
+            changes: list[RowChange] = []
             for row in (*(key for key, _ in page.rows), *page.damaged_keys):
                 bucket, _, own_key = split_row(row)
                 key = bucket + SEPARATOR + own_key
-                record = copies.replica.copy_or_nothing(self._view().partition_of(key), key)
-                if row not in index.entries(key, record):
-                    left.append(RowChange(Space.META, ENTRIES, row, None))
-            if left:
-                await commit(copies.store, left)
+                if key not in known:
+                    known[key] = self._derive(key, before.get(key))
+                entries = known[key].entries
+                if row not in entries:
+                    changes.append(RowChange(Space.META, ENTRIES, row, None))
+                    if row == marker_of(key):  # Fewer fields are indexed, so the record fits now.
+                        changes += (RowChange(Space.META, ENTRIES, each, b"") for each in entries)
+            if changes:
+                await commit(copies.store, changes)
         if not self._changed.is_set():
             self._parts.note_swept()
+
+    def _derive(self, key: bytes, earlier: _Derived | None) -> _Derived:
+        """Return the entries that a key should have. Reuses ``earlier`` for an unchanged record."""
+        record = self._copies.replica.copy_or_nothing(self._view().partition_of(key), key)
+        digest = 0 if record is None else digest_of(key, record)
+        if earlier is not None and earlier.digest == digest:
+            return earlier
+        return _Derived(digest, self._copies.index.entries(key, record))
 
 
 def _keys_of(name: str) -> KeyRange:

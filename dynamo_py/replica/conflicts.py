@@ -78,7 +78,7 @@ class SiblingWarnings:
         self._warned_ms[key] = now_ms
         log.warning(
             "many siblings: do its writers pass the context that they have read?",
-            key=_shown(key),
+            key=shown_key(key),
             siblings=count,
             refused_above=SIBLINGS_MAX,
         )
@@ -97,7 +97,7 @@ class SiblingWarnings:
         assert len(self._warned_ms) <= NAMED_MAX
 
 
-def _shown(key: bytes) -> str:
+def shown_key(key: bytes) -> str:
     """Bucket and key on one line, whatever bytes they are."""
     text = key[:SHOWN_BYTES].replace(SEPARATOR, b"/", 1).decode(errors="backslashreplace")
     return printable(text)

@@ -11,6 +11,12 @@ An entry is a row without a value. All of a node lie in one order, whatever thei
 What is indexed: the fields that a bucket's properties name, of values that are JSON or CBOR
 objects, and the index fields that HTTP clients give with a value (``i:age_int``), in every bucket.
 
+Every element of a list has an entry, and every entry repeats the key, so a small value could need
+gigabytes of them. A record whose entries would exceed `ENTRIES_MAX` or `ENTRIES_BYTES_MAX` is
+*oversized*. It gets a single *marker* instead: an entry with an empty field and an empty term. A
+find searches marked records directly, so it is slower but misses nothing. No write is rejected,
+because repair, restores and merges of siblings must always succeed.
+
 `dynamo_py.replica.index_parts` says of which records there are entries: those from before a field
 was indexed get theirs in the background.
 """
@@ -32,10 +38,13 @@ from dynamo_py.causality import SiblingWithFields, decode_record, has_fields
 from dynamo_py.causality.siblings import Sibling
 from dynamo_py.config import CBOR_DEPTH_MAX
 from dynamo_py.errors import UNREADABLE
+from dynamo_py.observability.log import get_logger
+from dynamo_py.replica.conflicts import shown_key
 from dynamo_py.replica.index_parts import IndexParts
 from dynamo_py.replica.store import RowStore
 from dynamo_py.storage.engine import KeyRange, RowChange, RowPage, Space, with_prefix
 from dynamo_py.wire.client.buckets import NO_PROPERTIES, BucketProperties
+from dynamo_py.wire.client.finding import Find
 from dynamo_py.wire.keys import SEPARATOR
 from dynamo_py.wire.peer.index import GetEntries
 from dynamo_py.wire.terms import HEADER_INDEX, term_of, terms_of
@@ -46,6 +55,16 @@ ENTRIES: Final = -2
 TERM_BYTES_MAX = 256
 """An entry has no more of a term. Longer ones that begin alike lie in the order of their keys."""
 
+ENTRIES_MAX = 1000
+"""Maximum number of entries of one record, over all its fields and siblings."""
+ENTRIES_BYTES_MAX = 256 * 1024
+"""Maximum total size of the entries of one record."""
+OVERSIZED_KEYS_MAX = 256
+"""Maximum number of oversized records that a node lists for one page of a find."""
+OVERSIZED_BYTES_MAX = 1024 * 1024
+"""Maximum total size of the oversized records that a node searches for one page of a find. The
+search blocks the event loop, so the coordinator scans the partitions of the remaining ones."""
+
 _HEADER_INDEX = HEADER_INDEX.encode()
 """Any record with such a field has these bytes."""
 
@@ -54,6 +73,8 @@ _AFTER_END = b"\0\2"
 """NUL in a term is followed by 255. So a term's end comes before all that begins with the term."""
 _NUMBER = re.compile(rb"[+-]?\d+")
 _BETWEEN_TEXTS = re.compile(rb",\s")
+
+log = get_logger(__name__)
 
 
 class IndexedFields(NamedTuple):
@@ -169,6 +190,17 @@ class _NoBuckets:
         return NO_PROPERTIES
 
 
+class Oversized(NamedTuple):
+    """The oversized records that a node holds in one bucket."""
+
+    records: list[tuple[bytes, bytes]]
+    """Routing keys with their records."""
+    unread: list[bytes]
+    """The routing keys of the others. The index is incomplete for their partitions."""
+    is_complete: bool
+    """False if there are too many to list. The index is then incomplete for every partition."""
+
+
 class Index:
     """Derives entries, and reads them. Belongs to the event loop's thread."""
 
@@ -188,33 +220,67 @@ class Index:
             return []
         old, new = self.entries(key, before), self.entries(key, after)
         changes = [RowChange(Space.META, ENTRIES, entry, None) for entry in old - new]
+        if (marker := marker_of(key)) in new:
+            if marker not in old:
+                _log_oversized(key)
+            # The marker may be missing, if a field was added and the builder has not come by yet.
+            old.discard(marker)
         changes += [RowChange(Space.META, ENTRIES, entry, b"") for entry in new - old]
         if changes and not self.parts.is_stored:
             changes.append(self.parts.row())
         return changes
 
     def lacking(self, key: bytes, record: bytes) -> list[RowChange]:
-        """The entries of a stored record that there are not."""
+        """Return the changes that add the missing entries of a stored record."""
         wanted = self.entries(key, record)
-        held = self._store.stored_among(Space.META, ENTRIES, list(wanted))
-        return [RowChange(Space.META, ENTRIES, entry, b"") for entry in wanted - held]
+        missing = wanted - self._store.stored_among(Space.META, ENTRIES, list(wanted))
+        if marker_of(key) in missing:
+            _log_oversized(key)
+            self.parts.note_left()  # It may have entries from when fewer fields were indexed.
+        return [RowChange(Space.META, ENTRIES, entry, b"") for entry in missing]
 
     def entries(self, key: bytes, record: bytes | None) -> set[bytes]:
-        """All entries of a record."""
+        """Return all entries of a record, or only its marker if it is oversized."""
         if record is None:
             return set()
         bucket, _, own_key = key.partition(SEPARATOR)
         fields = indexed_fields(self.buckets.properties_of_key(key))
-        return {
-            b"".join((bucket, SEPARATOR, name.encode(), SEPARATOR, entry_of(term, own_key)))
-            for name, term in terms_in(fields, decode_record(record).siblings)
-        }
+        entries: set[bytes] = set()
+        size_bytes = 0
+        # Repeated terms count too, so that the limits also bound the time spent here.
+        for count, (name, term) in enumerate(terms_in(fields, decode_record(record).siblings), 1):
+            entry = b"".join((bucket, SEPARATOR, name.encode(), SEPARATOR, entry_of(term, own_key)))
+            size_bytes += len(entry)
+            if count > ENTRIES_MAX or size_bytes > ENTRIES_BYTES_MAX:
+                return {marker_of(key)}
+            entries.add(entry)
+        return entries
 
-    def page(self, asked: GetEntries, proposed: Iterable[tuple[bytes, bytes]]) -> RowPage:
-        """The next entries between two terms, as rows without values.
+    def oversized(self, bucket: bytes, read: Callable[[bytes], bytes | None]) -> Oversized:
+        """List the oversized records of a bucket, and ``read`` as many as one request may search.
 
-        Their keys begin with the term, as `split_entry` reads it. ``proposed`` are keys with
-        records that are not stored as copies: their entries are among the others.
+        ``bucket`` is the bucket's name and a byte 0.
+        """
+        prefix = marker_of(bucket)
+        page = self._store.scan(Space.META, ENTRIES, b"", OVERSIZED_KEYS_MAX, with_prefix(prefix))
+        found = Oversized([], [], is_complete=page.next_start is None)
+        left_bytes = OVERSIZED_BYTES_MAX if found.is_complete else 0
+        for marker in (*(row for row, _ in page.rows), *page.damaged_keys):
+            key = bucket + marker[len(prefix) :]
+            record = read(key) if left_bytes > 0 else None
+            left_bytes -= len(record or b"")
+            if left_bytes <= 0:
+                found.unread.append(key)
+            elif record is not None:
+                found.records.append((key, record))
+        return found
+
+    def page(self, asked: GetEntries, unindexed: Iterable[tuple[bytes, bytes]]) -> RowPage:
+        """Return the next entries between two terms, as rows without values.
+
+        Their keys begin with the term, as `split_entry` reads it. ``unindexed`` are the keys and
+        records that have no stored entries: proposals and oversized records. Their entries are
+        derived here and merged into the page.
         """
         self.parts.is_waited_for = self.parts.unbuilt() is not None
         prefix = b"".join((asked.bucket, asked.field.encode(), SEPARATOR))
@@ -225,11 +291,73 @@ class Index:
         start = prefix + asked.start if asked.start else b""
         page = self._store.scan(Space.META, ENTRIES, start, asked.limit, within)
         # A damaged entry still says all that there is to know: its key.
-        keys = {*(key for key, _ in page.rows), *page.damaged_keys}
-        seen = within.after(start).until(page.next_start)
-        keys.update(entry for each in proposed for entry in self.entries(*each) if entry in seen)
-        rows = tuple((key[len(prefix) :], b"") for key in sorted(keys, reverse=asked.reverse))
-        return RowPage(rows, (), page.next_start and page.next_start[len(prefix) :])
+        stored = (*(key for key, _ in page.rows), *page.damaged_keys)
+        entries = sorted((key[len(prefix) :] for key in stored), reverse=asked.reverse)
+        end = page.next_start and page.next_start[len(prefix) :]
+        search = EntrySearch(indexed_fields(self.buckets.properties_of_key(asked.bucket)), asked)
+        for key, record in unindexed:
+            own_key, found = key[len(asked.bucket) :], set(entries)
+            # Each sibling by itself, because the merged record may keep any subset of them.
+            for sibling in decode_record(record).siblings:
+                found.update(search.entries(own_key, (sibling,), limit=asked.limit + 1))
+            seen = search.left.until(end)
+            entries = sorted((each for each in found if each in seen), reverse=asked.reverse)
+            if len(entries) > asked.limit:
+                del entries[asked.limit :]
+                end = entries[-1]
+        return RowPage(tuple((entry, b"") for entry in entries), (), end)
+
+
+class EntrySearch:
+    """Derives from a record the entries that a request asks for, without building all of them."""
+
+    def __init__(self, fields: IndexedFields, asked: Find | GetEntries) -> None:
+        self._fields = fields
+        self._asked = asked
+        self.left = KeyRange(is_reversed=asked.reverse).after(asked.start)
+        """The entries that follow the previous page."""
+
+    def entries(self, own_key: bytes, siblings: Iterable[Sibling], *, limit: int) -> list[bytes]:
+        """Return in order the next entries, at most ``limit``, at which these siblings are found.
+
+        Unless the request asks for each term, a key is found only at its first entry in the range.
+        The result is then empty if that entry was on an earlier page.
+        """
+        asked = self._asked
+        # The key may be long and is the same in all entries, so it is appended last.
+        heads = (
+            _in_order(term) + _END
+            for name, term in terms_in(self._fields, siblings)
+            if name == asked.field and asked.low <= term and (not asked.high or term <= asked.high)
+        )
+        if not asked.each_term:
+            first = (max if asked.reverse else min)(heads, default=None)
+            return [first + own_key] if first and first + own_key in self.left else []
+        # Only for the term at which the previous page ended does the key decide.
+        tied = b"".join(asked.start.partition(_END)[:2])
+        is_tied_left = tied + own_key in self.left
+        kept: set[bytes] = set()
+        for head in heads:
+            if is_tied_left if head == tied else head in self.left:
+                kept.add(head)
+                if len(kept) > 2 * limit:
+                    kept = set(sorted(kept, reverse=asked.reverse)[:limit])
+        return [head + own_key for head in sorted(kept, reverse=asked.reverse)[:limit]]
+
+
+def marker_of(key: bytes) -> bytes:
+    """Return the entry that marks the record of a routing key as oversized."""
+    bucket, _, own_key = key.partition(SEPARATOR)
+    return b"".join((bucket, SEPARATOR, SEPARATOR, entry_of(b"", own_key)))
+
+
+def _log_oversized(key: bytes) -> None:
+    log.warning(
+        "value exceeds the index limits: finds in its bucket become slower",
+        key=shown_key(key),
+        entries_max=ENTRIES_MAX,
+        bytes_max=ENTRIES_BYTES_MAX,
+    )
 
 
 def entry_of(term: bytes, key: bytes) -> bytes:

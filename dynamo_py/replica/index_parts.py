@@ -6,6 +6,9 @@ index fields of HTTP clients. A new part is built in the background.
 Releases before 0.3 store records without entries. So while there are parts, each batch of changes
 also stores its own number. Where that is not the number of the store's last batch, another release
 has written since, and all parts are built again.
+
+Release 0.3 stores that number in another row, ``index-batch``, because it knows no markers of
+oversized records. So the index is also rebuilt after an upgrade from 0.3, and after a downgrade.
 """
 
 from __future__ import annotations
@@ -21,7 +24,7 @@ from dynamo_py.replica.store import RowStore
 from dynamo_py.storage.engine import RowChange, Space
 
 _ROW = b"index"
-_BATCH = b"index-batch"
+_BATCH = b"index-batch-2"
 
 Place: TypeAlias = tuple[str, str]
 """The name of a bucket, and a field."""
@@ -118,7 +121,7 @@ class IndexParts:
         self.save()
 
     def note_left(self) -> None:
-        """Records were removed without their entries."""
+        """Record that there may be entries which their records no longer have."""
         if self.is_stored:
             self.is_swept = False
             self.save()

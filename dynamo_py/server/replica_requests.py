@@ -243,18 +243,27 @@ class ReplicaRequests:
     def _get_entries(self, asked: GetEntries, reply: OnReply) -> None:
         assert self._index is not None
         proposed = self._proposed(with_prefix(asked.bucket))
-        page = self._index.page(asked, ((key, each.record) for (_, key), each in proposed))
-        view, is_voting = self._view(), self._voting_copies.is_voting
+        view = self._view()
+        oversized = self._index.oversized(
+            asked.bucket, lambda key: self._replica.copy_or_nothing(view.partition_of(key), key)
+        )
+        unindexed = [*oversized.records, *((key, each.record) for (_, key), each in proposed)]
+        page = self._index.page(asked, unindexed)
+        unsearched = set(map(view.partition_of, oversized.unread))
+
+        def is_counted(partition: int) -> bool:
+            return partition not in unsearched and self._voting_copies.is_voting(partition)
+
         voting: list[tuple[int, int]] | None = None
         if asked.placement != view.placement.whole_digest or not all(
-            map(is_voting, view.placement.partitions_of(view.me))
+            map(is_counted, view.placement.partitions_of(view.me))
         ):
-            held = filter(is_voting, self._voting_copies.held())
+            held = filter(is_counted, self._voting_copies.held())
             voting = [(partition, view.placement.digest(partition)) for partition in held]
         bucket = asked.bucket.rstrip(SEPARATOR).decode(errors="replace")
         is_header = asked.field.startswith(HEADER_INDEX)
         place = OF_HEADERS if is_header else (bucket, asked.field)
-        built = self._index.parts.built(place)
+        built = self._index.parts.built(place) if oversized.is_complete else 0
         reply(Entries([key for key, _ in page.rows], page.next_start, built, voting))
 
     def _count(self, asked: CountKeys) -> Message:

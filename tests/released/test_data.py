@@ -13,11 +13,14 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
+import trio
 
 import dynamo_py
 from certificates import new_authority, write_node
 from dynamo_py.causality import decode_record
 from dynamo_py.config import SecurityConfig
+from dynamo_py.replica.index import ENTRIES, marker_of
+from dynamo_py.storage.engine import Space
 from dynamo_py.wire.client.values import Fetched, Get, Put, Quorum, Stored
 from dynamo_py.wire.keys import routing_key
 
@@ -103,6 +106,23 @@ async def test_a_directory_of_release_0_3_opens_whole(tmp_path):
         assert [key async for key in orders.scan("ann/")] == ["ann/1", "ann/2", "ann/3"]
         await carts.overwrite("alice", b"plums")
     assert format_of(directory) == 2, "release 0.3 can open it again"
+
+
+async def test_the_entries_of_a_long_list_of_release_0_3_are_replaced_by_a_marker(tmp_path):
+    async with dynamo_py.open_node(data_dir=unpacked("cfbaeca", tmp_path), name="old") as node:
+        copies, people = node.node.copies, node.store.bucket("people")
+
+        def entries_of_many() -> list[bytes]:
+            page = copies.store.scan(Space.META, ENTRIES, b"", 10_000)
+            return [row for row, _ in page.rows if row.endswith(b"many")]
+
+        with trio.fail_after(60):
+            while entries_of_many() != [marker_of(routing_key("people", "many"))]:
+                assert [each.key async for each in people.find("city", "Oslo")] == ["many"]
+                await trio.sleep(0.1)
+        assert [each.key async for each in people.find("tags", 2999)] == ["many"]
+        await people.delete("many", context=await people.get("many"))
+        assert entries_of_many() == []
 
 
 async def test_strong_keys_of_release_0_3_keep_their_values_and_contexts(store_of_0_3):

@@ -276,8 +276,12 @@ class _Search:
     def entries_in(self, page: FoundPage) -> list[Entry]:
         """The results on a page."""
         name, entries = fields.INDEX + self.query.field, list[Entry]()
+        # A record comes once for each of its terms, and may have thousands. Parse it only once.
+        heads: dict[tuple[bytes, bytes], set[bytes]] = {}
         for routing, record, position in zip(page.keys, page.records, page.positions, strict=True):
             key = split_routing_key(routing)[1]
+            heads.setdefault((key, record), set()).add(position.removesuffix(key))
+        for (key, record), wanted in heads.items():
             contents = [
                 content
                 for sibling in decode_record(record).siblings
@@ -286,8 +290,8 @@ class _Search:
                 if field == name
             ]
             terms = _terms_held(self.query.field, contents)
-            entries += ((t, key) for t in terms if entry_of(term_of(t) or b"", key) == position)
-        return self._take(entries)
+            entries += ((t, key) for t in terms if entry_of(term_of(t) or b"", b"") in wanted)
+        return self._take(sorted(entries))
 
     @property
     def is_full(self) -> bool:

@@ -20,7 +20,7 @@ class Entries(Message, frozen=True):
     the node is a primary by the placement that was named."""
 
 
-@node_request(127, since=2)
+@node_request(127, since=2, fields_before=(8, 8, 8))
 class GetEntries(Request[Entries], frozen=True):
     """Ask for the entries that a node has of a bucket's index, in their order."""
 
@@ -37,3 +37,5 @@ class GetEntries(Request[Entries], frozen=True):
     reverse: bool
     placement: int
     """The digest of the placement of all partitions."""
+    each_term: bool = True
+    """False: of each value, only the first entry in the range is needed. Others may still come."""

@@ -8,6 +8,8 @@ from email import message_from_bytes
 
 import pytest
 
+from dynamo_py.replica.index import ENTRIES_MAX
+
 PATH = "/buckets/people/index"
 AGES = {"al": 9, "bo": 40, "cy": -3, "di": 40, "ed": 100}
 
@@ -124,3 +126,11 @@ def test_an_invalid_index_entry_is_refused(ask, name, text):
     headers = {f"X-Riak-Index-{name}": text}
     response, _ = ask("PUT", "/buckets/people/keys/k", b"x", Content_Type="text/plain", **headers)
     assert response.status == 400
+
+
+def test_a_value_with_more_terms_than_the_index_stores_is_found_at_each_of_them(ask):
+    headers = {"X-Riak-Index-n_int": ", ".join(map(str, range(ENTRIES_MAX + 1)))}
+    ask("PUT", "/buckets/tagged/keys/k", b"x", Content_Type="text/plain", **headers)
+    path = "/buckets/tagged/index/n_int/700/2000?return_terms=true&max_results=1000"
+    found = json.loads(ask("GET", path)[1])["results"]
+    assert found == [{str(number): "k"} for number in range(700, ENTRIES_MAX + 1)]
