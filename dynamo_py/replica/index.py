@@ -37,7 +37,7 @@ import msgspec
 from dynamo_py.causality import SiblingWithFields, decode_record, has_fields
 from dynamo_py.causality.siblings import Sibling
 from dynamo_py.config import CBOR_DEPTH_MAX
-from dynamo_py.errors import UNREADABLE
+from dynamo_py.errors import UNREADABLE, Damaged
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.conflicts import shown_key
 from dynamo_py.replica.index_parts import IndexParts
@@ -64,6 +64,8 @@ OVERSIZED_KEYS_MAX = 256
 OVERSIZED_BYTES_MAX = 1024 * 1024
 """Maximum total size of the oversized records that a node searches for one page of a find. The
 search blocks the event loop, so the coordinator scans the partitions of the remaining ones."""
+EMPTY_SCANS_MAX = 128
+"""Maximum number of further scans for one page of entries, while all scans were empty."""
 
 _HEADER_INDEX = HEADER_INDEX.encode()
 """Any record with such a field has these bytes."""
@@ -233,11 +235,19 @@ class Index:
     def lacking(self, key: bytes, record: bytes) -> list[RowChange]:
         """Return the changes that add the missing entries of a stored record."""
         wanted = self.entries(key, record)
-        missing = wanted - self._store.stored_among(Space.META, ENTRIES, list(wanted))
+        # `stored_among` also reports rows that were deleted recently, so each one is confirmed.
+        candidates = self._store.stored_among(Space.META, ENTRIES, list(wanted))
+        missing = wanted - {entry for entry in candidates if self._is_stored(entry)}
         if marker_of(key) in missing:
             _log_oversized(key)
             self.parts.note_left()  # It may have entries from when fewer fields were indexed.
         return [RowChange(Space.META, ENTRIES, entry, b"") for entry in missing]
+
+    def _is_stored(self, entry: bytes) -> bool:
+        try:
+            return self._store.get(Space.META, ENTRIES, entry) is not None
+        except Damaged:
+            return False
 
     def entries(self, key: bytes, record: bytes | None) -> set[bytes]:
         """Return all entries of a record, or only its marker if it is oversized."""
@@ -290,6 +300,11 @@ class Index:
         within = KeyRange(prefix + _in_order(asked.low), high, asked.reverse)
         start = prefix + asked.start if asked.start else b""
         page = self._store.scan(Space.META, ENTRIES, start, asked.limit, within)
+        # Recently deleted rows yield empty pages, and each page repeats the search below.
+        for _ in range(EMPTY_SCANS_MAX):
+            if page.rows or page.damaged_keys or page.next_start is None:
+                break
+            page = self._store.scan(Space.META, ENTRIES, page.next_start, asked.limit, within)
         # A damaged entry still says all that there is to know: its key.
         stored = (*(key for key, _ in page.rows), *page.damaged_keys)
         entries = sorted((key[len(prefix) :] for key in stored), reverse=asked.reverse)

@@ -114,6 +114,19 @@ async def test_a_key_is_found_while_adding_and_removing_a_field_changes_its_size
         assert stored_entries(node) == [entry]
 
 
+@pytest.mark.parametrize("tags", [[7], MANY])
+async def test_a_field_that_is_removed_and_soon_indexed_again_misses_no_key(make_cluster, tags):
+    """Until the next checkpoint, the store may report the deleted entries as possibly stored."""
+    cluster = make_cluster(partitions=2)
+    await cluster.start("n1")
+    async with cluster.store_at("n1") as store:
+        items = await set_index(cluster, store, "items", "city,tags")
+        await items.put("k", {"city": "Lima", "tags": tags})
+        await set_index(cluster, store, "items", "city")
+        await set_index(cluster, store, "items", "city,tags")
+        assert await find(items, "tags", 7) == ["k"]
+
+
 async def test_a_write_adds_the_marker_that_the_builder_has_not_added_yet(make_cluster):
     cluster = make_cluster(partitions=2)
     node = await cluster.start("n1")
