@@ -64,6 +64,8 @@ OVERSIZED_KEYS_MAX = 256
 OVERSIZED_BYTES_MAX = 1024 * 1024
 """Maximum total size of the oversized records that a node searches for one page of a find. The
 search blocks the event loop, so the coordinator scans the partitions of the remaining ones."""
+PAGE_ENTRIES_MAX = 128
+"""Maximum number of entries in one page, however many another node asks for."""
 EMPTY_SCANS_MAX = 128
 """Maximum number of further scans for one page of entries, while all scans were empty."""
 
@@ -293,18 +295,19 @@ class Index:
         derived here and merged into the page.
         """
         self.parts.is_waited_for = self.parts.unbuilt() is not None
+        limit = max(1, min(asked.limit, PAGE_ENTRIES_MAX))
         prefix = b"".join((asked.bucket, asked.field.encode(), SEPARATOR))
         high = (
             prefix + _in_order(asked.high) + _AFTER_END if asked.high else with_prefix(prefix).high
         )
         within = KeyRange(prefix + _in_order(asked.low), high, asked.reverse)
         start = prefix + asked.start if asked.start else b""
-        page = self._store.scan(Space.META, ENTRIES, start, asked.limit, within)
+        page = self._store.scan(Space.META, ENTRIES, start, limit, within)
         # Recently deleted rows yield empty pages, and each page repeats the search below.
         for _ in range(EMPTY_SCANS_MAX):
             if page.rows or page.damaged_keys or page.next_start is None:
                 break
-            page = self._store.scan(Space.META, ENTRIES, page.next_start, asked.limit, within)
+            page = self._store.scan(Space.META, ENTRIES, page.next_start, limit, within)
         # A damaged entry still says all that there is to know: its key.
         stored = (*(key for key, _ in page.rows), *page.damaged_keys)
         entries = sorted((key[len(prefix) :] for key in stored), reverse=asked.reverse)
@@ -314,11 +317,11 @@ class Index:
             own_key, found = key[len(asked.bucket) :], set(entries)
             # Each sibling by itself, because the merged record may keep any subset of them.
             for sibling in decode_record(record).siblings:
-                found.update(search.entries(own_key, (sibling,), limit=asked.limit + 1))
+                found.update(search.entries(own_key, (sibling,), limit=limit + 1))
             seen = search.left.until(end)
             entries = sorted((each for each in found if each in seen), reverse=asked.reverse)
-            if len(entries) > asked.limit:
-                del entries[asked.limit :]
+            if len(entries) > limit:
+                del entries[limit :]
                 end = entries[-1]
         return RowPage(tuple((entry, b"") for entry in entries), (), end)
 
