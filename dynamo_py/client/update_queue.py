@@ -32,7 +32,8 @@ from collections import OrderedDict
 from collections.abc import Callable
 from enum import Enum, auto
 from itertools import islice
-from typing import NamedTuple
+
+import msgspec
 
 from dynamo_py.client.requests import Wakeup
 from dynamo_py.client.results import Stored
@@ -64,7 +65,7 @@ class NextStep(Enum):
     DONE = auto()
 
 
-class Draft(NamedTuple):
+class Draft(msgspec.Struct, frozen=True, gc=False):
     """The value that a round is going to write."""
 
     data: bytes | None
@@ -186,7 +187,10 @@ class KeyQueue:
                     self._invite(ticket)
                 current.draft, current.changes = draft, current.changes + 1
             ticket.changes_seen = current.changes
-            self._pass_turn()
+            if current.invited or current.is_void or len(current.members) > 1:
+                self._pass_turn()
+            else:  # A round of one, which is the usual case.
+                ticket.step = NextStep.WRITE
 
     def _invite(self, first: Ticket) -> None:
         current, left_s = self.round, first.left()
@@ -216,6 +220,9 @@ class KeyQueue:
                 is_last = ticket.changes_seen == self.round.changes
                 ticket.result = result if is_last else superseded()
                 ticket.proceed(NextStep.DONE)
+            if not self._waiting:
+                self._close()
+                return
             self.conflicts, self._members_max = 0, min(2 * self._members_max, MEMBERS_MAX)
             self._end_round()
 
@@ -319,9 +326,12 @@ class KeyQueue:
                 self.round = Round()
             self._give_turn(ticket, NextStep.CHANGE)
         else:
-            self._turn = None
-            if self._table.queues.get(self._key) is self:
-                del self._table.queues[self._key]
+            self._close()
+
+    def _close(self) -> None:
+        self._turn = None
+        if self._table.queues.get(self._key) is self:
+            del self._table.queues[self._key]
 
     def _continue_round(self) -> None:
         current = self.round
@@ -331,9 +341,7 @@ class KeyQueue:
                 del self._waiting[ticket]
                 self._give_turn(ticket, NextStep.CHANGE)
                 return
-        writer = current.members[0]
-        if len(current.members) > 1:
-            writer = min((t for t in current.members if t.has_changed), key=lambda t: t.left())
+        writer = min((t for t in current.members if t.has_changed), key=lambda t: t.left())
         self._give_turn(writer, NextStep.WRITE)
 
     def _give_turn(self, ticket: Ticket, step: NextStep) -> None:

@@ -12,8 +12,9 @@ from contextvars import ContextVar
 from copy import copy
 from enum import Enum
 from functools import partial
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, Protocol
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from dynamo_py.client import backoff, strong
@@ -72,7 +73,7 @@ class SendWrite(Protocol):
         ...
 
 
-class Target(NamedTuple):
+class Target(Struct, frozen=True):
     """The key to update, and how its `Bucket` reads and writes it."""
 
     key: str | bytes
