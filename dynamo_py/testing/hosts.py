@@ -32,11 +32,11 @@ from dynamo_py.testing.clocks import SimulatedClock
 from dynamo_py.testing.disk import Disk, RowFile, Snapshot
 from dynamo_py.testing.engine import SimulatedEngine
 from dynamo_py.testing.network import Network
-from dynamo_py.testing.older_release import OlderNode
+from dynamo_py.testing.older_release import EngineWithoutBallots, OlderNode
 from dynamo_py.testing.randomness import Streams
 from dynamo_py.testing.trace_hash import TraceHash
 from dynamo_py.testing.virtual_time import Scheduler
-from dynamo_py.wire.levels import LEVEL
+from dynamo_py.wire.levels import LEVEL, LEVEL_WITH_STRONG
 
 T = TypeVar("T")
 
@@ -296,6 +296,7 @@ class Host:
         generator = self._world.streams.named(f"node {self.name}, boot {self.boots}")
         transport = self._world.network.transport(self.machine)
         node_type = Node if self.level == LEVEL else partial(OlderNode, level=self.level)
+        engine_type = SimulatedEngine if self.level >= LEVEL_WITH_STRONG else EngineWithoutBallots
         look_up = self._world.network.look_up
         environment = Environment(self.clock, generator, transport, self._offload, look_up=look_up)
         files = self.disk.boot()
@@ -307,7 +308,7 @@ class Host:
                     self.config,
                     environment,
                     files=files,
-                    open_engine=partial(SimulatedEngine, files),
+                    open_engine=partial(engine_type, files),
                 ) as storage,
             ):
                 starting = node_type(self.config, environment, storage)

@@ -16,13 +16,43 @@ import msgspec
 from dynamo_py.causality import HybridClock, timestamp_at
 from dynamo_py.config import NodeConfig
 from dynamo_py.node.node import Node
+from dynamo_py.replica.index import ENTRIES
 from dynamo_py.runtime.environment import Environment
 from dynamo_py.runtime.large_values import Segments
+from dynamo_py.storage.engine import ALL_KEYS, KeyRange, RowPage, Space
 from dynamo_py.storage.node_storage import NodeStorage
+from dynamo_py.testing.engine import SimulatedEngine
 from dynamo_py.wire.codec import decode_body, encode_body
 from dynamo_py.wire.frames import FRAME_BYTES_MAX, Frame, FrameDecoder, encode_frame
 from dynamo_py.wire.levels import release_of, terms_at
 from dynamo_py.wire.messages import DECLARED, Hello, Welcome
+
+_PROMISE = b"ballot"  # Names on disk: they do not change.
+_PROPOSAL = b"proposal/"
+"""The key of a promise and the prefix of proposals in `Space.META`, as release 0.3 stores them."""
+
+
+class EngineWithoutBallots(SimulatedEngine):
+    """The engine of a release without strong buckets, which never reads promises or proposals.
+
+    The rows stay on the disk, so the node neither hands them over nor deletes them.
+    """
+
+    def get(self, space: Space, partition: int, key: bytes) -> bytes | None:
+        return None if _is_hidden(space, partition, key) else super().get(space, partition, key)
+
+    def scan(
+        self, space: Space, partition: int, start: bytes, limit: int, within: KeyRange = ALL_KEYS
+    ) -> RowPage:
+        page = super().scan(space, partition, start, limit, within)
+        rows = tuple(row for row in page.rows if not _is_hidden(space, partition, row[0]))
+        damaged = tuple(key for key in page.damaged_keys if not _is_hidden(space, partition, key))
+        return RowPage(rows, damaged, page.next_start)
+
+
+def _is_hidden(space: Space, partition: int, key: bytes) -> bool:
+    is_of_ring = space is Space.META and partition != ENTRIES
+    return is_of_ring and (key == _PROMISE or key.startswith(_PROPOSAL))
 
 
 class OlderClock(HybridClock):

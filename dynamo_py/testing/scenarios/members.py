@@ -95,8 +95,7 @@ async def downgrade(testbed: Testbed) -> None:
     for _ in range(testbed.random.randint(1, 2)):
         await testbed.restart(testbed.hosts)  # Each restart raises the ballots.
         await change_each()
-    # A simulated older node runs today's code, so unlike a real one it would try to hand over
-    # proposals that are left on its disk.
+    # Older releases ignore proposals, so each write must have reached the records first.
     await trio.sleep(SYNCED_S)
     await testbed.wait_for("all proposals", lambda: not any(proposals_of(testbed.sim).values()))
     # The oldest release that can read the records is the most likely one: it knows the least.
