@@ -34,6 +34,7 @@ from dynamo_py.errors import (
     StorageError,
     SyncFailed,
     TooManySiblings,
+    WriteExpired,
     WrongState,
 )
 
@@ -109,6 +110,7 @@ __all__ = [
     "Stored",
     "SyncFailed",
     "TooManySiblings",
+    "WriteExpired",
     "WrongState",
     "carts",
     "connect",

@@ -61,6 +61,7 @@ class EmbeddedRequests:
 
     def __init__(self, node: Node) -> None:
         self._node = node
+        self.writes = node.writes
         self._random = node.environment.random
         self._process = process_id()
         self.is_closed = False
@@ -92,7 +93,7 @@ class EmbeddedRequests:
         return ""
 
     def write_id(self) -> bytes:
-        """A new write id, 16 random bytes."""
+        """As `Requests.write_id`."""
         return self._random.getrandbits(128).to_bytes(16, "big")
 
     def monotonic(self) -> float:
@@ -129,6 +130,8 @@ class EmbeddedRequests:
             raise store_closed()
         if self._process != process_id():
             raise opened_before_fork()
+        if self.writes.unsettled and self.writes.must_settle_before(message):
+            timeout_s = await self.writes.settle(self.ask, in_parallel, message, timeout_s)
         return await self._node.requests.ask(message, timeout_s=timeout_s)
 
 

@@ -26,6 +26,7 @@ Outcome = Literal["not_applied", "unknown"]
 """What is known of a write after an error."""
 
 E = TypeVar("E", bound=BaseException)
+D = TypeVar("D", bound="DynamoError")
 
 
 class DynamoError(Exception):
@@ -36,6 +37,7 @@ class DynamoError(Exception):
     outcome: Outcome = "not_applied"
     """What is known of a write: ``"not_applied"`` if it has not happened and will not,
     ``"unknown"`` if it may have happened, or may still happen."""
+    _is_settled = False
 
     def __init__(self, message: str, *, outcome: Outcome | None = None) -> None:
         super().__init__(printable(message))
@@ -70,9 +72,35 @@ def without_frames(error: E) -> E:
     return error
 
 
-def _rebuilt(
-    kind: type[DynamoError], args: tuple[object, ...], attributes: dict[str, object]
-) -> DynamoError:
+def settled(error: D) -> D:
+    """Mark the refusal of a write as valid for all of its attempts, including future ones."""
+    error._is_settled = True
+    return error
+
+
+def is_settled(error: DynamoError) -> bool:
+    """Return whether ``error`` was marked by `settled`."""
+    return error._is_settled
+
+
+def with_final_outcome(error: D, *, is_write: bool = True, has_earlier_attempt: bool = False) -> D:
+    """Return the error of one attempt with the outcome of the whole request.
+
+    This is the only place that changes an outcome. ``is_write`` is False if the request cannot have
+    changed anything. ``has_earlier_attempt`` says that an earlier attempt may have been applied, or
+    may still be. Requests of a batch share errors, so a changed one is a copy.
+    """
+    outcome: Outcome = error.outcome
+    if error._is_settled or not is_write:
+        outcome = "not_applied"
+    elif has_earlier_attempt:
+        outcome = "unknown"
+    if outcome == error.outcome:
+        return error
+    return _rebuilt(type(error), error.args, error.__dict__ | {"outcome": outcome})
+
+
+def _rebuilt(kind: type[D], args: tuple[object, ...], attributes: dict[str, object]) -> D:
     error = kind.__new__(kind)
     error.args = args
     error.__dict__.update(attributes)
@@ -133,13 +161,31 @@ class DeadlineExceeded(DynamoError, TimeoutError):
     outcome: Outcome = "unknown"
 
 
+class WriteExpired(DynamoError):
+    """A write to a strong bucket reached its coordinator too late to be applied.
+
+    Clients send such a write again by themselves if it is known not to have happened. You see this
+    error only when that fails, or when the ``outcome`` is ``"unknown"``. ``now_ms`` is the time
+    from which the client takes its next write id.
+    """
+
+    def __init__(self, message: str, *, now_ms: int = 0, outcome: Outcome | None = None) -> None:
+        super().__init__(message, outcome=outcome)
+        self.now_ms = now_ms
+
+    def facts(self) -> dict[str, object]:
+        return {"now_ms": self.now_ms}
+
+
 class Overloaded(DynamoError):
     """Refused before any work was done: try again after ``retry_after`` seconds."""
 
     retryable = True
 
-    def __init__(self, message: str, *, retry_after: float = 0.1) -> None:
-        super().__init__(message)
+    def __init__(
+        self, message: str, *, retry_after: float = 0.1, outcome: Outcome | None = None
+    ) -> None:
+        super().__init__(message, outcome=outcome)
         self.retry_after = retry_after
 
     def facts(self) -> dict[str, object]:

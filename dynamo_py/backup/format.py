@@ -18,8 +18,8 @@ import msgspec
 
 from dynamo_py.causality import SiblingWithFields, decode_record
 from dynamo_py.errors import WrongState
-from dynamo_py.wire.client.locks import LOCKS
 from dynamo_py.wire.keys import SEPARATOR
+from dynamo_py.wire.locks import LOCKS
 from dynamo_py.wire.peer.membership import AccessEntry
 
 FORMAT = 1

@@ -300,7 +300,8 @@ class CacheEntries:
         return self._send(put)
 
     def _send(self, put: wire.Put) -> Stored:
-        return stored(self._ask(put, wire.Stored))
+        requests = self._bucket._calls._requests
+        return stored(self._bucket._runner.run(requests.writes.put(requests.ask, put, TIMEOUT_S)))
 
     def _ask(self, message: Message, kind: type[M]) -> M:
         requests = self._bucket._calls._requests
@@ -318,7 +319,7 @@ def _put_message(
         calls._key(key),
         calls._encoded(value),
         held.context if held else b"",
-        requests.write_id(),
+        b"",
         0,
         wire.Quorum(),
         requests.ring_digest,

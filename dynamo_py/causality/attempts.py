@@ -15,12 +15,17 @@ from typing import Annotated, TypeAlias
 
 import msgspec
 
+from dynamo_py.causality.write_ids import LANE_BYTES, MARKER
+
 ATTEMPTS_MAX = 8
-"""Attempts that a record or a context remembers, 26 bytes each. While a node with an old attempt is
-cut off, its value stays superseded for as many later writes."""
+"""Number of recent attempts that a record or a context remembers, 26 bytes each."""
+LANES_MAX = 1024
+"""Maximum number of lanes whose last attempt a record remembers beyond those. The bound only
+matters for a key that is never idle long enough for the tombstone collector to trim it."""
 
 TIMESTAMP_BYTES = 8
 WRITE_ID_BYTES_MAX = 16
+_LANE_ATTEMPT_BYTES = TIMESTAMP_BYTES + WRITE_ID_BYTES_MAX
 
 Attempt: TypeAlias = Annotated[
     bytes,
@@ -59,6 +64,22 @@ def has_attempt_of(memory: tuple[bytes, ...], write_id: bytes) -> bool:
     """Whether an attempt of the write ``write_id`` is in ``memory``."""
     # Usually there is none, which a search in the joined bytes shows at a fraction of the cost.
     return write_id in b"".join(memory) and write_id in write_ids_of(memory)
+
+
+def has_lane(entry: bytes) -> bool:
+    """Whether ``entry`` is an attempt of a write whose id has a lane."""
+    return entry.startswith(MARKER, TIMESTAMP_BYTES) and len(entry) == _LANE_ATTEMPT_BYTES
+
+
+def last_of_lanes(attempts: Iterable[bytes], other_ids: Iterable[bytes]) -> list[bytes]:
+    """Those of ``attempts``, which have lanes, after which no write of their lane is known.
+
+    ``other_ids`` are the ids of further known writes. A client continues a lane only after a write
+    with a single attempt, so only the last write of a lane has to be remembered.
+    """
+    by_id = {attempt[TIMESTAMP_BYTES:]: attempt for attempt in sorted(attempts)}
+    last = {write_id[:LANE_BYTES]: write_id for write_id in sorted((*by_id, *other_ids))}
+    return [by_id[write_id] for write_id in last.values() if write_id in by_id]
 
 
 def repeated_in(attempts: set[bytes]) -> list[bytes]:

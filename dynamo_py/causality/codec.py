@@ -51,7 +51,14 @@ class _RecordWithFields(msgspec.Struct, array_like=True, forbid_unknown_fields=T
     superseded: tuple[Attempt, ...]
 
 
+class _Numbered(msgspec.Struct, array_like=True):
+    """The first field of a record. Its decoder skips the rest."""
+
+    vector: VersionVector
+
+
 _encode = msgpack_encode()
+_numbered = msgspec.msgpack.Decoder(_Numbered)
 _records = msgspec.msgpack.Decoder(Record)
 _records_with_fields = msgspec.msgpack.Decoder(_RecordWithFields)
 _contexts = msgspec.msgpack.Decoder(Context)
@@ -111,6 +118,11 @@ def _decode_with_fields(data: bytes) -> Record:
     if encode_record(record) != data:
         raise ProtocolError("not a record: its named fields are not sorted, or there are none")
     return record
+
+
+def number_of(record: bytes | None) -> int:
+    """Return the number of an encoded record of a strong bucket; 0 if there is none."""
+    return 0 if record is None else _numbered.decode(memoryview(record)[1:]).vector.number
 
 
 def has_fields(data: bytes) -> bool:

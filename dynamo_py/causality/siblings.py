@@ -15,7 +15,9 @@ later from a node that was cut off. For that,
 
 - a record remembers in ``superseded`` the `ATTEMPTS_MAX` youngest attempts that are gone from it;
 - a context remembers in ``seen`` the youngest attempts that its client has seen;
-- a write of which two attempts are known to be gone is *retired*: its id stays in ``retired``.
+- a write of which two attempts are known to be gone is *retired*: its id stays in ``retired``;
+- an attempt that falls out of ``superseded`` moves to ``retired`` if it is the last known write of
+  its lane (`dynamo_py.causality.write_ids`). Earlier writes of a lane have no second attempt.
 
 Both memories follow from the history of the key alone. As long as nothing has fallen out of them, a
 merge is commutative, associative and idempotent. After that the order of merges can decide which
@@ -38,10 +40,14 @@ import msgspec
 
 from dynamo_py.causality.attempts import (
     ATTEMPTS_MAX,
+    LANES_MAX,
+    TIMESTAMP_BYTES,
     Attempt,
     attempt_of,
     has_attempt_of,
+    has_lane,
     is_memory,
+    last_of_lanes,
     repeated_in,
     timestamp_of,
     with_one_more,
@@ -49,6 +55,7 @@ from dynamo_py.causality.attempts import (
     youngest,
 )
 from dynamo_py.causality.version_vector import Dot, VersionVector
+from dynamo_py.causality.write_ids import LANE_BYTES
 
 NEVER_EXPIRES = 0
 
@@ -139,6 +146,11 @@ class Context(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_field
 NOTHING_SEEN = Context()
 
 
+def unmatchable_context(write_id: bytes) -> Context:
+    """Return a context that names the write ``write_id``, and matches no state of a strong key."""
+    return Context(seen=(attempt_of(0, write_id),))
+
+
 class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
     """The state of one key on one replica, or merged over several."""
 
@@ -157,19 +169,30 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
         assert not self.vector.covers(write.dot), "a dot is issued once"
         if context.vector == self.vector and self._gone_leave(self.siblings, context.seen):
             # The usual case: a client overwrites the one value that it has read.
-            return Record(self.vector.with_dot(write.dot), (write,), self.retired, context.seen)
+            return self.overwritten(write, context.seen)
         context = context.before(write.write_id)
         vector = self.vector.merge(context.vector).with_dot(write.dot)
         covered_ids = self._covered_ids(context)
         gone = [s for s in self.siblings if s.write_id in covered_ids]
         kept = [s for s in self.siblings if s.write_id not in covered_ids]
         siblings = tuple(sorted((*kept, write), key=_by_dot))
-        if self._gone_leave(gone, context.seen):
-            return Record(vector, siblings, self.retired, context.seen)
-        if not (gone or context.seen):
+        if not (gone or context.seen or self.retired):
             return Record(vector, siblings, self.retired, self.superseded)
         attempts = {*self.superseded, *context.seen}
-        return _remembering(vector, siblings, self.retired, attempts, gone)
+        return _remembering(vector, siblings, attempts, gone, old=self.retired)
+
+    def overwritten(self, write: Sibling, memory: tuple[bytes, ...]) -> Record:
+        """As `update`, if ``write`` replaces the only sibling, which was not retried.
+
+        ``memory`` is ``superseded`` with that sibling's attempt.
+        """
+        vector, superseded = self.vector.with_dot(write.dot), self.superseded
+        if self.retired or (
+            len(superseded) == ATTEMPTS_MAX and _may_need_memory(superseded, memory, write)
+        ):
+            gone = list(self.siblings)
+            return _remembering(vector, (write,), set(superseded), gone, old=self.retired)
+        return Record(vector, (write,), (), memory)
 
     def left_by(self, context: Context) -> list[Sibling]:
         """The siblings that an `update` with ``context`` would leave beside its own."""
@@ -196,21 +219,26 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
         kept, gone = self._split_by(other)
         theirs_kept, theirs_gone = other._split_by(self)
         vector = self.vector.merge(other.vector)
-        retired = self.retired
-        if other.retired != retired:
-            retired = _sorted_ids((*retired, *other.retired))
-        elif not (kept or theirs_gone) and self._gone_leave(gone, other.superseded):
-            return Record(vector, other.siblings, retired, other.superseded)
+        retired = (*self.retired, *other.retired)
+        if (
+            not (retired or kept or theirs_gone)
+            and self._gone_leave(gone, other.superseded)
+            and not any(map(has_lane, {*self.superseded, gone[0].attempt} - {*other.superseded}))
+        ):
+            return Record(vector, other.siblings, (), other.superseded)
         mine = {s.dot for s in self.siblings}
         kept += [s for s in theirs_kept if s.dot not in mine]
         gone += theirs_gone
         attempts = {*self.superseded, *other.superseded}
         if kept and (gone or attempts or retired):
-            gone_ids = write_ids_of(attempts).union(retired, (s.write_id for s in gone))
+            gone_ids = {*write_ids_of((*attempts, *retired)), *retired, *(s.write_id for s in gone)}
             gone += [s for s in kept if s.write_id in gone_ids]
             kept = [s for s in kept if s.write_id not in gone_ids]
         siblings = tuple(sorted(kept, key=_by_dot))
-        return _remembering(vector, siblings, retired, attempts, gone)
+        # Earlier releases never drop a lane. Their records would differ from ours for ever, unless
+        # a side that has seen all writes keeps its entries.
+        final = [each for side in (self, other) if side.vector == vector for each in side.retired]
+        return _remembering(vector, siblings, attempts, gone, old=retired, final=final)
 
     def _gone_leave(self, gone: Sequence[Sibling], memory: tuple[bytes, ...]) -> bool:
         """Whether ``memory`` is what this record remembers after ``gone`` are superseded.
@@ -240,13 +268,17 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
         return (
             write_id in self.retired
             or any(s.write_id == write_id for s in self.siblings)
-            or has_attempt_of(self.superseded, write_id)
+            or has_attempt_of((*self.superseded, *self.retired), write_id)
         )
 
     def may_lack_since(self, timestamp: int) -> bool:
         """Whether superseded attempts since ``timestamp`` may have fallen out of the memory."""
         is_full = len(self.superseded) == ATTEMPTS_MAX
         return is_full and timestamp_of(self.superseded[0]) > timestamp
+
+    def may_lack_lanes(self) -> bool:
+        """Whether the last write of some lane may have fallen out of the memory."""
+        return len(self.retired) >= LANES_MAX
 
     def sibling_of(self, write_id: bytes) -> Sibling | None:
         """The first sibling of the write ``write_id``, or None."""
@@ -305,7 +337,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
         assert self.retired == _sorted_ids(self.retired), "retired ids are sorted, each once"
         assert not any(s.write_id in self.retired for s in self.siblings), "retired and alive"
         assert is_memory(self.superseded), "attempts are sorted, each once, and bounded"
-        gone_ids = write_ids_of(self.superseded)
+        gone_ids = write_ids_of((*self.superseded, *self.retired))
         assert not any(s.write_id in gone_ids for s in self.siblings), "superseded and alive"
         repeated = repeated_in(set(self.superseded))
         assert set(repeated) <= set(self.retired), "superseded twice and not retired"
@@ -333,20 +365,36 @@ def merge_all(records: Iterable[Record]) -> Record:
 def _remembering(
     vector: VersionVector,
     siblings: tuple[Sibling, ...],
-    retired: tuple[bytes, ...],
     attempts: set[bytes],
     gone: list[Sibling],
+    *,
+    old: Sequence[bytes],
+    final: Sequence[bytes] = (),
 ) -> Record:
     """A record of ``siblings`` that remembers ``attempts`` and those of ``gone`` as superseded.
 
-    Writes of which two attempts are superseded are retired.
+    ``old`` are the entries of ``retired`` so far. Its attempts stay if their lane has not gone on,
+    or if they are in ``final``. Writes of which two attempts are superseded are retired.
     """
     attempts.update(s.attempt for s in gone)
-    repeated = repeated_in(attempts)
-    repeated += [s.write_id for s in gone if s.retried]
-    if repeated:
-        retired = _sorted_ids((*retired, *repeated))
-    return Record(vector, siblings, retired, youngest(attempts))
+    memory = youngest(attempts)
+    ids = [each for each in old if not has_lane(each)]
+    ids += repeated_in(attempts)
+    ids += [s.write_id for s in gone if s.retried]
+    lanes = [each for each in (*old, *attempts.difference(memory)) if has_lane(each)]
+    if lanes:
+        known = (*write_ids_of(memory), *(s.write_id for s in siblings))
+        lanes = sorted(last_of_lanes(lanes, known))[-LANES_MAX:]
+    retired = _sorted_ids((*ids, *lanes, *final)) if ids or lanes or final else ()
+    return Record(vector, siblings, retired, memory)
+
+
+def _may_need_memory(before: tuple[bytes, ...], after: tuple[bytes, ...], write: Sibling) -> bool:
+    """A quick test whether the attempt that falls out of a full memory may have to be retired."""
+    oldest = before[0]
+    if oldest == after[0]:
+        return True  # The replaced sibling itself is too old for the memory.
+    return has_lane(oldest) and not oldest.startswith(write.write_id[:LANE_BYTES], TIMESTAMP_BYTES)
 
 
 def _by_dot(sibling: Sibling) -> Dot:

@@ -13,6 +13,7 @@ from dynamo_py.errors import (
     Overloaded,
     QuorumNotMet,
     StorageError,
+    with_final_outcome,
 )
 from dynamo_py.wire.client.backups import RestoreMany
 from dynamo_py.wire.client.buckets import SetBucket
@@ -89,14 +90,16 @@ def _information_rank(error: DynamoError) -> tuple[int, int]:
     return rank, -len(error.acked) if isinstance(error, QuorumNotMet) else 0
 
 
-def final_error(error: DynamoError | None, timeout_s: float, *, is_unknown: bool) -> DynamoError:
-    """The error of a request whose time is up."""
-    if error is None:
-        is_asked = timeout_s > 0
-        error = DeadlineExceeded(
-            f"no answer within {timeout_s:g} s"
-            if is_asked
-            else "the time was up before it was asked"
-        )
-    error.outcome = "unknown" if is_unknown else "not_applied"
-    return error
+def timed_out(timeout_s: float) -> DeadlineExceeded:
+    """The error of a request that no node was asked in time."""
+    text = "the time was up before it was asked"
+    if timeout_s > 0:
+        text = f"no answer within {timeout_s:g} s"
+    return DeadlineExceeded(text, outcome="not_applied")
+
+
+def concluded(error: DynamoError, message: Message, unknown_attempts: int) -> DynamoError:
+    """The error with which ``message`` ends, given how many attempts had an unknown outcome."""
+    return with_final_outcome(
+        error, is_write=isinstance(message, CHANGING), has_earlier_attempt=unknown_attempts > 0
+    )

@@ -31,12 +31,11 @@ from dynamo_py.client.foreign_names import (
 )
 from dynamo_py.client.locks import Lease, Sightings
 from dynamo_py.client.properties import QuorumLike, TtlLike, read_quorum, ttl_ms, write_quorum
-from dynamo_py.client.requests import TIMEOUT_S, Countdown, Requests, expected
+from dynamo_py.client.requests import TIMEOUT_S, Countdown, Requests, ask_for, expected
 from dynamo_py.client.results import (
     ContextLike,
     Fetched,
     Stored,
-    change_id,
     context_bytes,
     fetched,
     nothing_deleted,
@@ -55,6 +54,7 @@ from dynamo_py.errors import (
     DynamoError,
     InvalidRequest,
     SomeFailed,
+    with_final_outcome,
 )
 from dynamo_py.observability.tracing import recorder
 from dynamo_py.resolve import Resolver, last_write_wins
@@ -62,9 +62,8 @@ from dynamo_py.resolve import named as resolver_named
 from dynamo_py.runtime.process_id import host_and_pid
 from dynamo_py.wire.client import values as wire
 from dynamo_py.wire.client.buckets import BucketProperties, is_strong
-from dynamo_py.wire.client.locks import LOCKS
-from dynamo_py.wire.client.values import NewValue
 from dynamo_py.wire.keys import bucket_prefix, prefixed_key
+from dynamo_py.wire.locks import LOCKS
 
 IN_FLIGHT_MAX = 64
 """Keys that calls for many keys ask for at a time."""
@@ -515,9 +514,7 @@ class Bucket:
             try:
                 return await self._overwrite(key, by_key[key], ttl, left(), earlier)
             except DynamoError as error:
-                if earlier is not None:
-                    error.outcome = "unknown"
-                raise
+                raise with_final_outcome(error, has_earlier_attempt=earlier is not None) from None
 
         found |= await self._for_each([key for key in by_key if key not in found], overwrite)
         return _all_stored({key: found[key] for key in by_key})
@@ -548,9 +545,7 @@ class Bucket:
                 except InvalidRequest:
                     continue
                 if len(data) <= BULK_VALUE_BYTES_MAX:
-                    yield NumberedValue(
-                        number, partition, NewValue(routing, data, requests.write_id())
-                    )
+                    yield NumberedValue(number, partition, routing, data)
 
         outcomes = await overwrite_in_bulk(requests, writes(), ttl_ms=ttl_ms(ttl), left=left)
         return {
@@ -612,24 +607,25 @@ class Bucket:
         is_change: bool = False,
         earlier: Attempted | None = None,
     ) -> Stored:
-        write_id = self._requests.write_id() if earlier is None else earlier.write_id
+        requests = self._requests
         message = wire.Put(
             self._key(key),
             data,
             context,
-            change_id(write_id) if is_change else write_id,
+            b"" if earlier is None else earlier.write_id,
             0,
             quorum,
-            self._requests.ring_digest,
+            requests.ring_digest,
             if_absent,
             ttl_ms,
             if_unchanged=is_change or (self._is_strong and not replaces_all),
             replaces_all=replaces_all,
         )
         if earlier is not None:
-            message = earlier.again(message, self._requests.monotonic())
+            again = earlier.again(message, requests.monotonic())
+            return stored(await ask_for(requests, again, timeout_s=timeout))
         try:
-            reply = await self._requests.ask(message, timeout_s=timeout)
+            reply = await requests.writes.put(requests.ask, message, timeout, is_change=is_change)
         except ConditionFailed as error:
             now = strong.found_by(error)
             if now is None:
@@ -638,7 +634,7 @@ class Bucket:
             with suppress(InvalidRequest):  # The codec cannot read it, as a get will say.
                 refused.found = self._fetched(key, now)
             raise refused from None
-        return stored(expected(wire.Stored, reply, message))
+        return stored(reply)
 
     def _key(self, key: Key) -> bytes:
         return prefixed_key(self._prefix, key)

@@ -30,7 +30,8 @@ class NumberedValue(NamedTuple):
 
     number: int
     partition: int
-    new: NewValue
+    key: bytes
+    value: bytes
 
 
 class Attempted(NamedTuple):
@@ -56,34 +57,53 @@ async def overwrite_in_bulk(
     that the call has.
     """
     outcomes: dict[int, Stored | DynamoError | Attempted] = {}
-    batches = by_node(requests, writes, _place_of)
-
-    def note(write: NumberedValue, error: DynamoError, began_s: float, *, is_final: bool) -> None:
-        if is_final:
-            outcomes[write.number] = error
-        elif error.outcome == "unknown":
-            outcomes[write.number] = Attempted(write.new.write_id, began_s)
+    batches, lanes = by_node(requests, writes, _place_of), requests.writes.lanes
 
     async def send_in_turn() -> None:
         for batch in batches:
-            values, began_s = [write.new for write in batch], requests.monotonic()
-            message = OverwriteMany(values, 0, requests.ring_digest, ttl_ms)
+            entered = [(write, lanes.enter(write.key)) for write in batch]
             try:
-                reply = await ask_for(requests, message, timeout_s=left())
-            except DynamoError as error:
-                for write in batch:  # If it is retryable, all nodes were tried.
-                    note(write, error, began_s, is_final=error.retryable)
-                continue
-            failures = map(to_error, reply.failures)
-            for write, stored in zip(batch, reply.stored, strict=True):
-                if stored is None:
-                    failure = next(failures)
-                    note(write, failure, began_s, is_final=not failure.retryable)
-                else:
-                    outcomes[write.number] = stored
+                values = [
+                    NewValue(write.key, write.value, lanes.next_id(lane, is_change=False))
+                    for write, lane in entered
+                ]
+                found = await _send(requests, values, ttl_ms, left())
+                for write, outcome in zip(batch, found, strict=True):
+                    if outcome is not None:
+                        outcomes[write.number] = outcome
+            finally:
+                for write, lane in entered:
+                    done = outcomes.get(write.number)
+                    is_reusable = isinstance(done, Stored) and not done.is_retried
+                    lanes.leave(lane, write.key, is_reusable=is_reusable)
 
     await requests.in_parallel(send_in_turn, IN_FLIGHT_MAX)
     return outcomes
+
+
+async def _send(
+    requests: Requests, values: list[NewValue], ttl_ms: int, timeout_s: float
+) -> list[Stored | DynamoError | Attempted | None]:
+    """Send one message. Returns the outcome of each value; None if it is to be sent as new."""
+    began_s = requests.monotonic()
+
+    def failed(
+        value: NewValue, error: DynamoError, *, is_final: bool
+    ) -> DynamoError | Attempted | None:
+        if is_final:
+            return error
+        return Attempted(value.write_id, began_s) if error.outcome == "unknown" else None
+
+    message = OverwriteMany(values, 0, requests.ring_digest, ttl_ms)
+    try:
+        reply = await ask_for(requests, message, timeout_s=timeout_s)
+    except DynamoError as error:  # If it is retryable, all nodes were tried.
+        return [failed(value, error, is_final=error.retryable) for value in values]
+    failures = map(to_error, reply.failures)
+    return [
+        stored or failed(value, (failure := next(failures)), is_final=not failure.retryable)
+        for value, stored in zip(values, reply.stored, strict=True)
+    ]
 
 
 def by_node(
@@ -115,4 +135,4 @@ def by_node(
 
 
 def _place_of(write: NumberedValue) -> tuple[int, int]:
-    return write.partition, len(write.new.key) + len(write.new.value)
+    return write.partition, len(write.key) + len(write.value)

@@ -23,7 +23,7 @@ from dynamo_py.causality.data_types import (
 from dynamo_py.client.foreign_names import needs_async
 from dynamo_py.client.properties import TtlLike, ttl_ms
 from dynamo_py.client.refused_values import reason_and_advice
-from dynamo_py.client.requests import TIMEOUT_S, Requests, expected
+from dynamo_py.client.requests import TIMEOUT_S, Requests
 from dynamo_py.client.results import Fetched
 from dynamo_py.errors import InvalidRequest, WrongState
 from dynamo_py.wire.client import values as wire
@@ -52,15 +52,14 @@ class TypedKey:
             self._key,
             encode_change(change),
             b"",
-            self._requests.write_id(),
+            b"",
             0,
             wire.Quorum(),
             self._requests.ring_digest,
             ttl_ms=ttl_ms(ttl),
             data_type=self._data_type,
         )
-        reply = await self._requests.ask(message, timeout_s=timeout_s)
-        return expected(wire.Stored, reply, message)
+        return await self._requests.writes.put(self._requests.ask, message, timeout_s)
 
     async def value(self, missing: Any, timeout_s: float) -> Any:
         """The value, or ``missing``. Raises `WrongState` if the key holds something else."""

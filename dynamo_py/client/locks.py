@@ -33,7 +33,7 @@ from dynamo_py.errors import (
     LockLost,
     WrongState,
 )
-from dynamo_py.wire.client.locks import LOCKS, Claim, decode_claim, encode_claim
+from dynamo_py.wire.locks import LOCKS, Claim, decode_claim, encode_claim
 
 if TYPE_CHECKING:
     from dynamo_py.client.bucket import Bucket

@@ -214,7 +214,7 @@ class ThreadedRequests(RemoteRequests):
         self._pool.close()
 
     def write_id(self) -> bytes:
-        """A new write id, 16 random bytes."""
+        """As `Requests.write_id`."""
         if self._process != process_id():  # The function of an `update` has forked.
             self._begin_in_fork()
         return super().write_id()

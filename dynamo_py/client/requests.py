@@ -15,17 +15,18 @@ from typing import Any, NoReturn, Protocol, TypeVar, cast
 
 from dynamo_py.client.arguments import OPEN, ClientSecurity
 from dynamo_py.client.attempts import (
-    CHANGING,
     are_final,
     as_attempt,
-    final_error,
+    concluded,
     more_informative,
     no_node_answered,
+    timed_out,
 )
 from dynamo_py.client.copies import FirstTwoEqual
 from dynamo_py.client.distances import Distances
 from dynamo_py.client.node_stats import NodeStats
 from dynamo_py.client.routing import Router
+from dynamo_py.client.writes import Writes
 from dynamo_py.config import LARGE_VALUE_BYTES
 from dynamo_py.errors import (
     DeadlineExceeded,
@@ -37,6 +38,7 @@ from dynamo_py.errors import (
     ProtocolError,
     StorageError,
     WrongState,
+    with_final_outcome,
 )
 from dynamo_py.net.handshake import Handshake
 from dynamo_py.net.link import OnReply
@@ -133,6 +135,9 @@ class Wakeup(Protocol):
 class Requests(Asking, Protocol):
     """Where a `Store` sends its requests: a cluster, or a node in this process."""
 
+    writes: Writes
+    """Gives puts their write ids. `ask` has it settle earlier puts of a strong key first."""
+
     @property
     def is_closed(self) -> bool:
         """Whether every request fails, since the store was closed."""
@@ -151,7 +156,7 @@ class Requests(Asking, Protocol):
         ...
 
     def write_id(self) -> bytes:
-        """A new write id, 16 random bytes."""
+        """A new id without a lane: 16 random bytes."""
         ...
 
     async def pause(self, seconds_max: float) -> None:
@@ -298,6 +303,7 @@ class RemoteRequests:
         """
         self.monotonic = monotonic
         self._random = random
+        self.writes = Writes(self.write_id, monotonic)
         self._given = addresses
         self._router = Router(addresses, stats or NodeStats(random.randbytes(16)))
         self._cluster = cluster
@@ -373,13 +379,15 @@ class RemoteRequests:
         return self._router.in_turn(partition, order)[0]
 
     def write_id(self) -> bytes:
-        """A new write id, 16 random bytes."""
+        """As `Requests.write_id`."""
         return self._random.getrandbits(128).to_bytes(16, "big")
 
     # --- the cluster -------------------------------------------------------------------------
 
     async def _fetch_ring(self) -> None:
-        self._learn(await ask_for(self, GetRing(), timeout_s=RING_S))
+        ring = await ask_for(self, GetRing(), timeout_s=RING_S)
+        self.writes.lanes.observe_time(ring.now_ms)
+        self._learn(ring)
 
     def _learn(self, ring: Ring) -> None:
         self._router.learn(ring)
@@ -437,6 +445,9 @@ class RemoteRequests:
             deadline = begun + timeout_s
         except TypeError:
             raise no_timeout(timeout_s) from None
+        if self.writes.unsettled and self.writes.must_settle_before(message):
+            await self.writes.settle(self.ask, self.in_parallel, message, timeout_s)
+            begun = now = self.monotonic()
         partition = self._partition(message)
         if isinstance(message, Get) and (copies := self._comparable(message, partition, now)):
             if fetched := await self._compare_copies(message, copies, timeout_s, now):
@@ -445,7 +456,6 @@ class RemoteRequests:
         size_bytes = _value_bytes(message)
         attempt_s = max(ATTEMPT_S_MIN, timeout_s * ATTEMPT_SHARE)
         most_informative: DynamoError | None = None
-        is_unknown = False
         attempt = rounds = 0
         while now < deadline:
             errors: list[DynamoError] = []
@@ -466,26 +476,23 @@ class RemoteRequests:
                 except DynamoError as error:
                     now = self.monotonic()
                     if not error.retryable:
-                        if is_unknown and isinstance(message, CHANGING):
-                            error.outcome = "unknown"  # An earlier attempt may have succeeded.
-                        raise
+                        raise concluded(error, message, attempt) from error.__cause__
                     errors.append(error)
                     most_informative = more_informative(most_informative, error)
-                    if error.outcome == "unknown":
-                        is_unknown, attempt = True, attempt + 1
+                    attempt += error.outcome == "unknown"
                     self._note(address, error)
                 else:
                     self._router.answered(address)
                     return reply
             if self._denials and all(a in self._denials for a in self._router.addresses):
-                raise self._why_no_node(self._denials)  # As for a user who was removed.
+                most_informative = self._why_no_node(self._denials)  # The user was removed.
+                break
             if are_final(errors):
                 break
             await self._pause(errors, rounds, deadline)
             rounds += 1
             now = self.monotonic()
-        is_unknown &= isinstance(message, CHANGING)
-        raise final_error(most_informative, timeout_s, is_unknown=is_unknown)
+        raise concluded(most_informative or timed_out(timeout_s), message, attempt)
 
     def _comparable(self, get: Get, partition: int | None, now: float) -> Sequence[str]:
         """Where copies are whose comparison answers ``get``; none: a coordinator has to be asked.
@@ -547,8 +554,7 @@ class RemoteRequests:
         except ProtocolError:
             pass  # A node of release 0.1, which grants no room: it takes what it is sent.
         except DynamoError as error:
-            error.outcome = "not_applied"
-            raise
+            raise with_final_outcome(error, is_write=False) from None
 
     def _request(
         self,

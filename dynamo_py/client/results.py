@@ -7,10 +7,11 @@ from typing import Any
 
 import msgspec
 
-from dynamo_py.causality import EMPTY, Dot, SiblingWithFields, decode_record, encode_context
+from dynamo_py.causality import EMPTY, Dot, Record, SiblingWithFields, decode_record, encode_context
 from dynamo_py.causality import Sibling as RecordSibling
 from dynamo_py.causality.data_types import data_type_of, merged_state
 from dynamo_py.causality.hlc import milliseconds
+from dynamo_py.causality.write_ids import CHANGE
 from dynamo_py.client.foreign_names import OF_A_RESULT, answers
 from dynamo_py.client.values import value_of
 from dynamo_py.errors import InvalidRequest, SiblingsFound
@@ -175,6 +176,8 @@ def fetched(
         chosen = () if winner is None else (siblings[values.index(winner)],)
     elif len(siblings) > 1:
         are_equal = _are_equal(values, siblings)
+    elif not values and record.vector.number:
+        record = Record(record.vector)  # A single copy of a strong key, with its tombstone.
     return Fetched(
         key,
         siblings,
@@ -187,22 +190,13 @@ def fetched(
     )
 
 
-def change_id(write_id: bytes) -> bytes:
-    """``write_id`` for a value that a change has made of another one."""
-    return write_id[: -len(_CHANGE)] + _CHANGE
-
-
-_CHANGE = b"change"
-"""The end of such a write id. Before it there are 80 random bits."""
-
-
 def _are_equal(records: Sequence[RecordSibling], siblings: Sequence[Sibling]) -> bool:
     """Whether the siblings are one value, written several times.
 
     Two clients that have each added an apple in a network split leave equal values, too. These are
     not one: an apple would be lost.
     """
-    changes = sum(record.write_id.endswith(_CHANGE) for record in records)
+    changes = sum(record.write_id.endswith(CHANGE) for record in records)
     first, *others = zip(records, siblings, strict=True)
     return changes < 2 and all(
         record.value == first[0].value or sibling.value == first[1].value

@@ -14,7 +14,7 @@ from dynamo_py.causality.attempts import write_ids_of
 from dynamo_py.client import properties
 from dynamo_py.client.properties import QuorumLike
 from dynamo_py.config import STRONG_VALUE_BYTES_MAX
-from dynamo_py.errors import ConditionFailed, InvalidRequest, Outcome, SiblingsFound
+from dynamo_py.errors import ConditionFailed, InvalidRequest, SiblingsFound
 from dynamo_py.wire.client.buckets import SORTED, STRONG
 from dynamo_py.wire.client.values import Fetched, Put, Quorum
 
@@ -81,7 +81,7 @@ def found_by(error: ConditionFailed) -> Fetched | None:
 
 
 def refusal(put: Put, error: ConditionFailed, found: Fetched) -> ConditionFailed:
-    """``error`` for the caller: what to do next, and what is known of earlier attempts."""
+    """``error`` for the caller: with advice on what to do next."""
     if not put.context:
         message = "the key has a value: put with the context of a get, or overwrite it"
     elif _knows_nothing_of(put, found):
@@ -93,14 +93,13 @@ def refusal(put: Put, error: ConditionFailed, found: Fetched) -> ConditionFailed
         message = (
             "the key has been written since it was read: go on from what it has now, or use update"
         )
-    outcome: Outcome = "unknown" if may_have_happened(put, error) else "not_applied"
     return ConditionFailed(
         message,
         record=error.record,
         now_ms=error.now_ms,
         age_ms=error.age_ms,
         waiters_ahead=error.waiters_ahead,
-        outcome=outcome,
+        outcome=error.outcome,
     )
 
 
@@ -108,16 +107,4 @@ def _knows_nothing_of(refused: Put, found: Fetched) -> bool:
     """Whether the key remembers none of the writes that the context of a put has seen."""
     seen = write_ids_of(decode_context(refused.context).seen)
     record = EMPTY if found.record is None else decode_record(found.record)
-    return bool(seen) and not any(map(record.has_write, seen))
-
-
-def may_have_happened(refused: Put, error: ConditionFailed) -> bool:
-    """Whether an earlier attempt of a refused put may have been carried out.
-
-    The record in the error remembers the writes since the put's context, unless they are many.
-    """
-    found = found_by(error)
-    if error.outcome != "unknown" or found is None or found.record is None:
-        return error.outcome == "unknown"
-    record, since = decode_record(found.record), decode_context(refused.context).timestamp
-    return record.has_write(refused.write_id) or record.may_lack_since(since)
+    return bool(seen and record.siblings) and not any(map(record.has_write, seen))

@@ -32,6 +32,7 @@ from dynamo_py.errors import (
     NodeUnavailable,
     SiblingsFound,
     WrongState,
+    with_final_outcome,
 )
 from dynamo_py.resolve import Resolver
 from dynamo_py.wire.client import values as wire
@@ -138,8 +139,8 @@ class Update:
         try:
             return await self._merge_siblings(done)
         except DynamoError as error:
-            error.outcome = "unknown"  # The update was written, whatever failed after that.
-            raise
+            # The update was written, whatever failed after that.
+            raise with_final_outcome(error, has_earlier_attempt=True) from None
 
     def _result(self) -> Stored:
         result, error = self._ticket.result, self._error

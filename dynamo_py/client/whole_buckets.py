@@ -212,9 +212,9 @@ async def _delete_rest(
         nonlocal deleted
         for key, context in seen:
             quorum = wire.Quorum() if is_strong(key) else MAJORITY
-            put = wire.Put(key, None, context, requests.write_id(), 0, quorum, requests.ring_digest)
+            put = wire.Put(key, None, context, b"", 0, quorum, requests.ring_digest)
             with suppress(ConditionFailed):  # Somebody has written it since.
-                await ask_for(requests, put, timeout_s=timeout_s)
+                await requests.writes.put(requests.ask, put, timeout_s)
                 deleted += 1
 
     if page.keys:

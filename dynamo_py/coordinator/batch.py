@@ -35,7 +35,7 @@ from dynamo_py.wire.peer.replicas import (
 )
 
 OnOutcome: TypeAlias = Callable[[Message | DynamoError], None]
-"""Called once with a request's outcome. After `PlacementChanged` it has to be begun again."""
+"""Called once with a request's outcome. After a `retries.Retry` it has to be started again."""
 
 _Waiting = list[tuple[ReplicaGets | ReplicaPuts, OnReply]]
 

@@ -21,15 +21,16 @@ from dynamo_py.config import VALUE_BYTES_MAX
 from dynamo_py.coordinator.batch import OnOutcome, Outcomes
 from dynamo_py.coordinator.bucket_kinds import check_sorted
 from dynamo_py.coordinator.coordinator import ALONE_AT_ONCE, Coordinator
-from dynamo_py.coordinator.peers import PlacementChanged
 from dynamo_py.coordinator.put import PutRequest
 from dynamo_py.coordinator.quorum import needs_of_get
+from dynamo_py.coordinator.retries import Retry
 from dynamo_py.errors import (
     DeadlineExceeded,
     DynamoError,
     InvalidRequest,
     Overloaded,
     StorageError,
+    with_final_outcome,
     without_frames,
 )
 from dynamo_py.replica.writes import Write
@@ -107,7 +108,7 @@ class BulkWriter:
             return StoredMany(stored, [])
         if len(outcomes) == len(values):
             raise_if_refused(outcomes.values())
-        interrupted = {n for n, each in outcomes.items() if isinstance(each, PlacementChanged)}
+        interrupted = {n for n, each in outcomes.items() if isinstance(each, Retry)}
         alone = [n for n in range(len(values)) if n not in outcomes or n in interrupted]
 
         async def overwrite_alone(number: int) -> None:
@@ -119,7 +120,7 @@ class BulkWriter:
             await for_each(alone, overwrite_alone, at_once=ALONE_AT_ONCE)
         for number, outcome in outcomes.items():
             if isinstance(outcome, DynamoError) and (message.attempt or number in interrupted):
-                outcome.outcome = "unknown"  # An earlier attempt may have been carried out.
+                outcomes[number] = with_final_outcome(outcome, has_earlier_attempt=True)
         return _answer(outcomes[number] for number in range(len(values)))
 
     async def delete(self, scan: Scan, page: ScanPage, *, deadline: float) -> ScanPage:

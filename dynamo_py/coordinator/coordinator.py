@@ -8,20 +8,19 @@ Gets, and most puts, begin at once, in batches: `Coordinator.begin`. A put that 
 something first has a task, in `Coordinator.carry_out`: one that is forwarded, one that depends on
 what is stored, and one that is not the first attempt of its write, since no dot is issued for a
 write of which a quorum knows an earlier attempt. That is also the only place where a request is
-begun again that has met another placement.
+started again after a `Retry`.
 """
 
 from __future__ import annotations
 
-import random
 from collections.abc import Callable, Collection, Sequence
 from typing import NamedTuple, TypeAlias, cast
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 from dynamo_py.causality import EMPTY, decode_context, decode_record, encode_context
 from dynamo_py.causality.data_types import DATA_TYPES, END
+from dynamo_py.causality.write_ids import MARKER
 from dynamo_py.cluster.buckets import apply_put_defaults, apply_read_defaults, is_last_write_wins
 from dynamo_py.cluster.view import ClusterView, Route
 from dynamo_py.config import (
@@ -29,33 +28,31 @@ from dynamo_py.config import (
     CoordinatorConfig,
     NodeConfig,
 )
-from dynamo_py.coordinator.ballots import Ballot, HeldBallots
 from dynamo_py.coordinator.batch import OnOutcome, Outcomes, Surroundings
 from dynamo_py.coordinator.bucket_kinds import (
     check_scan,
     check_sorted,
     check_strong,
 )
+from dynamo_py.coordinator.consensus import Consensus, StrongRequest
 from dynamo_py.coordinator.copies import own_copy
 from dynamo_py.coordinator.earlier_writes import EarlierWrites
 from dynamo_py.coordinator.forwarding import Forwarding
 from dynamo_py.coordinator.get import GetCoordinator, GetRequest, OwnCopies
-from dynamo_py.coordinator.peers import PlacementChanged
 from dynamo_py.coordinator.put import PutCoordinator, PutRequest
+from dynamo_py.coordinator.retries import BEGINNINGS_MAX, PlacementChanged, Retry
 from dynamo_py.coordinator.scan import ScanCoordinator
-from dynamo_py.coordinator.strong import READ, StrongCoordinator, StrongPuts
 from dynamo_py.errors import (
     DeadlineExceeded,
     DynamoError,
     InvalidRequest,
     NodeUnavailable,
-    Outcome,
     WrongState,
+    with_final_outcome,
     without_frames,
 )
 from dynamo_py.net.links import Links
 from dynamo_py.net.signal import AwaitedReply
-from dynamo_py.replica.proposals import Proposals
 from dynamo_py.replica.replica import Replica
 from dynamo_py.replica.writes import Write
 from dynamo_py.runtime.lifetimes import for_each
@@ -71,12 +68,10 @@ from dynamo_py.wire.client.values import (
     repeated,
 )
 from dynamo_py.wire.keys import split_routing_key
-from dynamo_py.wire.levels import LEVEL_WITH_FIELDS
+from dynamo_py.wire.levels import LEVEL_WITH_FIELDS, LEVEL_WITH_LANES
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.replicas import ReplicaPut
 
-BEGINNINGS_MAX = 5
-"""How often a request is begun while the placement changes under it."""
 ALONE_AT_ONCE = 16
 """Of many requests that cannot go as a batch, so many are carried out at once."""
 SETTLED_WITHIN_S = 5.0
@@ -94,17 +89,6 @@ class KeyRequest(NamedTuple):
     answer: OnOutcome
 
 
-class _Awaited(Struct):
-    """A request that a task waits for, as its last beginning has left it."""
-
-    message: Message
-    deadline: float
-    is_forwarded: bool
-    """Whether this node is to coordinate it if it is a primary, though another comes first."""
-    ballot: Ballot | None = None
-    """Under which it was proposed, in a strong bucket."""
-
-
 class Coordinator:
     """The entry to gets, puts and scans on one node."""
 
@@ -117,14 +101,13 @@ class Coordinator:
         links: Links,
         view: Callable[[], ClusterView],
         *,
+        strong: Consensus,
         is_voting: Callable[[int], bool] = lambda partition: True,
         latest_ms: Callable[[], int] | None = None,
-        proposals: Proposals | None = None,
-        random_: random.Random | None = None,
     ) -> None:
         """``links`` forward puts. ``is_voting`` says whether the own copy of a partition may vote.
 
-        Without ``proposals`` there are no strong buckets. The life of a value with a ``ttl`` counts
+        ``strong`` decides on the keys of strong buckets. The life of a value with a ``ttl`` counts
         from ``latest_ms()``, by default the time of the clock.
         """
         self._replica = replica
@@ -141,25 +124,7 @@ class Coordinator:
         self.puts = PutCoordinator(
             replica, around, config.coordinator, is_durable=is_durable, is_voting=is_voting
         )
-        self.strong = None
-        if proposals is not None:
-            self.strong = StrongCoordinator(
-                HeldBallots(
-                    proposals,
-                    around.peers,
-                    view,
-                    is_voting=is_voting,
-                    monotonic=around.clock.monotonic,
-                    random_=random_ or random.Random(0),
-                ),
-                proposals,
-                replica,
-                self.gets,
-                StrongPuts(
-                    proposals, around, config.coordinator, is_durable=True, is_voting=is_voting
-                ),
-                around.clock.monotonic,
-            )
+        self._strong = strong
         self._scans = ScanCoordinator(
             around.peers,
             around.clock,
@@ -188,8 +153,8 @@ class Coordinator:
         view = self._view()
         partition = view.partition_of(request.key)
         if request.is_decided:
-            is_ready = self.strong is not None and self.strong.can_begin(view, partition)
-            return partition if is_ready and _decides(view, partition) else None
+            is_ready = _decides(view, partition) and self._strong.can_begin(view, partition)
+            return partition if is_ready else None
         if isinstance(request, Put) and (
             request.attempt
             or request.if_absent
@@ -203,12 +168,12 @@ class Coordinator:
         """Begin gets and puts, each with the partition that `batch_partition` gave.
 
         Each is answered within ``wait_s`` seconds, perhaps before this returns. One that ends with
-        `PlacementChanged` is to be begun again by `carry_out`.
+        a `Retry` has to be started again by `carry_out`.
         """
         view = self._view()
         gets: list[GetRequest] = []
         puts: list[PutRequest] = []
-        strong: list[PutRequest] = []
+        strong: list[StrongRequest] = []
         for partition, message, answer in requests:
             assert isinstance(message, GetOrPut), "`batch_partition` knows no other"
             try:
@@ -231,24 +196,19 @@ class Coordinator:
         if puts:
             self.puts.begin(view, puts, wait_s=wait_s)
         if strong:
-            assert self.strong is not None, "`batch_partition` has said so"
-            self.strong.begin(view, strong, wait_s=wait_s)
+            self._strong.begin(view, strong, wait_s=wait_s)
 
     def _strong_request(
         self, view: ClusterView, partition: int, message: GetOrPut, answer: OnOutcome
-    ) -> PutRequest:
-        """A get or put of a strong bucket."""
-        try:
-            check_strong(message, view)
-        except DynamoError as error:
-            if isinstance(message, Put) and message.attempt:
-                error.outcome = "unknown"  # An earlier attempt may have been carried out.
-            raise
-        if isinstance(message, Put):
-            _check(message, view)
-            return self.put_request(view, partition, message, answer)
-        split_routing_key(message.key)
-        return PutRequest(partition, message.key, READ, message.quorum, answer)
+    ) -> StrongRequest:
+        """Validate a get or put of a strong bucket, and apply the bucket's properties."""
+        check_strong(message, view)
+        if isinstance(message, Get):
+            split_routing_key(message.key)
+            return StrongRequest(partition, message.key, None, answer)
+        _check(message, view)
+        write = self.put_request(view, partition, message, answer).write
+        return StrongRequest(partition, message.key, write, answer)
 
     def put_request(
         self, view: ClusterView, partition: int, put: Put, answer: OnOutcome
@@ -268,6 +228,8 @@ class Coordinator:
             put.fields,
             put.data_type,
             put.if_unchanged,
+            (),
+            put.attempt > 0 and put.write_id.startswith(MARKER) and view.level >= LEVEL_WITH_LANES,
         )
         return PutRequest(partition, put.key, write, put.quorum, answer)
 
@@ -285,42 +247,40 @@ class Coordinator:
         is_forwarded: bool = False,
         was_begun: bool = False,
     ) -> Message:
-        """The answer to a get, put or scan, which is begun again where the placement changes.
+        """Return the answer to a get, put or scan. Start it again after each `Retry`.
 
-        ``is_forwarded`` says that another node sent a put on, ``was_begun`` that `begin` has begun
-        it already.
+        ``is_forwarded`` says that another node has sent it on. ``was_begun`` says that `begin` may
+        have stored it already.
         """
-        request, began_s = _Awaited(message, deadline, is_forwarded), self._monotonic()
-        for earlier in range(was_begun, BEGINNINGS_MAX):
-            if earlier and isinstance(request.message, Put):
-                # That beginning may have left its record on some replica.
-                request.message = repeated(request.message, 1, self._monotonic() - began_s)
-                began_s = self._monotonic()
+        began_s, tries_left = self._monotonic(), BEGINNINGS_MAX - was_begun
+        while True:
+            if isinstance(message, Put) and (was_begun or message.attempt):
+                now_s = self._monotonic()
+                message, began_s = repeated(message, was_begun, now_s - began_s), now_s
             try:
-                return await self._carry_out_once(request)
-            except PlacementChanged:
-                continue
+                return await self._carry_out_once(message, deadline, is_forwarded)
             except DynamoError as error:
-                if isinstance(request.message, Put) and request.message.attempt:
-                    error.outcome = "unknown"  # An earlier attempt may have been carried out.
-                raise
-        outcome: Outcome = "unknown" if isinstance(message, Put) else "not_applied"
-        raise NodeUnavailable("the ring is changing: try again", outcome=outcome)
+                tries_left -= 1
+                if not (tries_left and isinstance(error, Retry)):
+                    raise _final(error, message) from None
+                was_begun = error.outcome == "unknown"
 
-    async def _carry_out_once(self, request: _Awaited) -> Message:
-        view, deadline = self._view(), request.deadline
-        match request.message:
-            case Scan() as scan:
-                check_scan(scan, view)
-                return await self._scans.scan(view, scan, deadline=deadline)
-            case Get() | Put() as message if message.is_decided:
-                return await self._decide(view, message, request)
-            case Put() as put:
-                return await self._put(view, put, deadline, request.is_forwarded)
-            case get:
-                assert isinstance(get, Get)
+    async def _carry_out_once(
+        self, message: Message, deadline: float, is_forwarded: bool
+    ) -> Message:
+        view = self._view()
+        match message:
+            case Scan():
+                check_scan(message, view)
+                return await self._scans.scan(view, message, deadline=deadline)
+            case Get() | Put() if message.is_decided:
+                return await self._decide(view, message, deadline, is_forwarded)
+            case Put():
+                return await self._put(view, message, deadline, is_forwarded)
+            case _:
+                assert isinstance(message, Get)
                 reply = AwaitedReply()
-                asked = KeyRequest(view.partition_of(get.key), get, reply)
+                asked = KeyRequest(view.partition_of(message.key), message, reply)
                 self.begin([asked], wait_s=self.left_s(deadline))
                 return await reply.wait()
 
@@ -341,7 +301,7 @@ class Coordinator:
                 found[number] = without_frames(error)
 
         numbers = range(len(gets))
-        alone = [n for n in numbers if n not in found or isinstance(found[n], PlacementChanged)]
+        alone = [n for n in numbers if n not in found or isinstance(found[n], Retry)]
         if alone:
             await for_each(alone, get_alone, at_once=ALONE_AT_ONCE)
         return cast("list[Fetched | DynamoError]", [found[number] for number in numbers])
@@ -350,31 +310,29 @@ class Coordinator:
         """The seconds until ``deadline``; 0 after it."""
         return max(0.0, deadline - self._monotonic())
 
-    async def _decide(self, view: ClusterView, message: GetOrPut, request: _Awaited) -> Message:
-        """The answer to a get or put of a strong bucket.
+    async def _decide(
+        self, view: ClusterView, message: GetOrPut, deadline: float, is_forwarded: bool
+    ) -> Message:
+        """Return the answer to a get or put of a strong bucket.
 
         The key's first primary that is up coordinates, or the one that it was forwarded to.
         """
-        partition, deadline = view.partition_of(message.key), request.deadline
+        partition = view.partition_of(message.key)
         is_primary = view.me in view.route(partition).primaries
-        proposed = self._strong_request(view, partition, message, _ignore)
-        if not ((is_primary and request.is_forwarded) or _decides(view, partition)):
-            asked = await self._forwarding.ask_primaries(view, partition, message, deadline)
-            if asked.reply is not None:
-                return asked.reply
-            request.is_forwarded = True  # No other one has answered.
-            if asked.silent:
-                request.message = asked.message
-                proposed = self._strong_request(view, partition, asked.message, _ignore)
+        request = self._strong_request(view, partition, message, _ignore)
+        if (is_primary and is_forwarded) or _decides(view, partition):
+            return await self._strong.carry_out(request, deadline=deadline, unable=())
+        asked = await self._forwarding.ask_primaries(view, partition, message, deadline)
+        if asked.reply is not None:
+            return asked.reply
+        try:
             if not is_primary:
-                raise NodeUnavailable(
-                    "no primary of this key has answered: ask again",
-                    outcome="unknown" if asked.silent else "not_applied",
-                )
-        assert self.strong is not None
-        hold = self.strong.ballots.hold
-        request.ballot = await hold(partition, deadline=deadline, refused=request.ballot)
-        return await self.strong.carry_out(view, proposed, request.ballot, deadline=deadline)
+                text = "no primary of this key has answered: ask again"
+                raise NodeUnavailable(text, outcome="not_applied")
+            request = self._strong_request(view, partition, asked.message, _ignore)
+            return await self._strong.carry_out(request, deadline=deadline, unable=asked.unreached)
+        except DynamoError as error:
+            raise _final(error, asked.message) from None
 
     # --- who coordinates a put --------------------------------------------------------------------
 
@@ -407,9 +365,7 @@ class Coordinator:
         try:
             return await self._coordinate(view, partition, asked.message, deadline, unanswered)
         except DynamoError as error:
-            if asked.silent:  # One of them may have carried it out, whatever failed here.
-                error.outcome = "unknown"
-            raise
+            raise _final(error, asked.message) from None
 
     async def _coordinate(
         self,
@@ -429,9 +385,7 @@ class Coordinator:
         if put.data_type:
             found = await self._earlier.find_state(view, partition, put, deadline)
             if self._view().placement.digest(partition) != view.placement.digest(partition):
-                # As below, but a first attempt that is begun again must not look repeated.
-                outcome: Outcome = "unknown" if put.attempt else "not_applied"
-                raise NodeUnavailable("the ring is changing: try again", outcome=outcome)
+                raise PlacementChanged(outcome="not_applied")
         elif put.attempt and not self._earlier.knows(partition, put):
             began_s = self._monotonic()
             found = await self._earlier.find(view, partition, put, deadline)
@@ -440,10 +394,8 @@ class Coordinator:
                 raise PlacementChanged  # This node may have given its copy away meanwhile.
         wait_s = deadline - self._monotonic()
         if wait_s <= 0:
-            raise DeadlineExceeded(
-                "the time was up before the write began here",
-                outcome="unknown" if put.attempt else "not_applied",
-            )
+            text = "the time was up before the write began here"
+            raise DeadlineExceeded(text, outcome="not_applied")
         route = view.route(partition)
         target = None if view.me in route.primaries else _to_stand_in_for(view, route, unanswered)
         reply = AwaitedReply()
@@ -477,23 +429,13 @@ class Coordinator:
         context = decode_context(put.context).merge(record.context())
         return replace(put, context=encode_context(context), if_unchanged=True)
 
-    async def settle(self) -> None:
-        """Decide on what others have left undecided in strong buckets, until cancelled."""
-        assert self.strong is not None
-
-        async def get(key: bytes) -> None:
-            # Also where another primary decides: until it is asked, it may not know the proposal.
-            view = self._view()
-            if view.is_primary(view.partition_of(key), view.me):
-                deadline = self._monotonic() + SETTLED_WITHIN_S
-                await self.carry_out(Get(key, Quorum(), 0), deadline=deadline)
-
-        await self.strong.settle(get)
-
-    def forget_ballots(self, partition: int | None = None) -> None:
-        """As `HeldBallots.forget`."""
-        if self.strong is not None:
-            self.strong.ballots.forget(partition)
+    async def settle(self, key: bytes) -> None:
+        """Have a strong key decided that has a proposal here, if this node is a primary of it."""
+        # Also if another primary coordinates: it may not know the proposal until it is asked.
+        view = self._view()
+        if view.is_primary(view.partition_of(key), view.me):
+            deadline = self._monotonic() + SETTLED_WITHIN_S
+            await self.carry_out(Get(key, Quorum(), 0), deadline=deadline)
 
     # --- settings and metrics ---------------------------------------------------------------------
 
@@ -508,6 +450,13 @@ class Coordinator:
 
     def _check(self) -> None:
         self.gets.hedging._check()
+
+
+def _final(error: DynamoError, message: Message) -> DynamoError:
+    """Return ``error`` with the outcome of all attempts of ``message``."""
+    is_retried = isinstance(message, Put) and message.attempt > 0
+    is_write = isinstance(message, Put)
+    return with_final_outcome(error, is_write=is_write, has_earlier_attempt=is_retried)
 
 
 def _get_request(view: ClusterView, partition: int, get: Get, answer: OnOutcome) -> GetRequest:

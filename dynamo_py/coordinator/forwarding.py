@@ -13,6 +13,7 @@ from dynamo_py.errors import (
     NodeUnavailable,
     ProtocolError,
     StorageError,
+    with_final_outcome,
 )
 from dynamo_py.net.links import Links
 from dynamo_py.wire.client.values import Fetched, Get, Put, Stored, repeated
@@ -67,9 +68,10 @@ class Forwarding:
                 (silent if error.outcome == "unknown" else unreached).append(node)
                 continue
             except DynamoError as error:
-                if silent and isinstance(first, Put):  # One of them may have carried it out.
-                    error.outcome = "unknown"
-                raise
+                is_write, was_sent = isinstance(first, Put), bool(silent)
+                raise with_final_outcome(
+                    error, is_write=is_write, has_earlier_attempt=was_sent
+                ) from None
             if not isinstance(reply, Stored if isinstance(first, Put) else Fetched):
                 kind, asked = type(reply).__name__, type(first).__name__.lower()
                 raise ProtocolError(f"a {asked} was answered by a {kind}", outcome="unknown")

@@ -24,7 +24,6 @@ from dynamo_py.cluster.view import ClusterView, Route
 from dynamo_py.config import CoordinatorConfig
 from dynamo_py.coordinator.batch import Batch, Group, OnOutcome, Surroundings
 from dynamo_py.coordinator.hedging import Hedging
-from dynamo_py.coordinator.peers import PlacementChanged
 from dynamo_py.coordinator.quorum import (
     GetTally,
     Needs,
@@ -33,6 +32,7 @@ from dynamo_py.coordinator.quorum import (
     needs_of_get,
     shortfall,
 )
+from dynamo_py.coordinator.retries import PlacementChanged, RetryAlone
 from dynamo_py.coordinator.slow_requests import Timeline
 from dynamo_py.errors import (
     Damaged,
@@ -42,12 +42,10 @@ from dynamo_py.errors import (
     without_frames,
 )
 from dynamo_py.net.link import OnReply
-from dynamo_py.replica.proposals import is_behind
 from dynamo_py.runtime.environment import Clock
 from dynamo_py.runtime.process_limits import refusal_of
 from dynamo_py.wire.client.values import Fetched, Quorum
 from dynamo_py.wire.messages import Message
-from dynamo_py.wire.peer.ballots import OtherBallot
 from dynamo_py.wire.peer.replicas import (
     OtherPlacement,
     ReplicaGet,
@@ -72,8 +70,6 @@ class GetRequest(NamedTuple):
     key: bytes
     quorum: Quorum
     answer: OnOutcome
-    ballot: int = 0
-    """In a strong bucket the one under which this node coordinates."""
 
 
 class GetCoordinator:
@@ -90,7 +86,7 @@ class GetCoordinator:
     def begin(self, view: ClusterView, gets: Iterable[GetRequest], *, wait_s: float) -> None:
         """Begin ``gets``; each is answered within ``wait_s`` seconds, perhaps during this call.
 
-        Outcomes are `Fetched`, `QuorumNotMet`, and `PlacementChanged`: it is to be begun again.
+        Outcomes are `Fetched`, `QuorumNotMet`, and a `dynamo_py.coordinator.retries.Retry`.
         """
         batch = Batch(self._around, view, wait_s)
         groups: dict[Hashable, GetGroup] = {}
@@ -176,14 +172,12 @@ class GetGroup(Group):
         self._is_damaged = False
         """Whether a node has found a copy damaged."""
         self._placement_changed = False
-        self._lacks_promise = False
-        """Whether a node has not promised the ballot of these gets yet."""
 
     # --- the steps, in their order ----------------------------------------------------------------
 
     def add(self, get: GetRequest, placement_digest: int) -> None:
         """One more key to read; before `start`."""
-        self._gets.append(ReplicaGet(get.partition, get.key, placement_digest, get.ballot))
+        self._gets.append(ReplicaGet(get.partition, get.key, placement_digest))
         self.keys.append(get.key)
         self.answers.append(get.answer)
 
@@ -231,14 +225,14 @@ class GetGroup(Group):
     def outcomes(self) -> list[Fetched | DynamoError]:
         """The merged record or the error of each get, in the order in which they were added."""
         tally = self._tally
-        if not tally.is_met and (self._placement_changed or self._lacks_promise):
+        if not tally.is_met and self._placement_changed:
             return [PlacementChanged() for _ in self._gets]
         if not tally.is_enough:
             sound = [node for node, records in self._records.items() if any(records)]
             return [self._not_met(sound) for _ in self._gets]
         now_ms, answered = self._wall_ms(), range(self._answered_count)
         # What did not fit into one message is read by itself.
-        unanswered = [PlacementChanged() for _ in self._gets[self._answered_count :]]
+        unanswered = [RetryAlone() for _ in self._gets[self._answered_count :]]
         nodes = self._records.keys()
         if self._is_damaged or not tally.is_met or self._lacks_hints(nodes):
             return [*(self._fetched_singly(at, now_ms) for at in answered), *unanswered]
@@ -263,8 +257,8 @@ class GetGroup(Group):
         return Fetched(self._merge_and_repair(at), now_ms, names, is_degraded, primaries)
 
     def _lacks_hints(self, nodes: Iterable[bytes]) -> bool:
-        """Whether others keep hints for one of ``nodes``. Strong keys are in none."""
-        return not (self._view.hinted.isdisjoint(nodes) or self._gets[0].ballot)
+        """Whether others keep hints for one of ``nodes``."""
+        return not self._view.hinted.isdisjoint(nodes)
 
     def _not_met(self, answered: Collection[bytes]) -> QuorumNotMet:
         primaries = sum(node in self._primaries for node in answered)
@@ -358,11 +352,6 @@ class GetGroup(Group):
         else:
             self._tally.failed(node)
             self.timeline.mark("failed", node)
-            if isinstance(reply, OtherBallot):
-                if is_behind(reply.ballot, (get.ballot for get in self._gets)):
-                    self._lacks_promise = True
-                else:
-                    self._placement_changed = True
             self._placement_changed |= isinstance(reply, OtherPlacement)
         if self._placement_changed:
             self.decide()

@@ -13,7 +13,7 @@ from typing import NamedTuple, Protocol
 
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.in_flight import InFlight
-from dynamo_py.errors import DynamoError, NodeUnavailable, Outcome
+from dynamo_py.errors import DynamoError
 from dynamo_py.net.link import OnReply
 from dynamo_py.net.links import Links
 from dynamo_py.wire.messages import Message
@@ -49,17 +49,6 @@ class PeerAsking(Protocol):
     ) -> None:
         """Ask ``node``; ``on_reply`` gets its answer or an error."""
         ...
-
-
-class PlacementChanged(NodeUnavailable):
-    """The placement changed while a request was carried out: it is to be begun again.
-
-    Clients see a `NodeUnavailable`. A get ends so too when its record did not fit into a batch's
-    answer.
-    """
-
-    def __init__(self, *, outcome: Outcome | None = None) -> None:
-        super().__init__("the ring is changing: try again", outcome=outcome)
 
 
 class _Asked(NamedTuple):

@@ -20,8 +20,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from functools import partial
-from operator import methodcaller
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -29,11 +28,11 @@ from dynamo_py.causality import encode_context
 from dynamo_py.cluster.view import ClusterView, Route
 from dynamo_py.config import CoordinatorConfig
 from dynamo_py.coordinator.batch import Batch, Group, OnOutcome, Surroundings
-from dynamo_py.coordinator.peers import PlacementChanged
 from dynamo_py.coordinator.quorum import Needs, PutTally, because_of, missing_nodes, needs_of_put
+from dynamo_py.coordinator.retries import PlacementChanged
 from dynamo_py.coordinator.slow_requests import Timeline
 from dynamo_py.errors import DynamoError, QuorumNotMet, StorageError
-from dynamo_py.replica.store import OnCommit
+from dynamo_py.replica.replica import Replica
 from dynamo_py.replica.writes import Write, Written
 from dynamo_py.runtime.process_limits import refusal_of
 from dynamo_py.wire.client.values import Hinted, Quorum, Stored
@@ -50,10 +49,6 @@ REPLICA_BYTES_PER_S = 10 * 1024 * 1024
 """A replica has a second more for so many bytes, before a fallback takes its place."""
 
 
-_REPLACE_SILENT = methodcaller("replace_silent")
-"""That of each kind of group."""
-
-
 class PutRequest(NamedTuple):
     """A client's write to a key in ``partition``."""
 
@@ -64,26 +59,12 @@ class PutRequest(NamedTuple):
     answer: OnOutcome
 
 
-class Writer(Protocol):
-    """What stores the coordinator's own part of a put."""
-
-    def write(
-        self,
-        writes: Sequence[tuple[int, bytes, Write]],
-        on_commit: OnCommit,
-        *,
-        hinted_for: bytes | None = None,
-    ) -> Sequence[Written | DynamoError | None]:
-        """As `Replica.write`. None: the put is to be begun again."""
-        ...
-
-
 class PutCoordinator:
     """Coordinates the puts that reach one node."""
 
     def __init__(
         self,
-        replica: Writer,
+        replica: Replica,
         around: Surroundings,
         config: CoordinatorConfig,
         *,
@@ -126,22 +107,22 @@ class PutCoordinator:
                 group.on_own_commit(error)
 
         writes = [(put.partition, put.key, put.write) for put, _, _ in accepted]
-        outcomes: Sequence[Written | DynamoError | None]
+        outcomes: Sequence[Written | DynamoError]
         try:
             outcomes = self._replica.write(writes, on_commit, hinted_for=stands_in_for)
         except (DynamoError, MemoryError) as error:
             outcomes = [refusal_of(error)] * len(writes)
         open_: dict[Hashable, PutGroup] = {}
         for (put, route, needs), written in zip(accepted, outcomes, strict=True):
-            if written is None or isinstance(written, DynamoError):
-                put.answer(written or PlacementChanged(outcome="not_applied"))
+            if isinstance(written, DynamoError):
+                put.answer(written)
                 continue
             common = (route.replicas, route.fallbacks_up, needs)
             group = open_.get(common)
             if group is None or group.size_bytes >= BATCH_BYTES_MAX:
                 timeline = Timeline("put", self._around.clock.monotonic, began_s)
                 own_place = route.replicas.index(stands_in_for or view.me)
-                group = self._group(batch, timeline, route, needs, own_place)
+                group = PutGroup(batch, timeline, route, needs, own_place, self._is_voting)
                 open_[common] = group
                 groups.append(group)
             group.add(put, route.placement_digest, written)
@@ -149,12 +130,7 @@ class PutCoordinator:
             group.send()
         size_bytes = max((group.size_bytes for group in groups), default=0)
         budget_s = self.config.replica_budget_s + size_bytes / REPLICA_BYTES_PER_S
-        batch.send((budget_s, _REPLACE_SILENT))
-
-    def _group(
-        self, batch: Batch, timeline: Timeline, route: Route, needs: Needs, own_place: int
-    ) -> PutGroup:
-        return PutGroup(batch, timeline, route, needs, own_place, self._is_voting)
+        batch.send((budget_s, PutGroup.replace_silent))
 
     def _accepted(
         self, view: ClusterView, puts: Iterable[PutRequest], *, is_primary: bool
@@ -165,7 +141,7 @@ class PutCoordinator:
             route = view.route(put.partition)
             primaries = route.primaries
             if is_primary and view.me not in primaries:
-                put.answer(PlacementChanged())
+                put.answer(PlacementChanged(outcome="not_applied"))
                 continue
             try:
                 needs = needs_of_put(put.quorum, len(primaries), is_durable=self._is_durable)
@@ -205,6 +181,7 @@ class PutGroup(Group):
         """Whether this node's own commit has not ended yet."""
         self._puts: list[ReplicaPut] = []
         self._written: list[Written] = []
+        self._are_retried: list[bool] = []
         self.size_bytes = 0
         """Size of the records."""
         self._non_voting: list[int] = []
@@ -216,15 +193,9 @@ class PutGroup(Group):
         """One more put, which this node has stored; before `send`."""
         partition, key, write, _, answer = put
         self._puts.append(
-            ReplicaPut(
-                partition,
-                key,
-                placement_digest,
-                written.encoded,
-                base=written.base,
-                ballot=write.ballot,
-            )
+            ReplicaPut(partition, key, placement_digest, written.encoded, base=written.base)
         )
+        self._are_retried.append(write.retried)
         self._written.append(written)
         self.keys.append(key)
         self.answers.append(answer)
@@ -302,6 +273,7 @@ class PutGroup(Group):
                     written.record.writes(),
                     tally.primaries,
                     written.amount,
+                    self._are_retried[at],
                 )
                 for at, written in enumerate(self._written)
             ]

@@ -153,7 +153,8 @@ class Restorer:
             key,
             write.value,
             encode_context(write.context),
-            write.write_id,
+            # A get does not show which writes a deleted strong key remembers.
+            blake2b(write.write_id + encode_context(write.context), digest_size=16).digest(),
             0,
             Quorum(),
             ring,

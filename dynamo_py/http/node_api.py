@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Protocol
 
+from dynamo_py.client.writes import Writes
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.config import NodeConfig
 from dynamo_py.net.link import OnReply
@@ -22,6 +23,7 @@ class NodeApi(Protocol):
     """None where it has no users."""
     config: NodeConfig
     environment: Environment
+    writes: Writes
     requests: ClientRequests
     """Once `has_cluster` is true."""
 

@@ -21,11 +21,10 @@ from __future__ import annotations
 
 from base64 import b32encode
 from collections.abc import Awaitable, Callable, Mapping
-from functools import wraps
+from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 
 from dynamo_py.client.requests import expected
-from dynamo_py.client.strong import may_have_happened
 from dynamo_py.errors import ConditionFailed, NodeUnavailable
 from dynamo_py.http.exchange import HttpRequest, HttpResponse
 from dynamo_py.http.node_api import NodeApi
@@ -138,13 +137,13 @@ class Resource:
         **more: Any,
     ) -> Stored:
         """Stores ``value`` under a routing key; ``more`` are further fields of a `Put`."""
-        write_id = self.node.environment.random.getrandbits(128).to_bytes(16, "big")
         quorum = write_quorum(request.query)
-        put = Put(key, value, context, write_id, 0, quorum, 0, **more)
+        put = Put(key, value, context, b"", 0, quorum, 0, **more)
+        ask = partial(self.ask, request, kind=Stored)
         try:
-            return await self.ask(request, put, Stored)
+            return await self.node.writes.put(ask, put, timeout_s_of(request.query))
         except ConditionFailed as error:
-            if may_have_happened(put, error):  # A 412 would say that nothing was changed.
+            if error.outcome == "unknown":  # A 412 would say that nothing was changed.
                 raise NodeUnavailable(
                     "a node that was sent this write has not answered, and the key has been written"
                     " since: read it to see whether that was this write"

@@ -44,6 +44,7 @@ from dynamo_py.observability.unexpected_errors import OnUnexpected, raise_again
 from dynamo_py.replica.stored_copies import StoredCopies
 from dynamo_py.replica.voting import VotingCopies
 from dynamo_py.runtime.environment import Clock, Environment
+from dynamo_py.strong.proposals import Proposals
 from dynamo_py.wire.client.cluster import Transfers
 
 
@@ -54,6 +55,7 @@ class Background:
         self,
         config: NodeConfig,
         copies: StoredCopies,
+        proposals: Proposals,
         voting_copies: VotingCopies,
         peers: Peers,
         membership: Membership,
@@ -83,33 +85,35 @@ class Background:
         self.hint_delivery = HintDelivery(
             replica, peers, throttle, self._view, publish_targets=membership.publish_hint_targets
         )
-        proposals = ProposalCopies(copies.proposals, peers, self._view)
-        self.receiver = TransferReceiver(self.anti_entropy, copies.store, proposals)
-        self.cleanup = Cleanup(self.anti_entropy, self.receiver, proposals)
+        self._handover = handover = ProposalCopies(proposals, peers, self._view)
+        self.receiver = TransferReceiver(self.anti_entropy, copies.store, handover)
+        self.cleanup = Cleanup(self.anti_entropy, self.receiver, handover)
         self.regrouping = Regrouping(copies, throttle, self._view)
-        self.bootstrap = Bootstrap(voting_copies, self.anti_entropy, self.receiver, proposals)
+        self.bootstrap = Bootstrap(voting_copies, self.anti_entropy, self.receiver, handover)
         self.exchange_scheduler = ExchangeScheduler(
             self.anti_entropy, self.bootstrap, interval_s=config.exchange_interval_s
         )
-        random_ = random.Random(environment.random.getrandbits(64))
         self.tombstone_collector = TombstoneCollector(
-            *(replica, copies.candidates, peers, self._view, throttle),
+            *(replica, copies.candidates, proposals.floor, peers, self._view, throttle),
             clock=clock,
-            random_=random_,
+            random_=random.Random(environment.random.getrandbits(64)),
             after_s=config.forget_after_s,
         )
         self.target_ring = TargetRing(membership, environment.offload, monotonic=clock.monotonic)
         self.sender = self._sender(self.target_ring, voting_copies)
         self._takeover = Takeover(membership, self.target_ring, answering_at)
-        self._departure = Departure(membership, links, is_empty=copies.is_empty, on_left=on_left)
+        self._departure = Departure(membership, links, is_empty=self._is_empty, on_left=on_left)
         self.rollback_detection = RollbackDetection(
             progress,
             voting_copies,
             membership,
             peers,
             begin_again=self.bootstrap.begin_again,
-            discard=partial(discard_all, copies, membership.state.partitions),
+            discard=partial(discard_all, copies, proposals, membership.state.partitions),
         )
+
+    def _is_empty(self) -> bool:
+        return self._copies.is_empty() and self._handover.is_empty()
 
     def _sender(self, target_ring: TargetRing, voting_copies: VotingCopies) -> TransferSender:
         return TransferSender(
@@ -117,7 +121,7 @@ class Background:
             target_ring,
             self.anti_entropy,
             voting_copies,
-            is_empty=self._copies.is_empty,
+            is_empty=self._is_empty,
             on_replaced=self.cleanup.on_replaced,
         )
 

@@ -668,12 +668,10 @@ def out_of_memory(remote: str, error: MemoryError) -> NodeUnavailable:
 
 
 def _no_room_for_reply(error: MemoryError) -> Overloaded:
-    refusal = Overloaded(f"no reply fits into memory: {explanation(error)}")
-    refusal.outcome = "unknown"  # The request was carried out.
-    return refusal
+    # The outcome is unknown to the client, because the request was carried out.
+    return Overloaded(f"no reply fits into memory: {explanation(error)}", outcome="unknown")
 
 
 def _too_much_unread() -> Overloaded:
-    error = Overloaded("too many replies are on their way to you: ask for less at a time")
-    error.outcome = "unknown"  # The request was carried out.
-    return error
+    text = "too many replies are on their way to you: ask for less at a time"
+    return Overloaded(text, outcome="unknown")

@@ -15,6 +15,7 @@ from functools import partial
 import trio
 
 from dynamo_py.causality import HybridClock
+from dynamo_py.client.writes import Writes
 from dynamo_py.cluster.address_book import AddressBook
 from dynamo_py.cluster.discovery import Discovery
 from dynamo_py.cluster.founder_election import Voter
@@ -28,7 +29,7 @@ from dynamo_py.cluster.state import ClusterState
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.config import NodeConfig
 from dynamo_py.coordinator.peers import Peers
-from dynamo_py.errors import DynamoError, NodeUnavailable
+from dynamo_py.errors import DynamoError, NodeUnavailable, without_frames
 from dynamo_py.http.port import serve_http
 from dynamo_py.maintenance.background import Background
 from dynamo_py.maintenance.recovery.progress import OwnProgress
@@ -46,13 +47,16 @@ from dynamo_py.replica.index_parts import COMPLETE, OF_HEADERS
 from dynamo_py.replica.stored_copies import StoredCopies
 from dynamo_py.replica.voting import VotingCopies
 from dynamo_py.runtime.environment import Environment, Listening
-from dynamo_py.runtime.lifetimes import background
+from dynamo_py.runtime.lifetimes import background, in_parallel
 from dynamo_py.server.metrics import with_earlier_names
 from dynamo_py.server.replica_requests import not_serving_yet
+from dynamo_py.storage.engine import with_prefix
 from dynamo_py.storage.node_storage import NodeStorage
+from dynamo_py.strong.proposals import Proposals
 from dynamo_py.wire.client.cluster import Status
 from dynamo_py.wire.handshake import PEER
 from dynamo_py.wire.levels import LEVEL_WITH_INDEX, LEVEL_WITH_LARGE_TABLE
+from dynamo_py.wire.locks import LOCK_PREFIX
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.membership import NodeFacts
 
@@ -72,6 +76,7 @@ class Node:
 
     # Constructed once the state of the cluster is known:
     membership: Membership
+    proposals: Proposals
     voting_copies: VotingCopies
     background: Background
     handlers: RequestHandlers
@@ -105,6 +110,8 @@ class Node:
         self.removal = self.connections.removal
         self._seeds = Seeds(config.seeds, environment.look_up, expect=config.expect)
         self.supervisor = Supervisor(random.Random(environment.random.getrandbits(64)))
+        self.writes = Writes(self._random_id, clock.monotonic)
+        """For the puts that start in this process: over HTTP, or from an embedded store."""
         self.has_cluster = False
         """Whether this node knows its cluster. Without one it has neither a status nor metrics."""
         self._started = trio.Event()
@@ -136,7 +143,7 @@ class Node:
                     nursery.start_soon(self.supervisor.supervise, "membership", self.membership.run)
                     nursery.start_soon(self.background.run, self.supervisor)
                     await self.handlers.start(nursery)
-                    settle = self.handlers.coordinator.settle
+                    settle = partial(self.handlers.strong.settle, self.handlers.coordinator.settle)
                     nursery.start_soon(self.supervisor.supervise, "undecided proposals", settle)
                     self._started.set()
                     by = "thread" if self._storage.sync_file is None else "io_uring"
@@ -194,10 +201,12 @@ class Node:
         )
         self._second_cluster = SecondCluster(config, self.committer, lambda: self.view)
         self.voting_copies = VotingCopies(self.committer, state.partitions)
+        self.proposals = self._open_proposals(state.partitions)
         peers = Peers(recorder().links(self.links), state, self._answer_here)
         self.background = Background(
             config,
             self.copies,
+            self.proposals,
             self.voting_copies,
             peers,
             self.membership,
@@ -210,17 +219,33 @@ class Node:
             on_unexpected=self.unexpected_errors.note,
         )
         self.copies.on_damage.subscribe(self.background.on_damage)
-        self.copies.proposals.open(state.partitions)
-        self.copies.time_proposed_locks()
         self.handlers = RequestHandlers(self, peers, warnings)
         # Repair may fill a damaged copy with what the others have as copies, which may be older.
-        self.copies.on_damage.subscribe(self.handlers.coordinator.forget_ballots)
+        self.copies.on_damage.subscribe(self.handlers.strong.terms.end)
         self.requests = self.handlers.clients
+        self.writes.lanes.observe_time(self.clock.wall_ms())
         self.has_cluster = True
         connections.join(self.membership, self._second_cluster)
         self.background.bootstrap.begin_what_is_missing()
         self.membership.observe(self._on_view)
         self.membership.on_placement.subscribe(self.background.on_placement)
+        terms = self.handlers.strong.terms
+        self.membership.on_placement.subscribe(lambda before: terms.on_placement(self.view))
+
+    def _open_proposals(self, partitions: int) -> Proposals:
+        copies = self.copies
+        proposals = Proposals(
+            copies.store,
+            copies.replica,
+            partitions,
+            before_fields=self._storage.allow_fields,
+            on_accepted=copies.inspections.note,
+        )
+        copies.on_strong.subscribe(proposals.note_copy)
+        # A crash may have left locks as proposals, which become copies only later.
+        for key, proposal in proposals.among(with_prefix(LOCK_PREFIX), None):
+            copies.lease_ages.observe(key, None, proposal.record)
+        return proposals
 
     async def _finish(self) -> None:
         """Answer the requests in flight, refuse new ones, and announce that this node stops."""
@@ -263,7 +288,8 @@ class Node:
         """Rebuild from the store what is derived from it; returns whether the node may go on."""
         self.copies.rebuild()
         if self.has_cluster:
-            self.handlers.coordinator.forget_ballots()
+            self.proposals.load()
+            self.handlers.strong.terms.end_all()
             self.background.commit_failed()
         return not (self.has_cluster and self.membership.is_placing)
 
@@ -350,10 +376,25 @@ class Node:
         self, message: Message, *, timeout_s: float, user: str | None, on_reply: OnReply
     ) -> None:
         """Carry out a request of ``user`` that came in over HTTP, like one of a native client."""
-        if self.has_cluster:
-            self.requests.take_request(message, timeout_s=timeout_s, user=user, on_reply=on_reply)
-        else:
+        if not self.has_cluster:
             on_reply(NodeUnavailable(self.why_not_serving(), outcome="not_applied"))
+        elif self.writes.unsettled and self.writes.must_settle_before(message):
+            self.handlers.nursery.start_soon(self._settle_first, message, timeout_s, user, on_reply)
+        else:
+            self.requests.take_request(message, timeout_s=timeout_s, user=user, on_reply=on_reply)
+
+    async def _settle_first(
+        self, message: Message, timeout_s: float, user: str | None, on_reply: OnReply
+    ) -> None:
+        try:
+            timeout_s = await self.writes.settle(self.requests.ask, in_parallel, message, timeout_s)
+        except DynamoError as error:
+            on_reply(without_frames(error))
+        else:
+            self.requests.take_request(message, timeout_s=timeout_s, user=user, on_reply=on_reply)
+
+    def _random_id(self) -> bytes:
+        return self.environment.random.randbytes(16)
 
     @property
     def view(self) -> ClusterView:

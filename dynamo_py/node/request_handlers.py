@@ -26,7 +26,6 @@ from dynamo_py.replica.watermarks import Watermarks
 from dynamo_py.server.activity import ActivityMeter
 from dynamo_py.server.administration import Administration
 from dynamo_py.server.audit_sharing import AuditSharing
-from dynamo_py.server.ballot_requests import BallotRequests
 from dynamo_py.server.client_requests import ClientRequests
 from dynamo_py.server.cluster_status import spare_warning
 from dynamo_py.server.config_requests import ConfigRequests, RunningConfig
@@ -37,6 +36,9 @@ from dynamo_py.server.peer_requests import PeerRequests
 from dynamo_py.server.replica_requests import ReplicaRequests, not_serving_yet
 from dynamo_py.server.tombstone_requests import TombstoneRequests
 from dynamo_py.server.transfer_requests import TransferRequests
+from dynamo_py.strong.coordinator import StrongCoordinator
+from dynamo_py.strong.requests import AcceptorRequests
+from dynamo_py.strong.terms import BallotTerms
 from dynamo_py.wire.client.activity import PAST_STEP_S, Activity, GetActivity
 from dynamo_py.wire.client.cluster import GetHints, GetSync
 from dynamo_py.wire.client.values import Get, Put
@@ -69,7 +71,11 @@ class RequestHandlers:
             node.copies.trees.largest_groups,
         )
         self._view: Callable[[], ClusterView] = lambda: node.membership.view
+        self._acceptors = AcceptorRequests(
+            node.proposals, is_voting=node.voting_copies.is_voting, monotonic=node.clock.monotonic
+        )
         self._replicas = self._replica_requests()
+        self.strong = self._strong_coordinator()
         self.coordinator = self._coordinator()
         self.administration = self._administration()
         self.clients = self._client_requests()
@@ -81,22 +87,45 @@ class RequestHandlers:
 
     # --- construction ---------------------------------------------------------------------------
 
+    def _surroundings(self) -> Surroundings:
+        node, peers = self._node, self._peers
+        timers, slow = recorder().timers(node.timers), self._activity.slow
+        pace, phases = node.background.throttle, node.environment.phases
+        return Surroundings(peers, node.clock, timers, slow, self._on_unexpected, pace, phases)
+
+    def _strong_coordinator(self) -> StrongCoordinator:
+        node = self._node
+        terms = BallotTerms(
+            self._acceptors,
+            self._peers,
+            self._view,
+            is_voting=node.voting_copies.is_voting,
+            is_connected=node.connections.links.is_connected,
+            clock=node.clock,
+            random_=random.Random(node.environment.random.getrandbits(64)),
+        )
+        return StrongCoordinator(
+            terms,
+            node.proposals,
+            node.copies.replica,
+            self._surroundings(),
+            self._view,
+            timestamps=node.connections.timestamps,
+            is_voting=node.voting_copies.is_voting,
+            config=node.config.coordinator,
+        )
+
     def _coordinator(self) -> Coordinator:
-        clock = self._node.clock
-        timers, slow = recorder().timers(self._node.timers), self._activity.slow
-        pace = self._node.background.throttle
-        phases = self._node.environment.phases
         return Coordinator(
             self._node.config,
             self._node.copies.replica,
             self._replicas.read,
-            Surroundings(self._peers, clock, timers, slow, self._on_unexpected, pace, phases),
+            self._surroundings(),
             recorder().links(self._node.connections.links),
             self._view,
+            strong=self.strong,
             is_voting=self._node.voting_copies.is_voting,
-            latest_ms=clock.latest_ms,
-            proposals=self._node.copies.proposals,
-            random_=random.Random(self._node.environment.random.getrandbits(64)),
+            latest_ms=self._node.clock.latest_ms,
         )
 
     def _administration(self) -> Administration:
@@ -181,6 +210,7 @@ class RequestHandlers:
                 replica,
                 copies.inspections,
                 Watermarks(copies.store),
+                self._node.proposals.floor,
                 Barriers(self._peers, self._view),
                 self._view,
                 sequence=lambda: self._node.progress.now,
@@ -188,7 +218,7 @@ class RequestHandlers:
             transfers=TransferRequests(
                 background.receiver, trees, self._node.voting_copies.held, background.transfers
             ),
-            ballots=BallotRequests(copies.proposals, self._node.voting_copies.is_voting),
+            ballots=self._acceptors,
             index=copies.index,
         )
 
@@ -228,6 +258,7 @@ class RequestHandlers:
     def configure(self, config: NodeConfig) -> None:
         """Go on with other settings of requests."""
         self.coordinator.configure(config.coordinator)
+        self.strong.config = config.coordinator
         self.clients.set_requests_max(config.server.client_requests_max)
 
     async def _on_drained(self) -> None:

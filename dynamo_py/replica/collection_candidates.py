@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterator
 import msgspec
 
 from dynamo_py.causality import Record, VersionVector
-from dynamo_py.causality.attempts import repeated_in
+from dynamo_py.causality.attempts import has_lane, repeated_in
 from dynamo_py.causality.hlc import milliseconds
 
 NOTED_MAX = 50_000
@@ -48,7 +48,10 @@ def trimmed(record: Record) -> Record:
     cloud = tuple(dot for dot in vector.cloud if dot.actor in live)
     if len(entries) < len(vector.entries) or len(cloud) < len(vector.cloud):
         vector = VersionVector(entries, cloud)
-    return msgspec.structs.replace(record, vector=vector, retired=_remembered_ids(record))
+    retired = _remembered_ids(record)
+    if is_overgrown(record):  # It is trimmed without waiting, so clients may still retry.
+        retired = tuple(sorted((*retired, *filter(has_lane, record.retired))))
+    return msgspec.structs.replace(record, vector=vector, retired=retired)
 
 
 def _remembered_ids(record: Record) -> tuple[bytes, ...]:

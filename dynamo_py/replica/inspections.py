@@ -19,8 +19,7 @@ from dynamo_py.errors import Damaged, StorageError
 from dynamo_py.replica.collection_candidates import is_gone_at
 from dynamo_py.replica.hash_tree import digest_of
 from dynamo_py.replica.hints import Hints
-from dynamo_py.replica.proposals import PROPOSAL
-from dynamo_py.replica.store import RowStore
+from dynamo_py.replica.store import PROPOSAL, RowStore
 from dynamo_py.ring import is_sorted
 from dynamo_py.storage.engine import Space
 from dynamo_py.wire.client.buckets import is_strong

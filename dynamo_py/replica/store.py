@@ -10,6 +10,8 @@ from dynamo_py.storage.engine import ALL_KEYS, EngineStats, KeyRange, RowChange,
 
 OnCommit: TypeAlias = Callable[[StorageError | None], None]
 """Told once: None when a change is committed, else why it is not."""
+PROPOSAL = b"proposal/"
+"""Prefix of the rows in `Space.META` that hold accepted records of strong keys."""
 
 
 class RowStore(Protocol):

@@ -13,16 +13,17 @@ from dynamo_py.replica.index import ENTRIES, Index, KnownBuckets
 from dynamo_py.replica.index_parts import IndexParts
 from dynamo_py.replica.inspections import Inspections
 from dynamo_py.replica.lease_ages import LeaseAges
-from dynamo_py.replica.proposals import PROPOSAL, Proposals
 from dynamo_py.replica.replica import Replica
+from dynamo_py.replica.store import PROPOSAL
 from dynamo_py.replica.trees import Trees
 from dynamo_py.ring import is_sorted
 from dynamo_py.runtime.environment import Environment
 from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.storage.committer import Committer
-from dynamo_py.storage.engine import KeyRange, RowChange, Space
+from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.storage.node_storage import NodeStorage
-from dynamo_py.wire.client.locks import LOCK_PREFIX
+from dynamo_py.wire.client.buckets import is_strong
+from dynamo_py.wire.locks import LOCK_PREFIX
 
 
 class StoredCopies:
@@ -50,6 +51,8 @@ class StoredCopies:
         )
         self.on_damage: Subscribers[[int]] = Subscribers()
         """Called with the partition of each damaged record that is found."""
+        self.on_strong: Subscribers[[int, bytes, Record | None]] = Subscribers()
+        """Called with partition, key and record when a copy changes in a strong bucket."""
         self.on_sorted: Subscribers[[int, bytes]] = Subscribers()
         """Called with partition and key of each copy that is stored in a sorted bucket."""
         self.trees = Trees(self.store, on_damage=self.on_damage)
@@ -78,14 +81,6 @@ class StoredCopies:
         self.inspections = Inspections(
             self.store, self.replica.hints, storage.engine.get, wall_ms=wall_ms
         )
-        self.proposals = Proposals(
-            self.store,
-            self.replica,
-            clock,
-            wall_ms=wall_ms,
-            before_fields=storage.allow_fields,
-            on_accepted=self.inspections.note,
-        )
 
     def is_empty(self) -> bool:
         """Whether there is no record and no hint, not even uncommitted ones."""
@@ -100,16 +95,9 @@ class StoredCopies:
     def rebuild(self) -> None:
         """Derive everything from the store again: what is in memory may be wrong."""
         self.replica.commit_failed()
-        self.proposals.load()
         self.index.parts.load()
         self.trees.mark_all_dirty()
         self.lease_ages.reset()
-
-    def time_proposed_locks(self) -> None:
-        """Start timing the locks that a crash has left as proposals, which become copies later."""
-        locks = KeyRange(LOCK_PREFIX, LOCK_PREFIX[:-1] + b"\1")
-        for (_, key), proposal in self.proposals.among(locks):
-            self.lease_ages.observe(key, None, proposal.record)
 
     def _on_change(
         self, partition: int, key: bytes, before: bytes | None, after: bytes | None, digest: int
@@ -119,7 +107,8 @@ class StoredCopies:
             self.lease_ages.observe(key, before, after)
 
     def _on_record(self, partition: int, key: bytes, record: Record | None) -> None:
-        self.proposals.note_copy(partition, key, record)
+        if is_strong(key):
+            self.on_strong(partition, key, record)
         self.candidates.note(partition, key, record)
         self.inspections.note(partition, key)
         if record is not None and is_sorted(key):

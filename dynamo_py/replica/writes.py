@@ -1,7 +1,7 @@
 """Makes the record of a key after a client's write.
 
 Pure but for the dot and the timestamp that each write gets. `dynamo_py.replica.replica` stores the
-result as this node's copy or as a hint, `dynamo_py.replica.proposals` as a proposal.
+result as this node's copy or as a hint. Strong keys have `dynamo_py.strong.register` instead.
 """
 
 from __future__ import annotations
@@ -70,12 +70,8 @@ class Write(msgspec.Struct, frozen=True, gc=False):
     """Whether it is refused where ``context`` does not cover all that is known here."""
     siblings: tuple[Write, ...] = ()
     """Further values of the key, which become siblings of this one in the same step."""
-    ballot: int = 0
-    """In a strong bucket the name of the promise under which this node proposes."""
-    is_newest: bool = False
-    """In a strong bucket: whether a majority has nothing newer than this node."""
-    is_read: bool = False
-    """In a strong bucket: whether what there is is proposed again, so that it is decided."""
+    is_in_lane: bool = False
+    """Whether the write id has a lane, and all members remember lanes."""
 
     @property
     def is_plain(self) -> bool:
@@ -95,10 +91,6 @@ class Written(msgspec.Struct, frozen=True, gc=False):
     """The digest of the copy that the record was made from; 0 if there was none."""
     amount: int = 0
     """The value of a counter after its change."""
-    is_read: bool = False
-    """In a strong bucket: whether the record is only what there was."""
-    refusal: str = ""
-    """Why nothing else was written then."""
 
 
 class RecordMaker:
@@ -151,7 +143,7 @@ class RecordMaker:
         held = EMPTY if copy is None else decode_outline(copy)
         sent = write.context
         if hint is None and copy is not None and (sent or sent is None):
-            written = self.overwritten(key, copy, held, write)
+            written = self._overwritten(key, copy, held, write)
             if written is not None:
                 return written
         if copy is not None and len(copy) >= LARGE_VALUE_BYTES:
@@ -216,8 +208,8 @@ class RecordMaker:
         assert first is not None, "there is one write"
         return record, first
 
-    def overwritten(self, key: bytes, copy: bytes, held: Record, write: Write) -> Written | None:
-        """As `_written`, for a client that has read the one value of ``copy``: the usual case.
+    def _overwritten(self, key: bytes, copy: bytes, held: Record, write: Write) -> Written | None:
+        """As `after`, for a client that has read the one value of ``copy``: the usual case.
 
         None for any other write. It costs half as much: what the client has seen is compared as
         bytes, and nothing is left to be merged or refused.
@@ -235,13 +227,11 @@ class RecordMaker:
         dot = self.minter.mint(key, held.vector)
         timestamp, write_id = self._clock.after(seen.timestamp), write.write_id
         sibling = Sibling(dot, write.value, timestamp, write_id, False, write.expires_ms)
-        vector = held.vector.with_dot(dot)
-        record = Record(vector, (sibling,), held.retired, seen.seen)
+        record = held.overwritten(sibling, seen.seen)
         if self.is_alone:
             record = self._trimmed(record)
-            vector = record.vector
         attempts = with_one_more(seen.seen, attempt_of(timestamp, write_id))
-        context = Context(vector, timestamp, attempts)
+        context = Context(record.vector, timestamp, attempts)
         return Written(record, encode_record(record), context, digest_of(key, copy))
 
     def _applied(self, partition: int, held: Record, write: Write) -> Write:
@@ -250,31 +240,18 @@ class RecordMaker:
         This node counts as one actor as long as it keeps what it has written: after a loss it is
         another one, so that no change of its own is taken for a later one.
         """
-        assert write.value is not None, "a change is no delete"
-        if write.data_type == END:
-            sibling = kept(held, self._wall_ms())
-            fields = dict(sibling.fields) if isinstance(sibling, SiblingWithFields) else {}
-            return msgspec.structs.replace(
-                write, value=sibling.value, fields=fields, is_last_alone=True
-            )
         timestamp = self._clock.now()
         if timestamp < self._changed_at:
             # The clock was set back. What an actor changes rises, so this is another actor.
             self.minter.draw_boot()
         self._changed_at = timestamp
-        value, expires_ms = changed(
+        return with_change_applied(
+            write,
             held,
-            write.value,
-            write.data_type,
             actor=self.minter.boot ^ self._losses.get(partition, 0),
             timestamp=timestamp,
             now_ms=self._wall_ms(),
-            expires_ms=write.expires_ms,
             is_alone=self.is_alone and not self._may_hold_hints(),
-        )
-        fields = {**write.fields, TYPE_FIELD: write.data_type.encode()}
-        return msgspec.structs.replace(
-            write, value=value, expires_ms=expires_ms, fields=fields, is_last_alone=True
         )
 
     def _trimmed(self, record: Record) -> Record:
@@ -309,6 +286,36 @@ class RecordMaker:
         )
 
 
+def with_change_applied(
+    write: Write, held: Record, *, actor: int, timestamp: int, now_ms: int, is_alone: bool = False
+) -> Write:
+    """Return ``write`` with the value that results from applying its change to ``held``.
+
+    The other arguments, and the errors, are those of `dynamo_py.replica.data_types.changed`.
+    """
+    assert write.value is not None, "a change is no delete"
+    if write.data_type == END:
+        sibling = kept(held, now_ms)
+        fields = dict(sibling.fields) if isinstance(sibling, SiblingWithFields) else {}
+        return msgspec.structs.replace(
+            write, value=sibling.value, fields=fields, is_last_alone=True
+        )
+    value, expires_ms = changed(
+        held,
+        write.value,
+        write.data_type,
+        actor=actor,
+        timestamp=timestamp,
+        now_ms=now_ms,
+        expires_ms=write.expires_ms,
+        is_alone=is_alone,
+    )
+    fields = {**write.fields, TYPE_FIELD: write.data_type.encode()}
+    return msgspec.structs.replace(
+        write, value=value, expires_ms=expires_ms, fields=fields, is_last_alone=True
+    )
+
+
 def _first_written(write: Write, dot: Dot, timestamp: int) -> Written:
     """The result of a plain ``write`` to a key of which nothing is held."""
     write_id = write.write_id
@@ -336,11 +343,18 @@ def _size_bytes(siblings: Iterable[Sibling]) -> int:
 
 def _refuse_too_late(held: Record, write: Write) -> None:
     """Refuse a write that may have happened, been superseded and been collected since."""
+    if write.is_in_lane and not held.may_lack_lanes():
+        return
     if write.begun_ms and held.may_lack_since(timestamp_at(write.begun_ms)):
-        raise DeadlineExceeded(
-            "since the first attempt so much was written to this key that nothing tells whether it"
-            " happened, so it was not repeated: read the key before you write again"
-        )
+        raise cannot_retry()
+
+
+def cannot_retry() -> DeadlineExceeded:
+    """Return the error for a retry whose first attempt may have been applied and forgotten."""
+    return DeadlineExceeded(
+        "cannot retry safely: the key has changed too often to tell whether the first attempt"
+        " succeeded; read the key before you write again"
+    )
 
 
 def _seen(context: Context, sibling: Sibling | None) -> Context:

@@ -133,6 +133,7 @@ class Administration:
             [index.get(owner, NOBODY) for owner in view.table.owners],
             view.buckets.entries,
             view.ring.spreads_over_zones,
+            self._wall_ms(),
         )
 
     async def _explain(self, asked: Explain) -> Explanation:

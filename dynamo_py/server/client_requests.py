@@ -23,14 +23,16 @@ from dynamo_py.coordinator.bulk import BulkWriter
 from dynamo_py.coordinator.coordinator import Coordinator, KeyRequest
 from dynamo_py.coordinator.find import FindCoordinator
 from dynamo_py.coordinator.in_flight import InFlight
-from dynamo_py.coordinator.peers import PlacementChanged
 from dynamo_py.coordinator.restoring import Restorer
+from dynamo_py.coordinator.retries import Retry
 from dynamo_py.errors import (
     DeadlineExceeded,
     DynamoError,
     InvalidRequest,
     NodeUnavailable,
     Overloaded,
+    WriteExpired,
+    with_final_outcome,
     without_frames,
 )
 from dynamo_py.net.link import OnReply, Refusal
@@ -51,7 +53,6 @@ from dynamo_py.server.upload_quota import UploadQuota
 from dynamo_py.server.workers import Workers
 from dynamo_py.wire.client.backups import RestoreMany
 from dynamo_py.wire.client.finding import Find
-from dynamo_py.wire.client.locks import LOCK_PREFIX
 from dynamo_py.wire.client.values import (
     AskRoom,
     Copy,
@@ -67,6 +68,7 @@ from dynamo_py.wire.client.values import (
 from dynamo_py.wire.codec import NUMBERS, decode_body
 from dynamo_py.wire.failures import to_message
 from dynamo_py.wire.frames import STALE_RING, Frame, Skipped
+from dynamo_py.wire.locks import LOCK_PREFIX
 from dynamo_py.wire.messages import Message
 
 DEFAULT_WAIT_S = 5.0
@@ -142,7 +144,7 @@ class _Job(msgspec.Struct, gc=False):
     partition: int | None = None
     """The partition of its key, until the batch that it goes with has an outcome for it."""
     was_begun: bool = False
-    """Whether a batch has begun it in vain."""
+    """Whether a batch that ended with a `Retry` may have stored it."""
 
 
 _BatchKind = tuple[type[Message], float | None]
@@ -492,19 +494,19 @@ class ClientRequests:
         self._finished(job)
 
     def _answer(self, job: _Job, outcome: Message | DynamoError) -> None:
-        """Answer a request of a batch, or begin it again, with a task, by the newer placement.
+        """Answer a request of a batch, or start it again with a task after a `Retry`.
 
         Only the first outcome counts: after an unexpected error there may be another one.
         """
         if job.partition is None:
             return
         job.partition = None
-        if not isinstance(outcome, PlacementChanged):
+        if not isinstance(outcome, Retry):
             self._end(job, outcome)
         elif not self._workers.is_running:
             self._end(job, NodeUnavailable("this node is stopping: ask another one"))
         else:
-            job.was_begun = outcome.outcome == "unknown"
+            job.was_begun = outcome.outcome == "unknown" and isinstance(job.message, Put)
             self._workers.start([job])
 
     # --- requests with a task ---------------------------------------------------------------------
@@ -600,7 +602,7 @@ class ClientRequests:
     def _drop(self, job: _Job, why: DynamoError) -> None:
         """End a request whose client no longer waits; a caller in this process gets the error."""
         if job.is_local:
-            job.reply(why)
+            job.reply(with_final_outcome(why, has_earlier_attempt=job.was_begun))
         self._finished(job)
 
     def _finished(self, job: _Job) -> None:
@@ -623,6 +625,8 @@ class ClientRequests:
     def _count_error(self, asked: Message, error: DynamoError) -> None:
         if is_conflict(asked, error):
             self._conflicts += 1
+        elif isinstance(error, WriteExpired) and error.outcome == "not_applied":
+            self._redirects += 1  # The client sends it again under a new write id.
         else:
             self._activity.note_error(error)
 

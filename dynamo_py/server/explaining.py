@@ -18,7 +18,7 @@ from dynamo_py.server.all_members import ANSWER_S
 from dynamo_py.server.replica_requests import ANY_PLACEMENT
 from dynamo_py.wire.client.buckets import is_strong
 from dynamo_py.wire.client.cluster import Explanation, Holding
-from dynamo_py.wire.client.locks import LOCK_PREFIX, decode_claim
+from dynamo_py.wire.locks import LOCK_PREFIX, decode_claim
 from dynamo_py.wire.peer.ballots import AskPromise
 from dynamo_py.wire.peer.replicas import ReplicaGet, ReplicaGets, ReplicaRecord
 

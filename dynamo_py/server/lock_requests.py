@@ -18,8 +18,8 @@ from dynamo_py.errors import ConditionFailed, DynamoError
 from dynamo_py.net.link import OnReply
 from dynamo_py.replica.lease_ages import LeaseAges
 from dynamo_py.server.lock_queues import LockQueues
-from dynamo_py.wire.client.locks import Claim, decode_claim
 from dynamo_py.wire.client.values import Fetched, Get, Put, Quorum, Stored
+from dynamo_py.wire.locks import Claim, decode_claim
 from dynamo_py.wire.messages import Message
 
 

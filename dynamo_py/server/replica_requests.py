@@ -30,16 +30,16 @@ from dynamo_py.net.link import OnReply
 from dynamo_py.replica.index import Index
 from dynamo_py.replica.index_parts import OF_HEADERS
 from dynamo_py.replica.paging import count_keys, keys_of, read_page
-from dynamo_py.replica.proposals import Proposal
-from dynamo_py.replica.replica import Place, Replica
+from dynamo_py.replica.replica import Replica
 from dynamo_py.replica.voting import VotingCopies
 from dynamo_py.runtime.process_limits import refusal_of
-from dynamo_py.server.ballot_requests import BallotRequests
 from dynamo_py.server.dispatch import NodeHandler, NodeHandlers, one_table
 from dynamo_py.server.exchange_requests import ExchangeRequests
 from dynamo_py.server.tombstone_requests import TombstoneRequests
 from dynamo_py.server.transfer_requests import TransferRequests
 from dynamo_py.storage.engine import KeyRange, with_prefix
+from dynamo_py.strong.ballots import Proposal
+from dynamo_py.strong.requests import AcceptorRequests
 from dynamo_py.wire.client.buckets import CountKeys
 from dynamo_py.wire.keys import SEPARATOR
 from dynamo_py.wire.messages import Done, Message
@@ -98,7 +98,7 @@ class ReplicaRequests:
         exchanges: ExchangeRequests | None = None,
         tombstones: TombstoneRequests | None = None,
         transfers: TransferRequests | None = None,
-        ballots: BallotRequests | None = None,
+        ballots: AcceptorRequests | None = None,
         index: Index | None = None,
     ) -> None:
         """Each of the last five answers the requests of one kind of maintenance.
@@ -151,16 +151,13 @@ class ReplicaRequests:
 
     def _gets(self, asked: ReplicaGets, reply: OnReply) -> None:
         gets, ballots = asked.gets, self._ballots
-        refused = ballots.refused_gets(gets) if ballots and gets and gets[0].ballot else None
-        reply(self._other_of(gets) or refused or self.read(gets))
+        refused: Message | None = self._other_of(gets)
+        if refused is None and ballots and gets and gets[0].ballot:
+            refused = ballots.refusal_of(gets)
+        reply(refused or self.read(gets))
 
     def read(self, gets: Sequence[ReplicaGet]) -> ReplicaRecords:
-        """A record for each get, None for a damaged one. Ends early past `BATCH_BYTES_MAX`.
-
-        Raises `NodeUnavailable` if this node coordinates no longer under the ballot of one.
-        """
-        if gets and gets[0].ballot and (self._ballots is None or self._ballots.refused_gets(gets)):
-            raise NodeUnavailable("another node has begun to coordinate this key")
+        """A record for each get, None for a damaged one. Ends early past `BATCH_BYTES_MAX`."""
         records: list[ReplicaRecord | None] = []
         size_bytes = 0
         for get in gets:
@@ -193,10 +190,8 @@ class ReplicaRequests:
             self._replica.merge(puts, on_commit)
         elif self._ballots is None:
             raise InvalidRequest("this node has no strong buckets")
-        elif refused := self._ballots.refused_puts(puts):
+        elif refused := self._ballots.accept(puts, on_commit):
             reply(refused)
-        elif not self._ballots.proposals.accept(puts, on_commit):
-            reply(WrongState("this node holds something newer"))
 
     def _take_hint(self, hand_off: HandOff, reply: OnReply) -> None:
         """Store a hint's record, on disk before the reply: its holder drops it then."""
@@ -232,22 +227,22 @@ class ReplicaRequests:
             return other
         page = read_page(self._replica, get)
         is_voting = self._voting_copies.is_voting(get.partition) and not page.damaged_keys
-        proposed = self._proposed(keys_of(get).after(get.start).until(page.next_start))
-        undecided = [(key, each.number) for (at, key), each in proposed if at == get.partition]
+        keys = keys_of(get).after(get.start).until(page.next_start)
+        undecided = [(key, each.number) for key, each in self._proposed(keys, get.partition)]
         return Page(list(page.rows), page.next_start, list(page.damaged_keys), is_voting, undecided)
 
-    def _proposed(self, keys: KeyRange) -> list[tuple[Place, Proposal]]:
+    def _proposed(self, keys: KeyRange, partition: int | None) -> list[tuple[bytes, Proposal]]:
         """What may have been acknowledged of strong keys, and is no copy here yet."""
-        return [] if self._ballots is None else self._ballots.proposals.among(keys)
+        return [] if self._ballots is None else self._ballots.proposals.among(keys, partition)
 
     def _get_entries(self, asked: GetEntries, reply: OnReply) -> None:
         assert self._index is not None
-        proposed = self._proposed(with_prefix(asked.bucket))
+        proposed = self._proposed(with_prefix(asked.bucket), None)
         view = self._view()
         oversized = self._index.oversized(
             asked.bucket, lambda key: self._replica.copy_or_nothing(view.partition_of(key), key)
         )
-        unindexed = [*oversized.records, *((key, each.record) for (_, key), each in proposed)]
+        unindexed = [*oversized.records, *((key, each.record) for key, each in proposed)]
         page = self._index.page(asked, unindexed)
         unsearched = set(map(view.partition_of, oversized.unread))
 

@@ -11,13 +11,14 @@ from collections.abc import Callable
 from functools import partial
 
 from dynamo_py.cluster.view import ClusterView
-from dynamo_py.errors import InvalidRequest, StorageError, WrongState
+from dynamo_py.errors import DynamoError, InvalidRequest, StorageError, WrongState
 from dynamo_py.maintenance.tombstones.barrier import Barriers
 from dynamo_py.net.link import OnReply
 from dynamo_py.replica.inspections import KEYS_MAX, Inspections
 from dynamo_py.replica.replica import Replica
 from dynamo_py.replica.watermarks import Watermarks
 from dynamo_py.server.dispatch import NodeHandlers
+from dynamo_py.strong.floor import RetryFloor
 from dynamo_py.wire.peer.tombstones import (
     AskWatermark,
     Barrier,
@@ -43,6 +44,7 @@ class TombstoneRequests:
         replica: Replica,
         inspections: Inspections,
         watermarks: Watermarks,
+        floor: RetryFloor,
         barriers: Barriers,
         view: Callable[[], ClusterView],
         *,
@@ -52,6 +54,7 @@ class TombstoneRequests:
         self._replica = replica
         self._inspections = inspections
         self._watermarks = watermarks
+        self._floor = floor
         self._barriers = barriers
         self._view = view
         self._sequence = sequence
@@ -85,7 +88,19 @@ class TombstoneRequests:
         )
 
     def _wait_and_confirm(self, asked: Confirm, reply: OnReply) -> None:
-        self._barriers.when_finished(asked.partition, partial(self._confirm, asked, reply))
+        self._barriers.when_finished(asked.partition, partial(self._raise_floor, asked, reply))
+
+    def _raise_floor(self, asked: Confirm, reply: OnReply) -> None:
+        def on_commit(error: StorageError | None) -> None:
+            if error is None:
+                self._confirm(asked, reply)
+            else:
+                reply(error)
+
+        try:
+            self._floor.raise_to(asked.retry_floor, on_commit)
+        except DynamoError as error:
+            reply(error)
 
     def _confirm(self, asked: Confirm, reply: OnReply) -> None:
         """Store the watermarks of the other members, and only then look for changes."""
@@ -97,7 +112,7 @@ class TombstoneRequests:
         others = [(node, seen) for node, seen in asked.sequences if node != view.me]
         try:
             self._watermarks.advance(others, on_commit, is_removed=view.members.is_removed)
-        except StorageError as error:
+        except DynamoError as error:
             reply(error)
 
     def _confirmed(self, asked: Confirm) -> Confirmed | WrongState:

@@ -94,7 +94,7 @@ def hints_of(sim: Simulation) -> dict[str, int]:
 
 def proposals_of(sim: Simulation) -> dict[str, int]:
     """The number of strong keys that are undecided on each running node."""
-    return {node.config.name: len(node.copies.proposals.undecided()) for node in sim.nodes.values()}
+    return {node.config.name: len(node.proposals.undecided()) for node in sim.nodes.values()}
 
 
 def ownership_of(sim: Simulation) -> dict[str, NodeOwnership]:

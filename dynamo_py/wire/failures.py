@@ -31,9 +31,12 @@ _FACTS: dict[type[DynamoError], dict[str, tuple[Any, Any]]] = {
         "age_ms": (int, 0),
         "waiters_ahead": (int, 0),
     },
+    errors.WriteExpired: {"now_ms": (int, 0)},
     errors.NodeRemoved: {"standing": (str, "")},
 }
 """The facts of errors that have any: the type of each, and what stands for a missing one."""
+SETTLED = "settled"
+"""The fact which says that no attempt of the write was applied, or ever will be."""
 OF_CLIENTS = (errors.SomeFailed, errors.Locked, errors.LockLost)
 """What clients alone raise."""
 _BY_NAME: dict[str, type[DynamoError]] = {
@@ -46,6 +49,8 @@ _BY_NAME: dict[str, type[DynamoError]] = {
 def to_message(error: DynamoError) -> Failure:
     """``error`` as the answer to a request."""
     facts = cast(dict[str, Any], error.facts())
+    if errors.is_settled(error):
+        facts = facts | {SETTLED: 1}
     return Failure(_public_name(type(error)), error.message, error.outcome, facts)
 
 
@@ -69,4 +74,4 @@ def to_error(failure: Failure) -> DynamoError:
     error = kind(failure.message, **facts)
     if failure.outcome in ("not_applied", "unknown"):
         error.outcome = cast(Outcome, failure.outcome)
-    return error
+    return errors.settled(error) if failure.facts.get(SETTLED) else error

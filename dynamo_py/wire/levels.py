@@ -48,6 +48,8 @@ LEVEL_WITH_RANGE_SUMS = 2
 """The level since which nodes compare large copies by ranges of keys."""
 LEVEL_WITH_ZONE_SPREAD = 3
 """The level since which members can spread replicas over fewer zones than replicas."""
+LEVEL_WITH_LANES = 3
+"""The level since which records remember the last write of each lane."""
 UNKNOWN_LEVEL = -1
 """The level of a member that has not been up since this node started."""
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import base64
+import itertools
+import random
 import socket
 import threading
 from collections.abc import Awaitable, Callable, Iterator
@@ -28,6 +30,7 @@ from dynamo_py.causality import (
 from dynamo_py.causality.hlc import COUNTER_BITS
 from dynamo_py.causality.version_vector import ORDERED
 from dynamo_py.client.trio_waits import TrioWakeup, run_to_end
+from dynamo_py.client.writes import Writes
 from dynamo_py.errors import ConditionFailed, DynamoError
 from dynamo_py.net.link import NoTimestamps
 from dynamo_py.net.listener import Listener
@@ -245,7 +248,8 @@ class MemoryRequests:
         """Called with each message before it is carried out: another client's chance."""
         self.knows_conditions = True
         """False: as nodes before release 0.3, which put a value beside what came in between."""
-        self._writes = 0
+        self._random, self._counters = random.Random(1), itertools.count(1000, 10)
+        self.writes = Writes(self.write_id, self.monotonic)
 
     def properties_of(self, bucket: str) -> BucketProperties:
         return self.properties.get(bucket, BucketProperties())
@@ -260,8 +264,7 @@ class MemoryRequests:
         return f"n{partition % 2}"
 
     def write_id(self) -> bytes:
-        self._writes += 1
-        return self._writes.to_bytes(16, "little")  # Changes have another end.
+        return self._random.randbytes(16)
 
     def monotonic(self) -> float:
         return trio.current_time()
@@ -354,7 +357,7 @@ class MemoryRequests:
         """A write at the time 0, by the client under test or by another one."""
         seen = decode_context(context)
         before = self.records.get(key, EMPTY)
-        dot = Dot(1, 1, len(self.asked) * 1000 + self._writes * 10 + len(before.siblings) + 1)
+        dot = Dot(1, 1, next(self._counters))
         stamp = (1_700_000_000_000 + dot.counter) << COUNTER_BITS
         write_id = write_id or b"other %d" % dot.counter
         write = Sibling(dot, value, stamp, write_id, expires_ms=expires_ms)

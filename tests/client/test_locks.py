@@ -20,7 +20,7 @@ from dynamo_py.errors import (
     WrongState,
 )
 from dynamo_py.wire.client import values as wire
-from dynamo_py.wire.client.locks import LOCKS
+from dynamo_py.wire.locks import LOCKS
 
 KEY = LOCKS.encode() + b"\0nightly"
 TTL_S = 30.0

@@ -9,12 +9,12 @@ import pytest
 
 from dynamo_py.causality import Dot, Record, Sibling, decode_context, encode_record, vector_of
 from dynamo_py.causality.hlc import COUNTER_BITS
+from dynamo_py.causality.write_ids import CHANGE
 from dynamo_py.client.results import (
     Context,
     Fetched,
     Hinted,
     Stored,
-    change_id,
     context_bytes,
     fetched,
     stored,
@@ -71,7 +71,7 @@ def test_equal_values_are_one_value():
 
 def test_equal_values_of_two_changes_are_two_values():
     changes = [
-        msgspec.structs.replace(write(n, b"1 apple"), write_id=change_id(bytes([n] * 16)))
+        msgspec.structs.replace(write(n, b"1 apple"), write_id=bytes([n] * 10) + CHANGE)
         for n in (1, 2)
     ]
     with pytest.raises(SiblingsFound):

@@ -132,14 +132,12 @@ async def test_a_change_gives_up_at_its_timeout_where_others_always_win(
     assert caught.value.outcome == "not_applied"
 
 
-@pytest.mark.parametrize(("writes", "outcome"), [(8, "not_applied"), (9, "unknown")])
-async def test_a_refusal_settles_what_an_earlier_attempt_has_done(seats, memory, writes, outcome):
-    """As long as the key remembers every write since the context."""
+async def test_a_refusal_by_an_older_node_leaves_an_earlier_attempt_unknown(seats, memory):
+    """That attempt may still arrive, and find the condition true."""
     seen = await seats.put("12A", "alice")
 
     def refuse_a_second_attempt(message) -> None:
-        for number in range(writes):
-            memory.overwrite_strong(KEY, b"%d" % number)
+        memory.overwrite_strong(KEY, b"1")
         try:
             memory._put_strong(message)
         except ConditionFailed as error:
@@ -149,7 +147,7 @@ async def test_a_refusal_settles_what_an_earlier_attempt_has_done(seats, memory,
     memory.before = refuse_a_second_attempt
     with pytest.raises(ConditionFailed) as caught:
         await seats.put("12A", "bob", context=seen)
-    assert caught.value.outcome == outcome
+    assert caught.value.outcome == "unknown"
 
 
 async def test_a_change_may_delete_the_key(seats):

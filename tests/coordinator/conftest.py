@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from types import SimpleNamespace
 from typing import Any, TypeVar, cast
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -260,6 +261,7 @@ class World:
             ),
             cast(Any, self.links),
             lambda: self.view,
+            strong=Mock(can_begin=lambda view, partition: False),
         )
 
     async def _offload(self, work: Callable[[], T], /) -> T:

@@ -13,7 +13,7 @@ import trio
 from dynamo_py.config import VALUE_BYTES_MAX
 from dynamo_py.coordinator.batch import Batch
 from dynamo_py.coordinator.coordinator import KeyRequest
-from dynamo_py.coordinator.peers import PlacementChanged
+from dynamo_py.coordinator.retries import PlacementChanged, RetryAlone
 from dynamo_py.errors import InvalidRequest, NodeUnavailable, ProtocolError, QuorumNotMet
 from dynamo_py.runtime.environment import NoPhases
 from dynamo_py.wire.client.values import Fetched, Get, Put, Quorum, Stored
@@ -91,7 +91,7 @@ async def test_a_get_that_did_not_fit_into_the_answer_is_begun_again(world, key,
     world[1].answers = ReplicaRecords([sound] * 2)
     told = begin(world, [Get(key, Quorum(), 0)] * 3)
     await trio.sleep(0.1)
-    assert [type(outcome) for outcome in told] == [Fetched, Fetched, PlacementChanged]
+    assert [type(outcome) for outcome in told] == [Fetched, Fetched, RetryAlone]
 
 
 async def test_an_unreadable_record_fails_its_batch_with_a_protocol_error(

@@ -141,7 +141,7 @@ async def test_a_repeated_put_older_than_the_memory_of_attempts_is_refused(
         sibling = Sibling(dot, b"%d" % number, timestamp, bytes([number] * 16))
         record = record.update(record.context(), sibling)
     world[1].record = encode_record(record)
-    with pytest.raises(DeadlineExceeded, match="not repeated") as caught:
+    with pytest.raises(DeadlineExceeded, match="cannot retry safely") as caught:
         await world.put(b"again", write_id=REPEATED, attempt=1, age_ms=1)
     assert caught.value.outcome == "unknown"
     assert b"again" not in world.values_of(world.replica.get(0, key))
@@ -240,7 +240,7 @@ def change_primaries_during_a_read(world, partition, nursery):
 
     async def change() -> None:
         await trio.sleep(0.01)
-        world.view = world.view_of(owners)
+        world.view = dataclasses.replace(world.view_of(owners), nodes=world.view.nodes)
 
     nursery.start_soon(change)
 
@@ -466,13 +466,13 @@ async def test_a_key_without_a_group_is_refused_in_sorted_buckets(world, autojum
         )
 
 
-async def test_a_change_whose_ring_changes_while_it_reads_is_not_made(
+async def test_a_change_whose_ring_changes_while_it_reads_starts_again_as_a_first_attempt(
     world, key, nursery, autojump_clock
 ):
     nodes = {node: msgspec.structs.replace(n, level=1) for node, n in world.view.nodes.items()}
     world.view = dataclasses.replace(world.view, nodes=nodes)
     change_primaries_during_a_read(world, world.view.partition_of(key), nursery)
-    with pytest.raises(NodeUnavailable, match="the ring is changing") as caught:
-        await world.put(encode_change(Operation(amounts={"": 1})), data_type="counter")
-    assert caught.value.outcome == "not_applied"
-    assert world.replica.get(0, key) is None
+    stored = await world.put(encode_change(Operation(amounts={"": 1})), data_type="counter")
+    assert (stored.amount, stored.is_retried) == (1, False)
+    after = world.view.placement.digest(world.view.partition_of(key))
+    assert {asked.message.placement_digest for asked in world.peers.of(ReplicaPut)} == {after}

@@ -5,6 +5,8 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any, cast
 
+from dynamo_py.strong.ballots import Promise
+
 
 async def _take_over(source: bytes, partitions: Any) -> Any:
     return partitions
@@ -13,6 +15,10 @@ async def _take_over(source: bytes, partitions: Any) -> Any:
 NO_PROPOSALS = cast(
     Any,
     SimpleNamespace(
-        take_over=_take_over, holds_any=lambda partition: False, drop=lambda partition: 0
+        take_over=_take_over,
+        holds_any=lambda partition: False,
+        promised=lambda partition: Promise(),
+        drop=lambda partition: None,
+        floor=None,
     ),
 )

@@ -60,7 +60,6 @@ class World:
             replica=replica,
             trees=self.trees,
             candidates=CollectionCandidates(wall_ms=lambda: 0, after_ms=0),
-            proposals=NO_PROPOSALS,
             index=empty_index(store),
             is_empty=lambda: False,
             inspections=SimpleNamespace(),
@@ -69,6 +68,7 @@ class World:
         self.background = Background(
             NodeConfig(name="n0", data_dir="nowhere"),
             cast(Any, copies),
+            NO_PROPOSALS,
             self.voting_copies,
             cast(Any, SimpleNamespace(in_flight=InFlight())),
             cast(Any, Members(home)),
@@ -115,7 +115,7 @@ async def test_discard_deletes_all_records_and_hints_and_counts_again(world):
     hints = world.home.replica.hints
     before = world.trees.tree(0).root()
     assert hints.backlog(hints.targets()[0]).count == PARTITIONS
-    assert await discard_all(world.copies, PARTITIONS, ()) == 2 * PARTITIONS
+    assert await discard_all(world.copies, NO_PROPOSALS, PARTITIONS, ()) == 2 * PARTITIONS
     assert world.held() == []
     assert world.home.committer.is_empty(Space.HINTS)
     while not hints.count_page(PARTITIONS):
@@ -129,7 +129,7 @@ async def test_discard_deletes_all_records_and_hints_and_counts_again(world):
 
 
 async def test_discard_keeps_copies_that_no_other_node_has(world, caplog):
-    assert await discard_all(world.copies, PARTITIONS, [2]) == 2 * PARTITIONS - 1
+    assert await discard_all(world.copies, NO_PROPOSALS, PARTITIONS, [2]) == 2 * PARTITIONS - 1
     assert world.held() == [2]
     assert world.home.committer.is_empty(Space.HINTS)
     assert "not discarded: no other node has a copy" in caplog.text
@@ -138,7 +138,7 @@ async def test_discard_keeps_copies_that_no_other_node_has(world, caplog):
 async def test_trees_and_hints_are_counted_again_after_a_failed_discard(world):
     world.home.committer.disk.refuse(StorageError("no room"))
     with pytest.raises(StorageError):
-        await discard_all(world.copies, PARTITIONS, ())
+        await discard_all(world.copies, NO_PROPOSALS, PARTITIONS, ())
     assert not world.trees.is_built(0)
     assert not world.home.replica.hints.is_counted
 

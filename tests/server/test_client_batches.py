@@ -9,7 +9,7 @@ import pytest
 import trio
 import trio.testing
 
-from dynamo_py.coordinator.peers import PlacementChanged
+from dynamo_py.coordinator.retries import PlacementChanged
 from dynamo_py.errors import (
     DeadlineExceeded,
     NodeUnavailable,

@@ -14,7 +14,7 @@ from dynamo_py.embedded import EmbeddedRequests
 from dynamo_py.errors import Locked, LockLost
 from dynamo_py.server.lock_queues import SILENCE_S_MAX
 from dynamo_py.testing import Simulation
-from dynamo_py.wire.client.locks import LOCKS, Claim, encode_claim
+from dynamo_py.wire.locks import LOCKS, Claim, encode_claim
 
 TTL_S = 6.0
 

@@ -14,13 +14,14 @@ import trio
 
 from dynamo_py.client.attempts import as_attempt
 from dynamo_py.client.bucket import Bucket, Store
-from dynamo_py.coordinator.strong import SETTLE_S
+from dynamo_py.coordinator.consensus import StrongRequest
 from dynamo_py.errors import ConditionFailed, DynamoError, Locked, QuorumNotMet, SiblingsFound
 from dynamo_py.node.node import Node
 from dynamo_py.storage.engine import Space
+from dynamo_py.strong.coordinator import SETTLE_S
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.client.buckets import BucketEntry, BucketProperties
-from dynamo_py.wire.client.values import Get, Put, Quorum
+from dynamo_py.wire.client.values import Fetched, Put, Quorum
 from dynamo_py.wire.keys import routing_key
 from dynamo_py.wire.peer.replicas import ReplicaPut
 
@@ -43,6 +44,19 @@ async def leave_undecided(seats: Bucket, key: str, value: bytes) -> None:
     with pytest.raises(DynamoError) as failed:
         await seats.overwrite(key, value, timeout=LATE_S)
     assert failed.value.outcome == "unknown"
+
+
+async def take_ballot(sim: Simulation, node: int, partition: int, timeout_s: float) -> None:
+    """Have a node coordinate a partition, whatever the other primaries do."""
+    terms, others = sim.nodes[node].handlers.strong.terms, sim.nodes[node].view.nodes
+    await terms.hold(partition, deadline=sim.now + timeout_s, unable=others)
+
+
+async def get_at(sim: Simulation, node: int, key: bytes) -> Fetched:
+    """Have a node coordinate a get, whatever the other primaries do."""
+    strong, view = sim.nodes[node].handlers.strong, sim.nodes[node].view
+    get = StrongRequest(view.partition_of(key), key, None, lambda answer: None)
+    return await strong.carry_out(get, deadline=sim.now + 2.0, unable=view.nodes)
 
 
 def is_filled_from(node: Node, source: Node, partition: int) -> bool:
@@ -82,14 +96,16 @@ def test_a_put_is_not_proposed_once_its_time_is_up() -> None:
     async def main(sim: Simulation) -> None:
         seats = sim.store.bucket(SEATS)
         (key,) = keys_of(sim, 1)
-        strong, held_up = sim.nodes[1].handlers.coordinator.strong, []
+        strong, held_up = sim.nodes[1].handlers.strong, []
 
-        def get_late(request, ballot):
-            del strong._get
-            get = strong._get(request, ballot)
-            return get._replace(answer=lambda found: held_up.append(partial(get.answer, found)))
+        def advance_late(*arguments, is_compared):
+            if is_compared:
+                del strong._advance
+                held_up.append(partial(strong._advance, *arguments, is_compared=True))
+            else:
+                type(strong)._advance(strong, *arguments, is_compared=False)
 
-        strong._get = get_late
+        strong._advance = advance_late
         put = Put(routing_key(SEATS, key), b"bob", b"", bytes(16), 0, Quorum(), 0)
         sim.nodes[1].requests.take_request(
             put, timeout_s=LATE_S, user=None, on_reply=lambda reply: None
@@ -193,7 +209,7 @@ def test_a_page_of_many_large_proposals_is_cut_and_goes_on() -> None:
     async def main(sim: Simulation) -> None:
         seats, keys = sim.store.bucket(SEATS), keys_of(sim, 1, 40)
         for node in (2, 3):  # They never hear what was chosen.
-            sim.nodes[node].copies.proposals.choose = lambda chosen: None
+            sim.nodes[node].proposals.choose = lambda chosen: None
         for key in keys:
             await seats.put(key, bytes(2**20))
         sim.crash(1)
@@ -244,20 +260,17 @@ def test_a_get_shows_a_proposal_that_becomes_a_copy_while_it_reads() -> None:
     async def main(sim: Simulation) -> None:
         (key,) = keys_of(sim, 1)
         successor, late = sim.nodes[2], []
-        choose, begin = successor.copies.proposals.choose, successor.handlers.coordinator.gets.begin
+        choose, begin = successor.proposals.choose, successor.handlers.strong._read
         for node in sim.nodes.values():
-            node.copies.proposals.choose = late.extend
+            node.proposals.choose = late.extend
         await sim.store.bucket(SEATS).put(key, b"alice")
 
         def hear_of_it_meanwhile(*arguments, **named) -> None:
             begin(*arguments, **named)
             choose(late)
 
-        successor.handlers.coordinator.gets.begin = hear_of_it_meanwhile
-        get, deadline = Get(routing_key(SEATS, key), Quorum(), 0), trio.current_time() + 1
-        found = await successor.handlers.coordinator.carry_out(
-            get, deadline=deadline, is_forwarded=True
-        )
+        successor.handlers.strong._read = hear_of_it_meanwhile
+        found = await get_at(sim, 2, routing_key(SEATS, key))
         assert b"alice" in (found.record or b"")
 
     Simulation(nodes=3, partitions=PARTITIONS).run(main)
@@ -272,7 +285,7 @@ def test_keys_are_served_while_their_first_primary_is_being_filled() -> None:
         await seats.put(key, b"ann")
         first.background.bootstrap._reachable_sources = list  # Filling takes long.
         first.voting_copies.hold(partition, [sim.nodes[2].view.me])
-        first.handlers.coordinator.forget_ballots()
+        first.handlers.strong.terms.end_all()
         assert (await seats.get(key)).one() == b"ann"
         await seats.update(key, lambda name: name + b"a")
         assert (await seats.get(key)).one() == b"anna"
@@ -311,7 +324,7 @@ def test_a_get_finds_what_only_a_damaged_copy_and_proposals_have() -> None:
         await seats.put(key, b"ann")
         await trio.sleep(0.1)  # Until all have heard that it was chosen.
         for number in (2, 3):  # They do not hear it of the next one.
-            sim.nodes[number].copies.proposals.choose = lambda chosen: None
+            sim.nodes[number].proposals.choose = lambda chosen: None
         await seats.overwrite(key, b"bob")
         await first.committer.drain()
         row = Space.RECORDS, first.view.partition_of(stored_key), stored_key
@@ -358,7 +371,7 @@ def test_a_single_copy_has_only_what_was_decided() -> None:
         sim.network.block([("n2", "n1")])
         await leave_undecided(seats, key, b"bob")
         place = sim.nodes[2].view.partition_of(routing_key(SEATS, key)), routing_key(SEATS, key)
-        assert b"bob" in (sim.nodes[2].copies.proposals.newest(*place) or b""), "it is accepted"
+        assert b"bob" in (sim.nodes[2].proposals.newest(*place) or b""), "it is accepted"
         for node in ("n1", "n2"):
             assert (await seats.get(key, node=node)).one() == b"ann"
 
@@ -406,19 +419,15 @@ def test_a_node_counts_only_once_its_proposals_are_known(is_first: bool) -> None
         meets_again = sim.network.slow({("n2", "n3"): 0.1, ("n3", "n2"): 0.1})
 
         async def ask(node: int, timeout_s: float) -> None:
-            strong = sim.nodes[node].handlers.coordinator.strong
-            assert strong is not None
             with suppress(QuorumNotMet):
-                await strong.ballots.hold(partition, deadline=sim.now + timeout_s, refused=None)
+                await take_ballot(sim, node, partition, timeout_s)
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(ask, 2, 0.001)
             nursery.start_soon(ask, 3, 1.0)
         meets_again()
         sim.slow((1, 3), delay_s=0.05)  # So node 2 is the first to answer.
-        get = Get(routing, Quorum(), 0, None)
-        coordinator = sim.nodes[3].handlers.coordinator
-        await coordinator.carry_out(get, deadline=sim.now + 2.0, is_forwarded=True)
+        await get_at(sim, 3, routing)
         sim.heal()
         assert (await seats.get(key)).one() == b"bob"
 
@@ -482,7 +491,7 @@ def test_a_copy_counts_only_once_all_its_sources_have_filled_it() -> None:
 def test_a_node_that_lost_its_disk_knows_again_what_it_had_promised() -> None:
     async def main(sim: Simulation) -> None:
         def promised() -> list[int]:
-            proposals = sim.nodes[2].copies.proposals
+            proposals = sim.nodes[2].proposals
             return [proposals.promised(partition).ballot for partition in range(PARTITIONS)]
 
         for key in range(KEYS):
@@ -524,9 +533,7 @@ def test_a_promise_counts_in_the_round_that_asked_for_it() -> None:
         routing = routing_key(SEATS, key)
         partition = sim.nodes[2].view.partition_of(routing)
         await seats.put(key, b"ann")
-        strong = sim.nodes[2].handlers.coordinator.strong
-        assert strong is not None
-        await strong.ballots.hold(partition, deadline=sim.now + 1.0, refused=None)
+        await take_ballot(sim, 2, partition, 1.0)
         await trio.sleep(0.1)
         sim.split([1, 3], [2])
         await seats.overwrite(key, b"bob")
@@ -534,9 +541,7 @@ def test_a_promise_counts_in_the_round_that_asked_for_it() -> None:
         sim.heal()
         sim.split([1], [2, 3])  # What node 1 has sent to node 2 does not arrive either.
         sim.network.slow({("n3", "n2"): 0.1})
-        get = Get(routing, Quorum(), 0, None)
-        coordinator = sim.nodes[2].handlers.coordinator
-        await coordinator.carry_out(get, deadline=sim.now + 2.0, is_forwarded=True)
+        await get_at(sim, 2, routing)
         assert (await seats.get(key)).one() == b"bob"
 
     Simulation(nodes=3).run(main)

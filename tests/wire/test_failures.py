@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from dynamo_py import errors
 from dynamo_py.carts.codec import BrokenCart
-from dynamo_py.coordinator.peers import PlacementChanged
+from dynamo_py.coordinator.retries import PlacementChanged
 from dynamo_py.errors import (
     DynamoError,
     InvalidRequest,

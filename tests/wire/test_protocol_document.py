@@ -68,6 +68,7 @@ FACTS = {
     errors.QuorumNotMet: errors.QuorumNotMet("", required=1),
     errors.NodeUnavailable: errors.NodeUnavailable(""),
     errors.NodeRemoved: errors.NodeRemoved(""),
+    errors.WriteExpired: errors.WriteExpired(""),
     errors.Overloaded: errors.Overloaded(""),
     errors.SiblingsFound: errors.SiblingsFound("", count=2),
     errors.TooManySiblings: errors.TooManySiblings("", count=2, limit=1),

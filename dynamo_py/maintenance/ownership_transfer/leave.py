@@ -39,7 +39,7 @@ class Departure:
         is_empty: Callable[[], bool],
         on_left: Callable[[], None],
     ) -> None:
-        """``is_empty`` returns whether this node stores no record and no hint.
+        """``is_empty`` returns whether this node has no record, hint or promise to hand over.
 
         ``on_left`` is called when this node is no member any more and another member knows it.
         """

@@ -94,7 +94,7 @@ class TransferSender:
         is_empty: Callable[[], bool],
         on_replaced: Callable[[int], None] = lambda partition: None,
     ) -> None:
-        """``is_empty`` returns whether this node stores no record and no hint.
+        """``is_empty`` returns whether this node has no record, hint or promise to hand over.
 
         ``on_replaced`` is called with each partition of which another node has become a primary in
         this node's place, with everything that this node stores of it.

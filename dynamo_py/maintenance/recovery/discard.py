@@ -20,13 +20,16 @@ from dynamo_py.replica.commits import commit
 from dynamo_py.replica.store import RowStore
 from dynamo_py.replica.stored_copies import StoredCopies
 from dynamo_py.storage.engine import RowChange, Space
+from dynamo_py.strong.proposals import Proposals
 
 ROWS_AT_ONCE = 500
 
 log = get_logger(__name__)
 
 
-async def discard_all(copies: StoredCopies, partitions: int, kept: Collection[int]) -> int:
+async def discard_all(
+    copies: StoredCopies, proposals: Proposals, partitions: int, kept: Collection[int]
+) -> int:
     """Remove every record and hint, damaged ones included; returns how many, once committed.
 
     The records of the partitions in ``kept`` stay. Raises `DynamoError` if the store refuses; then
@@ -39,7 +42,7 @@ async def discard_all(copies: StoredCopies, partitions: int, kept: Collection[in
         for space in (Space.RECORDS, Space.HINTS):
             for partition in range(partitions):
                 if space is Space.HINTS or partition not in kept:
-                    copies.proposals.drop(partition)
+                    proposals.drop(partition)
                     discarded += await _discard(copies.store, space, partition)
     finally:
         copies.index.parts.note_left()

@@ -38,7 +38,7 @@ import trio
 from dynamo_py.causality import decode_record
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.peers import PeerAsking
-from dynamo_py.errors import Damaged, DynamoError
+from dynamo_py.errors import Damaged, DynamoError, StorageError
 from dynamo_py.maintenance.peer_calls import ANSWER_S, M, send, wait_reply
 from dynamo_py.maintenance.throttle import Throttle
 from dynamo_py.observability.log import get_logger
@@ -51,6 +51,9 @@ from dynamo_py.replica.collection_candidates import (
 from dynamo_py.replica.hash_tree import digest_of
 from dynamo_py.replica.replica import Replica
 from dynamo_py.runtime.environment import Clock
+from dynamo_py.strong.floor import RetryFloor
+from dynamo_py.strong.receipts import floor_after_collection
+from dynamo_py.wire.client.buckets import is_strong
 from dynamo_py.wire.messages import Done, Message
 from dynamo_py.wire.peer.tombstones import (
     Barrier,
@@ -100,6 +103,8 @@ class _Batch(msgspec.Struct):
     inspections: dict[bytes, Inspection] = msgspec.field(default_factory=dict)
     rows: dict[bytes, CollectRow] = msgspec.field(default_factory=dict)
     """What may be collected, by key, as far as the rounds have shown."""
+    retry_floor: int = 0
+    """The floor that all members store before the receipts in ``rows`` are removed."""
 
     @property
     def placement_digest(self) -> int:
@@ -117,6 +122,7 @@ class TombstoneCollector:
         self,
         replica: Replica,
         candidates: CollectionCandidates,
+        floor: RetryFloor,
         peers: PeerAsking,
         view: Callable[[], ClusterView],
         throttle: Throttle,
@@ -128,6 +134,7 @@ class TombstoneCollector:
         """``after_s`` is that of ``candidates``; the shorter it is, the more often they are due."""
         self._replica = replica
         self._candidates = candidates
+        self._floor = floor
         self._peers = peers
         self._view = view
         self._throttle = throttle
@@ -225,7 +232,12 @@ class TombstoneCollector:
                 continue
             is_old = self._candidates.is_old(partition, key)
             is_gone = is_old and is_gone_at(decode_record(held), self._clock.wall_ms())
-            if self._replica.collect(partition, key, digest_of(key, held), is_dropped=is_gone):
+            row = CollectRow(key, digest_of(key, held), is_gone)
+            floor = self._floor_for(partition, row)
+            if floor is None:
+                continue
+            self._floor.raise_to(floor, _ignore)
+            if self._replica.collect(partition, key, row.digest, is_dropped=is_gone):
                 collected += 1
                 self.dropped += is_gone
                 self.trimmed += not is_gone
@@ -251,8 +263,19 @@ class TombstoneCollector:
                 blocked_by[key] = obstacle
                 continue
             row = self._row(batch.partition, key, states)
-            if row is not None:
+            if row is not None and (floor := self._floor_for(batch.partition, row)) is not None:
                 batch.rows[key] = row
+                batch.retry_floor = max(batch.retry_floor, floor)
+
+    def _floor_for(self, partition: int, row: CollectRow) -> int | None:
+        """Return the retry floor that collecting ``row`` requires; None if it has to wait."""
+        if not is_strong(row.key):
+            return 0
+        copy = self._replica.copy_or_nothing(partition, row.key)
+        if copy is None or digest_of(row.key, copy) != row.digest:
+            return None
+        floor = floor_after_collection(decode_record(copy), is_dropped=row.is_dropped)
+        return floor if self._floor.may_rise_to(floor, self._clock.wall_ms()) else None
 
     def _row(
         self, partition: int, key: bytes, states: Mapping[bytes, KeyState]
@@ -260,7 +283,8 @@ class TombstoneCollector:
         """What to collect of a key whose copies are all the same; None if there is nothing."""
         digest = max(state.digest for state in states.values())
         is_gone = all(state.is_gone for state in states.values() if state.digest)
-        if is_gone and self._candidates.is_old(partition, key):
+        is_old = self._candidates.is_old(partition, key)
+        if is_gone and is_old:
             return CollectRow(key, digest, True) if digest else None
         try:
             copy = self._replica.get(partition, key)
@@ -269,7 +293,7 @@ class TombstoneCollector:
         if copy is None or digest_of(key, copy) != digest:
             return None
         record = decode_record(copy)
-        if trimmed(record) is record or (is_gone and not is_overgrown(record)):
+        if trimmed(record) is record or not (is_overgrown(record) or (is_old and not is_gone)):
             return None
         return CollectRow(key, digest, False)
 
@@ -288,6 +312,7 @@ class TombstoneCollector:
                     batch.inspections[node].boot,
                     view.members.digest,
                     sequences,
+                    batch.retry_floor,
                 )
                 for node in batch.members
             },
@@ -422,6 +447,10 @@ class TombstoneCollector:
 
     def _check(self) -> None:
         self._candidates._check()
+
+
+def _ignore(error: StorageError | None) -> None:
+    """The removal that follows is committed no earlier than the floor."""
 
 
 def _down(view: ClusterView) -> list[bytes]:

@@ -18,7 +18,7 @@ from dynamo_py.testing.workloads.history_workload import Seen
 from dynamo_py.testing.workloads.locks import Habits, Locks
 from dynamo_py.testing.workloads.strong import StrongCounters, StrongRegisters
 from dynamo_py.wire.client.buckets import STRONG
-from dynamo_py.wire.client.locks import LOCKS
+from dynamo_py.wire.locks import LOCKS
 
 CROWD = (24, 48)
 """Minimum and maximum number of clients on one key."""

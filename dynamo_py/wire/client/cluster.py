@@ -42,6 +42,8 @@ class Ring(Message, frozen=True):
     buckets: list[BucketEntry] = []
     spreads_over_zones: bool = False
     """Whether primaries are spread over the zones even if there are fewer zones than primaries."""
+    now_ms: Counter = 0
+    """The cluster's time, from which clients take the sequence numbers of strong writes."""
 
 
 def _own_ring(user: str, rights: Rights, asked: Message, answer: Ring) -> Ring:

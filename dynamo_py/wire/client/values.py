@@ -47,7 +47,7 @@ class Hinted(NamedTuple):
     target: str
 
 
-@message(11, fields_before=(6,))
+@message(11, fields_before=(6, 7, 7))
 class Stored(Message, frozen=True):
     """The answer to `Put`."""
 
@@ -65,6 +65,8 @@ class Stored(Message, frozen=True):
     """How many primaries are among ``acked``."""
     amount: int = 0
     """The value of a counter after its change."""
+    is_retried: bool = False
+    """The write has had more than one attempt, so the client abandons its lane."""
 
 
 @request(10, needs=write_of("key"), nodes_ask=True, fields_before=(10, 12))
@@ -81,9 +83,9 @@ class Put(Request[Stored], frozen=True):
     context: bytes
     """What the client has seen of the key; empty: nothing, so the value becomes a sibling."""
     write_id: NodeId
-    """16 random bytes of the client's, new for each write. It ends with ``change`` where the value
-    was made of the one before: equal siblings of two changes are two values to readers, all others
-    one."""
+    """16 bytes that are new for each write: random ones, or a lane and a sequence number. It ends
+    with ``change`` if the value was computed from the previous one: equal siblings of two changes
+    are two values to readers, all others one."""
     attempt: Counter
     """0 at first; one more after each attempt that may have happened."""
     quorum: Quorum
@@ -97,8 +99,8 @@ class Put(Request[Stored], frozen=True):
     ttl_ms: Span = 0
     """The value counts as deleted after this time; 0: after the bucket's, if it has one."""
     age_ms: Span = 0
-    """How long ago the first attempt was sent; 0 in the first. If the key was overwritten so often
-    since that nobody can say whether the first one happened, this one is refused with
+    """How long ago the first attempt was sent; 0 in the first. If the write id has no lane, and the
+    key has changed too often to tell whether the first attempt succeeded, this one is refused with
     `DeadlineExceeded`."""
     fields: dict[str, bytes] = {}
     """Named fields of the value, such as its content type."""

@@ -1,7 +1,7 @@
 """Strong buckets: what a majority of a partition's primaries promises and decides.
 
 A primary coordinates all changes of a partition's strong keys under a *ballot*, once a majority of
-the primaries has promised that to it. It proposes records as `ReplicaPut` with a ``number``, and
+the primaries has promised that to it. It proposes records as `ReplicaPut` with a ``ballot``, and
 reads copies by `ReplicaGet` with a ``ballot``. A replica that has promised another ballot answers
 `OtherBallot`.
 """
@@ -25,7 +25,7 @@ class OtherBallot(Message, frozen=True):
     """The one that it has promised."""
 
 
-@message(121, since=2)
+@message(121, since=2, fields_before=(4, 4, 4))
 class Promised(Message, frozen=True):
     """The answer to `AskPromise`."""
 
@@ -38,9 +38,11 @@ class Promised(Message, frozen=True):
     chosen."""
     next_start: bytes | None
     """Where the next page begins; None: that was all."""
+    retry_floor: Counter = 0
+    """The highest that the node knows of; see `Confirm`."""
 
 
-@node_request(120, since=2)
+@node_request(120, since=2, fields_before=(5, 5, 5))
 class AskPromise(Request[Promised], frozen=True):
     """Ask to accept nothing any more in a partition's strong buckets under a lower ballot.
 
@@ -57,14 +59,19 @@ class AskPromise(Request[Promised], frozen=True):
     """The node that is to coordinate."""
     start: bytes = b""
     """Only the proposals of later keys are wanted."""
+    is_established: bool = False
+    """A majority has promised this ballot already. Then it is refused only for a higher one, and is
+    promised also by a copy that may not vote."""
 
 
-@message(124, since=2)
+@message(124, since=2, fields_before=(1, 1, 1))
 class Ballots(Message, frozen=True):
     """The answer to `GetBallots`."""
 
     ballots: list[Counter | None]
     """In the order asked, 0 where none was promised; None: the node knows another placement."""
+    retry_floor: Counter = 0
+    """As in `Promised`."""
 
 
 @node_request(123, since=2)

@@ -83,7 +83,7 @@ class Confirmed(Message, frozen=True):
     """Indices of the keys of which a copy or a hint was stored since the inspection."""
 
 
-@node_request(66)
+@node_request(66, fields_before=(7, 7, 7))
 class Confirm(Request[Confirmed], frozen=True):
     """Ask which keys were stored since the inspection, after another wait for earlier work.
 
@@ -102,6 +102,9 @@ class Confirm(Request[Confirmed], frozen=True):
     sequences: list[tuple[NodeId, Counter]]
     """``sequence`` of each member's `Inspection`: the asked member stores them before it
     answers."""
+    retry_floor: Counter = 0
+    """The highest sequence number of a strong write whose receipt is about to be removed. The asked
+    member stores it before it answers."""
 
 
 class CollectRow(NamedTuple):

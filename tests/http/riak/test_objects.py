@@ -7,12 +7,12 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from email import message_from_bytes
 from http.client import HTTPConnection
-from random import Random
 from types import SimpleNamespace
 
 import pytest
 
 from dynamo_py.causality import Dot, Record, Sibling, encode_record, timestamp_at, vector_of
+from dynamo_py.client.writes import Writes
 from dynamo_py.errors import ConditionFailed, DynamoError
 from dynamo_py.http.exchange import HttpRequest
 from dynamo_py.http.failures import response_to
@@ -319,7 +319,7 @@ async def test_a_failed_condition_is_no_412_if_the_write_may_have_happened(outco
     def take_request(message, *, timeout_s, user, on_reply):
         on_reply(ConditionFailed("written since", outcome=outcome))
 
-    node = SimpleNamespace(environment=SimpleNamespace(random=Random(1)), take_request=take_request)
+    node = SimpleNamespace(writes=Writes(lambda: bytes(16), lambda: 0.0), take_request=take_request)
     with pytest.raises(DynamoError) as caught:
         await Resource(node, None).put(HttpRequest("PUT", ()), b"strong/seats\0k", b"v")
     assert response_to(caught.value).status == status

@@ -47,10 +47,9 @@ async def discard(home, kept, store=None) -> int:
         store=store or home.committer,
         trees=trees,
         replica=home.replica,
-        proposals=NO_PROPOSALS,
         index=empty_index(home.committer),
     )
-    return await discard_all(cast(Any, copies), PARTITIONS, kept)
+    return await discard_all(cast(Any, copies), NO_PROPOSALS, PARTITIONS, kept)
 
 
 def is_empty(home) -> bool:

@@ -48,6 +48,7 @@ from dynamo_py.server.tombstone_requests import TombstoneRequests
 from dynamo_py.storage.committer import Committer
 from dynamo_py.storage.engine import Space
 from dynamo_py.storage.memory import MemoryEngine
+from dynamo_py.strong.floor import RetryFloor
 from dynamo_py.wire.codec import decode_body, encode_body
 from dynamo_py.wire.messages import Done, Message
 from dynamo_py.wire.peer.membership import MemberEntry, TableEntry
@@ -237,6 +238,7 @@ class Member:
         links = cast(Any, Links(number, cluster))
         self.peers = Peers(links, cast(Any, None), self.handle, in_flight=self.in_flight)
         self.voting_copies = VotingCopies(self.committer, MEMBERS)
+        self.floor = RetryFloor(self.committer)
         self.requests = ReplicaRequests(
             self.replica,
             self.voting_copies,
@@ -246,6 +248,7 @@ class Member:
                 self.replica,
                 self.inspections,
                 Watermarks(self.committer),
+                self.floor,
                 Barriers(self.peers, lambda: self.view),
                 lambda: self.view,
                 sequence=lambda: 100 + number,
@@ -255,6 +258,7 @@ class Member:
         self.collector = TombstoneCollector(
             self.replica,
             self.candidates,
+            self.floor,
             self.peers,
             lambda: self.view,
             Throttle(),

@@ -23,6 +23,7 @@ class Spoiled:
 
     def __init__(self, honest: EmbeddedRequests) -> None:
         self._honest = honest
+        self.writes = honest.writes
         self.spoil: Callable[[wire.Message], wire.Message | None] = lambda message: None
         self.sent: Callable[[wire.Message], wire.Message] = lambda message: message
         """Returns what the node gets in place of a request."""

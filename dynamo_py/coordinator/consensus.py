@@ -1,0 +1,49 @@
+"""The interface through which the coordinator hands strong keys to `dynamo_py.strong`.
+
+The coordinator validates a request, applies its bucket's properties and forwards it to the right
+primary, as for any key. Consensus replaces only the counting of R and W.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from typing import NamedTuple, Protocol
+
+from dynamo_py.cluster.view import ClusterView
+from dynamo_py.coordinator.batch import OnOutcome
+from dynamo_py.replica.writes import Write
+from dynamo_py.wire.messages import Message
+
+
+class StrongRequest(NamedTuple):
+    """A client's get or put of a strong key in ``partition``."""
+
+    partition: int
+    key: bytes
+    write: Write | None
+    """None for a get."""
+    answer: OnOutcome
+
+
+class Consensus(Protocol):
+    """Decides on the strong keys that this node coordinates."""
+
+    def can_begin(self, view: ClusterView, partition: int) -> bool:
+        """Return whether requests for ``partition`` can start without waiting."""
+        ...
+
+    def begin(self, view: ClusterView, requests: Iterable[StrongRequest], *, wait_s: float) -> None:
+        """Start requests. Each is answered within ``wait_s`` seconds, perhaps during this call.
+
+        An answer may be a `dynamo_py.coordinator.retries.Retry`.
+        """
+        ...
+
+    async def carry_out(
+        self, request: StrongRequest, *, deadline: float, unable: Collection[bytes]
+    ) -> Message:
+        """Return the answer to one request, or raise its error. ``request.answer`` is not called.
+
+        ``unable`` names the earlier primaries that have declined to coordinate it.
+        """
+        ...

@@ -1,0 +1,47 @@
+"""The reasons why a coordinator starts a request again.
+
+Each is the outcome of one try. Its ``outcome`` says whether that try may have stored a write, which
+then makes the next try a retry. If the last try ends so, the client sees a `NodeUnavailable`.
+"""
+
+from __future__ import annotations
+
+from dynamo_py.errors import NodeUnavailable, Outcome
+
+BEGINNINGS_MAX = 5
+"""Maximum number of times that a coordinator starts one request."""
+
+
+class Retry(NodeUnavailable):
+    """The request has to be started again, by `Coordinator.carry_out`."""
+
+    reason: str
+
+    def __init__(self, *, outcome: Outcome | None = None) -> None:
+        super().__init__(f"{self.reason}: try again", outcome=outcome)
+
+
+class PlacementChanged(Retry):
+    """The key's primaries have changed."""
+
+    reason = "the ring is changing"
+
+
+class RetryAlone(Retry):
+    """The request has failed because of others in its batch, for instance by their size."""
+
+    reason = "the request could not be served together with others"
+
+
+class BallotNeeded(Retry):
+    """This node holds no ballot for the strong key's partition, or has just lost it."""
+
+    reason = "the coordinator of this key is changing"
+
+
+class OtherCoordinator(Retry):
+    """An earlier primary of the strong key is at work, so the request has to go there."""
+
+    def __init__(self, name: str) -> None:
+        self.reason = f"node {name} coordinates this key, but has not answered in time"
+        super().__init__(outcome="not_applied")

@@ -1,0 +1,407 @@
+"""Takes gets and puts of strong keys through their rounds.
+
+    admit     refuse a first attempt whose write id is too old, or from the future
+    plan      ask the partition's proposer for the next step (`Proposer.plan`)
+    read      read the copies of a majority; that answers most gets
+    propose   apply the requests of each key in order, and propose the one resulting record
+    choose    when a majority has accepted it: make it a copy, answer, and tell the others
+
+All requests of a key go to its first primary that is up, so concurrent requests share a round.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Collection, Hashable, Iterable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import NamedTuple
+
+import trio
+from msgspec.structs import replace
+
+from dynamo_py.causality import HybridClock, encode_context
+from dynamo_py.causality.codec import number_of
+from dynamo_py.causality.write_ids import TICKS_PER_MS, strong_sequence_of
+from dynamo_py.cluster.view import ClusterView
+from dynamo_py.config import CoordinatorConfig
+from dynamo_py.coordinator.batch import Batch, Surroundings
+from dynamo_py.coordinator.consensus import StrongRequest
+from dynamo_py.coordinator.put import REPLICA_BYTES_PER_S
+from dynamo_py.coordinator.retries import BEGINNINGS_MAX, BallotNeeded, RetryAlone
+from dynamo_py.coordinator.slow_requests import Timeline
+from dynamo_py.errors import (
+    DeadlineExceeded,
+    DynamoError,
+    StorageError,
+    with_final_outcome,
+    without_frames,
+)
+from dynamo_py.net.signal import AwaitedReply
+from dynamo_py.replica.replica import Place, Replica
+from dynamo_py.replica.writes import Write
+from dynamo_py.runtime.process_limits import refusal_of
+from dynamo_py.strong.proposals import Proposals
+from dynamo_py.strong.proposer import PlannedStep, Proposer
+from dynamo_py.strong.register import Applied, Limits, StrongRegister, visible
+from dynamo_py.strong.rounds import AcceptRound, ReadRound, RoundContext, VotingRound
+from dynamo_py.strong.terms import BallotTerms
+from dynamo_py.wire.client.values import Fetched, Stored
+from dynamo_py.wire.levels import LEVEL_WITH_LANES
+from dynamo_py.wire.messages import Message
+from dynamo_py.wire.peer.ballots import Chosen, ChosenRecord
+from dynamo_py.wire.peer.replicas import BATCH_BYTES_MAX, ReplicaPut
+
+CHOSEN_S = 0.05
+"""How long chosen numbers are collected before the other primaries are told."""
+SETTLE_S = 2.0
+"""Interval at which this node looks for proposals that have stayed undecided."""
+LATE_S_MIN = 0.5
+"""A write that was delayed for less than this is never refused as late."""
+
+
+class _Operation(NamedTuple):
+    """A request, and the ballot under which it has started."""
+
+    request: StrongRequest
+    proposer: Proposer
+    is_admitted: bool
+
+
+_Result = Applied | bytes | DynamoError
+"""The result of a put, the record for a get, or a refusal. It holds once the proposal is chosen."""
+
+
+class StrongCoordinator:
+    """Coordinates strong keys on one node. Implements `dynamo_py.coordinator.consensus`."""
+
+    def __init__(
+        self,
+        terms: BallotTerms,
+        proposals: Proposals,
+        replica: Replica,
+        around: Surroundings,
+        view: Callable[[], ClusterView],
+        *,
+        timestamps: HybridClock,
+        is_voting: Callable[[int], bool],
+        config: CoordinatorConfig,
+    ) -> None:
+        """``is_voting`` says whether this node's copy of a partition is in sync."""
+        self.terms = terms
+        self.config = config
+        self._proposals = proposals
+        self._replica = replica
+        self._around = around
+        self._monotonic = around.clock.monotonic
+        self._view = view
+        self._timestamps = timestamps
+        self._is_voting = is_voting
+        self._context = RoundContext(terms.on_refusal, set(), around.clock.wall_ms)
+        self._chosen: dict[bytes, dict[Place, ChosenRecord]] = {}
+        """The chosen records that other primaries have not been told of, by node."""
+
+    def can_begin(self, view: ClusterView, partition: int) -> bool:
+        """As `Consensus.can_begin`."""
+        return self.terms.held(view, partition) is not None
+
+    def begin(self, view: ClusterView, requests: Iterable[StrongRequest], *, wait_s: float) -> None:
+        """As `Consensus.begin`."""
+        limits, operations = self._limits(view), []
+        for request in requests:
+            proposer, write = self.terms.held(view, request.partition), request.write
+            is_admitted = write is None or self._is_admitted(write, limits, wait_s)
+            if write is not None and not (is_admitted or write.retried):
+                request.answer(limits.expired())
+            elif proposer is None:
+                request.answer(BallotNeeded(outcome="not_applied"))
+            else:
+                operations.append(_Operation(request, proposer, is_admitted))
+        self._advance(view, operations, self._monotonic() + wait_s, is_compared=False)
+
+    async def carry_out(
+        self, request: StrongRequest, *, deadline: float, unable: Collection[bytes]
+    ) -> Message:
+        """As `Consensus.carry_out`."""
+        begun_ms, rounds_left = self._around.clock.wall_ms(), BEGINNINGS_MAX
+        while True:
+            write, reply = request.write, AwaitedReply()
+            try:
+                await self.terms.hold(request.partition, deadline=deadline, unable=unable)
+                wait_s = deadline - self._monotonic()
+                self.begin(self._view(), [request._replace(answer=reply)], wait_s=wait_s)
+                return await reply.wait()
+            except DynamoError as error:
+                rounds_left -= 1
+                if not (rounds_left and isinstance(error, BallotNeeded | RetryAlone)):
+                    is_retried = write is not None and write.retried
+                    raise with_final_outcome(error, has_earlier_attempt=is_retried) from None
+                if write is not None and error.outcome == "unknown":
+                    write = replace(write, retried=True, begun_ms=write.begun_ms or begun_ms)
+                    request = request._replace(write=write)
+
+    # --- admit ----------------------------------------------------------------------------------
+
+    def _limits(self, view: ClusterView) -> Limits:
+        has_older_members = view.level < LEVEL_WITH_LANES
+        return Limits(self._around.clock.wall_ms(), self._proposals.floor.value, has_older_members)
+
+    def _is_admitted(self, write: Write, limits: Limits, wait_s: float) -> bool:
+        """Return whether the write's sequence number is acceptable.
+
+        That number also shows whether an attempt was delayed until its client gave up, however idle
+        the connection was. Refusing such an attempt spares other clients a surprise.
+        """
+        sequence = strong_sequence_of(write.write_id)
+        # An older member cannot forward the refusal, and the floor is not complete without it.
+        if not sequence or limits.has_older_members:
+            return True
+        delay_ms = (write.begun_ms or limits.now_ms) - sequence // TICKS_PER_MS
+        is_late = delay_ms > 1000 * max(wait_s, LATE_S_MIN)
+        return not is_late and self._proposals.floor.admits(sequence, limits.now_ms)
+
+    # --- plan -----------------------------------------------------------------------------------
+
+    def _advance(
+        self,
+        view: ClusterView,
+        operations: Iterable[_Operation],
+        deadline: float,
+        *,
+        is_compared: bool,
+    ) -> None:
+        """Start the next round of each operation."""
+        wait_s, proposals = deadline - self._monotonic(), self._proposals
+        reads: list[tuple[_Operation, PlannedStep, bytes | None]] = []
+        changes: dict[Place, tuple[bytes | None, list[_Operation]]] = {}
+        for operation in operations:
+            (partition, key, write, answer), proposer, _ = operation
+            if wait_s <= 0:
+                answer(_too_late())
+                continue
+            if is_compared and self.terms.held(view, partition) is not proposer:
+                answer(BallotNeeded(outcome="not_applied"))
+                continue
+            newest, is_undecided = proposals.newest(partition, key), False
+            if newest is not None:
+                is_undecided = proposals.is_undecided(partition, key)
+            step = proposer.plan(
+                number_of(newest),
+                is_get=write is None and not is_compared,
+                is_undecided=is_undecided,
+                is_compared=is_compared,
+            )
+            if step is PlannedStep.OUTBID:
+                self._outbid(operation)
+            elif step is not PlannedStep.PROPOSE:
+                reads.append((operation, step, None if is_undecided else newest))
+            else:
+                changes.setdefault((partition, key), (newest, []))[1].append(operation)
+        if changes:
+            self._propose(view, changes, wait_s)
+        if reads:
+            self._read(view, reads, deadline)
+
+    def _outbid(self, operation: _Operation) -> None:
+        partition, key, _, answer = operation.request
+        operation.proposer.give_up()
+        with suppress(DynamoError):
+            self._proposals.adopt_ballot_of_record(partition, key)
+        answer(BallotNeeded(outcome="not_applied"))
+
+    # --- read -----------------------------------------------------------------------------------
+
+    def _read(
+        self,
+        view: ClusterView,
+        reads: Iterable[tuple[_Operation, PlannedStep, bytes | None]],
+        deadline: float,
+    ) -> None:
+        batch = Batch(self._around, view, deadline - self._monotonic())
+        rounds: dict[Hashable, ReadRound] = {}
+        compared: list[_Operation] = []
+
+        def advance_compared() -> None:
+            operations, compared[:] = compared[:], []
+            if operations:
+                self._advance(self._view(), operations, deadline, is_compared=True)
+
+        for operation, step, own in reads:
+            request, proposer, _ = operation
+            route = view.route(request.partition)
+            common = route.replicas, proposer.promised_by
+            if common not in rounds:
+                timeline, votes = Timeline("get", self._monotonic), proposer.read_votes()
+                rounds[common] = ReadRound(
+                    batch, timeline, route, votes, self._context, then=advance_compared
+                )
+            on_found = request.answer if step is PlannedStep.READ else None
+            answer = partial(self._on_read, operation, own, on_found, compared)
+            rounds[common].add(request.partition, request.key, proposer, own, answer)
+        for each in rounds.values():
+            each.start()
+        budget_s = self.config.replica_budget_s
+        batch.send(
+            (min(self.config.hedge_s, budget_s), ReadRound.ask_remaining),
+            (budget_s, ReadRound.stop_if_refused),
+        )
+
+    def _on_read(
+        self,
+        operation: _Operation,
+        own: bytes | None,
+        on_found: Callable[[Fetched], None] | None,
+        compared: list[_Operation],
+        found: Message | DynamoError,
+    ) -> None:
+        """Store a newer copy. Then answer through ``on_found``, or add to ``compared``."""
+        partition, key, _, answer = operation.request
+        if not isinstance(found, Fetched):
+            answer(found)
+            return
+        try:
+            if found.record is not None and found.record != own:
+                self._replica.merge([ReplicaPut(partition, key, 0, found.record)], _ignore)
+        except DynamoError as error:
+            if on_found is None:
+                answer(without_frames(error))
+                return
+        if operation.proposer.is_over:  # For instance, because this node's copy was damaged.
+            answer(BallotNeeded(outcome="not_applied"))
+        elif on_found is None:
+            compared.append(operation)
+        else:
+            record = visible(found.record, found.now_ms)
+            on_found(found if record is found.record else replace(found, record=record))
+
+    # --- propose --------------------------------------------------------------------------------
+
+    def _propose(
+        self,
+        view: ClusterView,
+        changes: dict[Place, tuple[bytes | None, list[_Operation]]],
+        wait_s: float,
+    ) -> None:
+        batch, limits = Batch(self._around, view, wait_s), self._limits(view)
+        rounds: list[AcceptRound] = []
+        open_rounds: dict[Hashable, AcceptRound] = {}
+        for (partition, key), (newest, operations) in changes.items():
+            proposer, route = operations[0].proposer, view.route(partition)
+            if proposer.is_over:  # Planning has found a damaged record, or one that outbids it.
+                _fail(operations, BallotNeeded(outcome="not_applied"))
+                continue
+            try:
+                register = StrongRegister(newest, proposer, self._timestamps, limits)
+                results = [_result_of(each, register) for each in operations]
+                proposal = register.proposal()
+            except (DynamoError, MemoryError) as error:
+                _fail(operations, error)
+                continue
+            round_ = open_rounds.get(route.replicas)
+            if round_ is None or round_.size_bytes >= BATCH_BYTES_MAX:
+                timeline, votes = Timeline("put", self._monotonic), proposer.accept_votes()
+                round_ = AcceptRound(batch, timeline, route, votes, self._context)
+                open_rounds[route.replicas] = round_
+                rounds.append(round_)
+            chosen = ChosenRecord(partition, key, proposal.number)
+            answer = partial(self._on_decided, round_, chosen, operations, results, limits.now_ms)
+            round_.add(partition, key, proposer, proposal, answer)
+        if rounds:
+            self._accept_and_send(batch, rounds)
+
+    def _accept_and_send(self, batch: Batch, rounds: Sequence[AcceptRound]) -> None:
+        def on_commit(error: StorageError | None) -> None:
+            for each in rounds:
+                each.on_own_commit(self._is_voting, error)
+
+        puts = [put for each in rounds for put in each.puts]
+        try:
+            is_accepted = self._proposals.accept(puts, on_commit)
+            assert is_accepted, "each proposal was made from the newest record"
+        except (DynamoError, MemoryError) as error:
+            for answer in (answer for each in rounds for answer in each.answers):
+                answer(refusal_of(without_frames(error)))
+            return
+        for each in rounds:
+            each.start()
+        size_bytes = max(each.size_bytes for each in rounds)
+        budget_s = self.config.replica_budget_s + size_bytes / REPLICA_BYTES_PER_S
+        batch.send((budget_s, VotingRound.stop_if_refused))
+
+    # --- choose ---------------------------------------------------------------------------------
+
+    def _on_decided(
+        self,
+        round_: AcceptRound,
+        chosen: ChosenRecord,
+        operations: Sequence[_Operation],
+        results: Sequence[_Result],
+        now_ms: int,
+        decision: Message | DynamoError,
+    ) -> None:
+        """Answer the operations of one key."""
+        if isinstance(decision, DynamoError):
+            _fail(operations, decision)
+            return
+        self._choose(round_.route.nearest_first[1:], chosen)
+        names = round_.agreed
+        for (request, _, _), result in zip(operations, results, strict=True):
+            if isinstance(result, Applied):
+                context, amount = encode_context(result.context), result.amount
+                is_retried = request.write is not None and request.write.retried
+                request.answer(Stored(context, names, [], False, 1, len(names), amount, is_retried))
+            elif isinstance(result, bytes):
+                request.answer(Fetched(result, now_ms, names, False, len(names)))
+            else:
+                request.answer(result)
+
+    def _choose(self, others: Iterable[bytes], chosen: ChosenRecord) -> None:
+        """Make a copy here. The others can wait, because all requests come to this node."""
+        self._proposals.choose((chosen,))
+        for node in others:
+            if not self._chosen:
+                self._around.timers.set(CHOSEN_S, self._tell_chosen)
+            self._chosen.setdefault(node, {})[chosen.partition, chosen.key] = chosen
+
+    def _tell_chosen(self) -> None:
+        all_chosen, self._chosen = self._chosen, {}
+        for node, chosen in all_chosen.items():
+            self._around.peers.tell(self._view(), node, Chosen(list(chosen.values())))
+
+    async def settle(self, get: Callable[[bytes], Awaitable[object]]) -> None:
+        """Decide on proposals whose coordinator has failed or given up, until cancelled.
+
+        ``get`` reads a key through its coordinator, which decides on it. Until then the record is
+        not listed or repaired.
+        """
+        earlier: set[Place] = set()
+        while True:
+            await trio.sleep(SETTLE_S)
+            undecided = set(self._proposals.undecided())
+            for _, key in sorted(undecided & earlier):
+                with suppress(DynamoError):
+                    await get(key)
+            earlier = undecided
+            with suppress(DynamoError):
+                self._proposals.tidy()
+
+
+def _result_of(operation: _Operation, register: StrongRegister) -> _Result:
+    write = operation.request.write
+    if write is None:
+        return register.get()
+    return register.put(write, is_admitted=operation.is_admitted)
+
+
+def _fail(operations: Iterable[_Operation], error: DynamoError | MemoryError) -> None:
+    refusal = refusal_of(without_frames(error))
+    for operation in operations:
+        is_write = operation.request.write is not None
+        operation.request.answer(with_final_outcome(refusal, is_write=is_write))
+
+
+def _too_late() -> DeadlineExceeded:
+    return DeadlineExceeded("the time was up before it was proposed", outcome="not_applied")
+
+
+def _ignore(error: StorageError | None) -> None:
+    """The proposal that follows is committed no earlier, and is waited for."""

@@ -1,0 +1,270 @@
+"""Stores the acceptors of all partitions, and turns chosen proposals into copies.
+
+Promises and proposals are rows of their own in `Space.META`. A proposal's row is removed once the
+key has a copy that is at least as new. Only copies are listed, indexed or spread by repair.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from functools import partial
+
+import msgspec
+
+from dynamo_py.causality import Record, has_fields
+from dynamo_py.causality.codec import number_of
+from dynamo_py.errors import Damaged, DynamoError, StorageError
+from dynamo_py.replica.hash_tree import digest_of
+from dynamo_py.replica.replica import Place, Replica
+from dynamo_py.replica.store import PROPOSAL, OnCommit, RowStore
+from dynamo_py.storage.engine import KeyRange, RowChange, Space
+from dynamo_py.strong.acceptor import Acceptor, AcceptorUpdate
+from dynamo_py.strong.ballots import Promise, Proposal, ballot_of
+from dynamo_py.strong.floor import RetryFloor
+from dynamo_py.wire.peer.replicas import BATCH_BYTES_MAX, ReplicaPut
+
+LOAD_ROWS = 500
+"""Number of rows that are read from the store at a time."""
+
+_BALLOT = b"ballot"  # A name on disk: it does not change.
+_encode = msgspec.msgpack.Encoder().encode
+_decoder = msgspec.msgpack.Decoder(tuple[int, bytes])
+
+
+class Proposals:
+    """The promises and proposals of one node. Belongs to the event loop's thread.
+
+    Methods that store something raise what the store raises, and then change nothing.
+    """
+
+    def __init__(
+        self,
+        store: RowStore,
+        replica: Replica,
+        partitions: int,
+        *,
+        before_fields: Callable[[], None],
+        on_accepted: Callable[[int, bytes], None],
+    ) -> None:
+        """``replica`` holds the copies; the caller reports its changes to `note_copy`.
+
+        ``before_fields`` is as in `Replica`. ``on_accepted`` gets the partition and the key of each
+        new proposal.
+        """
+        self._store = store
+        self._replica = replica
+        self._partitions = partitions
+        self._before_fields = before_fields
+        self._on_accepted = on_accepted
+        self.floor = RetryFloor(store)
+        self._acceptors: list[Acceptor] = []
+        self._obsolete: list[RowChange] = []
+        """Removals of rows whose proposals have become copies. They go with the next commit."""
+        self.load()
+
+    def load(self) -> None:
+        """Read everything from the store. Call it again after a commit has failed."""
+        self._obsolete = []
+        self._acceptors = [self._loaded(partition) for partition in range(self._partitions)]
+
+    def _loaded(self, partition: int) -> Acceptor:
+        """Read the rows of a partition. A damaged row is lost, like a damaged copy."""
+        acceptor = Acceptor(partial(self._copy_number, partition))
+        try:
+            row = self._store.get(Space.META, partition, _BALLOT)
+            if row is not None:
+                acceptor.promise = Promise(*_decoder.decode(row))
+        except (Damaged, msgspec.MsgspecError):
+            self._replica.report_damage(partition)
+        start: bytes | None = PROPOSAL
+        while start is not None:
+            page = self._store.scan(Space.META, partition, start, LOAD_ROWS)
+            if page.damaged_keys:
+                self._replica.report_damage(partition)
+            for row_key, record in page.rows:
+                if not row_key.startswith(PROPOSAL):
+                    return acceptor
+                key, number = row_key[len(PROPOSAL) :], number_of(record)
+                if number > acceptor.newest_number(key):
+                    acceptor.proposals[key] = Proposal(number, record)
+                else:
+                    self._obsolete.append(RowChange(Space.META, partition, row_key, None))
+            start = page.next_start
+        return acceptor
+
+    def _copy_number(self, partition: int, key: bytes) -> int:
+        return number_of(self._replica.copy_or_nothing(partition, key))
+
+    # --- reading --------------------------------------------------------------------------------
+
+    def promised(self, partition: int) -> Promise:
+        """Return the highest promise of ``partition``."""
+        return self._acceptors[partition].promise
+
+    def accepts(self, partition: int, name: int) -> bool:
+        """Return whether proposals and reads under the promise ``name`` count here."""
+        return self._acceptors[partition].accepts(name) and not self.is_given_away(partition)
+
+    def is_given_away(self, partition: int) -> bool:
+        """Return whether another node is replacing this one among the primaries.
+
+        This node promises and accepts nothing meanwhile, because its successor would miss it.
+        """
+        return self._replica.mirror.covers(partition)
+
+    def is_undecided(self, partition: int, key: bytes) -> bool:
+        """Return whether the key has a proposal here."""
+        return key in self._acceptors[partition].proposals
+
+    def holds_any(self, partition: int) -> bool:
+        """Return whether any key of ``partition`` has a proposal here."""
+        return bool(self._acceptors[partition].proposals)
+
+    def undecided(self) -> list[Place]:
+        """Return the partition and the key of each proposal."""
+        return [(at, key) for at, each in enumerate(self._acceptors) for key in each.proposals]
+
+    def among(self, keys: KeyRange, partition: int | None) -> list[tuple[bytes, Proposal]]:
+        """Return the proposals of these keys, in one partition or in all."""
+        acceptors = self._acceptors if partition is None else (self._acceptors[partition],)
+        return [item for each in acceptors for item in each.proposals.items() if item[0] in keys]
+
+    def page(self, partition: int, start: bytes) -> tuple[list[tuple[bytes, bytes]], bytes | None]:
+        """Return the proposed records of keys after ``start``, and the start of the next page."""
+        found: list[tuple[bytes, bytes]] = []
+        size_bytes = 0
+        for key, proposal in sorted(self._acceptors[partition].proposals.items()):
+            if key > start:
+                if size_bytes >= BATCH_BYTES_MAX:
+                    return found, found[-1][0]
+                found.append((key, proposal.record))
+                size_bytes += len(proposal.record)
+        return found, None
+
+    def newest(self, partition: int, key: bytes) -> bytes | None:
+        """Return the key's proposed record, or otherwise its copy."""
+        proposal = self._acceptors[partition].proposals.get(key)
+        if proposal is None:
+            return self._replica.copy_or_nothing(partition, key)
+        return proposal.record
+
+    @property
+    def refusal(self) -> StorageError | None:
+        """The reason why this node stores no values, if its disk is full or broken."""
+        return self._store.refusal
+
+    # --- promising and accepting ----------------------------------------------------------------
+
+    def promise(
+        self, partition: int, promise: Promise, on_commit: OnCommit, *, is_established: bool
+    ) -> bool:
+        """Promise a ballot, as `Acceptor.grant`. After False, ``on_commit`` is not called."""
+        update = self._acceptors[partition].grant(promise, is_established=is_established)
+        if update is not None:
+            self._store_updates([(partition, update)], on_commit)
+        return update is not None
+
+    def adopt(
+        self,
+        partition: int,
+        ballot: int,
+        records: Iterable[tuple[bytes, bytes]],
+        on_commit: OnCommit,
+    ) -> None:
+        """Take over the ballot and the proposed records of another replica."""
+        proposals = ((key, Proposal(number_of(record), record)) for key, record in records)
+        update = self._acceptors[partition].adopt(ballot, proposals)
+        self._store_updates([(partition, update)], on_commit)
+
+    def accept(self, puts: Sequence[ReplicaPut], on_commit: OnCommit) -> bool:
+        """Accept all proposals or none, as `Acceptor.accept`. The caller has checked the ballots.
+
+        After False, ``on_commit`` is not called.
+        """
+        by_partition: dict[int, list[tuple[bytes, Proposal]]] = {}
+        for put in puts:
+            proposal = Proposal(number_of(put.record), put.record)
+            by_partition.setdefault(put.partition, []).append((put.key, proposal))
+        updates = []
+        for partition, proposals in by_partition.items():
+            update = self._acceptors[partition].accept(proposals)
+            if update is None:
+                return False
+            updates.append((partition, update))
+        self._store_updates(updates, on_commit)
+        return True
+
+    def adopt_ballot_of_record(self, partition: int, key: bytes) -> None:
+        """Raise the promise to the ballot of the key's newest record, if that is higher.
+
+        Records outlive promises after a forced removal, or after a transfer under release 0.2.
+        """
+        ballot = ballot_of(self._acceptors[partition].newest_number(key))
+        if ballot > self.promised(partition).ballot:
+            self.adopt(partition, ballot, (), _ignore)
+
+    def _store_updates(
+        self, updates: Sequence[tuple[int, AcceptorUpdate]], on_commit: OnCommit
+    ) -> None:
+        rows = []
+        for partition, (promise, proposals) in updates:
+            if promise is not None:
+                rows.append(RowChange(Space.META, partition, _BALLOT, _encode(promise)))
+            for key, proposal in proposals.items():
+                if has_fields(proposal.record):
+                    self._before_fields()
+                rows.append(RowChange(Space.META, partition, PROPOSAL + key, proposal.record))
+        self._submit(rows, on_commit)
+        # Only now: if the store refuses, a repeated proposal must not look as if it were on disk.
+        for partition, update in updates:
+            self._acceptors[partition].apply(update)
+            for key in update.proposals:
+                self._on_accepted(partition, key)
+
+    def _submit(self, changes: Sequence[RowChange], on_commit: OnCommit) -> None:
+        self._store.submit([*self._obsolete, *changes], on_commit, durable=True)
+        self._obsolete.clear()
+
+    # --- decisions ------------------------------------------------------------------------------
+
+    def choose(self, chosen: Iterable[tuple[int, bytes, int]]) -> None:
+        """Turn proposals into copies, given the partition, key and number of each chosen record.
+
+        The copies need no commit of their own, because the proposals are on disk. If the store
+        refuses them they stay proposals, and are decided again.
+        """
+        puts = []
+        for partition, key, number in chosen:
+            is_known = partition < self._partitions
+            proposal = self._acceptors[partition].chosen(key, number) if is_known else None
+            if proposal is not None:
+                copy = self._replica.copy_or_nothing(partition, key)
+                base = 0 if copy is None else digest_of(key, copy)
+                puts.append(ReplicaPut(partition, key, 0, proposal.record, base=base))
+        if puts:
+            with suppress(DynamoError):
+                self._replica.merge(puts, None)  # This leads to `note_copy`.
+
+    def note_copy(self, partition: int, key: bytes, record: Record | None) -> None:
+        """The key's copy has changed to ``record``, or is gone."""
+        acceptor = self._acceptors[partition]
+        if acceptor.proposals and record and acceptor.on_copy(key, record.vector.number):
+            self._obsolete.append(RowChange(Space.META, partition, PROPOSAL + key, None))
+
+    def tidy(self) -> None:
+        """Remove the rows of proposals that have become copies, if no other commit has done so."""
+        if self._obsolete:
+            self._submit([], _ignore)
+
+    def drop(self, partition: int) -> None:
+        """Drop the proposals of a partition. The promise stays, so that it never decreases."""
+        proposals = self._acceptors[partition].proposals
+        if proposals:
+            rows = [RowChange(Space.META, partition, PROPOSAL + key, None) for key in proposals]
+            self._store.submit(rows, _ignore)
+            proposals.clear()
+
+
+def _ignore(error: StorageError | None) -> None:
+    """After a failed commit the node calls `Proposals.load`."""

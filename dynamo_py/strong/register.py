@@ -1,0 +1,312 @@
+"""The effect of gets and puts on the record of one strong key. Pure.
+
+A `StrongRegister` starts from the key's newest record, and takes the requests of one batch in
+order. Its `proposal` then contains the effect of all. No result may reach a client before that
+proposal is chosen, not even a refusal, which could otherwise report what only a minority accepted.
+
+A put is decided by the first rule that applies:
+
+1. An earlier attempt was applied, or is void: repeat that result (`dynamo_py.strong.receipts`).
+2. An earlier attempt may have been applied and forgotten: the outcome is unknown.
+3. The put is refused, for instance by its condition. If it is a retry it becomes void, because an
+   earlier attempt may still be on its way, and may find the condition true.
+4. The put is applied.
+"""
+
+from __future__ import annotations
+
+from base64 import b64encode
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from dynamo_py.causality import (
+    EMPTY,
+    NOTHING_SEEN,
+    Context,
+    Dot,
+    HybridClock,
+    Record,
+    Sibling,
+    VersionVector,
+    decode_context,
+    decode_outline,
+    decode_record,
+    encode_record,
+    later,
+    timestamp_at,
+    with_fields,
+)
+from dynamo_py.causality.attempts import attempt_of
+from dynamo_py.causality.data_types import END
+from dynamo_py.causality.siblings import unmatchable_context
+from dynamo_py.causality.version_vector import ORDERED
+from dynamo_py.causality.write_ids import TICKS_PER_MS, strong_sequence_of
+from dynamo_py.errors import (
+    ConditionFailed,
+    DeadlineExceeded,
+    DynamoError,
+    WriteExpired,
+    settled,
+    without_frames,
+)
+from dynamo_py.replica.data_types import COUNTER, amount_of
+from dynamo_py.replica.writes import Write, cannot_retry, with_change_applied
+from dynamo_py.strong.ballots import Proposal
+from dynamo_py.strong.proposer import Proposer
+from dynamo_py.strong.receipts import Receipts, WriteReceipt, lane_of
+
+AGE_ERROR_MS = 5000
+"""Allowance for errors in the age of a retry whose id has no lane. Nothing else uses that age."""
+ACTOR = 1
+"""The actor of all changes to counters, sets and maps. One suffices, because they are ordered."""
+
+
+class Applied(NamedTuple):
+    """The result of a put that was applied."""
+
+    context: Context
+    amount: int
+    """The value of a counter after the put."""
+
+
+class Limits(NamedTuple):
+    """The facts outside the record that decide whether a write is admitted."""
+
+    now_ms: int
+    floor: int
+    """The floor of the cluster (`dynamo_py.strong.floor`)."""
+    has_older_members: bool
+    """Whether a member of release 0.3, which writes no receipts, may have coordinated the key."""
+
+    def expired(self, *, own_floor: int = 0) -> WriteExpired:
+        """Return the refusal of a write id, with the time from which the client takes a new one."""
+        floor_ms = max(self.floor, own_floor) // TICKS_PER_MS
+        return WriteExpired(
+            "the write is too old to be applied: send it again",
+            now_ms=max(self.now_ms, floor_ms + 1),
+        )
+
+
+class StrongRegister:
+    """One key, while a batch of requests is applied to it."""
+
+    def __init__(
+        self, held: bytes | None, proposer: Proposer, clock: HybridClock, limits: Limits
+    ) -> None:
+        """``held`` is the newest record. ``proposer`` issues numbers, ``clock`` timestamps."""
+        self._held = held
+        self._record = EMPTY if held is None else decode_record(held)
+        self._receipts = Receipts(self._record.retired)
+        self._proposer = proposer
+        self._clock = clock
+        self._limits = limits
+        self._is_changed = False
+
+    def get(self) -> bytes:
+        """Return the present record, as clients see it."""
+        self._claim()
+        return encode_record(_visible(self._record, self._limits.now_ms))
+
+    def put(self, write: Write, *, is_admitted: bool) -> Applied | DynamoError:
+        """Decide on a put. If it is not admitted, only look for an earlier attempt's result."""
+        earlier = self._earlier_result(write)
+        if earlier is not None:
+            return earlier
+        if self._is_below_floor(write):
+            return self._refuse_below_floor(write)
+        try:
+            seen = _context_of(write)
+            if self._may_be_forgotten(write, seen):
+                return cannot_retry()
+            if not is_admitted:
+                raise self._expired()
+            self._check_condition(write, seen)
+            return self._apply(write, seen)
+        except DynamoError as refusal:
+            without_frames(refusal)
+            return self._make_void(write, refusal) if write.retried else refusal
+
+    def proposal(self) -> Proposal:
+        """Return the record to propose. It is the held one if nothing had to change."""
+        self._claim()
+        number = self._record.vector.number
+        if not self._is_changed and self._held is not None:
+            return Proposal(number, self._held)
+        limits = self._limits
+        self._receipts.evict(max(limits.now_ms * TICKS_PER_MS, limits.floor))
+        record = replace(self._record, retired=self._receipts.encoded())
+        return Proposal(number, encode_record(record))
+
+    # --- earlier attempts -----------------------------------------------------------------------
+
+    def _earlier_result(self, write: Write) -> Applied | DynamoError | None:
+        sibling = self._record.sibling_of(write.write_id)
+        if sibling is not None:
+            return _applied(self._receipt_of(sibling), write)
+        receipt = self._receipts.last_of_lane(write.write_id)
+        if receipt is not None and receipt.write_id == write.write_id:
+            return _applied(receipt, write) if receipt.number else self._repeat_refusal(write)
+        if not self._record.has_write(write.write_id):
+            return None
+        # The write was applied, but has no receipt.
+        if write.data_type == COUNTER:
+            return DeadlineExceeded(
+                "an earlier attempt made this change, but its result is lost because others have"
+                " changed the counter since: read the counter"
+            )
+        return Applied(unmatchable_context(write.write_id), 0)
+
+    def _repeat_refusal(self, write: Write) -> DynamoError:
+        """Refuse a void write again. Its condition may hold by now, so the client starts anew."""
+        if strong_sequence_of(write.write_id):
+            return settled(self._expired())
+        return settled(self._condition_failed())
+
+    def _is_below_floor(self, write: Write) -> bool:
+        """Return whether the write's receipt may have been removed or replaced."""
+        sequence = strong_sequence_of(write.write_id)
+        if not sequence:
+            return False
+        lane, last = lane_of(write.write_id), self._receipts.last_of_lane(write.write_id)
+        return (
+            sequence <= max(self._limits.floor, self._receipts.floor)
+            or (last is not None and last.write_id > write.write_id)
+            or any(
+                each.write_id > write.write_id and each.write_id.startswith(lane)
+                for each in self._record.siblings
+            )
+        )
+
+    def _refuse_below_floor(self, write: Write) -> DynamoError:
+        sequence = strong_sequence_of(write.write_id)
+        if write.retried and self._receipts.floor < sequence <= self._limits.floor:
+            # Other members may have a lower floor, and would apply an attempt that comes later.
+            self._receipts.floor = sequence
+            self._renumber()
+        return self._expired()
+
+    def _may_be_forgotten(self, write: Write, seen: Context) -> bool:
+        """Return whether an earlier attempt may have been applied without leaving a trace.
+
+        That needs a client or a coordinator of release 0.3, and is estimated by the retry's age.
+        """
+        has_receipts = strong_sequence_of(write.write_id) and not self._limits.has_older_members
+        if has_receipts or not write.retried or seen == unmatchable_context(write.write_id):
+            return False
+        if seen.seen and _is_conditional(write) and self._matches(seen):
+            return False  # Nothing was written since the client's read.
+        return self._record.may_lack_since(timestamp_at(write.begun_ms - AGE_ERROR_MS))
+
+    def _make_void(self, write: Write, refusal: DynamoError) -> DynamoError:
+        self._receipts.add(WriteReceipt(write.write_id, timestamp_at(self._limits.now_ms)))
+        self._renumber()
+        return settled(refusal)
+
+    def _receipt_of(self, sibling: Sibling) -> WriteReceipt:
+        amount = amount_of(self._record)
+        return WriteReceipt(sibling.write_id, sibling.timestamp, sibling.dot.counter, amount)
+
+    # --- conditions -----------------------------------------------------------------------------
+
+    def _check_condition(self, write: Write, seen: Context) -> None:
+        if _is_conditional(write) and not self._matches(seen):
+            raise self._condition_failed()
+
+    def _matches(self, seen: Context) -> bool:
+        """Return whether the key is as the client saw it.
+
+        A context that saw no value matches exactly when there is none. A context that saw a value
+        matches while that value is there, and has not expired.
+        """
+        now_ms, siblings = self._limits.now_ms, self._record.siblings
+        has_value = any(each.is_value_at(now_ms) for each in siblings)
+        if not seen.seen:
+            return not has_value
+        # Release 0.3 gave out contexts that name a tombstone.
+        is_deleted = bool(siblings) and all(each.value is None for each in siblings)
+        return (has_value or is_deleted) and all(each.attempt in seen.seen for each in siblings)
+
+    def _condition_failed(self) -> ConditionFailed:
+        return ConditionFailed(
+            "the key has been written since it was read",
+            record=b64encode(self.get()).decode(),
+            now_ms=self._limits.now_ms,
+        )
+
+    def _expired(self) -> WriteExpired:
+        return self._limits.expired(own_floor=self._receipts.floor)
+
+    # --- changes --------------------------------------------------------------------------------
+
+    def _apply(self, write: Write, seen: Context) -> Applied:
+        """Replace all siblings by the write's value. Raises before anything has changed."""
+        held, before = self._record, self._record.context()
+        latest = max(seen.timestamp, before.timestamp)
+        # A value that only gets another expiry time stays as old as it is.
+        timestamp = later(0, latest) if write.data_type == END else self._clock.after(latest)
+        if write.data_type:
+            write = with_change_applied(
+                write, held, actor=ACTOR, timestamp=timestamp, now_ms=self._limits.now_ms
+            )
+        for replaced in held.siblings:
+            has_lane = lane_of(replaced.write_id) != replaced.write_id
+            if (has_lane or replaced.retried) and replaced.dot.boot == ORDERED:
+                self._receipts.add(self._receipt_of(replaced))
+        self._receipts.discard_lane(write.write_id)
+        dot = Dot(ORDERED, 0, self._proposer.issue())
+        sibling = Sibling(
+            dot, write.value, timestamp, write.write_id, write.retried, write.expires_ms
+        )
+        if write.fields:
+            sibling = with_fields(sibling, write.fields)
+        self._record = Record(held.vector.with_dot(dot), (sibling,), held.retired, before.seen)
+        self._is_changed = True
+        return _applied(self._receipt_of(sibling), write)
+
+    def _claim(self) -> None:
+        """Give the record a number of this ballot, so that no older proposal can replace it."""
+        if not self._proposer.has_issued(self._record.vector.number):
+            self._renumber()
+
+    def _renumber(self) -> None:
+        dot = Dot(ORDERED, 0, self._proposer.issue())
+        self._record = replace(self._record, vector=self._record.vector.with_dot(dot))
+        self._is_changed = True
+
+
+def visible(record: bytes | None, now_ms: int) -> bytes | None:
+    """Return an encoded record as clients see it."""
+    if record is None:
+        return None
+    outline = decode_outline(record)
+    if _visible(outline, now_ms) is outline:
+        return record
+    return encode_record(_visible(decode_record(record), now_ms))
+
+
+def _visible(record: Record, now_ms: int) -> Record:
+    """Leave out the receipts, and everything but the number if the key has no value.
+
+    Clients derive their context from this record. So a context that saw no value names no write,
+    and matches whether or not the tombstone has been collected since.
+    """
+    if not record.values(now_ms):
+        return Record(record.vector)
+    return replace(record, retired=()) if record.retired else record
+
+
+def _applied(receipt: WriteReceipt, write: Write) -> Applied:
+    """Return the result of an applied write. It is the same for every attempt."""
+    vector = VersionVector((Dot(ORDERED, 0, receipt.number),))
+    seen = () if write.value is None else (attempt_of(receipt.timestamp, receipt.write_id),)
+    return Applied(Context(vector, receipt.timestamp, seen), receipt.amount)
+
+
+def _context_of(write: Write) -> Context:
+    sent = write.context
+    return decode_context(sent) if isinstance(sent, bytes) else sent or NOTHING_SEEN
+
+
+def _is_conditional(write: Write) -> bool:
+    return not (write.is_last_alone or write.data_type)

@@ -1,0 +1,100 @@
+"""Answers the messages that other coordinators send to this node's acceptors.
+
+`dynamo_py.server.replica_requests` has already checked the placement digest of each request.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from dynamo_py.errors import NodeUnavailable, StorageError
+from dynamo_py.net.link import OnReply
+from dynamo_py.replica.store import OnCommit
+from dynamo_py.strong.ballots import Promise, tag_in, tag_of
+from dynamo_py.strong.proposals import Proposals
+from dynamo_py.wire.messages import Done, Message
+from dynamo_py.wire.peer.ballots import (
+    AskPromise,
+    Ballots,
+    Chosen,
+    GetBallots,
+    OtherBallot,
+    Promised,
+)
+from dynamo_py.wire.peer.replicas import ReplicaGet, ReplicaPut
+
+
+class AcceptorRequests:
+    """The acceptors of one node, as other nodes see them."""
+
+    def __init__(
+        self,
+        proposals: Proposals,
+        *,
+        is_voting: Callable[[int], bool],
+        monotonic: Callable[[], float],
+    ) -> None:
+        """``is_voting`` says whether this node's copy of a partition is in sync."""
+        self.proposals = proposals
+        self._is_voting = is_voting
+        self._monotonic = monotonic
+        self._heard_s: dict[int, float] = {}
+        """When each coordinator last sent something, by its tag."""
+        self.handlers: dict[type[Message], Callable[[Any, OnReply], None]] = {
+            AskPromise: self._promise,
+            Chosen: self._choose,
+        }
+
+    def silent_for_s(self, node: bytes) -> float:
+        """Return the seconds since ``node`` last acted as a coordinator towards this node."""
+        return self._monotonic() - self._heard_s.get(tag_of(node), -math.inf)
+
+    def _promise(self, asked: AskPromise, reply: OnReply) -> None:
+        partition, proposals = asked.partition, self.proposals
+
+        def answer(error: StorageError | None) -> None:
+            ballot, is_voting = proposals.promised(partition).ballot, self._is_voting(partition)
+            page = proposals.page(partition, asked.start)
+            reply(error or Promised(ballot, is_voting, *page, proposals.floor.value))
+
+        if asked.start or not asked.ballot:
+            answer(None)
+            return
+        self._heard_s[tag_of(asked.node)] = self._monotonic()
+        promise = Promise(asked.ballot, asked.node)
+        if proposals.is_given_away(partition):
+            reply(NodeUnavailable("another node is replacing this one"))
+        elif not (asked.is_established or self._is_voting(partition)):
+            # The promise would not count, and could not be repeated once this copy is in sync.
+            reply(Promised(proposals.promised(partition).ballot, False, [], None))
+        elif not proposals.promise(partition, promise, answer, is_established=asked.is_established):
+            reply(OtherBallot(proposals.promised(partition).ballot))
+
+    def ballots(self, asked: GetBallots, is_current: Callable[[int, int], bool]) -> Ballots:
+        """Return the promised ballots. ``is_current`` checks a partition's placement digest."""
+        promised = self.proposals.promised
+        ballots = [promised(each[0]).ballot if is_current(*each) else None for each in asked.asked]
+        return Ballots(ballots, self.proposals.floor.value)
+
+    def _choose(self, chosen: Chosen, reply: OnReply) -> None:
+        self.proposals.choose(chosen.records)
+        reply(Done())
+
+    def accept(self, puts: Sequence[ReplicaPut], on_commit: OnCommit) -> OtherBallot | None:
+        """Accept proposals and call back after the commit, or return the refusal."""
+        refusal = self.refusal_of(puts)
+        if refusal is not None or self.proposals.accept(puts, on_commit):
+            return refusal
+        for put in puts:
+            self.proposals.adopt_ballot_of_record(put.partition, put.key)
+        return OtherBallot(self.proposals.promised(puts[0].partition).ballot)
+
+    def refusal_of(self, requests: Sequence[ReplicaGet | ReplicaPut]) -> OtherBallot | None:
+        """Return the answer to reads or proposals under a ballot that is not the promised one."""
+        self._heard_s[tag_in(requests[0].ballot)] = self._monotonic()
+        for each in requests:
+            if each.ballot and not self.proposals.accepts(each.partition, each.ballot):
+                return OtherBallot(self.proposals.promised(each.partition).ballot)
+        return None

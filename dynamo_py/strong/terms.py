@@ -1,0 +1,330 @@
+"""Obtains and keeps the ballots under which this node coordinates partitions (phase 1 of Paxos).
+
+A *term* is the life of one ballot on this node. It goes through these steps:
+
+    start     this node promises a new ballot to itself, on disk
+    ask       it asks the other primaries for promises, and adopts their proposals
+    use       requests run under the ballot as soon as a majority has promised
+    complete  primaries that are late, or have lost their promise, are asked for the same ballot
+    end       another node has a higher ballot, the placement has changed, or data was lost here
+
+There is no election and no lease. A node starts a term whenever it has to coordinate a request,
+unless an earlier primary is visibly at work. Time only affects progress here, never safety.
+"""
+
+from __future__ import annotations
+
+import math
+import random
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from functools import partial
+
+import trio
+
+from dynamo_py.cluster.view import ClusterView
+from dynamo_py.coordinator.peers import Peers
+from dynamo_py.coordinator.quorum import Needs, because_of, missing_nodes
+from dynamo_py.coordinator.retries import OtherCoordinator, PlacementChanged
+from dynamo_py.errors import DeadlineExceeded, DynamoError, QuorumNotMet, StorageError
+from dynamo_py.runtime.environment import Clock
+from dynamo_py.storage.pending import copied
+from dynamo_py.strong.ballots import COUNT_BITS, Promise
+from dynamo_py.strong.proposer import Proposer
+from dynamo_py.strong.requests import AcceptorRequests
+from dynamo_py.wire.messages import Message
+from dynamo_py.wire.peer.ballots import AskPromise, OtherBallot, Promised
+
+PROMISE_S = 1.0
+"""How long a request waits for a majority of promises before it fails."""
+ASK_S = 5.0
+"""Timeout of a request for a promise. A promise that comes after `PROMISE_S` still counts."""
+GRACE_S = 0.05
+"""How long a request waits for the remaining promises after a majority. They make gets cheaper."""
+ASK_AGAIN_S = 1.0
+"""Interval at which a primary is asked again while it has not promised."""
+ASK_REFUSER_S = 0.1
+"""The same interval for a primary that is known to answer, because it refuses proposals."""
+YIELD_S = 2.0
+"""This node starts no term while an earlier primary has acted as a coordinator within this time."""
+BACKOFF_S = 0.02
+BACKOFF_S_MAX = 0.5
+"""After a lost ballot, requests back off exponentially from `BACKOFF_S` to `BACKOFF_S_MAX`."""
+TRANSFER_POLL_S = 0.01
+"""Interval at which a request checks whether its partition is still being given away."""
+COUNTS_PER_S = 128
+"""A term's first count grows with the time. If promises were lost and a ballot is used a second
+time, the new term then does not mistake the records of the old one for its own."""
+
+
+class _Term:
+    """A proposer, and the state of its requests for promises."""
+
+    def __init__(self, partition: int, proposer: Proposer) -> None:
+        self.partition = partition
+        self.proposer = proposer
+        self.is_stored = False
+        """Whether this node's own promise is on disk."""
+        self.asking: dict[bytes, int] = {}
+        """The nodes whose promise is awaited, each with its ticket in `InFlight`."""
+        self.asked_s = -math.inf
+        self.changed = trio.Event()
+
+    def notify(self) -> None:
+        self.changed.set()
+        self.changed = trio.Event()
+
+
+class BallotTerms:
+    """The terms of one node, by partition."""
+
+    def __init__(
+        self,
+        acceptors: AcceptorRequests,
+        peers: Peers,
+        view: Callable[[], ClusterView],
+        *,
+        is_voting: Callable[[int], bool],
+        is_connected: Callable[[str], bool],
+        clock: Clock,
+        random_: random.Random,
+    ) -> None:
+        """``is_voting`` says whether this node's copy of a partition is in sync.
+
+        ``is_connected`` says whether there is a link to a peer address.
+        """
+        self._acceptors = acceptors
+        self._proposals = acceptors.proposals
+        self._peers = peers
+        self._view = view
+        self._is_voting = is_voting
+        self._is_connected = is_connected
+        self._clock = clock
+        self._random = random_
+        self._terms: dict[int, _Term] = {}
+
+    # --- using a term ---------------------------------------------------------------------------
+
+    def held(self, view: ClusterView, partition: int) -> Proposer | None:
+        """Return the proposer of ``partition`` if requests can start under it now."""
+        term = self._current(view, partition)
+        if term is None or not term.proposer.has_majority:
+            return None
+        if not term.proposer.is_complete and self._since_asked_s(term) >= ASK_AGAIN_S:
+            self._ask_missing(view, term, view.up)
+        return term.proposer
+
+    async def hold(self, partition: int, *, deadline: float, unable: Collection[bytes]) -> None:
+        """Wait until `held` returns a proposer. Start a term if there is none.
+
+        ``unable`` names earlier primaries that have declined to coordinate. Raises `QuorumNotMet`
+        without a majority, and `OtherCoordinator` if the request belongs to an earlier primary.
+        """
+        backoff_s = BACKOFF_S
+        with trio.move_on_after(max(0.0, deadline - self._clock.monotonic())):
+            while self.held(view := self._view(), partition) is None:
+                if self._proposals.is_given_away(partition):
+                    await trio.sleep(TRANSFER_POLL_S)
+                    continue
+                term = self._current(view, partition) or self._start(view, partition, unable)
+                self._ask_missing(view, term, term.proposer.primaries)
+                await self._wait_for_promises(term)
+                if term.proposer.is_over:
+                    await trio.sleep(self._random.uniform(0, backoff_s))
+                    backoff_s = min(2 * backoff_s, BACKOFF_S_MAX)
+                elif not term.proposer.has_majority:
+                    raise _no_majority(view, term)
+            return
+        last = self._current(self._view(), partition)
+        if last is not None and not last.proposer.has_majority:
+            raise _no_majority(self._view(), last)
+        raise DeadlineExceeded(
+            "the time was up before this node could coordinate the key: try again",
+            outcome="not_applied",
+        )
+
+    async def _wait_for_promises(self, term: _Term) -> None:
+        proposer = term.proposer
+        with trio.move_on_after(PROMISE_S):
+            while term.asking and not (proposer.has_majority or proposer.is_over):
+                await term.changed.wait()
+        with trio.move_on_after(GRACE_S):
+            while term.asking and proposer.has_majority:
+                await term.changed.wait()
+
+    def on_refusal(self, partition: int, proposer: Proposer, node: bytes) -> None:
+        """``node`` has refused a message that contained a request under this proposer.
+
+        The refusal does not say which partition it is about, or why. Asking again clarifies both.
+        """
+        term = self._terms.get(partition)
+        if term is None or term.proposer is not proposer:
+            return
+        if node in proposer.promised_by or self._since_asked_s(term) >= ASK_REFUSER_S:
+            proposer.on_refusal(node)
+            self._ask_missing(self._view(), term, (node,))
+
+    # --- starting and ending --------------------------------------------------------------------
+
+    def _current(self, view: ClusterView, partition: int) -> _Term | None:
+        """Return the term of ``partition``, after ending it if it is no longer valid."""
+        term = self._terms.get(partition)
+        if term is None:
+            return None
+        proposer = term.proposer
+        if (
+            proposer.is_over
+            or proposer.placement_digest != view.route(partition).placement_digest
+            or not self._proposals.accepts(partition, proposer.name)
+            or (view.me in proposer.promised_by and not self._is_voting(partition))
+            or self._disk_refusal(view, partition) is not None
+        ):
+            self.end(partition)
+            return None
+        return term
+
+    def _disk_refusal(self, view: ClusterView, partition: int) -> StorageError | None:
+        """Return why a later primary should coordinate. The last one can still answer gets."""
+        refusal = self._proposals.refusal
+        if refusal is None or view.me == view.route(partition).primaries[-1]:
+            return None
+        return copied(refusal, is_applied=False)
+
+    def _start(self, view: ClusterView, partition: int, unable: Collection[bytes]) -> _Term:
+        route = view.route(partition)
+        if view.me not in route.primaries:
+            raise PlacementChanged(outcome="not_applied")
+        if (refusal := self._disk_refusal(view, partition)) is not None:
+            raise refusal
+        for node in route.primaries[: route.primaries.index(view.me)]:
+            if node not in unable and self._is_at_work(view, node):
+                raise OtherCoordinator(view.name_of(node))
+        promise = Promise(self._proposals.promised(partition).ballot + 1, view.me)
+        first_count = self._clock.wall_ms() * COUNTS_PER_S // 1000 % (1 << COUNT_BITS - 1)
+        digest = route.placement_digest
+        proposer = Proposer(
+            promise, route.primaries, placement_digest=digest, first_count=first_count
+        )
+        term = _Term(partition, proposer)
+        on_commit = partial(self._on_own_promise, term)
+        self._proposals.promise(partition, promise, on_commit, is_established=False)
+        self._expect(term, view.me)
+        self._terms[partition] = term
+        return term
+
+    def _is_at_work(self, view: ClusterView, node: bytes) -> bool:
+        """Return whether ``node`` coordinates, however slowly. Competing would stall both nodes."""
+        return (
+            self._acceptors.silent_for_s(node) < YIELD_S
+            and view.is_up(node)
+            and self._is_connected(view.address_of(node))
+        )
+
+    def _on_own_promise(self, term: _Term, error: StorageError | None) -> None:
+        # The others are asked only now. If one of them loses its disk, it gets the ballot back
+        # from this node.
+        view = self._view()
+        if error is None:
+            term.is_stored = True
+            self._ask_missing(view, term, term.proposer.primaries)
+        else:
+            term.proposer.give_up()
+        self._stop_expecting(term, view.me)
+
+    def end(self, partition: int) -> None:
+        """End the term of ``partition``, if there is one."""
+        term = self._terms.pop(partition, None)
+        if term is not None:
+            term.proposer.give_up()
+            term.notify()
+
+    def end_all(self) -> None:
+        """End all terms, because proposals or copies of this node may be lost."""
+        for partition in list(self._terms):
+            self.end(partition)
+
+    def on_placement(self, view: ClusterView) -> None:
+        """End the terms of partitions whose placement has changed. It may change back later."""
+        for partition, term in list(self._terms.items()):
+            if term.proposer.placement_digest != view.placement.digest(partition):
+                self.end(partition)
+
+    # --- asking for promises --------------------------------------------------------------------
+
+    def _ask_missing(self, view: ClusterView, term: _Term, nodes: Collection[bytes]) -> None:
+        """Ask those of ``nodes`` that are primaries, have not promised and are not being asked."""
+        proposer = term.proposer
+        if not term.is_stored or proposer.is_over:
+            return
+        term.asked_s = self._clock.monotonic()
+        if self._is_voting(term.partition):
+            proposer.on_promise(view.me)
+        for node in sorted(proposer.primaries - proposer.promised_by - {view.me}):
+            if node in nodes and node not in term.asking:
+                self._expect(term, node)
+                self._ask(view, term, node, b"")
+
+    def _since_asked_s(self, term: _Term) -> float:
+        return self._clock.monotonic() - term.asked_s
+
+    def _expect(self, term: _Term, node: bytes) -> None:
+        # The answer may bring old proposals, so the tombstone collector has to wait for it.
+        term.asking[node] = self._peers.in_flight.register(term.partition)
+
+    def _stop_expecting(self, term: _Term, node: bytes) -> None:
+        self._peers.in_flight.end(term.asking.pop(node))
+        term.notify()
+
+    def _ask(self, view: ClusterView, term: _Term, node: bytes, start: bytes) -> None:
+        proposer = term.proposer
+        asked = AskPromise(
+            term.partition,
+            proposer.placement_digest,
+            proposer.ballot,
+            view.me,
+            start,
+            proposer.is_established,
+        )
+        on_reply = partial(self._on_reply, term, node)
+        self._peers.ask(view, node, asked, wait_s=ASK_S, on_reply=on_reply)
+
+    def _on_reply(self, term: _Term, node: bytes, reply: Message | DynamoError) -> None:
+        proposals, partition = self._proposals, term.partition
+        with suppress(DynamoError):
+            if isinstance(reply, OtherBallot):
+                term.proposer.give_up()
+                proposals.adopt(partition, reply.ballot, (), _ignore)
+            elif isinstance(reply, Promised) and reply.complete and not term.proposer.is_over:
+                proposals.floor.raise_to(reply.retry_floor, _ignore)
+                on_commit = partial(self._on_adopted, term, node, reply.next_start)
+                proposals.adopt(partition, reply.ballot, reply.proposals, on_commit)
+                return
+        self._stop_expecting(term, node)
+
+    def _on_adopted(
+        self, term: _Term, node: bytes, next_start: bytes | None, error: StorageError | None
+    ) -> None:
+        if error is None and next_start is not None:
+            self._ask(self._view(), term, node, next_start)
+            return
+        if error is None:
+            term.proposer.on_promise(node)
+        self._stop_expecting(term, node)
+
+
+def _no_majority(view: ClusterView, term: _Term) -> QuorumNotMet:
+    proposer = term.proposer
+    # `down` is empty if enough primaries are up. Then one is bootstrapping, and clients retry.
+    down = missing_nodes(view, term.partition, Needs(proposer.needed, proposer.needed))
+    return QuorumNotMet(
+        f"only {len(proposer.promised_by)} of the {proposer.needed} primaries needed can decide on"
+        f" this key{because_of(down)}: try again once a majority of them is up",
+        required=proposer.needed,
+        acked=tuple(sorted(map(view.name_of, proposer.promised_by))),
+        down=down,
+        outcome="not_applied",
+    )
+
+
+def _ignore(error: StorageError | None) -> None:
+    """A failed commit ends all terms, and the next term hears the same again."""
