@@ -102,7 +102,7 @@ SMALL = "small"
 
 FAULT_KINDS = (*KINDS, FOUNDING, TLS, SMALL, FAR, ZONES, *SCENARIOS)
 """What ``faults`` of a `StandardRun` may name."""
-NAMED_ONLY = (MACHINE, TLS, SMALL, "stall", "replies", FAR, ZONES, *SCENARIOS)
+NAMED_ONLY = (MACHINE, TLS, SMALL)
 """The kinds that `BOUNDED` and `UNBOUNDED` leave out."""
 
 

@@ -7,14 +7,13 @@ import logging
 import pytest
 
 from dynamo_py.net.link import LinkCore
-from dynamo_py.testing.conditions import ZONES
 from dynamo_py.testing.logs import LOGGERS, silence_logs
 from dynamo_py.testing.report import StandardRun, replay_command
 from dynamo_py.testing.scenarios import SCENARIOS
 from dynamo_py.testing.standard import FAULT_KINDS, SMALL, TLS, run_standard
 from dynamo_py.wire.frames import FRAME_BYTES_MAX, FrameDecoder
 
-ALONE = [kind for kind in FAULT_KINDS if kind not in (TLS, SMALL, ZONES, *SCENARIOS)]
+ALONE = [kind for kind in FAULT_KINDS if kind not in (TLS, SMALL, *SCENARIOS)]
 """Each kind by itself: in a mix few faults of one kind happen, and others may hide what they do."""
 SEEDS_ALONE = (1, 2, 3)
 OPERATIONS_MIN = 50
@@ -93,6 +92,13 @@ def test_one_kind_of_fault_by_itself_breaks_no_promise(kind):
 @pytest.mark.parametrize(("seed", "faults"), FEW_KINDS)
 def test_a_run_with_these_faults_breaks_no_promise(seed, faults):
     assert faults_of(StandardRun(seed, duration_s=12.0, faults=faults))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", SCENARIOS)
+def test_a_scenario_breaks_no_promise(name):
+    faults = f"{name},far" if SCENARIOS[name].needs_distance else name
+    assert faults_of(StandardRun(2, duration_s=8.0, faults=faults, workloads="strong"))
 
 
 @pytest.mark.parametrize(("seed", "faults"), ALL_KINDS)

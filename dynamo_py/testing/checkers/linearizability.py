@@ -45,16 +45,6 @@ def check_linearizable(history: History) -> list[str]:
     )
 
 
-def check_absence_matches(history: History) -> list[str]:
-    """Finds writes that expected no value and were refused although the key had no value."""
-    return sorted(
-        f"{write.key}: {_described(write)} expected no value, and was refused without one"
-        for each in by_key(history)
-        for write in each.writes.values()
-        if write.found == NOTHING and not write.is_delete and not _replaced(each, write)
-    )
-
-
 @dataclass(eq=False, slots=True)
 class _Operation:
     """A read, or a write that may have happened."""
@@ -133,8 +123,8 @@ class _Walk:
 
 def _violations(history: KeyHistory, *, is_ended: bool) -> Iterator[str]:
     for write in history.writes.values():
-        # One that saw nothing may be refused where there is nothing again.
-        if write.found and write.found == write.saw:
+        # This includes a context that saw no value, which matches whenever there is no value.
+        if write.found == _replaced(history, write) and (write.found or not write.is_delete):
             yield f"{history.key}: {_described(write)} was refused, and what it asked for was there"
     operations = [*_operations(history)]
     if is_ended:

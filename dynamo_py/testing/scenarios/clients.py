@@ -8,8 +8,6 @@ from dataclasses import replace
 import trio
 
 from dynamo_py.runtime.lifetimes import background
-from dynamo_py.testing.checkers.linearizability import check_absence_matches
-from dynamo_py.testing.checkers.locks import check_leases
 from dynamo_py.testing.faults import STALL_S_MAX
 from dynamo_py.testing.hosts import Host
 from dynamo_py.testing.scenarios.testbed import Testbed, concurrently
@@ -94,9 +92,6 @@ async def idle(testbed: Testbed) -> None:
         host.resume()
         await trio.sleep(LATE_S)
         await concurrently(users, _IdleUser.read)
-    testbed.violations += [
-        f"{registers.name}: {line}" for line in check_absence_matches(registers.history)
-    ]
 
 
 class _IdleUser:
@@ -176,4 +171,3 @@ async def leases(testbed: Testbed) -> None:
     async with testbed.clients(HOLDERS) as clients, background() as nursery:
         locks.on_renewal = on_renewal
         await concurrently(clients, compete)
-    testbed.violations += check_leases(locks.name, locks.leases)

@@ -11,7 +11,7 @@ import trio
 from dynamo_py.client.locks import Lease
 from dynamo_py.errors import DynamoError
 from dynamo_py.testing.checkers import Checker
-from dynamo_py.testing.checkers.locks import Held, check_locks
+from dynamo_py.testing.checkers.locks import Held, check_leases, check_locks
 from dynamo_py.testing.history import Outcome
 from dynamo_py.testing.workloads.workload import (
     TIMEOUT_S,
@@ -35,11 +35,11 @@ class Habits:
     renewals_share: float = 0.4
     abandoned_share: float = 0.2
     """The share of leases that are never released."""
-    raced_share: float = 0.0
+    raced_share: float = 0.2
     """The share of releases during which a renewal is in flight."""
 
 
-BRIEFLY = Habits(held_s_max=0.0, renewals_share=0.0, abandoned_share=0.0)
+BRIEFLY = Habits(held_s_max=0.0, renewals_share=0.0, abandoned_share=0.0, raced_share=0.0)
 """Takes the lock and releases it immediately."""
 
 
@@ -98,5 +98,6 @@ class Locks(Workload):
         """Nothing: who holds the lock in the end does not matter."""
 
     def violations(self, checkers: Iterable[Checker], *, is_lossless: bool) -> list[str]:
-        """Two holders at once, and tokens that did not rise."""
-        return check_locks(self.name, self.leases) if is_lossless else []
+        """Overlapping holders, tokens that did not rise, and leases that misled their holders."""
+        checks = (check_locks, check_leases) if is_lossless else ()
+        return [line for check in checks for line in check(self.name, self.leases)]

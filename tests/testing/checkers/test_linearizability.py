@@ -13,7 +13,7 @@ from itertools import chain, combinations, permutations
 
 import pytest
 
-from dynamo_py.testing.checkers.linearizability import check_absence_matches, check_linearizable
+from dynamo_py.testing.checkers.linearizability import check_linearizable
 from dynamo_py.testing.history import History, Outcome, RecordedRead, RecordedWrite
 
 ACKNOWLEDGED, UNKNOWN, NOT_APPLIED = Outcome.ACKNOWLEDGED, Outcome.UNKNOWN, Outcome.NOT_APPLIED
@@ -166,9 +166,6 @@ RIGHT = {
     ],
     "the context of a delete": [A, delete("d", 2, "a"), put("b", 3, "d"), read(4, "b")],
     "a refusal shows what others have just put": [A, put("b", 1, found=["a"])],
-    "a context of nothing is refused, since there was something": [
-        *(read(0.2), A, delete("d", 2, "a"), put("b", 3, found=[])),
-    ],
     "two absences around a value": [
         *(read(1, until=9), read(1, until=2), put("a", 3), read(4, "a")),
         *(delete("d", 5, "a"), read(6)),
@@ -199,9 +196,9 @@ def test_an_earlier_attempt_of_a_refused_put_may_have_happened(outcome: Outcome)
 
 def test_a_put_that_expected_no_value_is_not_refused_without_one() -> None:
     deleted = A, delete("d", 2, "a")
-    assert check_absence_matches(history(*deleted, put("b", 3, "a", found=[]))) == []
-    assert check_absence_matches(history(*deleted, put("b", 3, found=[])))
-    assert check_absence_matches(history(*deleted, put("b", 3, "d", found=[])))
+    assert check_linearizable(history(*deleted, put("b", 3, "a", found=[]))) == []
+    assert check_linearizable(history(*deleted, put("b", 3, found=[])))
+    assert check_linearizable(history(*deleted, put("b", 3, "d", found=[])))
 
 
 def test_the_operation_is_named_with_what_there_can_have_been() -> None:
@@ -264,7 +261,8 @@ def is_right(order: Iterable[RecordedWrite | RecordedRead], deletes: set[str]) -
             if each.found != value:
                 return False
         elif each.found is not None:
-            if each.found != value or (value and each.saw == value):
+            matches = each.saw - deletes == value and (value or not each.is_delete)
+            if each.found != value or matches:
                 return False
         elif each.outcome is not NOT_APPLIED:
             if not each.is_forced and each.saw - deletes != value:
