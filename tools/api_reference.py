@@ -61,6 +61,7 @@ SECTIONS = {
         "SomeFailed",
         "TooManySiblings",
         "InvalidRequest",
+        "WriteExpired",
         "WrongState",
         "ConditionFailed",
         "Locked",

@@ -72,6 +72,7 @@ SYMPTOMS = {
         "maintenance/anti_entropy/test_exchange.py::test_a_dot_with_two_values_is_logged_and_"
     ),
     "many siblings": SIBLINGS,
+    "value exceeds the index limits": "node/test_index_limits.py::test_pages_are_the_same_however_",
     "this node's clock is wrong": CLOCKS,
     "no secure connection": f"{ON_DISK}nodes_of_two_authorities_connect_once_each_knows_both",
     "new certificates cannot be used": CERTIFICATES,
