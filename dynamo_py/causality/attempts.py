@@ -21,7 +21,9 @@ ATTEMPTS_MAX = 8
 """Number of recent attempts that a record or a context remembers, 26 bytes each."""
 LANES_MAX = 1024
 """Maximum number of lanes whose last attempt a record remembers beyond those. The bound only
-matters for a key that is never idle long enough for the tombstone collector to trim it."""
+matters for a key that is written by that many clients while the collector cannot trim it."""
+LANE_KEPT_MS = 300_000
+"""How long a lane stays at least in a record that is trimmed while its key is in use."""
 
 TIMESTAMP_BYTES = 8
 WRITE_ID_BYTES_MAX = 16
@@ -80,6 +82,27 @@ def last_of_lanes(attempts: Iterable[bytes], other_ids: Iterable[bytes]) -> list
     by_id = {attempt[TIMESTAMP_BYTES:]: attempt for attempt in sorted(attempts)}
     last = {write_id[:LANE_BYTES]: write_id for write_id in sorted((*by_id, *other_ids))}
     return [by_id[write_id] for write_id in last.values() if write_id in by_id]
+
+
+def is_continued(attempt: bytes, memory: Iterable[bytes], write_id: bytes) -> bool:
+    """Whether ``write_id``, or an attempt in ``memory``, comes later in the lane of ``attempt``."""
+    own_id = attempt[TIMESTAMP_BYTES:]
+    lane = own_id[:LANE_BYTES]
+    if write_id > own_id and write_id.startswith(lane):
+        return True
+    same_lane = [each for each in memory if each.startswith(lane, TIMESTAMP_BYTES)]
+    return any(each[TIMESTAMP_BYTES:] > own_id for each in same_lane)
+
+
+def without_earlier_of_lane(entries: tuple[bytes, ...], write_id: bytes) -> tuple[bytes, ...]:
+    """``entries`` without the attempt that comes before ``write_id`` in its lane."""
+    lane, joined = write_id[:LANE_BYTES], b"".join(entries)
+    at = joined.find(lane) - TIMESTAMP_BYTES  # Much faster than a look at each entry.
+    attempt = joined[at : at + _LANE_ATTEMPT_BYTES] if at >= 0 else b""
+    if not (has_lane(attempt) and attempt in entries and is_continued(attempt, (), write_id)):
+        return entries
+    index = entries.index(attempt)
+    return entries[:index] + entries[index + 1 :]
 
 
 def repeated_in(attempts: set[bytes]) -> list[bytes]:

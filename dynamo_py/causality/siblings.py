@@ -41,21 +41,21 @@ import msgspec
 from dynamo_py.causality.attempts import (
     ATTEMPTS_MAX,
     LANES_MAX,
-    TIMESTAMP_BYTES,
     Attempt,
     attempt_of,
     has_attempt_of,
     has_lane,
+    is_continued,
     is_memory,
     last_of_lanes,
     repeated_in,
     timestamp_of,
     with_one_more,
+    without_earlier_of_lane,
     write_ids_of,
     youngest,
 )
 from dynamo_py.causality.version_vector import Dot, VersionVector
-from dynamo_py.causality.write_ids import LANE_BYTES
 
 NEVER_EXPIRES = 0
 
@@ -186,13 +186,16 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
 
         ``memory`` is ``superseded`` with that sibling's attempt.
         """
-        vector, superseded = self.vector.with_dot(write.dot), self.superseded
-        if self.retired or (
-            len(superseded) == ATTEMPTS_MAX and _may_need_memory(superseded, memory, write)
-        ):
-            gone = list(self.siblings)
-            return _remembering(vector, (write,), set(superseded), gone, old=self.retired)
-        return Record(vector, (write,), (), memory)
+        vector, retired, before = self.vector.with_dot(write.dot), self.retired, self.superseded
+        oldest = before[0] if len(before) == ATTEMPTS_MAX else b""
+        if oldest == memory[0] or len(retired) >= LANES_MAX:
+            return _remembering(vector, (write,), set(before), list(self.siblings), old=retired)
+        # The usual case changes only the lanes of the write and of the attempt that falls out.
+        if retired:
+            retired = without_earlier_of_lane(retired, write.write_id)
+        if has_lane(oldest) and not is_continued(oldest, memory, write.write_id):
+            retired = retired if oldest in retired else tuple(sorted((*retired, oldest)))
+        return Record(vector, (write,), retired, memory)
 
     def left_by(self, context: Context) -> list[Sibling]:
         """The siblings that an `update` with ``context`` would leave beside its own."""
@@ -387,14 +390,6 @@ def _remembering(
         lanes = sorted(last_of_lanes(lanes, known))[-LANES_MAX:]
     retired = _sorted_ids((*ids, *lanes, *final)) if ids or lanes or final else ()
     return Record(vector, siblings, retired, memory)
-
-
-def _may_need_memory(before: tuple[bytes, ...], after: tuple[bytes, ...], write: Sibling) -> bool:
-    """A quick test whether the attempt that falls out of a full memory may have to be retired."""
-    oldest = before[0]
-    if oldest == after[0]:
-        return True  # The replaced sibling itself is too old for the memory.
-    return has_lane(oldest) and not oldest.startswith(write.write_id[:LANE_BYTES], TIMESTAMP_BYTES)
 
 
 def _by_dot(sibling: Sibling) -> Dot:

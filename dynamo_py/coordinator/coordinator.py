@@ -19,6 +19,7 @@ from typing import NamedTuple, TypeAlias, cast
 from msgspec.structs import replace
 
 from dynamo_py.causality import EMPTY, decode_context, decode_record, encode_context
+from dynamo_py.causality.attempts import LANE_KEPT_MS
 from dynamo_py.causality.data_types import DATA_TYPES, END
 from dynamo_py.causality.write_ids import MARKER
 from dynamo_py.cluster.buckets import apply_put_defaults, apply_read_defaults, is_last_write_wins
@@ -229,7 +230,7 @@ class Coordinator:
             put.data_type,
             put.if_unchanged,
             (),
-            put.attempt > 0 and put.write_id.startswith(MARKER) and view.level >= LEVEL_WITH_LANES,
+            put.attempt > 0 and _is_in_lane(put, view),
         )
         return PutRequest(partition, put.key, write, put.quorum, answer)
 
@@ -450,6 +451,12 @@ class Coordinator:
 
     def _check(self) -> None:
         self.gets.hedging._check()
+
+
+def _is_in_lane(put: Put, view: ClusterView) -> bool:
+    """Return whether records still remember the lane of a retried put."""
+    is_recent = put.age_ms < LANE_KEPT_MS
+    return is_recent and put.write_id.startswith(MARKER) and view.level >= LEVEL_WITH_LANES
 
 
 def _final(error: DynamoError, message: Message) -> DynamoError:

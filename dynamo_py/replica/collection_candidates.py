@@ -20,14 +20,17 @@ from collections.abc import Callable, Iterator
 import msgspec
 
 from dynamo_py.causality import Record, VersionVector
-from dynamo_py.causality.attempts import has_lane, repeated_in
-from dynamo_py.causality.hlc import milliseconds
+from dynamo_py.causality.attempts import LANE_KEPT_MS, has_lane, repeated_in, timestamp_of
+from dynamo_py.causality.hlc import milliseconds, timestamp_at
 
 NOTED_MAX = 50_000
 """Keys noted at once. One costs some 200 bytes beside the key."""
 UNNEEDED_MAX = 3
 """Vector entries without a sibling that wait until a key has not been written for a while. Each
 start of a node may add one to a key, and some keys are written all the time."""
+FEW_LANES = 16
+"""Up to this number of lanes wait until a key has not been written for a while. Each client process
+may add one, and some keys are written by short-lived processes all the time."""
 _SPREAD = 7919  # a prime
 HORIZON_MS = 3_600_000
 """A value that expires later than this from now is not noted, but left to a later scan."""
@@ -50,7 +53,9 @@ def trimmed(record: Record) -> Record:
         vector = VersionVector(entries, cloud)
     retired = _remembered_ids(record)
     if is_overgrown(record):  # It is trimmed without waiting, so clients may still retry.
-        retired = tuple(sorted((*retired, *filter(has_lane, record.retired))))
+        since = record.timestamp() - timestamp_at(LANE_KEPT_MS)
+        recent = [each for each in record.retired if has_lane(each) and timestamp_of(each) > since]
+        retired = tuple(sorted((*retired, *recent)))
     return msgspec.structs.replace(record, vector=vector, retired=retired)
 
 
@@ -71,7 +76,15 @@ def is_trimmable(record: Record) -> bool:
 
 
 def is_overgrown(record: Record) -> bool:
-    """Whether the vector has so many entries without a sibling that they should go soon."""
+    """Whether the record should be trimmed soon, even if its key is never idle.
+
+    That is so if it has many vector entries without a sibling, or many lanes of which some are old.
+    """
+    if len(record.retired) > FEW_LANES:
+        oldest = next(filter(has_lane, record.retired), None)
+        # Twice the time that is kept, so that the next write does not call for another trim.
+        if oldest and record.timestamp() - timestamp_of(oldest) > 2 * timestamp_at(LANE_KEPT_MS):
+            return True
     return len(record.vector.entries) > len(record.siblings) + UNNEEDED_MAX
 
 

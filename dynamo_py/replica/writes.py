@@ -71,7 +71,7 @@ class Write(msgspec.Struct, frozen=True, gc=False):
     siblings: tuple[Write, ...] = ()
     """Further values of the key, which become siblings of this one in the same step."""
     is_in_lane: bool = False
-    """Whether the write id has a lane, and all members remember lanes."""
+    """Whether this is a retry whose lane every record remembers."""
 
     @property
     def is_plain(self) -> bool:

@@ -45,14 +45,15 @@ class RetryFloor:
         row = RowChange(Space.META, 0, _KEY, value.to_bytes(STRONG_SEQUENCE_BYTES, "big"))
         self._store.submit((row,), note, durable=True)
 
-    def may_rise_to(self, floor: int, now_ms: int) -> bool:
+    def may_rise_to(self, floor: int, *, now_ms: int, age_ms: int) -> bool:
         """Return whether a collection may raise the floor this far.
 
-        A floor in the future would make all clients renew their write ids, so records with such
-        receipts wait. If a wrong clock has put the floor there already, it moves on in small steps.
+        The floor applies to all keys, so it stays ``age_ms`` behind the present, where no client is
+        still retrying. If a wrong clock has put it into the future, it moves on in small steps.
         """
-        now_ticks = now_ms * TICKS_PER_MS
-        return floor <= (now_ticks if self.value <= now_ticks else self.value + AHEAD_TICKS)
+        if self.value > now_ms * TICKS_PER_MS:
+            return floor <= self.value + AHEAD_TICKS
+        return floor <= max(self.value, (now_ms - age_ms) * TICKS_PER_MS)
 
     def admits(self, sequence: int, now_ms: int) -> bool:
         """Return whether a new write may have this sequence number."""

@@ -20,13 +20,17 @@ from dynamo_py.causality import (
     VersionVector,
     encode_record,
 )
-from dynamo_py.causality.attempts import attempt_of
+from dynamo_py.causality.attempts import LANE_KEPT_MS, attempt_of
+from dynamo_py.causality.hlc import timestamp_at
+from dynamo_py.causality.write_ids import MARKER
 from dynamo_py.replica.collection_candidates import (
+    FEW_LANES,
     HORIZON_MS,
     UNNEEDED_MAX,
     CollectionCandidates,
     gone_from_ms,
     is_gone_at,
+    is_overgrown,
     trimmed,
 )
 
@@ -403,3 +407,16 @@ def test_candidates_of_a_partition_are_due_together_and_each_partition_at_anothe
         assert all(0 <= wait < 10_000 for wait in waits)
     assert [len(each) for each in moments.values()] == [2, 2]
     assert moments[1].isdisjoint(moments[2])
+
+
+@pytest.mark.parametrize(("interval_s", "lanes_max"), [(10, 60), (120, FEW_LANES)])
+def test_a_key_of_short_lived_clients_stays_small_and_keeps_its_recent_lanes(interval_s, lanes_max):
+    record, write_ids = Record(), []
+    for number in range(1, 300):
+        write_ids.append(MARKER + number.to_bytes(5, "big") + bytes(9))
+        timestamp = timestamp_at(number * interval_s * 1000)
+        sibling = Sibling(Dot(1, 1, number), b"value", timestamp, write_ids[-1])
+        record = record.update(record.context(), sibling)
+        record = trimmed(record) if is_overgrown(record) else record
+        assert len(record.retired) <= lanes_max
+        assert all(map(record.has_write, write_ids[-(LANE_KEPT_MS // 1000 // interval_s) :]))

@@ -155,6 +155,7 @@ class TombstoneCollector:
 
     def _set_pace(self, after_s: float) -> None:
         """Look as often as suits candidates that are due after ``after_s`` seconds."""
+        self._after_ms = int(after_s * 1000)
         self._look_s = min(LOOK_S, max(0.05, after_s / 4))
         self._retry_s = min(RETRY_S, self._look_s * 2)
 
@@ -275,7 +276,8 @@ class TombstoneCollector:
         if copy is None or digest_of(row.key, copy) != row.digest:
             return None
         floor = floor_after_collection(decode_record(copy), is_dropped=row.is_dropped)
-        return floor if self._floor.may_rise_to(floor, self._clock.wall_ms()) else None
+        now_ms, age_ms = self._clock.wall_ms(), self._after_ms
+        return floor if self._floor.may_rise_to(floor, now_ms=now_ms, age_ms=age_ms) else None
 
     def _row(
         self, partition: int, key: bytes, states: Mapping[bytes, KeyState]
