@@ -150,6 +150,8 @@ class Manifest(msgspec.Struct, omit_defaults=True):
     records: list[BackupFile]
     degraded: bool = False
     """Whether acknowledged writes may be missing, since too few replicas had all of them."""
+    token_bound: int | None = None
+    """An upper bound of the fencing tokens issued until the backup ended; None if unknown."""
 
     @property
     def keys(self) -> dict[str, int]:

@@ -17,6 +17,7 @@ from typing import IO, NamedTuple
 import trio
 import zstandard
 
+from dynamo_py.backup.fencing import read_token_bound
 from dynamo_py.backup.format import (
     FORMAT,
     MANIFEST,
@@ -126,7 +127,8 @@ class Backup:
                 await self._write_all(arriving)
             if self.unread:
                 return None
-            return self._finish(begun, settings)
+            token_bound = await read_token_bound(self._requests, wait_s=self._wait_s)
+            return self._finish(begun, settings, token_bound)
 
     # --- the state in the folder ------------------------------------------------------------------
 
@@ -168,7 +170,9 @@ class Backup:
                 self._place.remove(name)
         return begun
 
-    def _finish(self, begun: Unfinished, settings: SavedSettings) -> Manifest:
+    def _finish(
+        self, begun: Unfinished, settings: SavedSettings, token_bound: int | None
+    ) -> Manifest:
         content = document(settings)
         write(self._place, SETTINGS, content)
         manifest = Manifest(
@@ -182,6 +186,7 @@ class Backup:
             BackupFile(SETTINGS, len(content), hashlib.sha256(content).hexdigest()),
             self._files,
             self._pages.is_degraded,
+            token_bound,
         )
         write(self._place, MANIFEST, document(manifest))
         self._remove_state()

@@ -40,6 +40,7 @@ from dynamo_py.wire.client.cluster import (
     Sync,
     Transfers,
 )
+from dynamo_py.wire.client.fencing import GetTokenBound, RaiseTokens
 from dynamo_py.wire.client.members import (
     JOIN,
     LEAVE,
@@ -185,6 +186,26 @@ class Admin:
     async def transfers(self, *, timeout: float = TIMEOUT_S) -> Transfers:
         """The partitions that are being transferred between nodes."""
         return await ask_for(self._requests, GetTransfers(), timeout_s=timeout)
+
+    async def fencing_token_bound(self, *, timeout: float = PLAN_S) -> int:
+        """Return an upper bound of all fencing tokens that the cluster has issued so far.
+
+        Raises `QuorumNotMet` unless a majority of every partition's primaries answers.
+        """
+        return (await ask_for(self._requests, GetTokenBound(), timeout_s=timeout)).bound
+
+    async def raise_fencing_tokens(
+        self, above: int, *, force: bool = False, timeout: float = PLAN_S
+    ) -> None:
+        """Make all future fencing tokens greater than ``above``. This cannot be undone.
+
+        Raises `WrongState` for 2^52 or more unless ``force`` is set, and `InvalidRequest` for 2^62
+        or more. Raises `QuorumNotMet` unless a majority of every partition's primaries answers.
+        Some partitions may have been raised then, and it is safe to repeat the call.
+        """
+        if not 0 <= above < 1 << 63:
+            raise InvalidRequest(f"above: a fencing token, not {above!r}")
+        await ask_for(self._requests, RaiseTokens(above, force), timeout_s=timeout)
 
     async def explain(
         self, bucket: str, key: str | bytes, *, timeout: float = TIMEOUT_S

@@ -19,6 +19,7 @@ from dynamo_py.server.config_requests import ConfigRequests
 from dynamo_py.server.dispatch import OF_CLIENTS, ClientHandlers, one_table
 from dynamo_py.server.draining import Draining
 from dynamo_py.server.explaining import explain
+from dynamo_py.server.fencing_requests import FencingRequests
 from dynamo_py.server.key_counting import KeyCounting
 from dynamo_py.server.member_requests import MemberRequests
 from dynamo_py.server.user_requests import UserRequests
@@ -92,6 +93,7 @@ class Administration:
             own,
             config.handlers,
             BucketRequests(membership).handlers,
+            FencingRequests(lambda: membership.view, peers).handlers,
             UserRequests(membership, access_control).handlers,
             MemberRequests(
                 membership, peers, offload, monotonic=monotonic, is_serving=is_serving

@@ -27,6 +27,7 @@ from dynamo_py.observability.repeated_lines import RepeatedLines
 from dynamo_py.runtime.environment import Clock, Offload
 from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.wire.client.buckets import SetBucket
+from dynamo_py.wire.client.fencing import RaiseTokens
 from dynamo_py.wire.client.members import ChangeMember, ClearChanges, CommitChanges, DrainNode
 from dynamo_py.wire.client.settings import SetConfig
 from dynamo_py.wire.client.users import ChangeGrant, ChangeUser
@@ -250,6 +251,10 @@ def _facts(message: Message) -> Iterator[tuple[str, object]]:
             yield "bucket", message.bucket
             names = message.__struct_fields__[1:]
             yield "properties", [name for name in names if getattr(message, name) is not None]
+        case RaiseTokens():
+            yield "action", "fencing raise"
+            yield "above", message.above
+            yield "force", message.force
         case SetConfig():
             yield "action", "config set"
             yield "member", message.node

@@ -162,6 +162,26 @@ class Admin:
         """The partitions that are being transferred between nodes."""
         return self._runner.run(self._calls.transfers(timeout=timeout))
 
+    def fencing_token_bound(self, *, timeout: float = PLAN_S) -> int:
+        """Return an upper bound of all fencing tokens that the cluster has issued so far.
+
+        Raises `QuorumNotMet` unless a majority of every partition's primaries answers.
+        """
+        return self._runner.run(self._calls.fencing_token_bound(timeout=timeout))
+
+    def raise_fencing_tokens(
+        self, above: int, *, force: bool = False, timeout: float = PLAN_S
+    ) -> None:
+        """Make all future fencing tokens greater than ``above``. This cannot be undone.
+
+        Raises `WrongState` for 2^52 or more unless ``force`` is set, and `InvalidRequest` for 2^62
+        or more. Raises `QuorumNotMet` unless a majority of every partition's primaries answers.
+        Some partitions may have been raised then, and it is safe to repeat the call.
+        """
+        return self._runner.run(
+            self._calls.raise_fencing_tokens(above, force=force, timeout=timeout)
+        )
+
     def explain(
         self, bucket: str, key: str | bytes, *, timeout: float = TIMEOUT_S
     ) -> wire.Explanation:

@@ -26,6 +26,7 @@ from dynamo_py.wire.client import (
     backups,
     buckets,
     cluster,
+    fencing,
     finding,
     members,
     settings,
@@ -50,7 +51,7 @@ from dynamo_py.wire.peer.replicas import ReplicaPuts
 PROTOCOL_VERSION = 1
 
 TOPICS = (
-    *(values, finding, buckets, cluster, members, settings, activity, users, backups),
+    *(values, finding, buckets, cluster, members, settings, activity, users, backups, fencing),
     *(replicas, index, ballots, membership, anti_entropy, tombstones, transfers),
 )
 """The modules that declare messages, in the order of the manual."""

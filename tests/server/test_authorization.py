@@ -57,6 +57,7 @@ from dynamo_py.wire.client.cluster import (
     GetTransfers,
     Ring,
 )
+from dynamo_py.wire.client.fencing import GetTokenBound, RaiseTokens
 from dynamo_py.wire.client.finding import Find
 from dynamo_py.wire.client.members import (
     LEAVE,
@@ -128,6 +129,7 @@ REQUESTS: dict[str, list[Message]] = {
         ChangeGrant("ann", ROLE, b"editors"),
         GetAccess(),
         RestoreAccess([]),
+        RaiseTokens(1),
     ],
     "a credential": [
         AskRoom(1),
@@ -136,6 +138,7 @@ REQUESTS: dict[str, list[Message]] = {
         GetBuckets(),
         CountKeys(0, b""),
         GetUsers(),
+        GetTokenBound(),
     ],
 }
 """One of each kind, by what it needs; those about a bucket are about `carts`."""

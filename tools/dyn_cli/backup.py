@@ -147,6 +147,11 @@ async def _take(
         )
     if lacks_users:
         note("users and rights are not in it: only an admin of everything may read them")
+    if manifest.token_bound is None:
+        note(
+            "the backup does not record the fencing tokens: that needs release 0.4 and a majority"
+            " of every partition in sync"
+        )
     return manifest
 
 
@@ -316,11 +321,13 @@ class _Restore:
 
     async def run(self, store: Store) -> Counter[int]:
         """Say what will happen where keys exist, then restore."""
+        from dynamo_py.backup.fencing import raise_tokens_after
         from dynamo_py.backup.restoring import Restoration, check_may_write, count_keys
         from dynamo_py.backup.settings import restore_settings
 
         requests: Any = store._requests
         buckets = [self._rename_to] if self._rename_to else self._scope.buckets
+        wait_s = self._settings.timeout_s or WAIT_S
         await check_may_write(requests, buckets or self._manifest.keys)
         with progress_line("restoring") as show:
             restoration = Restoration(
@@ -332,7 +339,7 @@ class _Restore:
                 replaces=self._replaces,
                 rename_to=self._rename_to,
                 skipped=self._skipped,
-                wait_s=self._settings.timeout_s or WAIT_S,
+                wait_s=wait_s,
                 on_progress=lambda keys: show(counted(keys, "key") + " done"),
             )
             here = 0
@@ -342,6 +349,10 @@ class _Restore:
                 found = await restoration.survey()
         if here:
             self._agree(found, here)
+        if warning := await raise_tokens_after(
+            self._manifest, requests, requests.cluster_id, wait_s=wait_s
+        ):
+            note(warning)
         if self._manifest.settings.name not in self._skipped:
             names = {name: self._rename_to or name for name in self._scope.buckets} or None
             for left in await restore_settings(

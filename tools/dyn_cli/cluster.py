@@ -27,6 +27,7 @@ ELSEWHERE = LazyCommands(
         "transfers": "dyn_cli.transfers:transfers",
         "ring": "dyn_cli.ring:ring",
         "drain": "dyn_cli.drain:drain",
+        "fencing": "dyn_cli.fencing:fencing",
     }
 )
 SHOWN = ("name", "address", "zone", "machine", "weight", "membership", "state")

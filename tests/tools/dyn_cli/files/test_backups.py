@@ -8,8 +8,12 @@ import resource
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from dyn_cli.failures import ExitStatus
+from dynamo_py.backup.format import MANIFEST, document
+from dynamo_py.backup.places import Folder
+from dynamo_py.backup.reading import read_manifest
 
 KEYS = {f"key {number}": os.urandom(500) for number in range(2000)}
 
@@ -179,3 +183,16 @@ def test_a_file_is_no_place_for_a_backup(dyn_cli):
             ExitStatus.REFUSED,
             "dyn-cli: monday is a file: a backup is a folder\n",
         )
+
+
+def test_a_backup_of_another_cluster_raises_the_fencing_tokens(dyn_cli, store):
+    store.bucket("people").put("ann", b"old")
+    assert dyn_cli("backup", "monday").status == 0
+    manifest = read_manifest(Folder(Path("monday")))
+    other = replace(manifest, cluster_id="other", token_bound=manifest.token_bound + 2**50)
+    Path("monday", MANIFEST).write_bytes(document(other))
+    ran = dyn_cli("restore", "monday", "--merge")
+    assert ran.status == 0
+    assert "fencing" not in ran.err
+    with store.lock("job") as lease:
+        assert lease.token > other.token_bound

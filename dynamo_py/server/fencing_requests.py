@@ -1,0 +1,122 @@
+"""Reads and raises the fencing tokens of all partitions.
+
+The upper bits of a token are the ballot under which it was issued, and a ballot is used only while
+a majority of the partition's primaries has promised it. Any two majorities overlap. So the highest
+promise in a majority bounds all earlier tokens, and a promise by a majority bounds all later ones.
+
+Both requests use the ordinary `AskPromise`. Nodes of release 0.3 therefore take part, and a node
+that joins later inherits the raised promise like any other.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+
+from dynamo_py.cluster.view import ClusterView
+from dynamo_py.coordinator.peers import PeerAsking
+from dynamo_py.coordinator.quorum import majority
+from dynamo_py.errors import DynamoError, InvalidRequest, QuorumNotMet, WrongState
+from dynamo_py.maintenance.peer_calls import send
+from dynamo_py.runtime.lifetimes import for_each
+from dynamo_py.server.dispatch import ClientHandlers
+from dynamo_py.strong.ballots import COUNT_BITS, ballot_of
+from dynamo_py.wire.client.fencing import GetTokenBound, RaiseTokens, TokenBound
+from dynamo_py.wire.levels import LEVEL_WITH_STRONG
+from dynamo_py.wire.messages import Done
+from dynamo_py.wire.peer.ballots import AskPromise, OtherBallot, Promised
+
+UNFORCED_BITS_MAX = 52
+"""Maximum width of a value without ``force``. It leaves half of the tokens that a double holds."""
+FORCED_BITS_MAX = 62
+"""Maximum width of any value. It leaves half of the tokens that a signed 64-bit integer holds."""
+ANSWER_S = 2.0
+"""How long a primary may take to answer."""
+PARTITIONS_IN_FLIGHT_MAX = 128
+"""Maximum number of partitions whose primaries are asked concurrently."""
+
+_NO_COORDINATOR = bytes(16)
+_AFTER_ALL_KEYS = b"\xff"
+
+
+class FencingRequests:
+    """Answers `GetTokenBound` and `RaiseTokens`."""
+
+    def __init__(self, view: Callable[[], ClusterView], peers: PeerAsking) -> None:
+        self._view = view
+        self._peers = peers
+        self.handlers: ClientHandlers = {GetTokenBound: self._bound, RaiseTokens: self._raise}
+
+    async def _bound(self, asked: GetTokenBound) -> TokenBound:
+        highest = await self._ask_all_partitions(0)
+        return TokenBound(((highest + 1) << COUNT_BITS) - 1)
+
+    async def _raise(self, asked: RaiseTokens) -> Done:
+        bits = asked.above.bit_length()
+        if bits > FORCED_BITS_MAX:
+            raise InvalidRequest(
+                f"{asked.above} would leave too few fencing tokens: the value must be below"
+                f" 2^{FORCED_BITS_MAX}"
+            )
+        if bits > UNFORCED_BITS_MAX and not asked.force:
+            raise WrongState(
+                f"{asked.above} is at least 2^{UNFORCED_BITS_MAX}. Fencing tokens can never be"
+                " lowered, and JavaScript rounds numbers above 2^53: check the value, and force"
+                " the change if it is right"
+            )
+        await self._ask_all_partitions(ballot_of(asked.above) + 1)
+        return Done()
+
+    async def _ask_all_partitions(self, ballot: int) -> int:
+        """Have every partition promise at least ``ballot``; return the highest promise."""
+        view = self._view()
+        if view.level < LEVEL_WITH_STRONG:
+            view.check_level(LEVEL_WITH_STRONG, "fencing tokens")
+        promised: list[int] = []
+
+        async def ask(partition: int) -> None:
+            promised.append(await self._ask_primaries(partition, ballot))
+
+        await for_each(range(view.ring.partitions), ask, at_once=PARTITIONS_IN_FLIGHT_MAX)
+        return max(promised)
+
+    async def _ask_primaries(self, partition: int, ballot: int) -> int:
+        """Return the highest promise of a partition. Raises `QuorumNotMet` without a majority."""
+        view = self._view()
+        route = view.route(partition)
+        # No node proposes under this promise, so it cannot compete with a coordinator. Marked as
+        # established, it is also granted a second time: a retry then waits for the commit too.
+        asked = AskPromise(
+            partition,
+            route.placement_digest,
+            ballot,
+            _NO_COORDINATOR,
+            b"" if ballot else _AFTER_ALL_KEYS,
+            is_established=True,
+        )
+        replies = {
+            node: send(self._peers, view, node, asked, wait_s=ANSWER_S)
+            for node in route.primaries
+            if view.is_up(node)
+        }
+        promised: dict[bytes, int] = {}
+        for node, reply in replies.items():
+            with suppress(DynamoError):
+                answer = await reply.wait()
+                # A replica that is bootstrapping may not know the earlier promises yet.
+                if isinstance(answer, OtherBallot) or (
+                    isinstance(answer, Promised) and answer.complete
+                ):
+                    promised[node] = answer.ballot
+        needed = majority(len(route.primaries))
+        if len(promised) < needed:
+            missing = sorted(view.name_of(node) for node in route.primaries if node not in promised)
+            raise QuorumNotMet(
+                f"fencing tokens need a majority of every partition, but only {len(promised)} of"
+                f" the {needed} required primaries of partition {partition} answered: try again"
+                f" when these nodes are up and in sync: {', '.join(missing)}",
+                required=needed,
+                acked=tuple(sorted(map(view.name_of, promised))),
+                outcome="unknown" if ballot else "not_applied",
+            )
+        return max(promised.values())
