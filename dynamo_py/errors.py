@@ -97,7 +97,10 @@ def with_final_outcome(error: D, *, is_write: bool = True, has_earlier_attempt: 
         outcome = "unknown"
     if outcome == error.outcome:
         return error
-    return _rebuilt(type(error), error.args, error.__dict__ | {"outcome": outcome})
+    args = error.args
+    if outcome == "unknown":  # The message may advise to try again.
+        args = (f"{error.message} (but an earlier attempt may have been applied)",)
+    return _rebuilt(type(error), args, error.__dict__ | {"outcome": outcome})
 
 
 def _rebuilt(kind: type[D], args: tuple[object, ...], attributes: dict[str, object]) -> D:

@@ -83,16 +83,16 @@ def found_by(error: ConditionFailed) -> Fetched | None:
 def refusal(put: Put, error: ConditionFailed, found: Fetched) -> ConditionFailed:
     """``error`` for the caller: with advice on what to do next."""
     if not put.context:
-        message = "the key has a value: put with the context of a get, or overwrite it"
+        message = "the key already has a value"
+    elif not _has_value(found):
+        message = "the value that you read has been deleted, or has expired"
     elif _knows_nothing_of(put, found):
         message = (
             "this context is of another key, or the key has been written since it was read: pass"
-            " that of a get of this key"
+            " the context of a new get of this key"
         )
     else:
-        message = (
-            "the key has been written since it was read: go on from what it has now, or use update"
-        )
+        message = "the key has been written since it was read: retry from its present value"
     return ConditionFailed(
         message,
         record=error.record,
@@ -103,8 +103,12 @@ def refusal(put: Put, error: ConditionFailed, found: Fetched) -> ConditionFailed
     )
 
 
+def _has_value(found: Fetched) -> bool:
+    return found.record is not None and bool(decode_record(found.record).values(found.now_ms))
+
+
 def _knows_nothing_of(refused: Put, found: Fetched) -> bool:
     """Whether the key remembers none of the writes that the context of a put has seen."""
     seen = write_ids_of(decode_context(refused.context).seen)
     record = EMPTY if found.record is None else decode_record(found.record)
-    return bool(seen and record.siblings) and not any(map(record.has_write, seen))
+    return bool(seen) and not any(map(record.has_write, seen))

@@ -226,13 +226,14 @@ class GetGroup(Group):
         """The merged record or the error of each get, in the order in which they were added."""
         tally = self._tally
         if not tally.is_met and self._placement_changed:
-            return [PlacementChanged() for _ in self._gets]
+            return [PlacementChanged(outcome="not_applied") for _ in self._gets]
         if not tally.is_enough:
             sound = [node for node, records in self._records.items() if any(records)]
             return [self._not_met(sound) for _ in self._gets]
         now_ms, answered = self._wall_ms(), range(self._answered_count)
         # What did not fit into one message is read by itself.
-        unanswered = [RetryAlone() for _ in self._gets[self._answered_count :]]
+        left_out = self._gets[self._answered_count :]
+        unanswered = [RetryAlone(outcome="not_applied") for _ in left_out]
         nodes = self._records.keys()
         if self._is_damaged or not tally.is_met or self._lacks_hints(nodes):
             return [*(self._fetched_singly(at, now_ms) for at in answered), *unanswered]

@@ -18,7 +18,8 @@ class Retry(NodeUnavailable):
     reason: str
 
     def __init__(self, *, outcome: Outcome | None = None) -> None:
-        super().__init__(f"{self.reason}: try again", outcome=outcome)
+        advice = "try again" if outcome == "not_applied" else "a write may have been applied"
+        super().__init__(f"{self.reason}: {advice}", outcome=outcome)
 
 
 class PlacementChanged(Retry):

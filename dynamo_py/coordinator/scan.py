@@ -318,7 +318,7 @@ class ScanCoordinator:
         if len(pages.by_node) >= required:
             return pages
         if pages.placement_changed:
-            raise PlacementChanged
+            raise PlacementChanged(outcome="not_applied")
         down = missing_nodes(view, scan.partition, Needs(required, required))
         raise QuorumNotMet(
             f"{len(pages.by_node)} of the {required} replicas needed have answered"

@@ -43,7 +43,7 @@ def response_to(error: DynamoError | HttpError) -> HttpResponse:
             error.status, f"{error.text}\n".encode(), {"Content-Type": TEXT, **error.headers}
         )
     status = next((status for kind, status in _STATUS if isinstance(error, kind)), 500)
-    headers = {"Content-Type": TEXT}
+    headers = {"Content-Type": TEXT, "X-Dynamo-Outcome": error.outcome}
     if error.retryable:
         wait_s = error.retry_after if isinstance(error, Overloaded) else 0
         headers["Retry-After"] = str(max(1, math.ceil(wait_s)))

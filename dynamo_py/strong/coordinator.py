@@ -400,7 +400,7 @@ def _fail(operations: Iterable[_Operation], error: DynamoError | MemoryError) ->
 
 
 def _too_late() -> DeadlineExceeded:
-    return DeadlineExceeded("the time was up before it was proposed", outcome="not_applied")
+    return DeadlineExceeded("timed out before the replicas were asked", outcome="not_applied")
 
 
 def _ignore(error: StorageError | None) -> None:

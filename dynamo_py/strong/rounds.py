@@ -121,9 +121,12 @@ class VotingRound(Group):
             return RetryAlone(outcome=outcome)
         needed = self.votes.needed
         down = missing_nodes(self._view, next(iter(self._proposers)), Needs(needed, needed))
+        advice = "try again once a majority is up"
+        if outcome == "unknown":
+            advice = "a write may still be applied, so read the key before you write again"
         return QuorumNotMet(
-            f"only {len(self.votes.agreed)} of the {needed} primaries needed have answered"
-            f"{because_of(down)}: try again once a majority of them is up",
+            f"{needed} of this key's {len(self.route.primaries)} replicas are needed, but only"
+            f" {len(self.votes.agreed)} answered{because_of(down)}: {advice}",
             required=needed,
             acked=tuple(self.agreed),
             down=down,

@@ -317,8 +317,8 @@ def _no_majority(view: ClusterView, term: _Term) -> QuorumNotMet:
     # `down` is empty if enough primaries are up. Then one is bootstrapping, and clients retry.
     down = missing_nodes(view, term.partition, Needs(proposer.needed, proposer.needed))
     return QuorumNotMet(
-        f"only {len(proposer.promised_by)} of the {proposer.needed} primaries needed can decide on"
-        f" this key{because_of(down)}: try again once a majority of them is up",
+        f"{proposer.needed} of this key's {len(proposer.primaries)} replicas are needed, but only"
+        f" {len(proposer.promised_by)} can vote{because_of(down)}: try again once a majority is up",
         required=proposer.needed,
         acked=tuple(sorted(map(view.name_of, proposer.promised_by))),
         down=down,

@@ -51,7 +51,7 @@ async def test_a_put_replaces_only_what_it_has_seen(seats):
 @pytest.mark.parametrize("options", [{}, {"if_absent": True}])
 async def test_a_put_without_a_context_finds_the_key_empty(seats, options):
     await seats.put("12A", "alice", **options)
-    with pytest.raises(ConditionFailed, match="has a value: put with the context") as caught:
+    with pytest.raises(ConditionFailed, match="already has a value") as caught:
         await seats.put("12A", "bob", **options)
     assert caught.value.found.one() == "alice"
     await seats.delete("12A")

@@ -352,7 +352,7 @@ def test_a_context_of_another_key_is_called_so() -> None:
         seats = sim.store.bucket(SEATS)
         own, others = await seats.put("12A", b"ann"), await seats.put("12B", b"bob")
         await seats.overwrite("12A", b"eve")
-        with pytest.raises(ConditionFailed, match="has been written since it was read: go on"):
+        with pytest.raises(ConditionFailed, match="has been written since it was read: retry"):
             await seats.put("12A", b"joe", context=own)
         with pytest.raises(ConditionFailed, match="of another key"):
             await seats.put("12A", b"joe", context=others)

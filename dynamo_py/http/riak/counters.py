@@ -16,12 +16,12 @@ from dynamo_py.http.rights import check_key
 from dynamo_py.wire.keys import routing_key
 
 _COUNTER = "counter"
-PATH = "/buckets/{bucket}/counters/{key}"
+PATH = "/buckets/{bucket}/counters/{key} /types/{type}/buckets/{bucket}/counters/{key}"
 _AMOUNT = re.compile(rb"[+-]?\d{1,20}")
 
 
 class CounterRoutes(Resource):
-    """Reads and changes counters in buckets of the default type."""
+    """Reads and changes counters, also in strong buckets."""
 
     tag = "data types"
 

@@ -53,6 +53,12 @@ def test_a_counter_gives_its_new_value(post, node):
     assert node.store.bucket("counters/hits").counter("home").value() == 4
 
 
+def test_a_strong_counter_is_below_its_bucket_type(ask, node):
+    _, body = ask("POST", "/types/strong/buckets/orders/counters/next?returnvalue=true", b"3")
+    assert body == b"3"
+    assert node.store.bucket("strong/orders").counter("next").value() == 3
+
+
 def test_a_value_under_a_new_key_says_where_it_is(ask, read):
     path = "/types/maps/buckets/new/datatypes"
     response, body = ask("POST", path, b'{"update":{"a_flag":"enable"}}', **JSON)

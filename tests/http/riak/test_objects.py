@@ -322,4 +322,5 @@ async def test_a_failed_condition_is_no_412_if_the_write_may_have_happened(outco
     node = SimpleNamespace(writes=Writes(lambda: bytes(16), lambda: 0.0), take_request=take_request)
     with pytest.raises(DynamoError) as caught:
         await Resource(node, None).put(HttpRequest("PUT", ()), b"strong/seats\0k", b"v")
-    assert response_to(caught.value).status == status
+    response = response_to(caught.value)
+    assert (response.status, dict(response.headers)["X-Dynamo-Outcome"]) == (status, outcome)
