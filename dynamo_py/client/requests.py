@@ -45,6 +45,7 @@ from dynamo_py.net.link import OnReply
 from dynamo_py.wire.client.backups import RestoreMany
 from dynamo_py.wire.client.buckets import BucketEntry, BucketProperties
 from dynamo_py.wire.client.cluster import Explain, GetRing, Ring
+from dynamo_py.wire.client.fencing import GetTokenBound, RaiseTokens
 from dynamo_py.wire.client.values import (
     AskRoom,
     Fetched,
@@ -475,7 +476,7 @@ class RemoteRequests:
                     reply = await answer.wait()
                 except DynamoError as error:
                     now = self.monotonic()
-                    if not error.retryable:
+                    if not (error.retryable or _is_too_old(error, message)):
                         raise concluded(error, message, attempt) from error.__cause__
                     errors.append(error)
                     most_informative = more_informative(most_informative, error)
@@ -487,7 +488,8 @@ class RemoteRequests:
             if self._denials and all(a in self._denials for a in self._router.addresses):
                 most_informative = self._why_no_node(self._denials)  # The user was removed.
                 break
-            if are_final(errors):
+            if (too_old := _only_too_old(errors, message)) or are_final(errors):
+                most_informative = too_old or most_informative
                 break
             await self._pause(errors, rounds, deadline)
             rounds += 1
@@ -665,6 +667,17 @@ class RemoteRequests:
         jittered_s = wanted_s * self._random.uniform(0.5, 1.5)
         # `retry_after` came from another process: it may be negative, or beyond the deadline.
         await self._sleep(max(0.0, min(deadline - self.monotonic(), jittered_s)))
+
+
+def _is_too_old(error: DynamoError, message: Message) -> bool:
+    """Return whether a node does not know a request that an upgraded node would carry out."""
+    return isinstance(error, ProtocolError) and isinstance(message, GetTokenBound | RaiseTokens)
+
+
+def _only_too_old(errors: Sequence[DynamoError], message: Message) -> DynamoError | None:
+    """Return one of the errors if every node that could be reached is too old for ``message``."""
+    answers = [error for error in errors if not isinstance(error, NodeUnavailable)]
+    return answers[0] if answers and all(_is_too_old(each, message) for each in answers) else None
 
 
 def _value_bytes(message: Message) -> int:

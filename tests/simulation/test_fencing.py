@@ -10,9 +10,10 @@ from dynamo_py.backup.fencing import MARGIN_BALLOTS, raise_tokens_after
 from dynamo_py.backup.format import Manifest, Scope
 from dynamo_py.backup.places import Folder
 from dynamo_py.client.arguments import access_of
-from dynamo_py.errors import InvalidRequest, QuorumNotMet, WrongState
+from dynamo_py.errors import InvalidRequest, ProtocolError, QuorumNotMet, WrongState
 from dynamo_py.strong.ballots import COUNT_BITS, ballot_of
 from dynamo_py.testing import Simulation, encryption
+from dynamo_py.wire.levels import LEVEL_WITH_STRONG
 
 HIGH = 1000 << COUNT_BITS
 
@@ -122,3 +123,23 @@ def test_a_user_who_is_no_admin_records_the_bound_and_is_told_how_to_raise_token
         assert await admin.fencing_token_bound() == manifest.token_bound
 
     Simulation(seed=1, nodes=1, partitions=4, is_encrypted=True).run(main)
+
+
+def test_one_upgraded_node_is_enough_to_raise_tokens():
+    async def downgrade(sim: Simulation, k: int) -> None:
+        sim.crash(k)
+        sim.host(k).level = LEVEL_WITH_STRONG
+        sim.restart(k)
+        await sim.wait_converged()
+
+    async def main(sim: Simulation) -> None:
+        await downgrade(sim, 1)
+        await downgrade(sim, 2)
+        for _ in range(3):  # The client starts with another node each time.
+            await sim.store.admin.raise_fencing_tokens(HIGH)
+        assert await sim.store.admin.fencing_token_bound() > HIGH
+        sim.crash(3)
+        with pytest.raises(ProtocolError, match="upgrade"):
+            await sim.store.admin.raise_fencing_tokens(HIGH)
+
+    Simulation(seed=1, nodes=3, partitions=4).run(main)
