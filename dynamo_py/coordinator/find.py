@@ -9,7 +9,7 @@ partitions with more oversized records than their replicas search (`dynamo_py.re
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -22,7 +22,8 @@ from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.coordinator import Coordinator
 from dynamo_py.coordinator.peers import Peers
 from dynamo_py.coordinator.quorum import needs_of_get
-from dynamo_py.errors import DynamoError, InvalidRequest
+from dynamo_py.errors import DeadlineExceeded, DynamoError, InvalidRequest
+from dynamo_py.replica.conflicts import shown_key
 from dynamo_py.replica.index import EntrySearch, indexed_fields, split_entry
 from dynamo_py.storage.engine import KeyRange
 from dynamo_py.wire.client.buckets import BucketProperties
@@ -121,13 +122,14 @@ class FindCoordinator:
         properties = view.buckets.properties_of_key(asked.bucket)
         _check(view, asked, properties)
         asked = msgspec.structs.replace(asked, limit=max(1, min(asked.limit, LIMIT_MAX)))
-        page = await self._page(view, asked, _Match(asked, properties), deadline)
+        left_s = partial(self._coordinator.left_s, deadline)
+        page = await self._page(view, asked, _Match(asked, properties, left_s), deadline)
         for _ in range(EMPTY_PAGES_MAX):
             if page.keys or page.next_start is None:
                 break
             asked = msgspec.structs.replace(asked, start=page.next_start, limit=LIMIT_MAX)
             was_degraded = page.degraded
-            page = await self._page(view, asked, _Match(asked, properties), deadline)
+            page = await self._page(view, asked, _Match(asked, properties, left_s), deadline)
             page = msgspec.structs.replace(page, degraded=was_degraded or page.degraded)
         return page
 
@@ -157,7 +159,7 @@ class FindCoordinator:
                     raise fetched
                 is_degraded |= fetched.degraded
                 if fetched.record:
-                    positions = match.positions(get.key, fetched.record, now_ms)
+                    positions = await match.positions(get.key, fetched.record, now_ms)
                     found += ((position, get.key, fetched.record) for position in positions)
         page = match.left.until(end)
         shown = sorted((each for each in found if each[0] in page), reverse=asked.reverse)
@@ -213,7 +215,7 @@ class FindCoordinator:
             assert isinstance(page, ScanPage)
             is_degraded |= page.degraded
             for key, record in zip(page.keys, page.records, strict=True):
-                if positions := match.positions(key, record, page.now_ms):
+                if positions := await match.positions(key, record, page.now_ms):
                     entries += positions
                     entries.sort(reverse=asked.reverse)
                     is_cut = is_cut or len(entries) > asked.limit
@@ -225,13 +227,17 @@ class FindCoordinator:
 class _Match:
     """What is looked for."""
 
-    def __init__(self, asked: Find, properties: BucketProperties) -> None:
+    def __init__(
+        self, asked: Find, properties: BucketProperties, left_s: Callable[[], float]
+    ) -> None:
+        """``left_s`` returns the time until the request's deadline."""
+        self._left_s = left_s
         self._search = EntrySearch(indexed_fields(properties), asked)
         self.left = self._search.left
         self._has_one_winner = is_last_write_wins(properties)
         self.quorum = apply_read_defaults(properties, asked.quorum)
 
-    def positions(self, key: bytes, record: bytes, now_ms: int) -> Sequence[bytes]:
+    async def positions(self, key: bytes, record: bytes, now_ms: int) -> Sequence[bytes]:
         """Return the next entries at which to return a record, judged by its visible values.
 
         They come from the record and not from the indexes, because it may have changed meanwhile.
@@ -242,7 +248,16 @@ class _Match:
         if self._has_one_winner:
             winner = decoded.winner(now_ms)
             seen = (winner,) if winner else ()
-        return self._search.entries(split_routing_key(key)[1], seen, limit=LIMIT_MAX + 1)
+        steps = self._search.steps(split_routing_key(key)[1], seen, limit=LIMIT_MAX + 1)
+        found = next(steps)
+        for step in steps:  # Only a very long list takes more than one step.
+            if not self._left_s():  # Otherwise the client's retries would pile up.
+                raise DeadlineExceeded(
+                    f"searching the long list in {shown_key(key)} takes longer than the timeout"
+                )
+            await trio.lowlevel.checkpoint()
+            found = step
+        return found
 
 
 def _fitting(found: Sequence[tuple[bytes, bytes, bytes]]) -> int:

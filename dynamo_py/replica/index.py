@@ -26,9 +26,11 @@ from __future__ import annotations
 import io
 import json
 import re
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
+from itertools import chain, groupby, islice
 from typing import Any, Final, NamedTuple, Protocol
 
 import cbor2
@@ -47,7 +49,7 @@ from dynamo_py.wire.client.buckets import NO_PROPERTIES, BucketProperties
 from dynamo_py.wire.client.finding import Find
 from dynamo_py.wire.keys import SEPARATOR
 from dynamo_py.wire.peer.index import GetEntries
-from dynamo_py.wire.terms import HEADER_INDEX, term_of, terms_of
+from dynamo_py.wire.terms import HEADER_INDEX, elements_of, sorted_by_term, term_of, terms_of
 
 ENTRIES: Final = -2
 """The partition of `Space.META` that has the entries. No partition of the ring has this number."""
@@ -64,6 +66,8 @@ OVERSIZED_KEYS_MAX = 256
 OVERSIZED_BYTES_MAX = 1024 * 1024
 """Maximum total size of the oversized records that a node searches for one page of a find. The
 search blocks the event loop, so the coordinator scans the partitions of the remaining ones."""
+STEP_ELEMENTS = 4096
+"""Maximum number of list elements that one step of an `EntrySearch` looks at."""
 PAGE_ENTRIES_MAX = 128
 """Maximum number of entries in one page, however many another node asks for."""
 EMPTY_SCANS_MAX = 128
@@ -75,6 +79,7 @@ _HEADER_INDEX = HEADER_INDEX.encode()
 _END = b"\0\1"
 _AFTER_END = b"\0\2"
 """NUL in a term is followed by 255. So a term's end comes before all that begins with the term."""
+_NOT_INDEXABLE = (*UNREADABLE, cbor2.CBORDecodeError, ValueError, RecursionError)
 _NUMBER = re.compile(rb"[+-]?\d+")
 _BETWEEN_TEXTS = re.compile(rb",\s")
 
@@ -144,19 +149,24 @@ def _in_object(
 def terms_in(fields: IndexedFields, siblings: Iterable[Sibling]) -> Iterator[tuple[str, bytes]]:
     """Each indexed field of some siblings, and a term that it has."""
     for sibling in siblings:
-        if sibling.value is None:
-            continue
-        if fields.names:
-            # A value that is no object is stored without entries.
-            with suppress(*UNREADABLE, cbor2.CBORDecodeError, ValueError, RecursionError):
-                for name, value in zip(fields.names, fields.read(sibling.value), strict=False):
-                    for term in terms_of(value):
-                        yield name, term
-        if type(sibling) is SiblingWithFields:
-            for name, content in sibling.fields:
-                if name.startswith(HEADER_INDEX):
-                    for term in header_terms(name, content):
-                        yield name, term
+        for name, value in _indexed_values(fields, sibling):
+            with suppress(*_NOT_INDEXABLE):
+                for term in terms_of(value):
+                    yield name, term
+
+
+def _indexed_values(fields: IndexedFields, sibling: Sibling) -> Iterator[tuple[str, object]]:
+    """Yield the name and the value of each indexed field of a sibling."""
+    if sibling.value is None:
+        return
+    if fields.names:
+        # A value that is no object is stored without entries.
+        with suppress(*_NOT_INDEXABLE):
+            yield from zip(fields.names, fields.read(sibling.value), strict=False)
+    if type(sibling) is SiblingWithFields:
+        for name, content in sibling.fields:
+            if name.startswith(HEADER_INDEX):
+                yield name, header_values(name, content)
 
 
 def header_texts(name: str, content: bytes) -> list[bytes]:
@@ -168,15 +178,13 @@ def header_texts(name: str, content: bytes) -> list[bytes]:
     return [text for part in parts if (text := part.strip())]
 
 
-def header_terms(name: str, content: bytes) -> Iterator[bytes]:
-    """The terms in an index field of an HTTP client; what is no number is none of an ``_int``."""
-    is_number = name.endswith("_int")
-    for text in header_texts(name, content):
-        if is_number and _NUMBER.fullmatch(text):
-            # Hexadecimal digits keep the order, and Python reads any number of them.
-            yield term_of(int(text, 16)) or b""
-        elif not is_number:
-            yield term_of(text) or b""
+def header_values(name: str, content: bytes) -> Sequence[int | bytes]:
+    """Return the values in an index field of an HTTP client. An ``_int`` has only numbers."""
+    texts = header_texts(name, content)
+    if not name.endswith("_int"):
+        return texts
+    # Hexadecimal digits keep the order, and Python reads any number of them.
+    return [int(text, 16) for text in texts if _NUMBER.fullmatch(text)]
 
 
 class KnownBuckets(Protocol):
@@ -317,7 +325,8 @@ class Index:
             own_key, found = key[len(asked.bucket) :], set(entries)
             # Each sibling by itself, because the merged record may keep any subset of them.
             for sibling in decode_record(record).siblings:
-                found.update(search.entries(own_key, (sibling,), limit=limit + 1))
+                *_, derived = search.steps(own_key, (sibling,), limit=limit + 1)
+                found.update(derived)
             seen = search.left.until(end)
             entries = sorted((each for each in found if each in seen), reverse=asked.reverse)
             if len(entries) > limit:
@@ -335,32 +344,54 @@ class EntrySearch:
         self.left = KeyRange(is_reversed=asked.reverse).after(asked.start)
         """The entries that follow the previous page."""
 
-    def entries(self, own_key: bytes, siblings: Iterable[Sibling], *, limit: int) -> list[bytes]:
-        """Return in order the next entries, at most ``limit``, at which these siblings are found.
+    def steps(
+        self, own_key: bytes, siblings: Iterable[Sibling], *, limit: int
+    ) -> Iterator[Sequence[bytes]]:
+        """Search for the next entries, at most ``limit``, at which these siblings are found.
+
+        The last item has the entries in order. An empty item comes between any two steps of
+        `STEP_ELEMENTS` elements, so that the caller can let other tasks run.
 
         Unless the request asks for each term, a key is found only at its first entry in the range.
         The result is then empty if that entry was on an earlier page.
         """
         asked = self._asked
-        # The key may be long and is the same in all entries, so it is appended last.
-        heads = (
-            _in_order(term) + _END
-            for name, term in terms_in(self._fields, siblings)
-            if name == asked.field and asked.low <= term and (not asked.high or term <= asked.high)
+        count = limit if asked.each_term else 1
+        elements = chain.from_iterable(
+            elements_of(value)
+            for sibling in siblings
+            for name, value in _indexed_values(self._fields, sibling)
+            if name == asked.field
         )
-        if not asked.each_term:
-            first = (max if asked.reverse else min)(heads, default=None)
-            return [first + own_key] if first and first + own_key in self.left else []
-        # Only for the term at which the previous page ended does the key decide.
-        tied = b"".join(asked.start.partition(_END)[:2])
-        is_tied_left = tied + own_key in self.left
-        kept: set[bytes] = set()
-        for head in heads:
-            if is_tied_left if head == tied else head in self.left:
-                kept.add(head)
-                if len(kept) > 2 * limit:
-                    kept = set(sorted(kept, reverse=asked.reverse)[:limit])
-        return [head + own_key for head in sorted(kept, reverse=asked.reverse)[:limit]]
+        # The key may be long and is the same in all entries, so it is appended last.
+        heads: list[bytes] = []
+        while step := list(islice(elements, STEP_ELEMENTS)):
+            with suppress(*_NOT_INDEXABLE):
+                for values in sorted_by_term(step):
+                    heads += self._next_heads(own_key, values, count)
+            heads = sorted(set(heads), reverse=asked.reverse)[:count]
+            if len(step) == STEP_ELEMENTS:
+                yield ()
+        yield [entry for head in heads if (entry := head + own_key) in self.left]
+
+    def _next_heads(self, own_key: bytes, values: list[object], count: int) -> Iterator[bytes]:
+        """Return the first ``count`` wanted entries of sorted ``values``, without the key."""
+        asked = self._asked
+        start = bisect_left(values, asked.low, key=_term) if asked.low else 0
+        end = bisect_right(values, asked.high, key=_term) if asked.high else len(values)
+        wanted = values[start:end][:: -1 if asked.reverse else 1]
+        if asked.each_term:
+            passed = bisect_left(wanted, True, key=lambda each: _head(each) + own_key in self.left)
+            del wanted[:passed]
+        return islice((head for head, _ in groupby(map(_head, wanted))), count)
+
+
+def _term(value: object) -> bytes:
+    return term_of(value) or b""
+
+
+def _head(value: object) -> bytes:
+    return _in_order(_term(value)) + _END
 
 
 def marker_of(key: bytes) -> bytes:

@@ -14,8 +14,9 @@ from __future__ import annotations
 
 import math
 import struct
-from collections.abc import Iterator
+from collections.abc import Collection, Iterable, Iterator
 from datetime import UTC, date, datetime
+from typing import Any
 
 HEADER_INDEX = "i:"
 """How the named fields of a value begin that HTTP clients want indexed: ``i:age_int``."""
@@ -24,6 +25,9 @@ _pack_fraction = struct.Struct(">d").pack
 _INVERTED = bytes(255 - byte for byte in range(256))
 _LONG = 0xFD
 """The greatest length of a whole part that one byte can say."""
+_WITH_TERMS = (str, int, float, date, bytes)
+_SORTED_AS_TERMS = (str, int, float, bool, bytes)
+"""Python sorts the values of each of these types in the order of their terms."""
 
 
 def term_of(value: object) -> bytes | None:
@@ -41,12 +45,36 @@ def term_of(value: object) -> bytes | None:
     return b"x" + value if isinstance(value, bytes) else None
 
 
+def elements_of(value: object) -> Collection[object]:
+    """Return the elements of a field that is a list, and otherwise the field's value alone."""
+    return value if isinstance(value, list | tuple | set | frozenset) else (value,)
+
+
 def terms_of(value: object) -> Iterator[bytes]:
     """The terms of a field: one, or one for each element of a list."""
-    for each in value if isinstance(value, list | tuple | set | frozenset) else (value,):
-        term = term_of(each)
-        if term is not None:
+    for each in elements_of(value):
+        # Checked here as well, because that skips a long list of objects several times faster.
+        if isinstance(each, _WITH_TERMS) and (term := term_of(each)) is not None:
             yield term
+
+
+def sorted_by_term(values: Collection[Any]) -> Iterator[list[Any]]:
+    """Yield a list for each type of ``values`` that has terms, sorted by term and without repeats.
+
+    Computing a term takes much longer than sorting a value. With these lists, a binary search has
+    to compute only a few terms.
+    """
+    kinds = dict.fromkeys(map(type, values))
+    for kind in kinds:
+        group: Iterable[Any] = values
+        if len(kinds) > 1:
+            group = (each for each in values if type(each) is kind)
+        if kind is float:
+            yield sorted({each for each in group if not math.isnan(each)})
+        elif kind in _SORTED_AS_TERMS:
+            yield sorted(set(group))
+        elif issubclass(kind, _WITH_TERMS):
+            yield sorted(set(group), key=lambda each: term_of(each) or b"")
 
 
 def _number(value: float) -> bytes:
