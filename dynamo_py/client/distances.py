@@ -21,7 +21,7 @@ FAR_FACTOR = 1.25
 FAR_S = 0.0015
 """A floor is far if it exceeds `FAR_FACTOR` times the lowest floor by more than this."""
 NEAR_S = 0.003
-"""A node whose floor is below this is near enough: no trials are sent."""
+"""A node whose floor is below this is near enough: only far nodes are tried again."""
 WINDOW_S = 2.0
 WINDOW_ANSWERS = 8
 """The floor covers the current window and the previous one. A window ends when it has lasted
@@ -115,6 +115,14 @@ class Distances(Latencies[str]):
             if node.answers >= TRIALS and node.floor_s > bound_s
         )
 
+    def discard_slow_floors(self, names: Iterable[str]) -> None:
+        """Measure those of ``names`` afresh whose floor is at least `SLOW_S`."""
+        for name in names:
+            node = self._floors.get(name)
+            if node is not None and node.floor_s >= SLOW_S:
+                self._floors[name] = _Floor(node.asked_s)
+                self._compare()
+
     def floor_s(self, name: str) -> float:
         """Return the lowest recent latency of a node; infinite if it has never answered."""
         node = self._floors.get(name)
@@ -144,8 +152,11 @@ class Distances(Latencies[str]):
         """Return one of ``others`` to measure instead of ``first``, if a trial is due."""
         self.next_trial_s = now + TRIAL_PAUSE_S
         chosen = self._floors.get(first)
-        if chosen is None or chosen.answers < WINDOW_ANSWERS or chosen.floor_s < NEAR_S:
+        if chosen is None or chosen.answers < WINDOW_ANSWERS:
             return None
+        if chosen.floor_s < NEAR_S:
+            # A far node may only have been busy. Without a trial it would never get its load back.
+            others = [name for name in others if name in self.far]
         oldest, oldest_s = None, now - RETRIAL_S
         for name in others:
             if name == first or self.in_flight(name):

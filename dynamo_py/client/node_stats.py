@@ -32,6 +32,10 @@ class LockedDistances(Distances):
         with self._lock:
             super().end(name, began, now, is_answered=is_answered)
 
+    def discard_slow_floors(self, names: Iterable[str]) -> None:
+        with self._lock:
+            super().discard_slow_floors(names)
+
     def trial(self, first: str, others: Iterable[str], now: float) -> str | None:
         with self._lock:
             return super().trial(first, others, now)

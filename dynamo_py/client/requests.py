@@ -41,6 +41,7 @@ from dynamo_py.errors import (
     with_final_outcome,
 )
 from dynamo_py.net.handshake import Handshake
+from dynamo_py.net.latencies import SLOW_S
 from dynamo_py.net.link import OnReply
 from dynamo_py.wire.client.backups import RestoreMany
 from dynamo_py.wire.client.buckets import BucketEntry, BucketProperties
@@ -536,6 +537,9 @@ class RemoteRequests:
             if isinstance(error, DeadlineExceeded):
                 self._router.note_pause(self.monotonic())
             return None
+        if not self._hedges and measured is not None and self.monotonic() - now >= SLOW_S:
+            # The next gets need a coordinator. A far one takes twice as long as its copy did.
+            measured.discard_slow_floors(copies)
         if take.is_busy:
             self._router.prefer_coordinators(now)
         if not isinstance(found, Fetched):

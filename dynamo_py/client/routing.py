@@ -288,6 +288,10 @@ class Router:
             return []
         quick = []
         for address in primaries:
+            if address in gets.far and gets.floor_s(address) >= SLOW_S:
+                # Its latency expires while it is not asked. A copy would lower its floor to that
+                # of a near coordinator, and the next gets would take two far round trips.
+                continue
             if gets.expected_s(address, now) < SLOW_S and avoid_until.get(address, now) <= now:
                 quick.append(address)
                 if len(quick) == 2 and not is_hedged:

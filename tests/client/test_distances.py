@@ -46,3 +46,12 @@ def test_pauses_and_small_differences_do_not_move_a_client():
 def test_a_client_notices_a_node_that_has_become_near():
     asked = route(lambda name, number: 0.01 if name == "b" and number > 100 else 0.02, 800)
     assert asked[-100:].count("b") >= 99
+
+
+def test_a_node_that_was_busy_for_some_seconds_gets_its_requests_back():
+    def latency_s(name, number):
+        return 0.01 if name == "a" and 20 < number < 100 else 0.001
+
+    asked = route(latency_s, 600)
+    assert "a" not in asked[100:200]
+    assert set(asked[-100:]) == {"a"}

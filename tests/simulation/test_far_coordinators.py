@@ -7,6 +7,7 @@ from statistics import median
 import pytest
 import trio
 
+from dynamo_py.net.latencies import STALE_S
 from dynamo_py.testing import Simulation
 
 ZONES = {"n1": "a", "n2": "b", "n3": "c", "ca": "a", "cb": "b", "cc": "c"}
@@ -73,3 +74,26 @@ def test_a_client_follows_the_nearest_node_and_strong_keys_stay_with_their_first
 
 def answered(sim: Simulation, k: int) -> float:
     return sim.nodes[k].requests.metrics()["requests_answered_total"]
+
+
+def test_a_client_that_cannot_hedge_stays_with_the_near_coordinator():
+    """The threaded client. It must not take far nodes for quick once their latencies expire."""
+
+    async def use(sim: Simulation, name: str) -> None:
+        async with sim.client(name) as store:
+            store._requests._hedges = False
+            bucket = store.bucket("carts")
+            await median_s(bucket.get, warm_up=12)
+            end_s = trio.current_time() + STALE_S + 2
+            while (started_s := trio.current_time()) < end_s:
+                await bucket.get("key")
+                assert trio.current_time() - started_s < 0.12
+                await trio.sleep(0.2)
+
+    async def main(sim: Simulation) -> None:
+        separate(sim, ZONES, 0.04)
+        async with trio.open_nursery() as nursery:
+            for name in CLIENTS:
+                nursery.start_soon(use, sim, name)
+
+    Simulation(seed=1, nodes=3, partitions=4).run(main)
