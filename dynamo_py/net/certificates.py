@@ -102,7 +102,20 @@ def _read_signer(certificate: bytes) -> tuple[str, float]:
 
 
 def _number(issuer: x509.Name, numbered: x509.Certificate | x509.RevokedCertificate) -> str:
-    return f"{numbered.serial_number:x} of {issuer.rfc4514_string()}"
+    return f"{numbered.serial_number:x} of {_canonical(issuer)}"
+
+
+def _canonical(name: x509.Name) -> str:
+    """Return a name without differences of case and white space (RFC 5280, section 7.1)."""
+    return ",".join(
+        "+".join(
+            sorted(
+                f"{each.rfc4514_attribute_name}={' '.join(str(each.value).casefold().split())}"
+                for each in part
+            )
+        )
+        for part in reversed(name.rdns)
+    )
 
 
 def common_name(certificate: x509.Certificate) -> str:
@@ -168,6 +181,8 @@ def read_revocation_lists(path: Path) -> RevocationLists:
     try:
         lists = [x509.load_der_x509_crl(each) for each in objects]
         revoked = frozenset(number for each in lists for number in _revoked_by(each))
+        complete = {_canonical(each.issuer) for each in lists if not _is_delta(each)}
+        partial = [each.issuer for each in lists if _canonical(each.issuer) not in complete]
         due_s: dict[str, float] = {}
         for each in lists:
             if (due := each.next_update_utc) is not None:
@@ -177,7 +192,16 @@ def read_revocation_lists(path: Path) -> RevocationLists:
         raise InvalidRequest(
             f"{path} has a revocation list that cannot be parsed: {error}"
         ) from error
+    if partial:
+        raise InvalidRequest(
+            f"{path} has only a delta list of {partial[0].rfc4514_string()}, which omits earlier"
+            " revocations: add the complete list to the file"
+        )
     return RevocationLists(revoked, tuple(due_s.items()))
+
+
+def _is_delta(revocations: x509.CertificateRevocationList) -> bool:
+    return any(isinstance(each.value, x509.DeltaCRLIndicator) for each in revocations.extensions)
 
 
 def _revoked_by(revocations: x509.CertificateRevocationList) -> Iterator[str]:

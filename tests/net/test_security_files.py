@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 import trio
 from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
 
@@ -224,3 +225,30 @@ def test_revoking_keeps_earlier_revocations_or_leaves_a_damaged_file_alone(tmp_p
         with pytest.raises(InvalidRequest, match=REVOKED):
             files.revoke(user)
         assert path.read_bytes() == damage(*LISTS)
+
+
+def revocation_list(issuer: x509.Name, *extensions: x509.ExtensionType) -> bytes:
+    """A list by ``issuer`` that revokes the first user."""
+    now = datetime(2026, 1, 1, tzinfo=UTC)
+    entry = x509.RevokedCertificateBuilder(USERS[0].serial_number, now).build()
+    builder = x509.CertificateRevocationListBuilder(issuer, now, now, [], [entry])
+    for extension in extensions:
+        builder = builder.add_extension(extension, critical=True)
+    return builder.sign(Ed25519PrivateKey.generate(), None).public_bytes(Encoding.PEM)
+
+
+def test_a_list_counts_although_its_issuer_is_spelled_with_other_case_and_spaces(node):
+    issuer = x509.Name(
+        [x509.NameAttribute(each.oid, f" {each.value.upper()}  ") for each in USERS[0].issuer]
+    )
+    (node / REVOKED).write_bytes(revocation_list(issuer))
+    assert read_keys(node).revoked == {number_of(USERS[0])}
+
+
+def test_a_delta_list_is_rejected_without_a_complete_list_of_its_issuer(node):
+    delta = revocation_list(USERS[0].issuer, x509.DeltaCRLIndicator(1))
+    (node / REVOKED).write_bytes(LISTS[1] + delta)
+    with pytest.raises(InvalidRequest, match="only a delta"):
+        read_keys(node)
+    (node / REVOKED).write_bytes(LISTS[0] + delta)
+    assert read_keys(node).revoked == {number_of(USERS[0])}
