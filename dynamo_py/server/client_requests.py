@@ -622,6 +622,10 @@ class ClientRequests:
             self._count_error(asked, reply)
         on_reply(reply)
 
+    def note_conflict(self) -> None:
+        """Count a write whose condition the HTTP interface has checked and found false."""
+        self._conflicts += 1
+
     def _count_error(self, asked: Message, error: DynamoError) -> None:
         if is_conflict(asked, error):
             self._conflicts += 1

@@ -230,7 +230,7 @@ class Objects(Resource):
             self._check_conditions(request, found)
             if since_s is not None:
                 if not found.values:  # The date of a delete is forgotten with its tombstone.
-                    raise HttpError(412, "nothing is changed: the key has no value")
+                    raise self._conflict(412, "the key has no value")
                 if wait_s := delay_s(since_s, found.validator_s, reply.now_ms):
                     await trio.sleep(min(wait_s, max(0.0, end_s - monotonic())))
                     continue
@@ -265,10 +265,15 @@ class Objects(Resource):
         if UNCHANGED in request.headers and (
             not found.values or context_of(request, UNCHANGED) != found.context
         ):
-            raise HttpError(409, f"nothing is changed: the object is not the one of {UNCHANGED}")
+            raise self._conflict(409, f"the object is not the one of {UNCHANGED}")
         if (status := found.refusal(request, is_read=False)) is not None:
             names = ", ".join(name for name in CONDITIONS if name in request.headers)
-            raise HttpError(status, f"nothing is changed: {names} does not hold for the object")
+            raise self._conflict(status, f"{names} does not hold for the object")
+
+    def _conflict(self, status: int, reason: str) -> HttpError:
+        """Count a write whose condition does not hold, and return its error."""
+        self.node.requests.note_conflict()
+        return HttpError(status, f"nothing is changed: {reason}")
 
 
 def _is_conditional(request: HttpRequest) -> bool:

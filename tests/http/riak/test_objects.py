@@ -203,6 +203,16 @@ def test_only_one_writer_passes_with_the_same_date_in_a_strong_bucket(ask, first
     assert ask("GET", path, If_Modified_Since=date)[0].status == (200 if body else 404)
 
 
+def test_a_condition_that_does_not_hold_counts_as_a_conflict(ask):
+    def conflicts() -> float:
+        lines = ask("GET", "/metrics")[1].splitlines()
+        return float([each for each in lines if b"requests_conflicted" in each][-1].split()[-1])
+
+    before = conflicts()
+    assert ask("PUT", "/buckets/dates/keys/missing", b"v", If_Match='"x"', **TEXT)[0].status == 412
+    assert conflicts() == before + 1
+
+
 def test_an_ignored_condition_does_not_permit_an_overwrite_in_a_strong_bucket(ask):
     path = "/types/strong/buckets/dates/keys/ignored"
     ask("PUT", path, b"ann", **TEXT)
