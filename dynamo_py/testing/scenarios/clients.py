@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
+from functools import partial
 
 import trio
 
@@ -14,6 +15,7 @@ from dynamo_py.testing.scenarios.testbed import Testbed, concurrently
 from dynamo_py.testing.workloads import Client
 from dynamo_py.testing.workloads.history_workload import Seen
 from dynamo_py.testing.workloads.locks import Habits, Locks
+from dynamo_py.testing.workloads.registers import Registers
 from dynamo_py.testing.workloads.strong import StrongCounters, StrongRegisters
 from dynamo_py.wire.client.buckets import STRONG
 from dynamo_py.wire.locks import LOCKS
@@ -32,24 +34,40 @@ CONTEST_S = 10.0
 
 
 async def crowd(testbed: Testbed) -> None:
-    """Dozens of clients add to one strong counter in bursts, while its replicas stall and crash.
+    """Dozens of clients write one key in bursts, while its replicas stall and crash.
 
-    Their retries then arrive after many other writes to the key.
+    Their retries then arrive after many other writes to the key. The first bursts add to a strong
+    counter, and the last one reads, overwrites and deletes a key of an ordinary bucket.
     """
     counters = testbed.add(StrongCounters(f"{STRONG}crowd", keys_count=1))
-    (key,) = counters.keys
+    registers = testbed.add(Registers("crowd", keys_count=1))
+    (counter,), (register,) = counters.keys, registers.keys
     async with testbed.clients(testbed.random.randint(*CROWD)) as clients:
         testbed.note(f"crowd: {len(clients)} clients on one key")
         for _ in range(BURSTS):
-            await counters.add(clients[0], key)
-            await trio.sleep(testbed.random.uniform(0, QUIET_S_MAX))
-            replicas = await testbed.replicas_of(counters.name, key)
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(_stall_and_crash, testbed, replicas)
-                await concurrently(clients, lambda client: counters.add(client, key))
-            for host in replicas:
-                host.start()
-            await testbed.converge()
+            await _burst(
+                testbed, clients, counters.name, counter, partial(counters.add, key=counter)
+            )
+        await _burst(testbed, clients, registers.name, register, registers.step)
+
+
+async def _burst(
+    testbed: Testbed,
+    clients: Sequence[Client],
+    bucket: str,
+    key: str,
+    write: Callable[[Client], Awaitable[None]],
+) -> None:
+    """All clients write ``key`` concurrently while its replicas fail; then the cluster recovers."""
+    await write(clients[0])
+    await trio.sleep(testbed.random.uniform(0, QUIET_S_MAX))
+    replicas = await testbed.replicas_of(bucket, key)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(_stall_and_crash, testbed, replicas)
+        await concurrently(clients, write)
+    for host in replicas:
+        host.start()
+    await testbed.converge()
 
 
 async def _stall_and_crash(testbed: Testbed, replicas: Sequence[Host]) -> None:
