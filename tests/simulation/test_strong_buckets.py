@@ -455,6 +455,8 @@ def test_a_deleted_value_is_not_proposed_again_once_its_tombstone_is_gone() -> N
         await sim.wait_converged()
         while any(node.replica.get(*place) for node in sim.nodes.values()):  # noqa: ASYNC110
             await trio.sleep(1.0)
+        await take_ballot(sim, 2, place[0], 1.0)  # A new ballot brings up all proposals.
+        assert b"ann" not in ((await get_at(sim, 2, place[1])).record or b"")
         assert not (await seats.get(key)).exists
 
     Simulation(nodes=3, forget_after_s=5.0).run(main)

@@ -75,7 +75,7 @@ async def move(testbed: Testbed) -> None:
         await _take_each(testbed, locks)
     testbed.note("move: no lock is held")
     await trio.sleep(testbed.hosts[0].config.forget_after_s + COLLECTED_S)
-    await _replace_all_nodes(testbed)
+    await replace_all_nodes(testbed)
     await _take_each(testbed, locks)
 
 
@@ -101,7 +101,7 @@ async def downgrade(testbed: Testbed) -> None:
     # The oldest release that can read the records is the most likely one: it knows the least.
     level = testbed.random.choice((LEVEL_WITH_FIELDS, *range(LEVEL_WITH_FIELDS, LEVEL)))
     await _install(testbed, level, f"downgrade: all nodes run release {RELEASES[level]}")
-    await _replace_all_nodes(testbed)
+    await replace_all_nodes(testbed)
     await _install(testbed, LEVEL, f"upgrade: all nodes run release {RELEASES[LEVEL]}")
     for _ in range(2):
         await change_each()
@@ -119,7 +119,7 @@ async def _install(testbed: Testbed, level: int, text: str) -> None:
     await testbed.restart(testbed.hosts)
 
 
-async def _replace_all_nodes(testbed: Testbed) -> None:
+async def replace_all_nodes(testbed: Testbed) -> None:
     """Has as many nodes join as there are, of the same release, and all old nodes leave."""
     sim, old = testbed.sim, testbed.hosts
     new = [sim.host(sim.add(is_staged=True)) for _ in old]

@@ -1,0 +1,190 @@
+"""Record numbers keep rising when promises move or are lost, and a ballot settles on one node."""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from contextlib import suppress
+from functools import partial
+
+import pytest
+import trio
+
+from dynamo_py.causality import decode_context
+from dynamo_py.coordinator.retries import OtherCoordinator
+from dynamo_py.errors import ConditionFailed, DynamoError
+from dynamo_py.runtime.lifetimes import in_parallel
+from dynamo_py.storage.engine import RowChange, Space
+from dynamo_py.strong.ballots import ballot_of
+from dynamo_py.strong.coordinator import SETTLE_S
+from dynamo_py.strong.terms import YIELD_S
+from dynamo_py.testing import Simulation
+from dynamo_py.testing.scenarios import testbed
+from dynamo_py.testing.scenarios.members import replace_all_nodes
+from dynamo_py.wire.keys import routing_key
+from dynamo_py.wire.locks import LOCKS
+
+SEATS = "strong/seats"
+PARTITIONS = 4
+FAR_S = 0.04
+"""The latency of a distant node in each direction."""
+
+
+def simulate(main, **settings) -> None:
+    Simulation(nodes=3, partitions=PARTITIONS, **settings).run(main)
+
+
+async def restart_all(sim: Simulation) -> None:
+    for node in sim.nodes:
+        sim.crash(node)
+        sim.restart(node)
+    await sim.wait_converged()
+
+
+async def until_collected(sim: Simulation, bucket: str, key: str) -> None:
+    stored = routing_key(bucket, key)
+    partition = sim.nodes[1].view.partition_of(stored)
+    with trio.fail_after(60):
+        while any(node.replica.get(partition, stored) for node in sim.nodes.values()):  # noqa: ASYNC110
+            await trio.sleep(0.1)
+
+
+async def coordinator_of(sim: Simulation, bucket: str, key: str) -> int:
+    return int((await sim.store.admin.explain(bucket, key)).coordinator[1:])
+
+
+async def lose_all_promises(sim: Simulation) -> None:
+    """Leave only the records, as a move to new machines under release 0.2 does."""
+    await trio.sleep(2 * SETTLE_S)  # Until all proposals have become records.
+    for node in sim.nodes.values():
+        rows = [RowChange(Space.META, at, b"ballot", None) for at in range(PARTITIONS)]
+        node.copies.store.submit(rows, lambda error: None, durable=True)
+        await node.committer.drain()
+    await restart_all(sim)
+    promised = (node.proposals.promised for node in sim.nodes.values())
+    assert not any(each(at).ballot for each in promised for at in range(PARTITIONS))
+
+
+@pytest.mark.parametrize("is_read_first", [False, True], ids=["put", "get and put"])
+@pytest.mark.parametrize(
+    ("restarts", "skipped"),
+    [(2, 0), (0, 0), (0, 10**6)],
+    ids=["higher ballot", "same ballot, lower count", "same ballot, higher count"],
+)
+def test_a_put_replaces_a_record_that_has_outlived_its_promises(
+    restarts: int, skipped: int, is_read_first: bool
+) -> None:
+    async def main(sim: Simulation) -> None:
+        seats = sim.store.bucket(SEATS)
+        await seats.put("12A", b"first")
+        for _ in range(restarts):  # Each restart raises the ballot.
+            await restart_all(sim)
+            await seats.overwrite("12A", b"first")
+        coordinator = sim.nodes[await coordinator_of(sim, SEATS, "12A")]
+        (term,) = coordinator.handlers.strong.terms._terms.values()
+        term.proposer._last += skipped  # As if its partition had been very busy.
+        second = await seats.overwrite("12A", b"second")
+        number = decode_context(second.context.data).vector.number
+        assert ballot_of(number) > 1 if restarts else ballot_of(number) == 1
+        await lose_all_promises(sim)
+        if is_read_first:
+            assert (await seats.get("12A")).values == (b"second",)
+        third = await seats.put("12A", b"third", context=second)
+        assert decode_context(third.context.data).vector.number > number
+        await restart_all(sim)
+        assert (await seats.get("12A")).values == (b"third",)
+
+    simulate(main)
+
+
+def test_fencing_tokens_rise_after_a_cluster_without_records_has_moved() -> None:
+    async def token(sim: Simulation, client: str) -> int:
+        async with sim.client(client) as store, store.lock("job") as lease:
+            return lease.token
+
+    async def main(sim: Simulation) -> None:
+        await token(sim, "first")
+        await restart_all(sim)  # The next ballot is higher than the first one of a new node.
+        before = await token(sim, "second")
+        await until_collected(sim, LOCKS, "job")
+        await replace_all_nodes(testbed.Testbed(sim, random.Random(1), lambda text: None))
+        assert await token(sim, "third") > before
+
+    simulate(main, forget_after_s=1.0)
+
+
+def test_a_context_that_saw_no_value_matches_exactly_when_there_is_no_value() -> None:
+    async def main(sim: Simulation) -> None:
+        seats = sim.store.bucket(SEATS)
+        missing = await seats.get("12A")
+        await seats.put("12A", b"ann")
+        await seats.delete("12A")
+        deleted = await seats.get("12A")
+        await until_collected(sim, SEATS, "12A")
+        for seen in (deleted, missing, deleted):
+            await seats.put("12A", b"bob", context=seen)
+            with pytest.raises(ConditionFailed):
+                await seats.put("12A", b"eve", context=seen)
+            await seats.delete("12A")
+
+    simulate(main, forget_after_s=1.0)
+
+
+def test_throughput_recovers_after_a_distant_coordinator_was_paused() -> None:
+    clients, window_s = 20, 5.0
+
+    async def main(sim: Simulation) -> None:
+        coordinator = await coordinator_of(sim, SEATS, "12A")
+        for link in (1, 2), (1, 3), (2, 3):
+            sim.slow(link, delay_s=FAR_S)
+        # Window -2 precedes the pause, -1 is the pause, and 0 is the time to recover.
+        stored, resumed_s = Counter[float](), sim.now + 2 + 2 * window_s
+        numbers = iter(range(clients))
+
+        async def write() -> None:
+            number = next(numbers)
+            async with sim.client(f"client{number}") as store:
+                await trio.sleep(number / clients)
+                while sim.now < resumed_s + 2 * window_s:
+                    with suppress(DynamoError):
+                        await store.bucket(SEATS).overwrite("12A", b"value")
+                        stored[(sim.now - resumed_s) // window_s] += 1
+                    await trio.sleep(0.5)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(in_parallel, write, clients)
+            await trio.sleep_until(resumed_s - window_s)
+            sim.pause(coordinator)
+            await trio.sleep_until(resumed_s)
+            sim.resume(coordinator)
+        assert stored[1] >= 0.9 * stored[-2] > clients * window_s
+
+    simulate(main)
+
+
+def test_a_node_takes_no_ballot_from_an_earlier_primary_that_is_coordinating() -> None:
+    async def main(sim: Simulation) -> None:
+        first = await coordinator_of(sim, SEATS, "12A")
+        other = sim.nodes[first % 3 + 1]
+        partition = other.view.partition_of(routing_key(SEATS, "12A"))
+        hold = partial(other.handlers.strong.terms.hold, partition, unable=())
+        await sim.store.bucket(SEATS).put("12A", b"ann")
+        with pytest.raises(OtherCoordinator):
+            await hold(deadline=sim.now + 1)
+        await trio.sleep(YIELD_S + 0.1)
+        await hold(deadline=sim.now + 1)
+
+    simulate(main)
+
+
+def test_a_distant_replica_causes_no_new_ballots() -> None:
+    async def main(sim: Simulation) -> None:
+        sim.slow(await coordinator_of(sim, LOCKS, "job") % 3 + 1, delay_s=FAR_S)
+        ballots = set()
+        for _ in range(25):
+            async with sim.store.lock("job") as lease:
+                ballots.add(ballot_of(lease.token))
+            await trio.sleep(0.2)
+        assert len(ballots) == 1
+
+    simulate(main)
