@@ -9,12 +9,14 @@ sender, and ends the simulation.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 import msgspec
 
 from dynamo_py.causality import HybridClock, timestamp_at
 from dynamo_py.config import NodeConfig
+from dynamo_py.errors import ProtocolError
 from dynamo_py.node.node import Node
 from dynamo_py.replica.index import ENTRIES
 from dynamo_py.runtime.environment import Environment
@@ -175,6 +177,9 @@ def check_known(frame: Frame, level: int) -> None:
     since = DECLARED[type(message)].since
     assert since <= level, f"release {release} was sent {name}, which it does not know"
     # The sender may be of a yet earlier release.
-    known = [encode_body(message, level=each)[1] for each in range(since, level + 1)]
+    known = []
+    for each in range(since, level + 1):
+        with suppress(ProtocolError):  # That release cannot express it: a strong key, for example.
+            known.append(encode_body(message, level=each)[1])
     sent = frame.body.joined() if isinstance(frame.body, Segments) else frame.body
     assert sent in known, f"release {release} was sent fields of {name} that it does not know"

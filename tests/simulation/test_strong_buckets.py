@@ -23,6 +23,7 @@ from dynamo_py.testing import Simulation
 from dynamo_py.wire.client.buckets import BucketEntry, BucketProperties
 from dynamo_py.wire.client.values import Fetched, Put, Quorum
 from dynamo_py.wire.keys import routing_key
+from dynamo_py.wire.levels import LEVEL_WITH_STRONG
 from dynamo_py.wire.peer.replicas import ReplicaPut
 
 SEATS = "strong/seats"
@@ -622,3 +623,17 @@ def test_a_replica_that_missed_a_ballot_promises_it_when_another_one_fails():
             await trio.sleep(10.0)
 
     Simulation(seed=4, nodes=3).run(main)
+
+
+def test_strong_keys_are_served_while_most_nodes_have_the_previous_release() -> None:
+    async def main(sim: Simulation) -> None:
+        for node in (1, 2):
+            sim.crash(node)
+            sim.host(node).level = LEVEL_WITH_STRONG
+            sim.restart(node)
+            await sim.wait_converged()
+        for node in (1, 2, 3):
+            counter = sim.store.bucket(SEATS).counter(keys_of(sim, node)[0])
+            assert [await counter.add(1), await counter.add(1)] == [1, 2]
+
+    Simulation(nodes=3, partitions=PARTITIONS).run(main)
