@@ -46,7 +46,7 @@ from dynamo_py.client.scanned import Found, Scanned, key_of, keys_left
 from dynamo_py.client.scanning import BucketScan
 from dynamo_py.client.siblings import merged, resolver_from
 from dynamo_py.client.update_queue import UpdateQueues
-from dynamo_py.client.updates import Target, Update
+from dynamo_py.client.updates import Target, Update, wait_for_abandoned
 from dynamo_py.client.values import RAW, Codec, codec_named
 from dynamo_py.config import LAST_WRITE_WINS, STRONG_VALUE_BYTES_MAX, VALUE_BYTES_MAX
 from dynamo_py.errors import (
@@ -223,6 +223,8 @@ class Bucket:
         """
         quorum = self._read_quorum(r, pr)
         message = wire.Get(self._key(key), quorum, self._requests.ring_digest, node)
+        if self._is_strong and message.is_decided:
+            timeout = await wait_for_abandoned(self._requests, self._queues, message.key, timeout)
         reply = await self._requests.ask(message, timeout_s=timeout)
         return self._fetched(key, expected(wire.Fetched, reply, message))
 

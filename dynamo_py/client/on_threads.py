@@ -133,8 +133,9 @@ class ThreadedRequests(RemoteRequests):
         with _beginning.setdefault(process_id(), threading.RLock()):
             if self._process == process_id():  # Another thread has done it.
                 return
-            links, before = self._links, self._pool
+            links, before, writes = self._links, self._pool, self.writes
             self._begin(self._given, self._cluster, self._access)
+            self.writes = writes  # It knows the cluster's time, and starts new lanes by itself.
             self._pool.succeed(before)
             if isinstance(links, ClosedLinks):
                 self._links = links

@@ -372,6 +372,20 @@ class UpdateQueues:
                 queue = table.queues[key] = KeyQueue(table, key)
             queue.add(ticket)
 
+    def abandoned_write(self, key: bytes) -> Callable[[], bool] | None:
+        """If the change of a cancelled update is being written, return a test for the write's end.
+
+        The other members of its round keep that write going.
+        """
+        queue = self._table().queues.get(key)
+        if queue is None:
+            return None
+        with self._table().lock:
+            current = queue.round
+            if not current.is_void or current.sent_s is None:
+                return None
+        return lambda: not (queue.round is current and current.members)
+
     def adopt(self, ticket: Ticket) -> None:
         """Take over an update whose function has forked. The other members are the parent's."""
         _isolate(ticket, self._table())

@@ -41,6 +41,8 @@ TICK_S = 0.001
 """Added to a wait for the timeout, so that rounding cannot end the wait too early."""
 MERGE_PAUSE_S = 0.02
 """The first upper bound of the pause between merges of siblings; it doubles each time."""
+ABANDONED_POLL_S = 0.05
+"""Maximum interval at which a get checks whether the write of a cancelled update has ended."""
 
 
 class _Delete(Enum):
@@ -308,6 +310,25 @@ class Update:
             f"{reason}: give this call more time, or use a counter, a set or a map",
             outcome="not_applied",
         )
+
+
+async def wait_for_abandoned(
+    requests: Requests, queues: UpdateQueues, key: bytes, timeout_s: float
+) -> float:
+    """Wait until no cancelled update of ``key`` is being written; return the seconds left.
+
+    A get of a strong key that does not show a cancelled change promises that it is never applied.
+    """
+    has_ended = queues.abandoned_write(key)
+    if has_ended is None:
+        return timeout_s
+    left = Countdown(requests, timeout_s)
+    while not has_ended():
+        if not left():
+            text = "a cancelled update of this key is still being written: try again"
+            raise DeadlineExceeded(text, outcome="not_applied")
+        await requests.pause(min(ABANDONED_POLL_S, left() + TICK_S))
+    return left()
 
 
 def _checked(value: Any) -> Any:

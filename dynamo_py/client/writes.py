@@ -8,6 +8,7 @@ this attempt makes it void (`dynamo_py.strong.register`). No clock is involved.
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from typing import Any, Protocol
@@ -31,7 +32,7 @@ from dynamo_py.wire.messages import Message
 UNSETTLED_KEYS_MAX = 10_000
 """Maximum number of keys with unsettled puts that a client remembers. The oldest is evicted."""
 SETTLED_CONCURRENTLY = 32
-"""Maximum number of puts that one call settles at a time."""
+"""Maximum number of puts that the first call for a key settles at a time. Others take one."""
 NEW_IDS_MAX = 8
 """Maximum number of times that a put is sent again because its write id has expired."""
 
@@ -53,8 +54,12 @@ class Writes:
         """The arguments are those of `Lanes`."""
         self.lanes = Lanes(random_id, monotonic)
         self._monotonic = monotonic
-        self.unsettled: dict[bytes, dict[bytes, None]] = {}
-        """By strong key: the ids of the puts whose outcome is unknown."""
+        self.unsettled: dict[bytes, OrderedDict[bytes, None]] = {}
+        """By strong key: the ids of the puts whose outcome is unknown, the next to settle first."""
+        self._first_settlers: dict[bytes, object] = {}
+        """By key: the call that settles several puts at a time."""
+        self._unsent: set[bytes] = set()
+        """The ids of puts that were cancelled while they waited for others to be settled."""
 
     async def put(self, ask: Ask, put: Put, timeout_s: float, *, is_change: bool = False) -> Stored:
         """Send ``put`` under a new write id, which replaces the one that it has.
@@ -103,13 +108,15 @@ class Writes:
             raise
         finally:
             lanes.leave(lane, key, is_reusable=is_reusable)
-            if not is_known:  # Also if the caller was cancelled.
+            if put.write_id in self._unsent:
+                self._unsent.remove(put.write_id)
+            elif not is_known:  # Also if the caller was cancelled.
                 self._remember(key, put.write_id)
 
     # --- settling -------------------------------------------------------------------------------
 
     def _remember(self, key: bytes, write_id: bytes) -> None:
-        write_ids = self.unsettled.setdefault(key, {})
+        write_ids = self.unsettled.setdefault(key, OrderedDict())
         write_ids[write_id] = None
         self.unsettled.setdefault(key, write_ids)  # Another thread may just have removed it.
         if len(self.unsettled) > UNSETTLED_KEYS_MAX:
@@ -131,27 +138,49 @@ class Writes:
         """
         assert isinstance(message, Get | Put), "`must_settle_before` has said so"
         key, deadline = message.key, self._monotonic() + timeout_s
-        write_ids = self.unsettled.get(key, {})
-        waiting = iter(list(write_ids))
+        write_ids = self.unsettled.get(key, OrderedDict())
 
         async def settle_in_turn() -> None:
-            for write_id in waiting:
-                if write_id in write_ids:  # Otherwise a concurrent call has settled it.
-                    context = encode_context(unmatchable_context(write_id))
-                    last = Put(key, None, context, write_id, 1, Quorum(), message.ring)
-                    try:
-                        await ask(last, timeout_s=deadline - self._monotonic())
-                    except DynamoError as error:
-                        if error.retryable:
-                            raise with_final_outcome(error, is_write=False) from None
-                    write_ids.pop(write_id, None)
+            while (write_id := _take_turn(write_ids)) is not None:
+                context = encode_context(unmatchable_context(write_id))
+                last = Put(key, None, context, write_id, 1, Quorum(), message.ring)
+                try:
+                    await ask(last, timeout_s=deadline - self._monotonic())
+                except DynamoError as error:
+                    if error.retryable:
+                        raise with_final_outcome(error, is_write=False) from None
+                write_ids.pop(write_id, None)
 
-        await in_parallel(settle_in_turn, min(SETTLED_CONCURRENTLY, len(write_ids)))
+        is_first = self._first_settlers.setdefault(key, settle_in_turn) is settle_in_turn
+        count = min(SETTLED_CONCURRENTLY if is_first else 1, len(write_ids))
+        try:
+            await in_parallel(settle_in_turn, count)
+        except BaseException as error:
+            # Otherwise each call that is cancelled during an outage would add a put to settle.
+            if isinstance(message, Put) and not isinstance(error, DynamoError):
+                self._unsent.add(message.write_id)
+            raise
+        finally:
+            if is_first:
+                del self._first_settlers[key]
         if not write_ids and self.unsettled.get(key) is write_ids:
             self.unsettled.pop(key, None)
             for write_id in list(write_ids):  # Another thread has added it meanwhile.
                 self._remember(key, write_id)
         return deadline - self._monotonic()
+
+
+def _take_turn(write_ids: OrderedDict[bytes, None]) -> bytes | None:
+    """Return the first id and move it to the end, so that concurrent calls settle different puts.
+
+    The id stays until it is settled. So no call goes on too early, and none depends on another.
+    """
+    while write_ids:
+        with suppress(KeyError, RuntimeError, StopIteration):  # Another thread is changing them.
+            write_id = next(iter(write_ids))
+            write_ids.move_to_end(write_id)
+            return write_id
+    return None
 
 
 def _stored(reply: Message) -> Stored:

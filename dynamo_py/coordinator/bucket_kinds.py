@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from dynamo_py.causality.data_types import TYPE_FIELD
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.config import STRONG_VALUE_BYTES_MAX
 from dynamo_py.errors import InvalidRequest, WrongState
+from dynamo_py.replica.data_types import STATE_BYTES_MAX
 from dynamo_py.ring import is_sorted
 from dynamo_py.wire.client.values import Get, Put, Scan
 from dynamo_py.wire.keys import SEPARATOR
@@ -17,12 +19,18 @@ def check_strong(message: Get | Put, view: ClusterView) -> None:
         raise InvalidRequest(
             "a majority decides in a strong bucket: leave the quorum out, or read one copy with r=1"
         )
-    if isinstance(message, Put) and len(message.value or b"") > STRONG_VALUE_BYTES_MAX:
+    if isinstance(message, Put) and _is_too_large(message):
         raise InvalidRequest(
             f"a value in a strong bucket has at most {STRONG_VALUE_BYTES_MAX} bytes; this one has"
             f" {len(message.value or b'')}: put it into another bucket, and its key here"
         )
     check_members("strong buckets", view)
+
+
+def _is_too_large(put: Put) -> bool:
+    # A restore puts a whole set or map, which changes may have made larger than a plain value.
+    is_state = TYPE_FIELD in put.fields
+    return len(put.value or b"") > (STATE_BYTES_MAX if is_state else STRONG_VALUE_BYTES_MAX)
 
 
 def check_sorted(key: bytes, view: ClusterView, *, is_new: bool = False) -> None:

@@ -19,7 +19,7 @@ from typing import NamedTuple
 import trio
 from msgspec.structs import replace
 
-from dynamo_py.causality import HybridClock, encode_context
+from dynamo_py.causality import HybridClock, decode_outline, encode_context
 from dynamo_py.causality.codec import number_of
 from dynamo_py.causality.write_ids import TICKS_PER_MS, strong_sequence_of
 from dynamo_py.cluster.view import ClusterView
@@ -42,6 +42,7 @@ from dynamo_py.replica.writes import Write
 from dynamo_py.runtime.process_limits import refusal_of
 from dynamo_py.strong.proposals import Proposals
 from dynamo_py.strong.proposer import PlannedStep, Proposer
+from dynamo_py.strong.receipts import Receipts
 from dynamo_py.strong.register import Applied, Limits, StrongRegister, visible
 from dynamo_py.strong.rounds import AcceptRound, ReadRound, RoundContext, VotingRound
 from dynamo_py.strong.terms import BallotTerms
@@ -109,7 +110,7 @@ class StrongCoordinator:
         limits, operations = self._limits(view), []
         for request in requests:
             proposer, write = self.terms.held(view, request.partition), request.write
-            is_admitted = write is None or self._is_admitted(write, limits, wait_s)
+            is_admitted = write is None or self._is_admitted(request, write, limits, wait_s)
             if write is not None and not (is_admitted or write.retried):
                 request.answer(limits.expired())
             elif proposer is None:
@@ -145,7 +146,9 @@ class StrongCoordinator:
         has_older_members = view.level < LEVEL_WITH_LANES
         return Limits(self._around.clock.wall_ms(), self._proposals.floor.value, has_older_members)
 
-    def _is_admitted(self, write: Write, limits: Limits, wait_s: float) -> bool:
+    def _is_admitted(
+        self, request: StrongRequest, write: Write, limits: Limits, wait_s: float
+    ) -> bool:
         """Return whether the write's sequence number is acceptable.
 
         That number also shows whether an attempt was delayed until its client gave up, however idle
@@ -156,8 +159,15 @@ class StrongCoordinator:
         if not sequence or limits.has_older_members:
             return True
         delay_ms = (write.begun_ms or limits.now_ms) - sequence // TICKS_PER_MS
-        is_late = delay_ms > 1000 * max(wait_s, LATE_S_MIN)
-        return not is_late and self._proposals.floor.admits(sequence, limits.now_ms)
+        if delay_ms > 1000 * max(wait_s, LATE_S_MIN):
+            return False
+        floor = self._proposals.floor
+        if floor.admits(sequence, limits.now_ms):
+            return True
+        # A wrong clock may have left the key's own floor in the future. Writes have to exceed it.
+        newest = self._proposals.newest(request.partition, request.key)
+        own_floor = 0 if newest is None else Receipts(decode_outline(newest).retired).floor
+        return floor.admits(sequence, own_floor // TICKS_PER_MS)
 
     # --- plan -----------------------------------------------------------------------------------
 

@@ -174,3 +174,26 @@ def test_what_a_child_cannot_use_says_so(run, opened, library, tmp_path, address
     said = run(program, where)
     assert said.startswith("WrongState: this ")
     assert "in the process that this one was forked from" in said
+
+
+def test_a_forked_process_writes_strong_keys_in_a_lane_of_its_own(run, address):
+    program = """
+        from dynamo_py.causality import decode_context
+        from dynamo_py.causality.attempts import write_ids_of
+        from dynamo_py.causality.write_ids import LANE_BYTES, strong_sequence_of
+        from dynamo_py.sync import connect
+
+        def lane():
+            stored = store.bucket("strong/seats").overwrite("12A", b"ann")
+            (write_id,) = write_ids_of(decode_context(stored.context.data).seen)
+            assert strong_sequence_of(write_id)
+            return write_id[:LANE_BYTES]
+
+        def check():
+            assert lane() != parents
+
+        with connect(sys.argv[2]) as store:
+            parents = lane()
+            print(status(child(check)))
+    """
+    assert run(program, address) == "0\n"

@@ -12,16 +12,21 @@ from functools import partial
 import pytest
 import trio
 
+from dynamo_py.causality import decode_record
 from dynamo_py.client.attempts import as_attempt
 from dynamo_py.client.bucket import Bucket, Store
+from dynamo_py.config import STRONG_VALUE_BYTES_MAX
 from dynamo_py.coordinator.consensus import StrongRequest
 from dynamo_py.errors import ConditionFailed, DynamoError, Locked, QuorumNotMet, SiblingsFound
 from dynamo_py.node.node import Node
+from dynamo_py.runtime.lifetimes import in_parallel
 from dynamo_py.storage.engine import Space
 from dynamo_py.strong.coordinator import SETTLE_S
+from dynamo_py.strong.receipts import FEW_RECEIPTS
 from dynamo_py.testing import Simulation
+from dynamo_py.wire.client.backups import RestoreMany, SavedKey, SavedValue
 from dynamo_py.wire.client.buckets import BucketEntry, BucketProperties
-from dynamo_py.wire.client.values import Fetched, Put, Quorum
+from dynamo_py.wire.client.values import Fetched, Get, Put, Quorum
 from dynamo_py.wire.keys import routing_key
 from dynamo_py.wire.levels import LEVEL_WITH_STRONG
 from dynamo_py.wire.peer.replicas import ReplicaPut
@@ -637,3 +642,76 @@ def test_strong_keys_are_served_while_most_nodes_have_the_previous_release() -> 
             assert [await counter.add(1), await counter.add(1)] == [1, 2]
 
     Simulation(nodes=3, partitions=PARTITIONS).run(main)
+
+
+def test_a_key_stays_writable_after_a_clock_that_was_ahead_is_corrected() -> None:
+    async def main(sim: Simulation) -> None:
+        orders, clock = sim.store.bucket(SEATS).counter("orders"), sim.host(1).clock
+        writers = FEW_RECEIPTS + 4
+        clock.jump(3600)
+        await in_parallel(orders.add, writers)
+        clock.jump(120)
+        await orders.add()  # This evicts receipts, so the key's own floor is in the future.
+        clock.correct()
+        assert await orders.add() == writers + 2
+
+    Simulation(nodes=1, partitions=PARTITIONS).run(main)
+
+
+def test_concurrent_calls_share_the_work_of_settling() -> None:
+    async def main(sim: Simulation) -> None:
+        orders, requests = sim.store.bucket(SEATS).counter("orders"), sim.store._requests
+        writers, sent, send = 40, [], requests._request
+
+        async def add_and_cancel() -> None:
+            with trio.move_on_after(LATE_S):
+                await orders.add()
+
+        sim.pause(1)
+        for _ in range(3):  # Only the first additions are sent. Later ones wait for settling.
+            await in_parallel(add_and_cancel, writers)
+        assert [len(each) for each in requests.writes.unsettled.values()] == [writers]
+        sim.resume(1)
+        requests._request = lambda *arguments: (sent.append(arguments), send(*arguments))
+        await in_parallel(orders.add, writers)
+        assert len(sent) <= 5 * writers
+        assert not requests.writes.unsettled
+
+    Simulation(nodes=1, partitions=PARTITIONS).run(main)
+
+
+def test_a_cancelled_update_that_shares_a_write_is_not_applied_after_a_get() -> None:
+    async def main(sim: Simulation) -> None:
+        seats, requests = sim.store.bucket(SEATS), sim.store._requests
+        ask = requests.ask
+
+        async def delay_puts(message, *, timeout_s):
+            await trio.sleep(2 * LATE_S if isinstance(message, Put) else 0.01)
+            return await ask(message, timeout_s=timeout_s)
+
+        requests.ask = delay_puts
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(seats.update, "12A", lambda _: b"ann")
+            await trio.sleep(0.001)
+            with trio.move_on_after(LATE_S):
+                await seats.update("12A", lambda names: names + b" and bob")
+            shown = (await seats.get("12A")).values
+        assert shown == (await seats.get("12A")).values == (b"ann and bob",)
+
+    Simulation(nodes=1, partitions=PARTITIONS).run(main)
+
+
+def test_a_set_that_has_outgrown_plain_values_can_be_restored() -> None:
+    async def main(sim: Simulation) -> None:
+        seats, ask = sim.store.bucket(SEATS), sim.store._requests.ask
+        members = {letter * (STRONG_VALUE_BYTES_MAX // 2) for letter in (b"a", b"b")}
+        for member in sorted(members):
+            await seats.set_of("taken").add(member)
+        key = routing_key(SEATS, "taken")
+        (held,) = decode_record((await ask(Get(key, Quorum(), 0), timeout_s=5)).record).siblings
+        await seats.delete("taken")
+        saved = SavedKey(key, 0, bytes(16), [SavedValue(held.value, 0, dict(held.fields))])
+        assert not (await ask(RestoreMany([saved], 0), timeout_s=5)).failures
+        assert await seats.set_of("taken").value() == members
+
+    Simulation(nodes=1, partitions=PARTITIONS).run(main)
