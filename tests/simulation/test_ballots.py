@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-from collections import Counter
 from contextlib import suppress
 from functools import partial
 
@@ -130,34 +129,40 @@ def test_a_context_that_saw_no_value_matches_exactly_when_there_is_no_value() ->
     simulate(main, forget_after_s=1.0)
 
 
-def test_throughput_recovers_after_a_distant_coordinator_was_paused() -> None:
+@pytest.mark.parametrize("pause_s", [2.5, 5.0])
+def test_throughput_recovers_after_a_distant_coordinator_was_paused(pause_s: float) -> None:
+    """After the shorter pause, the node resumes while the others are still taking over."""
     clients, window_s = 20, 5.0
 
     async def main(sim: Simulation) -> None:
         coordinator = await coordinator_of(sim, SEATS, "12A")
         for link in (1, 2), (1, 3), (2, 3):
             sim.slow(link, delay_s=FAR_S)
-        # Window -2 precedes the pause, -1 is the pause, and 0 is the time to recover.
-        stored, resumed_s = Counter[float](), sim.now + 2 + 2 * window_s
-        numbers = iter(range(clients))
+        paused_s = sim.now + 2 + window_s
+        recovered_s = paused_s + pause_s + window_s
+        numbers, stored_s, ballots = iter(range(clients)), [], set()
 
         async def write() -> None:
             number = next(numbers)
             async with sim.client(f"client{number}") as store:
                 await trio.sleep(number / clients)
-                while sim.now < resumed_s + 2 * window_s:
+                while sim.now < recovered_s + window_s:
                     with suppress(DynamoError):
-                        await store.bucket(SEATS).overwrite("12A", b"value")
-                        stored[(sim.now - resumed_s) // window_s] += 1
+                        stored = await store.bucket(SEATS).overwrite("12A", b"value")
+                        stored_s.append(sim.now)
+                        ballots.add(ballot_of(decode_context(stored.context.data).vector.number))
                     await trio.sleep(0.5)
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(in_parallel, write, clients)
-            await trio.sleep_until(resumed_s - window_s)
+            await trio.sleep_until(paused_s)
             sim.pause(coordinator)
-            await trio.sleep_until(resumed_s)
+            await trio.sleep(pause_s)
             sim.resume(coordinator)
-        assert stored[1] >= 0.9 * stored[-2] > clients * window_s
+        before = sum(paused_s - window_s <= each < paused_s for each in stored_s)
+        after = sum(recovered_s <= each < recovered_s + window_s for each in stored_s)
+        assert after >= 0.9 * before > clients * window_s
+        assert max(ballots) < clients, "ballots are asked for by nodes, not by requests"
 
     simulate(main)
 
