@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 
 from dynamo_py.client.arguments import OPEN, ClientSecurity
 from dynamo_py.client.asyncio_links import AsyncioLinks, Connect, cancel, connect_tcp, look_up
@@ -162,10 +163,14 @@ class AsyncioRequests(RemoteRequests):
         try:
             await asyncio.shield(running)
         except asyncio.CancelledError:
-            try:
-                await asyncio.wait([running], timeout=GRACE_S)
-            finally:
-                await cancel([running])
+            timer = self._loop.call_later(GRACE_S, running.cancel)
+            while not running.done():
+                # anyio, and so Starlette, cancels a task again each time that it waits.
+                with suppress(asyncio.CancelledError):
+                    await asyncio.wait([running])
+            timer.cancel()
+            if not running.cancelled():
+                running.exception()  # The cancellation replaces it, and asyncio need not log it.
             raise
 
     async def in_parallel(self, task: Task, count: int) -> None:

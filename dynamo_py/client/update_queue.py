@@ -149,6 +149,8 @@ class KeyQueue:
     """The number of consecutive rounds that another client has won."""
     attempt_s = 0.0
     """The duration of the last round."""
+    last_writes_s = (0.0, 0.0)
+    """The durations of the last two writes."""
     _members_max = MEMBERS_MAX
     _turn: Ticket | None = None
 
@@ -301,7 +303,10 @@ class KeyQueue:
         self._members_max = max(1, len(self.round.members) // 2)
 
     def _end_round(self, following: Round | None = None) -> None:
-        self.attempt_s = self._table.monotonic() - self.round.started_s
+        now_s = self._table.monotonic()
+        self.attempt_s = now_s - self.round.started_s
+        if self.round.sent_s is not None:
+            self.last_writes_s = self.last_writes_s[1], now_s - self.round.sent_s
         self._replace_round(following or Round())
         self._pass_turn()
 

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from dynamo_py.client import backoff, strong
 from dynamo_py.client.properties import TtlLike, ttl_ms
-from dynamo_py.client.requests import Countdown, Requests, expected
+from dynamo_py.client.requests import TIMEOUT_S, Countdown, Requests, expected
 from dynamo_py.client.results import Context, Fetched, Stored, nothing_deleted
 from dynamo_py.client.siblings import resolved
 from dynamo_py.client.update_queue import STALL_S, Draft, NextStep, Round, Ticket, UpdateQueues
@@ -109,6 +109,7 @@ class Update:
         self._resolve = resolve
         self._ttl_ms = ttl_ms(ttl)
         self._left = Countdown(requests, timeout_s)
+        self._timeout_s = timeout_s
         self._ticket = Ticket(self._left)
         self._error: Exception | None = None
         """The exception that the function raised for a draft, which is not yet stored."""
@@ -181,6 +182,8 @@ class Update:
             arrivals, current.started_s = queue.arrivals, self._requests.monotonic()
             current.read = await self._read()
             current.arrivals_before_read = arrivals
+        if queue.last_writes_s[0] and self._is_too_late_to_write():
+            raise self._timed_out()
         draft, self._error = current.draft, None
         ticket.changing_since_s = self._requests.monotonic()
         token = _changing.set(ticket)
@@ -210,6 +213,11 @@ class Update:
         if current.backs_off and current.read is None:
             pause_s = backoff.pause_s_max(queue.conflicts, queue.attempt_s, self._left())
             await self._requests.pause(pause_s)
+
+    def _is_too_late_to_write(self) -> bool:
+        """Whether the timeout would cut off the write, and with it the changes of other members."""
+        last_writes_s = self._ticket.queue.last_writes_s
+        return self._left() <= backoff.write_reserve_s(last_writes_s, self._timeout_s or TIMEOUT_S)
 
     async def _read(self) -> wire.Fetched:
         requests = self._requests

@@ -228,6 +228,13 @@ async def test_competing_stores_apply_each_update_as_its_outcome_says(shop, auto
     assert not any(len(store._queues) for store in stores)
 
 
+async def test_no_write_starts_that_a_slow_network_cannot_finish_in_time(shop, autojump_clock):
+    shop.put_s = 1.0
+    options = {number: {"timeout": timeout_s} for number, timeout_s in enumerate([600, 60, 3])}
+    assert await shop.run(*map(adding, range(3)), options=options) == [0, 1]
+    assert shop.outcomes[2].outcome == "not_applied"
+
+
 def test_the_pause_doubles_up_to_its_bounds():
     assert [backoff.pause_s_max(n, 0.01, 5) for n in (1, 2, 3, 9999)] == [0.02, 0.04, 0.08, 0.5]
     assert backoff.pause_s_max(9, 0.1, 60) == 1.6, "distant clients spread out further"
@@ -246,7 +253,9 @@ def test_asyncio_tasks_share_writes_and_survive_the_cancellation_of_the_writer(a
 
             async def cancel_the_writer(message, *, timeout_s):
                 if isinstance(message, wire.Put):
-                    tasks[0].cancel()
+                    for _ in range(3):  # anyio cancels again and again.
+                        tasks[0].cancel()
+                        await asyncio.sleep(0)
                 return await ask(message, timeout_s=timeout_s)
 
             # A key that is created and deleted within one write.
