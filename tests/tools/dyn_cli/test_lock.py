@@ -16,6 +16,7 @@ from unittest.mock import MagicMock
 import pytest
 
 from dyn_cli.failures import Refused
+from dyn_cli.lock import guard
 from dyn_cli.lock.job import LockedJob
 from dyn_cli.lock.signals import held_signals
 from dyn_cli.main import run
@@ -142,6 +143,12 @@ def test_the_lock_is_held_until_background_processes_have_ended():
     assert Path("done").exists()
 
 
+def test_a_blocked_standard_error_does_not_end_the_job(monkeypatch):
+    monkeypatch.setattr("dyn_cli.lock.job.note", lambda text: wait_until(Path("done").exists))
+    script = f"(sleep {guard.LINGER_S + 1.3}; touch done) & exit 3"
+    assert status_of("sh", "-c", script, lease=FakeLease(1)) == 3
+
+
 def test_a_daemon_that_has_detached_does_not_keep_the_lock():
     daemon = "subprocess.Popen(['sleep', '100'], start_new_session=True)"
     script = f"import subprocess; print({daemon}.pid, file=open('daemon', 'w'))"
@@ -173,6 +180,18 @@ def test_the_job_is_killed_if_its_guard_dies():
     with pytest.raises(Refused, match="guards the command has died"):
         status_of("sh", "-c", "setsid sleep 100 & echo $! > worker; kill -KILL $PPID; wait")
     assert not state_of(pid_in("worker"))
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
+def test_a_signal_ends_the_wait_for_the_lock_and_then_dyn_cli(fake_store, monkeypatch, number):
+    monkeypatch.setattr("dyn_cli.lock.signals.die_of", die_of := MagicMock())
+    fake_store.lock.side_effect = lambda *_, **__: signal.raise_signal(number)
+    handler = signal.signal(number, lambda *_: pytest.fail("the signal was not handled"))
+    try:
+        assert run(["lock", "nightly", "--", "true"]) == 128 + number
+    finally:
+        signal.signal(number, handler)
+    die_of.assert_called_once_with(number)
 
 
 @pytest.mark.parametrize(
@@ -250,3 +269,28 @@ def test_a_job_reads_its_terminal_and_ctrl_c_ends_it_as_a_whole(start, node, req
     assert not node.store.bucket("strong/locks").get(request.node.name)
     os.close(terminal)
     os.close(keyboard)
+
+
+def test_ctrl_z_and_ctrl_c_reach_a_command_in_a_process_group_of_its_own(start):
+    keyboard, terminal = pty.openpty()
+    # With job control, the shell makes dyn-cli a foreground job, and resumes it after a line.
+    shell = ("bash", "-mc", '"$@"; read line; fg', "bash")
+    prefix = ("env", "--default-signal=INT,TSTP", "setsid", "--ctty", *shell)
+    script = "exec timeout 100 sh -c 'echo $$ > job; exec sleep 100'"
+    process = start(script, 60, prefix=prefix, stdin=terminal, stderr=terminal)
+    job = pid_in("job")
+    os.write(keyboard, b"\x1a")
+    wait_until(lambda: state_of(job) == "T")
+    os.write(keyboard, b"\n")
+    wait_until(lambda: state_of(job) != "T")
+    os.write(keyboard, b"\x03")
+    process.wait(PATIENCE_S)
+    assert not state_of(job)
+    os.close(terminal)
+    os.close(keyboard)
+
+
+def test_a_job_keeps_the_locale_and_the_file_limit_of_its_caller(start):
+    environment = {"PATH": os.environ["PATH"], "LANG": "C"}
+    process = start('test -z "$LC_CTYPE"', 60, env=environment, prefix=("prlimit", "--nofile=50"))
+    assert process.wait(PATIENCE_S) == 0

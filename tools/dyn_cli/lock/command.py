@@ -67,27 +67,29 @@ def lock(
       dyn-cli lock nightly -- ./report.sh --all
       dyn-cli lock nightly --wait 0 -- sh -c 'echo $DYN_LOCK_TOKEN'
     """
-    from dyn_cli.lock.job import LockedJob
-    from dyn_cli.lock.signals import held_signals
+    from dyn_cli.lock.job import KILLED, LockedJob
+    from dyn_cli.lock.signals import Interrupted, die_of, held_signals, interruptible
     from dynamo_py.client.locks import DRIFT, POLL_S_MAX
     from dynamo_py.sync import connect
 
     if wait is None:  # Long enough to replace a holder that has just died.
         wait = ttl * (1 + DRIFT) + 4 * POLL_S_MAX
     wait = min(wait, settings.timeout_s or math.inf)
-    with connect(*settings.nodes) as store:
-        # Not `with`, because an error of the release must not replace the job's exit status.
-        lease = store.lock(name, ttl=ttl, wait=wait, renew=True).__enter__()
-        with held_signals() as signals:
-            try:
-                job = LockedJob(program, lease, ttl_s=ttl, signals=signals)
-                status = job.run()
-            finally:
-                _release(lease)
+    try:
+        with interruptible(), connect(*settings.nodes) as store:
+            # Not `with`, because an error of the release must not replace the job's exit status.
+            lease = store.lock(name, ttl=ttl, wait=wait, renew=True).__enter__()
+            with held_signals() as signals:
+                try:
+                    job = LockedJob(program, lease, ttl_s=ttl, signals=signals)
+                    status = job.run()
+                finally:
+                    _release(lease)
+    except Interrupted as interruption:
+        die_of(interruption.number)
+        return KILLED + interruption.number
     if job.was_ended_by_ctrl_c:
-        # A shell aborts its script or loop only if its child has died of the signal.
-        signal.signal(signal.SIGINT, signal.SIG_DFL)
-        signal.raise_signal(signal.SIGINT)
+        die_of(signal.SIGINT)
     return status
 
 

@@ -15,6 +15,7 @@ import errno
 import fcntl
 import math
 import os
+import resource
 import select
 import shutil
 import signal
@@ -32,7 +33,7 @@ EXPIRES = "expires"
 FORWARD = "forward"
 """Send this signal to the job."""
 TYPED = "typed"
-"""The terminal has already sent this signal to the job."""
+"""The terminal has already sent this signal to its foreground process group."""
 LOST = "lost"
 """The lock is no longer held."""
 # Messages from the guard:
@@ -62,7 +63,8 @@ LINGER_S = 1.0
 TICK_S = 0.25
 """Maximum sleep. No event reports that a process has detached, or that the machine has resumed."""
 MARKER_FD_MIN = 64
-"""Minimum descriptor number of the marker pipe, well above those that shell scripts use."""
+"""Minimum descriptor number of the marker pipe, well above those that shell scripts use. It is
+lower if the limit on open files requires that."""
 
 _PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
 
@@ -70,6 +72,17 @@ _PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
 def now_s() -> float:
     """Return a monotonic time that all processes share, and that includes system suspends."""
     return time.clock_gettime(time.CLOCK_BOOTTIME)
+
+
+def callers_environment() -> dict[bytes, bytes]:
+    """Return the environment without the ``LC_CTYPE`` that Python sets in the C locale."""
+    environment = dict(os.environb)
+    with suppress(OSError), open("/proc/self/environ", "rb") as file:
+        original = dict(each.partition(b"=")[::2] for each in file.read().split(b"\0"))
+        environment.pop(b"LC_CTYPE", None)
+        if b"LC_CTYPE" in original:
+            environment[b"LC_CTYPE"] = original[b"LC_CTYPE"]
+    return environment
 
 
 def set_subreaper(is_on: bool) -> None:
@@ -195,7 +208,8 @@ class JobGuard:
         self._session = os.getsid(0)
         reading, writing = os.pipe()
         self._marker.register(reading, select.POLLIN)
-        marker = fcntl.fcntl(writing, fcntl.F_DUPFD, MARKER_FD_MIN)
+        files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+        marker = fcntl.fcntl(writing, fcntl.F_DUPFD, min(MARKER_FD_MIN, files_max // 2))
         try:
             self._command = _execute(arguments, has_own_group=not has_terminal)
         finally:
@@ -238,6 +252,8 @@ class JobGuard:
                 self._is_interrupted |= number in ENDING_SIGNALS
                 if word == FORWARD:
                     self._forward(int(number))
+                else:
+                    self._complete_typed(int(number))
         if self._channel.is_closed:
             self._abort(GRACE_S)
 
@@ -245,11 +261,26 @@ class JobGuard:
         """Signal the command and its process group, as timeout(1) does."""
         processes = descendants()
         if self._command.returncode is None and number not in (signal.SIGSTOP, signal.SIGCONT):
-            pid = self._command.pid
-            processes = [each for each in processes if each.pid == pid or each.group == self._group]
-        send_signal(processes, number)
-        if number in (*ENDING_SIGNALS, signal.SIGHUP):
-            send_signal(processes, signal.SIGCONT)  # A stopped process cannot handle the signal.
+            processes = self._in_commands_groups(processes)
+        _deliver(processes, number)
+
+    def _complete_typed(self, number: int) -> None:
+        """Signal processes that the terminal has missed because they are in another group.
+
+        For example, timeout(1) starts a process group of its own.
+        """
+        missed = [each for each in descendants() if each.group != self._group]
+        if number == signal.SIGTSTP:
+            # Their groups may be orphaned, and then only SIGSTOP stops them. Other sessions are
+            # left alone, because the guard of a nested `dyn-cli lock` must keep running.
+            send_signal((each for each in missed if each.session == self._session), signal.SIGSTOP)
+        else:
+            _deliver(self._in_commands_groups(missed), number)
+
+    def _in_commands_groups(self, processes: Sequence[Process]) -> list[Process]:
+        """Select the members of the command's first process group and of its current one."""
+        groups = {self._group, *(each.group for each in processes if each.pid == self._command.pid)}
+        return [each for each in processes if each.group in groups]
 
     def _enforce_deadlines(self) -> None:
         if now_s() >= self._abort_at_s():
@@ -290,6 +321,12 @@ class JobGuard:
             os.read(woken, 4096)
 
 
+def _deliver(processes: Sequence[Process], number: int) -> None:
+    send_signal(processes, number)
+    if number in (*ENDING_SIGNALS, signal.SIGHUP):
+        send_signal(processes, signal.SIGCONT)  # A stopped process cannot handle the signal.
+
+
 def _has_terminal() -> bool:
     try:
         os.close(os.open("/dev/tty", os.O_RDONLY | os.O_NONBLOCK))
@@ -308,7 +345,10 @@ def _execute(arguments: Sequence[str], *, has_own_group: bool) -> subprocess.Pop
         signal.pthread_sigmask(signal.SIG_UNBLOCK, RELAYED_SIGNALS)
 
     def start(*words: str) -> subprocess.Popen[bytes]:
-        return subprocess.Popen(words, close_fds=False, preexec_fn=prepare)  # The only thread.
+        # `preexec_fn` is safe, because this is the only thread.
+        return subprocess.Popen(
+            words, env=callers_environment(), close_fds=False, preexec_fn=prepare
+        )
 
     try:
         return start(*arguments)

@@ -9,6 +9,7 @@ import signal
 import socket
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Collection, Sequence
 from contextlib import suppress
@@ -79,7 +80,7 @@ class LockedJob:
         settings = (connected.fileno(), self._ttl_s, guard.now_s() + self._lease.left)
         return subprocess.Popen(
             [sys.executable, "-IS", guard.__file__, *map(str, settings), *self._arguments],
-            env={**os.environ, "DYN_LOCK_TOKEN": str(self._lease.token)},
+            env={**guard.callers_environment(), b"DYN_LOCK_TOKEN": b"%d" % self._lease.token},
             close_fds=False,
         )
 
@@ -98,7 +99,9 @@ class LockedJob:
         for word, number in self._channel.receive():
             self._reports[word] = int(number)
             if word == guard.LINGERING:
-                note("the command has ended; waiting for the processes that it has left running")
+                # In a thread, because a full pipe or Ctrl-S must not keep renewals from the guard.
+                text = "the command has ended; waiting for the processes that it has left running"
+                threading.Thread(target=note, args=[text]).start()
 
     def _report_lease(self) -> None:
         # The clocks are read first, so that a pause in between makes the lease look shorter.
@@ -117,13 +120,14 @@ class LockedJob:
         is_delivered = is_typed and guard.STARTED in self._reports
         if number != signal.SIGTSTP:
             self._channel.send(guard.TYPED if is_delivered else guard.FORWARD, number)
-        elif is_delivered:
-            suspend()
+            return
+        if is_delivered:
+            self._channel.send(guard.TYPED, number)
         else:
             # SIGSTOP, because no process of the job may run on while nothing renews the lease.
             self._channel.send(guard.FORWARD, signal.SIGSTOP)
-            suspend()
-            self._channel.send(guard.FORWARD, signal.SIGCONT)
+        suspend()
+        self._channel.send(guard.FORWARD, signal.SIGCONT)
 
     def _status(self) -> int:
         if (code := self._reports.get(guard.EXITED)) is not None:
