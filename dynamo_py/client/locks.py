@@ -22,7 +22,14 @@ from typing import TYPE_CHECKING, Any
 from dynamo_py.causality import decode_context
 from dynamo_py.client.foreign_names import answers, needs_async
 from dynamo_py.client.properties import TTL_S_MAX, TtlLike, ttl_ms
-from dynamo_py.client.requests import ATTEMPT_S_MIN, TIMEOUT_S, Countdown, Requests
+from dynamo_py.client.requests import (
+    ATTEMPT_S_MIN,
+    ATTEMPT_SHARE,
+    TIMEOUT_S,
+    Countdown,
+    Requests,
+    Task,
+)
 from dynamo_py.client.results import Fetched, Stored, context_bytes
 from dynamo_py.errors import (
     ConditionFailed,
@@ -33,6 +40,7 @@ from dynamo_py.errors import (
     LockLost,
     WrongState,
 )
+from dynamo_py.runtime.process_id import process_id
 from dynamo_py.wire.locks import LOCKS, Claim, decode_claim, encode_claim
 
 if TYPE_CHECKING:
@@ -46,7 +54,7 @@ POLL_S_MIN = 0.01
 POLL_S_MAX = 0.5
 """Bounds of the maximum pause between two polls of a waiter; see `_PollingPace`."""
 WITHDRAW_S = 1.0
-"""Maximum time that a cancelled waiter spends on leaving the queue and the lock."""
+"""Maximum time that a cancelled or failed waiter spends on leaving the queue and the lock."""
 RENEW_AFTER_SHARE = 1 / 3
 """The share of the ``ttl`` after which ``renew=True`` renews a lease."""
 RENEW_RETRY_SHARE = 1 / 30
@@ -132,10 +140,14 @@ class Lease:
         self._stop_renewing: Callable[[], None] = lambda: None
         self._id = ""
         """`Claim.id`; empty until the lease is entered."""
+        self._process = 0
+        """The process that has entered the lease."""
         self._context: Fetched | Stored | None = None
         """The context for the next write. Once the lock is held, it only ever covers this lease's
         own claims, so that a concurrent renewal or release cannot replace another holder."""
         self._ends_s = 0.0
+        self._write_s = 0.0
+        """How long the last claim took to be stored, or to fail."""
         self._is_lost = False
         self._is_releasing = False
         """Whether `release` was called. Its delete may be applied even if the call fails."""
@@ -199,30 +211,35 @@ class Lease:
         """Take the lock; raises `Locked` if it does not become free in time."""
         if self._id:
             raise WrongState("a lease is used once: call store.lock() for each `with`")
-        self._id = self._requests.write_id().hex()
+        self._id, self._process = self._requests.write_id().hex(), process_id()
         try:
             await self._acquire()
             if self._renews:
                 self._stop_renewing = self._requests.repeat(self._keep_alive, self._renew_in_s())
         except BaseException as error:
-            # Nothing may be awaited after GeneratorExit.
-            if not isinstance(error, DynamoError | GeneratorExit):
-                with self._requests.shield(), suppress(DynamoError):
-                    await self._withdraw()  # noqa: ASYNC102 - shielded, with a timeout
+            if _needs_withdrawal(error):
+                with suppress(DynamoError):
+                    await self._despite_cancellation(self._withdraw)  # noqa: ASYNC102
             raise
         self._sightings.forget(self._name)
         return self
 
     async def __aexit__(self, kind: object, error: object, traceback: object) -> None:
         """Release the lock."""
+        if self._id and self._process != process_id():
+            return  # A forked child leaves the block, but the parent still relies on the lock.
         self._stop_renewing()
         try:
             if not self._is_released:
-                with self._requests.shield():  # Otherwise others would wait for the ttl.
-                    await self.release()  # noqa: ASYNC102 - it is shielded, and has a timeout
+                await self._despite_cancellation(self.release)  # noqa: ASYNC102
         except DynamoError:
             if kind is None:
                 raise
+
+    async def _despite_cancellation(self, cleanup: Task) -> None:
+        """Run ``cleanup`` even if the caller is cancelled, so that nobody waits for the ttl."""
+        with self._requests.shield():  # asyncio has no shield, so it needs `run_to_end`.
+            await self._requests.run_to_end(cleanup)
 
     # --- taking the lock --------------------------------------------------------------------------
 
@@ -274,11 +291,12 @@ class Lease:
     async def _withdraw(self) -> None:
         """Leave the queue, and release the lock if an interrupted attempt has taken it.
 
-        This takes another put, because a get might overtake the interrupted attempt.
+        This takes another put, because a get might overtake the interrupted attempt. That put may
+        take the lock itself, with no time left to release it, so it has the shortest ttl.
         """
         time_left = Countdown(self._requests, WITHDRAW_S)
         try:
-            await self._store(self._claim(waited_s=0.0), time_left())
+            await self._store(Claim(self._id, TTL_S_MIN, self._holder, waited_s=0.0), time_left())
         except ConditionFailed as error:
             if not self._adopt_own_claim(error):
                 return
@@ -296,14 +314,21 @@ class Lease:
         an earlier attempt. Only the time since the put was first sent does.
         """
         sent_s = self._requests.monotonic()
-        # Without a ttl of its own, the key would expire by a ttl set for all strong buckets.
-        stored = await self._locks.put(
-            self._name, encode_claim(claim), context=self._context, ttl=TTL_S_MAX, timeout=timeout_s
-        )
+        try:
+            # Without a ttl of its own, the key would expire by a ttl set for all strong buckets.
+            stored = await self._locks.put(
+                self._name,
+                encode_claim(claim),
+                context=self._context,
+                ttl=TTL_S_MAX,
+                timeout=timeout_s,
+            )
+        finally:
+            self._write_s = self._requests.monotonic() - sent_s
         number = decode_context(stored.context.data).vector.number
         if not number:  # This is how release 0.3 answers the retry of a replaced write.
             return 0
-        self._context, self._ends_s = stored, max(self._ends_s, sent_s + self._ttl_s)
+        self._context, self._ends_s = stored, max(self._ends_s, sent_s + claim.ttl_s)
         return number if self.left else 0
 
     def _adopt_own_claim(self, error: ConditionFailed) -> bool:
@@ -312,7 +337,7 @@ class Lease:
         If so, the next write replaces that one.
         """
         found = _found_by(error)
-        holder = _holder_in(found)
+        holder = decode_claim(found.one())
         if holder is None or holder.id != self._id:
             return False
         self._context = found
@@ -332,9 +357,14 @@ class Lease:
         """Renew the lease. Returns the seconds until the next renewal, or None if there is none."""
         # An error shows in `left`, and a lost lock also at the end of the body.
         with suppress(DynamoError):
-            await self.renew(timeout=min(TIMEOUT_S, max(ATTEMPT_S_MIN, self.left / 2)))
+            await self.renew(timeout=self._renewal_timeout_s())
         is_over = self._is_lost or self._is_releasing or self._requests.is_closed
         return None if is_over else self._renew_in_s()
+
+    def _renewal_timeout_s(self) -> float:
+        """Return a timeout that skips a silent node in time, but suffices for a slow network."""
+        attempt_s = max(ATTEMPT_S_MIN, 2 * self._write_s)
+        return min(TIMEOUT_S, max(attempt_s / ATTEMPT_SHARE, self.left / 2))
 
     def _renew_in_s(self) -> float:
         due_s = self.left - self._ttl_s * (1 - RENEW_AFTER_SHARE)
@@ -353,6 +383,13 @@ def _check(name: Any, ttl_s: float, wait: Any, renew: Any) -> None:
         )
     if not isinstance(renew, bool):
         raise InvalidRequest(f"renew: True or False, not {renew!r}")
+
+
+def _needs_withdrawal(error: BaseException) -> bool:
+    """Whether a waiter that ends with ``error`` may still be queued, or even hold the lock."""
+    if isinstance(error, DynamoError):
+        return error.retryable and not isinstance(error, Locked)
+    return not isinstance(error, GeneratorExit)  # Nothing may be awaited after that.
 
 
 def _found_by(error: ConditionFailed) -> Fetched:

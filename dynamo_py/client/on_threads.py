@@ -187,9 +187,17 @@ class ThreadedRequests(RemoteRequests):
             in_background(self._refresh)
         call = Call(self._pool, is_simple=is_simple)
         try:
+            wait: Wait = task.send(None)
             while True:
-                wait: Wait = task.send(None)
-                call.wait(wait)
+                try:
+                    call.wait(wait)
+                except DynamoError:
+                    raise
+                except BaseException as interruption:  # noqa: ASYNC103 - it is thrown in
+                    # Ctrl-C, for example. The call may need more requests to clean up.
+                    wait = task.throw(interruption)
+                else:
+                    wait = task.send(None)
         except StopIteration as done:
             result: T = done.value
             return result

@@ -325,7 +325,7 @@ class RemoteRequests:
         await self._sleep(self._random.uniform(0, seconds_max))
 
     def shield(self) -> AbstractContextManager[object]:
-        """As `Requests.shield`: threads are not cancelled, and tasks of asyncio only once."""
+        """As `Requests.shield`: threads are not cancelled, and asyncio has only `run_to_end`."""
         return nullcontext()
 
     def _on_stale_ring(self) -> None:

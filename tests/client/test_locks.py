@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 from datetime import timedelta
 
 import pytest
 import trio
 
+from dynamo_py import aio, sync
+from dynamo_py.client.blocking_links import Call
 from dynamo_py.client.bucket import Store
-from dynamo_py.client.locks import Sightings
+from dynamo_py.client.locks import TTL_S_MIN, Sightings
 from dynamo_py.errors import (
     DeadlineExceeded,
     InvalidRequest,
@@ -20,7 +23,7 @@ from dynamo_py.errors import (
     WrongState,
 )
 from dynamo_py.wire.client import values as wire
-from dynamo_py.wire.locks import LOCKS
+from dynamo_py.wire.locks import LOCKS, decode_claim
 
 KEY = LOCKS.encode() + b"\0nightly"
 TTL_S = 30.0
@@ -249,6 +252,43 @@ async def test_who_is_interrupted_while_taking_a_lock_leaves_it_as_it_was(
     assert (await store.bucket(LOCKS).get("nightly")).exists == is_held
 
 
+async def test_a_waiter_that_fails_does_not_keep_the_lock(store, other, memory, autojump_clock):
+    lose_answers(memory, count=1, is_carried_out=True)
+    with pytest.raises(NodeUnavailable):
+        await store.lock("nightly", wait=0).__aenter__()
+    async with other.lock("nightly", wait=0):
+        pass
+
+
+async def test_a_withdrawal_that_takes_the_lock_by_accident_expires_soon(
+    store, memory, autojump_clock
+):
+    def interrupt(message) -> None:
+        lose_answers(memory, count=1, is_carried_out=True)
+        raise KeyboardInterrupt
+
+    memory.before = interrupt
+    with pytest.raises(KeyboardInterrupt):
+        await store.lock("nightly").__aenter__()
+    assert decode_claim((await store.bucket(LOCKS).get("nightly")).one()).ttl_s == TTL_S_MIN
+
+
+async def test_a_lock_that_was_overwritten_is_lost(store, autojump_clock):
+    lease = await store.lock("nightly").__aenter__()
+    await store.bucket(LOCKS).overwrite("nightly", b"apples")
+    with pytest.raises(LockLost):
+        await lease.renew()
+    assert lease.left == 0
+
+
+async def test_a_forked_child_that_leaves_the_block_does_not_release_the_lock(
+    store, monkeypatch, autojump_clock
+):
+    async with store.lock("nightly"):
+        monkeypatch.setattr("dynamo_py.client.locks.process_id", lambda: -1)
+    assert await store.bucket(LOCKS).get("nightly")
+
+
 async def test_a_lock_may_be_released_early_and_once(store, other, autojump_clock):
     async with store.lock("nightly") as lease:
         await lease.release()
@@ -361,3 +401,54 @@ def test_sightings_are_bounded_and_end_with_each_change(monkeypatch):
     now = 7.0
     assert sightings.held_s("c", "1") == 0
     assert (sightings.held_s("a", "2"), sightings.held_s("b", "1")) == (2, 0)
+
+
+# --- with a real node ---------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("is_release", [False, True], ids=["taking", "releasing"])
+def test_an_asyncio_task_that_is_cancelled_leaves_the_lock_free(address, name, is_release):
+    async def main():
+        async with aio.connect(address) as store:
+            ask = store._requests.ask
+
+            def cancel() -> None:
+                if task.cancel():  # Again and again, as anyio does.
+                    asyncio.get_running_loop().call_soon(cancel)
+
+            async def ask_and_cancel(message, *, timeout_s):
+                if is_release and message.value is not None:
+                    return await ask(message, timeout_s=timeout_s)
+                del store._requests.ask
+                if not is_release:
+                    await ask(message, timeout_s=timeout_s)
+                cancel()
+                await asyncio.sleep(0.01)
+                return await ask(message, timeout_s=timeout_s)
+
+            async def hold() -> None:
+                async with store.lock(name):
+                    pass
+
+            store._requests.ask = ask_and_cancel
+            await asyncio.wait([task := asyncio.create_task(hold())])
+            assert task.cancelled()
+            assert not await store.bucket(LOCKS).get(name)
+
+    asyncio.run(main())
+
+
+def test_ctrl_c_during_a_late_answer_leaves_the_lock_free(address, name, monkeypatch):
+    wait = Call.wait
+
+    def interrupt(call, answer) -> None:
+        monkeypatch.undo()
+        wait(call, answer)
+        raise KeyboardInterrupt
+
+    with sync.connect(address) as store:
+        monkeypatch.setattr(Call, "receive", lambda call: None)
+        monkeypatch.setattr(Call, "wait", interrupt)
+        with pytest.raises(KeyboardInterrupt):
+            store.lock(name).__enter__()
+        assert not store.bucket(LOCKS).get(name)

@@ -169,6 +169,23 @@ def test_background_renewal_resumes_after_an_outage_unless_the_lock_was_taken(is
     simulate(main)
 
 
+@pytest.mark.parametrize("is_slow_from_start", [False, True])
+def test_background_renewal_adapts_to_a_slow_network(is_slow_from_start):
+    async def main(sim: Simulation) -> None:
+        delays_s = {("holder", node.config.name): 0.55 for node in sim.nodes.values()}
+        async with sim.client("holder") as store:
+            await store.bucket(LOCKS).get("job")
+            if is_slow_from_start:
+                sim.network.slow(delays_s)
+            async with store.lock("job", ttl=3, renew=True) as lease:
+                if not is_slow_from_start:
+                    sim.network.slow(delays_s)
+                await trio.sleep(8)
+                assert lease.left > 1
+
+    simulate(main)
+
+
 def test_a_retried_renewal_fails_if_the_lock_was_taken_meanwhile():
     async def main(sim: Simulation) -> None:
         async with sim.client("holder") as store, trio.open_nursery() as nursery:
