@@ -126,7 +126,10 @@ class StoredCopies:
         if change.value is None:
             return True
         if change.space is Space.META:
-            return change.partition != ENTRIES and not change.key.startswith(PROPOSAL)
+            if change.partition == ENTRIES:
+                return False
+            if not change.key.startswith(PROPOSAL):  # A proposal is a record, like a copy.
+                return True
         if change.space is Space.HINTS:
             return False
         return is_gone_at(decode_record(change.value), self._wall_ms())

@@ -1,11 +1,12 @@
-"""While one node of three cannot write to its disk, clients notice nothing."""
+"""While one node of three cannot write, clients notice nothing. If all are full, deletes work."""
 
 from __future__ import annotations
 
 import pytest
 import trio
 
-from dynamo_py.errors import DynamoError
+from dynamo_py.errors import DiskFull, DynamoError
+from dynamo_py.strong.coordinator import SETTLE_S
 from dynamo_py.testing import Simulation
 
 KEYS = [f"k{number}" for number in range(24)]
@@ -64,3 +65,22 @@ def test_one_broken_disk_refuses_no_write(break_disk):
         assert len(await plain.delete_many(plain.scan("k1-"))) == 5
 
     Simulation(seed=1, nodes=3).run(main)
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_strong_keys_can_be_deleted_while_all_disks_are_nearly_full(nodes):
+    async def main(sim):
+        strong = sim.store.bucket("strong/x")
+        await strong.put("old", b"value")
+        await trio.sleep(3 * SETTLE_S)  # Until all copies are on disk.
+        for host in sim.hosts:
+            nearly_fill(host.disk)
+        with pytest.raises(DynamoError):
+            await sim.store.bucket("plain").put("new", b"value")
+
+        with pytest.raises(DiskFull):
+            await strong.put("new", b"value")
+        await strong.delete("old")
+        assert not (await strong.get("old")).exists
+
+    Simulation(nodes=nodes, partitions=4).run(main)
