@@ -76,6 +76,18 @@ class Acceptor:
         newer = {key: each for key, each in proposals if each.number > self.newest_number(key)}
         return AcceptorUpdate(Promise(ballot) if ballot > self.promise.ballot else None, newer)
 
+    def inherit(self, ballot: int, proposals: Iterable[tuple[bytes, Proposal]]) -> AcceptorUpdate:
+        """As `adopt`, while this replica bootstraps. Its promise may have to be asked for again.
+
+        The holder of the promise has not seen the new proposals, and would miss them in its reads.
+        And if the other replica knows the same ballot, this one may have promised it to another
+        proposer before it lost its disk, so it must not count as a promise to itself now.
+        """
+        newer = self.adopt(ballot, proposals).proposals
+        is_outdated = bool(newer) or ballot >= self.promise.ballot
+        promise = Promise(max(ballot, self.promise.ballot)) if is_outdated else self.promise
+        return AcceptorUpdate(None if promise == self.promise else promise, newer)
+
     def apply(self, update: AcceptorUpdate) -> None:
         """Make an update take effect."""
         if update.promise is not None:

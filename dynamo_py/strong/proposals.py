@@ -173,8 +173,18 @@ class Proposals:
         on_commit: OnCommit,
     ) -> None:
         """Take over the ballot and the proposed records of another replica."""
-        proposals = ((key, Proposal(number_of(record), record)) for key, record in records)
-        update = self._acceptors[partition].adopt(ballot, proposals)
+        update = self._acceptors[partition].adopt(ballot, _numbered(records))
+        self._store_updates([(partition, update)], on_commit)
+
+    def inherit(
+        self,
+        partition: int,
+        ballot: int,
+        records: Iterable[tuple[bytes, bytes]],
+        on_commit: OnCommit,
+    ) -> None:
+        """As `adopt`, for a copy that bootstraps (`Acceptor.inherit`)."""
+        update = self._acceptors[partition].inherit(ballot, _numbered(records))
         self._store_updates([(partition, update)], on_commit)
 
     def accept(self, puts: Sequence[ReplicaPut], on_commit: OnCommit) -> bool:
@@ -252,6 +262,13 @@ class Proposals:
         if acceptor.proposals and record and acceptor.on_copy(key, record.vector.number):
             self._obsolete.append(RowChange(Space.META, partition, PROPOSAL + key, None))
 
+    def flush(self, on_commit: OnCommit) -> None:
+        """Call back when all copies that have replaced proposals are on disk."""
+        try:
+            self._store.submit((), on_commit, durable=True)
+        except StorageError:
+            on_commit(None)  # A failed store has dropped its pending copies, and can still be read.
+
     def tidy(self) -> None:
         """Remove the rows of proposals that have become copies, if no other commit has done so."""
         if self._obsolete:
@@ -264,6 +281,10 @@ class Proposals:
             rows = [RowChange(Space.META, partition, PROPOSAL + key, None) for key in proposals]
             self._store.submit(rows, _ignore)
             proposals.clear()
+
+
+def _numbered(records: Iterable[tuple[bytes, bytes]]) -> list[tuple[bytes, Proposal]]:
+    return [(key, Proposal(number_of(record), record)) for key, record in records]
 
 
 def _ignore(error: StorageError | None) -> None:

@@ -53,20 +53,23 @@ class AcceptorRequests:
 
     def _promise(self, asked: AskPromise, reply: OnReply) -> None:
         partition, proposals = asked.partition, self.proposals
+        # The page is read before the commit. It omits proposals that have become copies, and a
+        # crash would turn such a copy back into a proposal unless the commit includes it.
+        page, was_voting = proposals.page(partition, asked.start), self._is_voting(partition)
 
         def answer(error: StorageError | None) -> None:
-            ballot, is_voting = proposals.promised(partition).ballot, self._is_voting(partition)
-            page = proposals.page(partition, asked.start)
+            ballot = proposals.promised(partition).ballot
+            is_voting = was_voting and self._is_voting(partition)
             reply(error or Promised(ballot, is_voting, *page, proposals.floor.value))
 
         if asked.start or not asked.ballot:
-            answer(None)
+            proposals.flush(answer)
             return
         self._heard_s[tag_of(asked.node)] = self._monotonic()
         promise = Promise(asked.ballot, asked.node)
         if proposals.is_given_away(partition):
             reply(NodeUnavailable("another node is replacing this one"))
-        elif not (asked.is_established or self._is_voting(partition)):
+        elif not (asked.is_established or was_voting):
             # The promise would not count, and could not be repeated once this copy is in sync.
             reply(Promised(proposals.promised(partition).ballot, False, [], None))
         elif not proposals.promise(partition, promise, answer, is_established=asked.is_established):

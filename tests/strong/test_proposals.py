@@ -25,6 +25,8 @@ from dynamo_py.storage.engine import Space
 from dynamo_py.storage.memory import MemoryEngine
 from dynamo_py.strong.ballots import COUNT_BITS, Promise
 from dynamo_py.strong.proposals import Proposals
+from dynamo_py.strong.requests import AcceptorRequests
+from dynamo_py.wire.peer.ballots import AskPromise
 from dynamo_py.wire.peer.replicas import ReplicaPut
 
 NOW_MS = 1_700_000_000_000
@@ -197,3 +199,42 @@ def test_a_node_starts_beside_a_damaged_copy(disk):
     started(disk).accept([proposed(1)], ignore)
     disk.damaged.add(KEY)
     assert started(disk).newest(P, KEY) == proposed(1).record
+
+
+@pytest.mark.parametrize("ballot", [2, 0], ids=["promise", "bootstrap"])
+def test_a_page_omits_a_proposal_only_if_its_copy_is_on_disk(disk, monkeypatch, ballot):
+    """Otherwise a crash turns the copy back into a proposal that the other node never gets."""
+    proposals, put, commits, replies = started(disk), proposed(1), [], []
+    proposals.accept([put], ignore)
+    monkeypatch.setattr(disk, "submit", lambda _, on_commit, **__: commits.append(on_commit))
+    requests = AcceptorRequests(proposals, is_voting=lambda partition: True, monotonic=float)
+    requests.handlers[AskPromise](AskPromise(P, 0, ballot, OTHER, b""), replies.append)
+    choose(proposals, put)
+    assert replies == proposals.undecided() == []
+    commits[0](None)
+    assert replies[0].proposals == [(KEY, put.record)]
+
+
+def test_a_node_with_a_failed_disk_still_hands_over_its_proposals(disk, monkeypatch):
+    proposals, put, replies = started(disk), proposed(1), []
+    proposals.accept([put], ignore)
+    monkeypatch.setattr(disk, "submit", Mock(side_effect=DiskFull("no room")))
+    requests = AcceptorRequests(proposals, is_voting=lambda partition: True, monotonic=float)
+    requests.handlers[AskPromise](AskPromise(P, 0, 0, OTHER, b""), replies.append)
+    assert replies[0].proposals == [(KEY, put.record)]
+
+
+@pytest.mark.parametrize(
+    ("ballot", "records", "after"),
+    [
+        (4, [], Promise(5, OTHER)),
+        (4, [(KEY, proposed(1).record)], Promise(5)),
+        (5, [], Promise(5)),
+        (6, [], Promise(6)),
+    ],
+)
+def test_a_bootstrap_revokes_a_promise_that_may_be_outdated(disk, ballot, records, after):
+    proposals = started(disk)
+    promise(proposals, 5, OTHER)
+    proposals.inherit(P, ballot, records, ignore)
+    assert started(disk).promised(P) == after

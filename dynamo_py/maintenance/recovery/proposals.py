@@ -87,7 +87,8 @@ class ProposalCopies:
             while start is not None:
                 request = AskPromise(*placed, 0, view.me, start)
                 page = await ask(self._peers, view, source, request)
-                self._proposals.adopt(placed.partition, page.ballot, page.proposals, commits.add())
+                on_commit = commits.add()
+                self._proposals.inherit(placed.partition, page.ballot, page.proposals, on_commit)
                 start = page.next_start
         await commits.wait()
         return taken
