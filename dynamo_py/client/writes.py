@@ -21,6 +21,7 @@ from dynamo_py.client.lanes import Lanes
 from dynamo_py.errors import (
     DynamoError,
     ProtocolError,
+    StorageError,
     WriteExpired,
     is_settled,
     with_final_outcome,
@@ -147,7 +148,7 @@ class Writes:
                 try:
                     await ask(last, timeout_s=deadline - self._monotonic())
                 except DynamoError as error:
-                    if error.retryable:
+                    if error.retryable or isinstance(error, ProtocolError | StorageError):
                         raise with_final_outcome(error, is_write=False) from None
                 write_ids.pop(write_id, None)
 
