@@ -335,8 +335,8 @@ class Membership:
         while True:
             await trio.sleep(SETTLE_S)
             differing = self._differing()
-            for node in differing:
-                await self._synchronise_with(node)
+            for name, address in differing:
+                await self._synchronise_with(name, address)
             await self.drop_gone()
             with trio.move_on_after(RETRY_S if differing else math.inf):
                 await self._work.wait()
@@ -360,16 +360,23 @@ class Membership:
         except StorageError as error:
             log.debug("entries of what is gone are not dropped yet", reason=error.message)
 
-    def _differing(self) -> list[NodeView]:
-        """The members that are up and have another state, unless their table is older.
+    def _differing(self) -> list[tuple[str, str]]:
+        """Return the name and address of each node that is up and has another state.
 
-        Those with an older table find this node by the same rule, and fetch its state.
+        Nodes with an older table are left out: they find this node by the same rule.
         """
         known, mine = self._comparable_digests(), self._own_digest()
+        nodes = [(seen.node, seen.name, seen.peer_address) for seen in self.view.others_up]
+        # Members that this node knows only by gossip count too, because all others may be gone.
+        nodes += (
+            (member.node, member.name, member.address)
+            for member in self._agent.members()
+            if member.state is gossip.State.ALIVE and self.state.members.get(member.node) is None
+        )
         return [
-            seen
-            for seen in self.view.others_up
-            if (theirs := known.get(seen.node, mine)) != mine and theirs.version >= mine.version
+            (name, address)
+            for node, name, address in nodes
+            if (theirs := known.get(node, mine)) != mine and theirs.version >= mine.version
         ]
 
     def _comparable_digests(self) -> dict[bytes, StateDigest]:
@@ -383,21 +390,21 @@ class Membership:
                 known[seen.node] = msgspec.structs.replace(known[seen.node], access=users)
         return known
 
-    async def _synchronise_with(self, seen: NodeView) -> None:
+    async def _synchronise_with(self, name: str, address: str) -> None:
         """Fetch and merge another node's state; send the result back if that node lacks any."""
         try:
-            reply = await self._links.ask(seen.peer_address, GetTable(), wait_s=FETCH_S)
+            reply = await self._links.ask(address, GetTable(), wait_s=FETCH_S)
         except DynamoError as error:
-            log.debug("state not fetched", node=seen.name, reason=error.message)
+            log.debug("state not fetched", node=name, reason=error.message)
             return
         if isinstance(reply, Table):
             before = self.state.table.version
-            is_authenticated = not self._links.is_unauthenticated(seen.peer_address)
+            is_authenticated = not self._links.is_unauthenticated(address)
             if self.receive_table(reply, is_authenticated=is_authenticated):
-                log.info("newer state of the cluster received", node=seen.name, before=before)
+                log.info("newer state of the cluster received", node=name, before=before)
             if reply != self.state.message():
-                log.info("newer state of the cluster sent", node=seen.name)
-                self._links.tell(seen.peer_address, self.state.message())
+                log.info("newer state of the cluster sent", node=name)
+                self._links.tell(address, self.state.message())
 
     # --- changes ------------------------------------------------------------------------------
 

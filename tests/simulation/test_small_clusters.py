@@ -131,3 +131,25 @@ def test_the_last_node_has_every_write_before_it_decides_alone() -> None:
             assert (await ann.bucket(SEATS).get("12A", timeout=30)).one() == b"bob"
 
     Simulation(nodes=3, partitions=PARTITIONS).run(main)
+
+
+def test_a_node_catches_up_although_every_member_that_it_knew_is_gone() -> None:
+    """Node 2 misses that node 3 has taken the place of node 1."""
+
+    async def main(sim: Simulation) -> None:
+        first = sim.nodes[1].view.me
+        cut(sim, ["n2"], ["n1", "n3"])
+        sim.add()
+        with trio.fail_after(60):
+            while 3 not in sim.nodes:  # noqa: ASYNC110
+                await trio.sleep(0.1)
+        await until_owners(sim, 3, 3)
+        sim.host(1).retire()
+        state = sim.nodes[3].membership.state
+        await state.decide(members=[state.removal_of(first)])
+        await trio.sleep(10)  # Node 3 notices that node 2 is down, and announces nothing to it.
+        sim.heal()
+        await sim.wait_converged()
+        assert await buys_seat(sim.store, b"eve")
+
+    Simulation(nodes=2, partitions=8).run(main)
