@@ -229,11 +229,14 @@ class Lease:
         if self._id and self._process != process_id():
             return  # A forked child leaves the block, but the parent still relies on the lock.
         self._stop_renewing()
+        was_held = self.left > 0
         try:
             if not self._is_released:
                 await self._despite_cancellation(self.release)  # noqa: ASYNC102
-        except DynamoError:
-            if kind is None:
+        except DynamoError as failure:
+            # If the body has finished under the lock, a retryable error would make callers run it
+            # again. The lock then becomes free at the end of its ttl.
+            if kind is None and not (was_held and failure.retryable):
                 raise
 
     async def _despite_cancellation(self, cleanup: Task) -> None:
@@ -415,14 +418,14 @@ def _locked(name: str, holder: Claim | None) -> Locked:
     if holder is None:
         return Locked(f"the lock {name!r} goes to a program that has waited longer: wait longer")
     return Locked(
-        f"another program holds the lock {name!r}: {holder.holder}; wait longer; if it has died,"
-        f" longer than its ttl of {holder.ttl_s:g} s",
+        f"another program holds the lock {name!r} ({holder.holder}, ttl {holder.ttl_s:g} s): wait"
+        " longer. Locks are not reentrant",
         holder=holder.holder,
     )
 
 
 def _lost(name: str) -> LockLost:
     return LockLost(
-        f"the lock {name!r} was not renewed in time, and another program has taken it: give it a"
-        " longer ttl, or renew it more often"
+        f"the lock {name!r} was deleted, or was not renewed in time and another program has taken"
+        " it: give it a longer ttl, or renew it more often"
     )

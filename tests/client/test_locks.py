@@ -57,7 +57,7 @@ async def test_a_lock_has_one_holder_at_a_time(store, other, autojump_clock):
         assert lease.left == 30
         await trio.sleep(10)
         assert lease.left == 20
-        with pytest.raises(Locked, match="longer than its ttl of 30 s"):
+        with pytest.raises(Locked, match="ttl 30 s"):
             async with other.lock("nightly", wait=5):
                 pytest.fail("two holders")
     assert lease.left == 0

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from contextlib import nullcontext
 
 import msgspec
 import pytest
@@ -11,7 +12,7 @@ import trio
 from dynamo_py.client.bucket import Store
 from dynamo_py.client.locks import POLL_S_MAX
 from dynamo_py.embedded import EmbeddedRequests
-from dynamo_py.errors import Locked, LockLost
+from dynamo_py.errors import Locked, LockLost, QuorumNotMet
 from dynamo_py.server.lock_queues import SILENCE_S_MAX
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.locks import LOCKS, Claim, encode_claim
@@ -217,3 +218,17 @@ def test_release_0_3_can_read_a_claim():
 
     claim = encode_claim(Claim("c0ffee", 30.0, "web1:4711", 1.5, True))
     assert msgspec.json.decode(claim, type=Holder) == Holder("c0ffee", 30.0)
+
+
+@pytest.mark.parametrize("has_expired", [False, True])
+def test_a_failed_release_is_an_error_only_if_the_lease_had_expired(has_expired: bool) -> None:
+    """Otherwise a caller that retries on retryable errors would repeat finished work."""
+
+    async def main(sim: Simulation) -> None:
+        with pytest.raises(QuorumNotMet) if has_expired else nullcontext():
+            async with sim.store.lock("nightly", ttl=1 if has_expired else 30):
+                sim.crash(2)
+                sim.crash(3)
+                await trio.sleep(2)
+
+    Simulation(nodes=3, partitions=4).run(main)
