@@ -8,8 +8,7 @@ without a leader, so several changes can happen concurrently, or on both sides o
     one primary is replaced     the successor, if its copy      every other new primary
                                 was confirmed
     the primaries grow          the former primaries            the new primaries
-    one of an odd number goes   the remaining primaries
-    any other shrinking                                         the remaining primaries
+    the primaries shrink                                        the remaining primaries
 
 A copy bootstraps from all primaries before and after the change. That gives it their writes, and it
 also proves that none of them accepts requests under the old placement any more.
@@ -32,10 +31,8 @@ def is_replacement(before: Collection[bytes], after: Collection[bytes], giver: b
 def must_catch_up(count_before: int, count_after: int) -> bool:
     """Whether the remaining primaries must bootstrap because their number has decreased.
 
-    A write is on two of three primaries. After one has gone, the write is still on one of two, and
-    a majority of two includes both. But after the next one has gone, the write may be on none. In
-    general a write is on at least half of the primaries, which is a majority if their number is
-    odd. So only the step from an odd number to the next lower one is safe without a bootstrap.
+    A write is on two of three primaries. If both go, the third lacks it. If only one goes, a single
+    disk may hold the write. The bootstrap makes the leaving primary keep its data until all
+    remaining ones have it.
     """
-    lost = count_before - count_after
-    return lost > count_before % 2
+    return count_after < count_before

@@ -27,11 +27,13 @@ def test_only_a_single_successor_inherits_the_vote_of_the_giver(before, after, e
 
 
 @pytest.mark.parametrize("before", range(1, 8))
-def test_remaining_primaries_catch_up_exactly_if_a_majority_of_them_could_miss_a_write(before):
+def test_remaining_primaries_catch_up_whenever_a_majority_of_them_could_miss_a_write(before):
     for after in range(1, before + 2):
         can_miss = after < before and any(
             set(holders).isdisjoint(readers)
             for holders in combinations(range(before), (before + 1) // 2)
             for readers in combinations(range(after), after // 2 + 1)
         )
-        assert must_catch_up(before, after) == can_miss
+        assert must_catch_up(before, after) or not can_miss
+    assert not must_catch_up(before, before)
+    assert not must_catch_up(before, before + 1)

@@ -152,9 +152,6 @@ class World:
         self.nodes = {name: Node(name) for name in names}
         self.placements = [primaries]
         self.replacement: tuple[bytes, bytes] | None = None
-        self.has_spare_copies = True
-        """False after a step such as from three primaries to two. It needs no bootstrap, and may
-        leave a write on only one node until repair, which the model lacks."""
         self.network: list[Message] = []
         self.coordinators: list[bytes] = []
         """The node of each request so far."""
@@ -449,8 +446,6 @@ class World:
                 self.nodes[giver].is_given_away = True
                 self.inherit(self.nodes[successor], self.nodes[giver])
                 return
-        if len(after) < len(before) and not majorities.must_catch_up(len(before), len(after)):
-            self.has_spare_copies = False
         self.placements.append(after)
 
     def finish_replacement(self) -> None:
@@ -602,7 +597,7 @@ def inject(world: World, fault: str, node: Node, rng: random.Random) -> None:
         spare = [name for name in NODES if name not in primaries]
         choices = [kept[1:], kept[2:], kept + spare[:1], kept + spare[:2], kept[1:] + spare[:1]]
         world.change(tuple(rng.choice([each for each in choices if each])))
-    elif world.is_stable and world.has_spare_copies and len(primaries) > 1:
+    elif world.is_stable and len(primaries) > 1:
         getattr(world, fault)(node)
 
 
