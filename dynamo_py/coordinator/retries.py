@@ -41,7 +41,7 @@ class BallotNeeded(Retry):
 
 
 class OtherCoordinator(Retry):
-    """An earlier primary of the strong key is at work, so the request has to go there."""
+    """Another primary coordinates the strong key, so the request has to go there."""
 
     def __init__(self, name: str) -> None:
         self.reason = f"node {name} coordinates this key, but has not answered in time"

@@ -38,6 +38,7 @@ from dynamo_py.server.tombstone_requests import TombstoneRequests
 from dynamo_py.server.transfer_requests import TransferRequests
 from dynamo_py.strong.coordinator import StrongCoordinator
 from dynamo_py.strong.requests import AcceptorRequests
+from dynamo_py.strong.rivals import Rivals
 from dynamo_py.strong.terms import BallotTerms
 from dynamo_py.wire.client.activity import PAST_STEP_S, Activity, GetActivity
 from dynamo_py.wire.client.cluster import GetHints, GetSync
@@ -95,12 +96,18 @@ class RequestHandlers:
 
     def _strong_coordinator(self) -> StrongCoordinator:
         node = self._node
-        terms = BallotTerms(
+        rivals = Rivals(
             self._acceptors,
+            self._peers,
+            is_connected=node.connections.links.is_connected,
+            monotonic=node.clock.monotonic,
+        )
+        terms = BallotTerms(
+            node.proposals,
+            rivals,
             self._peers,
             self._view,
             is_voting=node.voting_copies.is_voting,
-            is_connected=node.connections.links.is_connected,
             clock=node.clock,
             random_=random.Random(node.environment.random.getrandbits(64)),
         )

@@ -18,6 +18,7 @@ The other parts connect them to a node:
     floor        stores which retries are too old to be recognised
     requests     answers the messages of other coordinators
     terms        obtains and keeps this node's ballots
+    rivals       decides when to leave a partition to another coordinator
     rounds       sends reads and proposals to the replicas, and collects their votes
     coordinator  takes gets and puts through those rounds
 

@@ -9,7 +9,7 @@ A *term* is the life of one ballot on this node. It goes through these steps:
     end       another node has a higher ballot, the placement has changed, or data was lost here
 
 There is no election and no lease. A node starts a term whenever it has to coordinate a request,
-unless an earlier primary is visibly at work. Time only affects progress here, never safety.
+unless it yields to another (`rivals`). Time only affects progress here, never safety.
 """
 
 from __future__ import annotations
@@ -25,13 +25,14 @@ import trio
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.peers import Peers
 from dynamo_py.coordinator.quorum import Needs, because_of, missing_nodes
-from dynamo_py.coordinator.retries import OtherCoordinator, PlacementChanged
+from dynamo_py.coordinator.retries import PlacementChanged
 from dynamo_py.errors import DeadlineExceeded, DynamoError, QuorumNotMet, StorageError
 from dynamo_py.runtime.environment import Clock
 from dynamo_py.storage.pending import copied
 from dynamo_py.strong.ballots import COUNT_BITS, Promise
+from dynamo_py.strong.proposals import Proposals
 from dynamo_py.strong.proposer import Proposer
-from dynamo_py.strong.requests import AcceptorRequests
+from dynamo_py.strong.rivals import Rivals
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.ballots import AskPromise, OtherBallot, Promised
 
@@ -45,8 +46,6 @@ ASK_AGAIN_S = 1.0
 """Interval at which a primary is asked again while it has not promised."""
 ASK_REFUSER_S = 0.1
 """The same interval for a primary that is known to answer, because it refuses proposals."""
-YIELD_S = 2.0
-"""This node starts no term while an earlier primary has acted as a coordinator within this time."""
 BACKOFF_S = 0.02
 BACKOFF_S_MAX = 0.5
 """After a lost ballot, requests back off exponentially from `BACKOFF_S` to `BACKOFF_S_MAX`."""
@@ -80,25 +79,21 @@ class BallotTerms:
 
     def __init__(
         self,
-        acceptors: AcceptorRequests,
+        proposals: Proposals,
+        rivals: Rivals,
         peers: Peers,
         view: Callable[[], ClusterView],
         *,
         is_voting: Callable[[int], bool],
-        is_connected: Callable[[str], bool],
         clock: Clock,
         random_: random.Random,
     ) -> None:
-        """``is_voting`` says whether this node's copy of a partition is in sync.
-
-        ``is_connected`` says whether there is a link to a peer address.
-        """
-        self._acceptors = acceptors
-        self._proposals = acceptors.proposals
+        """``is_voting`` says whether this node's copy of a partition is in sync."""
+        self._proposals = proposals
+        self._rivals = rivals
         self._peers = peers
         self._view = view
         self._is_voting = is_voting
-        self._is_connected = is_connected
         self._clock = clock
         self._random = random_
         self._terms: dict[int, _Term] = {}
@@ -118,15 +113,18 @@ class BallotTerms:
         """Wait until `held` returns a proposer. Start a term if there is none.
 
         ``unable`` names earlier primaries that have declined to coordinate. Raises `QuorumNotMet`
-        without a majority, and `OtherCoordinator` if the request belongs to an earlier primary.
+        without a majority, and `OtherCoordinator` if the request belongs to another primary.
         """
         backoff_s = BACKOFF_S
         with trio.move_on_after(max(0.0, deadline - self._clock.monotonic())):
             while self.held(view := self._view(), partition) is None:
+                if self._current(view, partition) is None:
+                    await self._rivals.check(view, partition, unable)
+                    view = self._view()
                 if self._proposals.is_given_away(partition):
                     await trio.sleep(TRANSFER_POLL_S)
                     continue
-                term = self._current(view, partition) or self._start(view, partition, unable)
+                term = self._current(view, partition) or self._start(view, partition)
                 self._ask_missing(view, term, term.proposer.primaries)
                 await self._wait_for_promises(term)
                 if term.proposer.is_over:
@@ -190,15 +188,12 @@ class BallotTerms:
             return None
         return copied(refusal, is_applied=False)
 
-    def _start(self, view: ClusterView, partition: int, unable: Collection[bytes]) -> _Term:
+    def _start(self, view: ClusterView, partition: int) -> _Term:
         route = view.route(partition)
         if view.me not in route.primaries:
             raise PlacementChanged(outcome="not_applied")
         if (refusal := self._disk_refusal(view, partition)) is not None:
             raise refusal
-        for node in route.primaries[: route.primaries.index(view.me)]:
-            if node not in unable and self._is_at_work(view, node):
-                raise OtherCoordinator(view.name_of(node))
         promise = Promise(self._proposals.promised(partition).ballot + 1, view.me)
         first_count = self._clock.wall_ms() * COUNTS_PER_S // 1000 % (1 << COUNT_BITS - 1)
         digest = route.placement_digest
@@ -211,14 +206,6 @@ class BallotTerms:
         self._expect(term, view.me)
         self._terms[partition] = term
         return term
-
-    def _is_at_work(self, view: ClusterView, node: bytes) -> bool:
-        """Return whether ``node`` coordinates, however slowly. Competing would stall both nodes."""
-        return (
-            self._acceptors.silent_for_s(node) < YIELD_S
-            and view.is_up(node)
-            and self._is_connected(view.address_of(node))
-        )
 
     def _on_own_promise(self, term: _Term, error: StorageError | None) -> None:
         # The others are asked only now. If one of them loses its disk, it gets the ballot back

@@ -16,7 +16,7 @@ from dynamo_py.runtime.lifetimes import in_parallel
 from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.strong.ballots import ballot_of
 from dynamo_py.strong.coordinator import SETTLE_S
-from dynamo_py.strong.terms import YIELD_S
+from dynamo_py.strong.rivals import YIELD_S
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.scenarios import testbed
 from dynamo_py.testing.scenarios.members import replace_all_nodes
@@ -178,6 +178,17 @@ def test_a_node_takes_no_ballot_from_an_earlier_primary_that_is_coordinating() -
             await hold(deadline=sim.now + 1)
         await trio.sleep(YIELD_S + 0.1)
         await hold(deadline=sim.now + 1)
+
+    simulate(main)
+
+
+@pytest.mark.parametrize("delay_s", [0.8, 1.4])
+def test_a_first_primary_with_very_slow_links_leaves_its_keys_to_the_others(delay_s: float) -> None:
+    async def main(sim: Simulation) -> None:
+        counter = sim.store.bucket(SEATS).counter("orders")
+        await counter.add(0)
+        sim.slow(await coordinator_of(sim, SEATS, "orders"), delay_s=delay_s)
+        assert [await counter.add(1) for _ in range(15)] == list(range(1, 16))
 
     simulate(main)
 

@@ -1,0 +1,103 @@
+"""Decides whether this node may take a partition from another coordinator.
+
+Taking the ballot interrupts the other node's requests. If both keep doing that, neither makes
+progress. So before a node competes, it probes the other primaries, much like Raft's pre-vote:
+
+- It yields to an earlier primary that is coordinating and answers promptly.
+- It yields to any coordinator if a majority does not answer promptly, because then this node is
+  the slow one, and could not use the ballot in time.
+
+Safety does not depend on these rules.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
+from functools import partial
+
+import trio
+
+from dynamo_py.cluster.view import ClusterView
+from dynamo_py.coordinator.peers import Peers
+from dynamo_py.coordinator.quorum import majority
+from dynamo_py.coordinator.retries import OtherCoordinator
+from dynamo_py.errors import DynamoError
+from dynamo_py.strong.requests import AcceptorRequests
+from dynamo_py.wire.messages import Message
+from dynamo_py.wire.peer.ballots import Ballots, GetBallots
+
+YIELD_S = 2.0
+"""A node counts as coordinating for this long after its last read, proposal or ballot."""
+PROMPT_S = 0.5
+"""Timeout of a probe. Its result is reused for the same time, so concurrent requests share it."""
+
+
+@dataclass(slots=True)
+class _Probe:
+    ended_s: float = math.inf
+    is_answered: bool = False
+
+
+class Rivals:
+    """The other coordinators, as one node sees them."""
+
+    def __init__(
+        self,
+        acceptors: AcceptorRequests,
+        peers: Peers,
+        *,
+        is_connected: Callable[[str], bool],
+        monotonic: Callable[[], float],
+    ) -> None:
+        """``is_connected`` says whether there is a link to a peer address."""
+        self._acceptors = acceptors
+        self._peers = peers
+        self._is_connected = is_connected
+        self._monotonic = monotonic
+        self._probes: dict[bytes, _Probe] = {}
+        self._changed = trio.Event()
+
+    async def check(self, view: ClusterView, partition: int, unable: Collection[bytes]) -> None:
+        """Raise `OtherCoordinator` if this node has to yield. Without a rival it does not wait.
+
+        ``unable`` names primaries that have declined to coordinate.
+        """
+        primaries = view.route(partition).primaries
+        others = [node for node in primaries if node != view.me]
+        reachable = [node for node in others if node not in unable and self._reaches(view, node)]
+        active = [node for node in reachable if self._acceptors.silent_for_s(node) < YIELD_S]
+        holder = self._acceptors.proposals.promised(partition).node
+        rivals = active or [node for node in reachable if node == holder]
+        if not rivals or view.me not in primaries:
+            return
+        earlier = [node for node in active if primaries.index(node) < primaries.index(view.me)]
+        probes = {node: self._probe(view, node) for node in others}
+        while True:
+            answered = [node for node, probe in probes.items() if probe.is_answered]
+            awaited = [node for node, probe in probes.items() if probe.ended_s == math.inf]
+            for node in earlier:
+                if node in answered:
+                    raise OtherCoordinator(view.name_of(node))
+            if len(answered) + 1 >= majority(len(primaries)) and set(earlier).isdisjoint(awaited):
+                return
+            if not awaited:
+                raise OtherCoordinator(view.name_of(rivals[0]))
+            await self._changed.wait()
+
+    def _reaches(self, view: ClusterView, node: bytes) -> bool:
+        return view.is_up(node) and self._is_connected(view.address_of(node))
+
+    def _probe(self, view: ClusterView, node: bytes) -> _Probe:
+        probe = self._probes.get(node)
+        if probe is None or self._monotonic() - probe.ended_s > PROMPT_S:
+            probe = self._probes[node] = _Probe()
+            on_reply = partial(self._on_reply, probe)
+            self._peers.ask(view, node, GetBallots([]), wait_s=PROMPT_S, on_reply=on_reply)
+        return probe
+
+    def _on_reply(self, probe: _Probe, reply: Message | DynamoError) -> None:
+        probe.ended_s, probe.is_answered = self._monotonic(), isinstance(reply, Ballots)
+        self._changed.set()
+        self._changed = trio.Event()
