@@ -185,6 +185,8 @@ class ClusterView:
     access: AccessMap = NOBODY
     _routes: dict[int, Route] = field(default_factory=dict, init=False, compare=False, repr=False)
     """Routes by partition, computed when first needed."""
+    _client_digest: list[int] = field(default_factory=list, init=False, compare=False, repr=False)
+    """Holds `client_digest` once it is computed, because every reply needs it."""
 
     @property
     def table(self) -> OwnershipTable:
@@ -194,6 +196,11 @@ class ClusterView:
     @property
     def client_digest(self) -> int:
         """A digest of what clients get with the ring: owners, buckets, which nodes are drained."""
+        if not self._client_digest:
+            self._client_digest.append(self._compute_client_digest())
+        return self._client_digest[0]
+
+    def _compute_client_digest(self) -> int:
         digest = self.placement.table.digest ^ self.buckets.digest
         if self.ring.spreads_over_zones:
             digest ^= digest_of((), b"spreads over zones")

@@ -34,8 +34,24 @@ from dynamo_py.wire.client import (
     values,
 )
 from dynamo_py.wire.client.buckets import is_strong
-from dynamo_py.wire.client.values import Get, GetCopy, OverwriteMany, Put, Scan
-from dynamo_py.wire.levels import LEVEL, LEVEL_WITH_SORTED, LEVEL_WITH_STRONG, RELEASES, fields_at
+from dynamo_py.wire.client.values import (
+    Copy,
+    Fetched,
+    Get,
+    GetCopy,
+    OverwriteMany,
+    Put,
+    Scan,
+    Stored,
+)
+from dynamo_py.wire.levels import (
+    LEVEL,
+    LEVEL_WITH_SORTED,
+    LEVEL_WITH_STRONG,
+    RELEASES,
+    fields_at,
+    flat_fields_at,
+)
 from dynamo_py.wire.messages import DECLARED, Message, Traced
 from dynamo_py.wire.peer import (
     anti_entropy,
@@ -62,6 +78,9 @@ TABLE = {number: kind for kind, number in sorted(NUMBERS.items(), key=itemgetter
 WITH_VALUE = frozenset((Put, ReplicaPuts))
 """The messages that bring a large value to a node. `frames.LARGE_ITEMS` says where it is."""
 
+_FREQUENT_ANSWERS = frozenset((Stored, Fetched, Copy))
+"""Answers that older clients get for each request, and that they know if they have asked."""
+
 _encode = msgpack_encode()
 _decoders: dict[int, msgspec.msgpack.Decoder[Any]] = {}
 """Made when their message first arrives: a client needs few of them."""
@@ -84,6 +103,8 @@ def encode_body(message: Message, level: int = LEVEL) -> tuple[int, bytes]:
     """
     kind = type(message)
     if level < LEVEL:
+        if kind in _FREQUENT_ANSWERS and (count := flat_fields_at(kind, level)):
+            return NUMBERS[kind], _encode(msgspec.structs.astuple(message)[:count])
         if isinstance(message, Traced):
             number, body = encode_body(decode_body(message.number, message.body), level)
             if level < DECLARED[Traced].since:

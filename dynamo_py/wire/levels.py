@@ -11,7 +11,8 @@ has level 1; a node that holds some refuses older nodes.
 
 from __future__ import annotations
 
-from typing import Any
+from functools import cache
+from typing import Any, get_args, get_type_hints
 
 import msgspec
 
@@ -128,3 +129,26 @@ def fields_at(message: object, level: int) -> Any:
     if level < len(counts):
         values = values[: counts[level]]
     return [fields_at(value, level) for value in values]
+
+
+@cache
+def flat_fields_at(kind: type[msgspec.Struct], level: int) -> int | None:
+    """Return how many fields of ``kind`` to send, if leaving out the rest is all that it needs."""
+    if _has_later_parts(kind, level) or (kind is Fetched and level < LEVEL_WITH_FIELDS):
+        return None
+    counts = FIELDS_BEFORE.get(kind, ())
+    return counts[level] if level < len(counts) else len(kind.__struct_fields__)
+
+
+def _has_later_parts(kind: type, level: int) -> bool:
+    """Return whether a field of ``kind`` can contain a part that ``level`` knows differently."""
+    hints = list(get_type_hints(kind).values())
+    while hints:
+        hint = hints.pop()
+        hints += get_args(hint)
+        if hint is Any or hint is Fetched:
+            return True
+        is_part = isinstance(hint, type) and issubclass(hint, msgspec.Struct | tuple)
+        if is_part and (level < len(FIELDS_BEFORE.get(hint, ())) or _has_later_parts(hint, level)):
+            return True
+    return False
