@@ -292,6 +292,8 @@ def ring_of_majorities(injector: FaultInjector) -> Course:
 @fault("replies", ended="healed")
 def lost_replies(injector: FaultInjector) -> Course:
     """One node executes the requests of some clients, but its replies do not reach them."""
+    if not injector.clients:
+        return
     source = injector.random.choice(injector.nodes)
     count = injector.random.randint(1, len(injector.clients))
     targets = sorted(injector.random.sample(injector.clients, count))

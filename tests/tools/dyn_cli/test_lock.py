@@ -144,7 +144,8 @@ def test_the_lock_is_held_until_background_processes_have_ended():
 
 
 def test_a_blocked_standard_error_does_not_end_the_job(monkeypatch):
-    monkeypatch.setattr("dyn_cli.lock.job.note", lambda text: wait_until(Path("done").exists))
+    done = Path("done").absolute()  # The thread may outlive this test's working directory.
+    monkeypatch.setattr("dyn_cli.lock.job.note", lambda text: wait_until(done.exists))
     script = f"(sleep {guard.LINGER_S + 1.3}; touch done) & exit 3"
     assert status_of("sh", "-c", script, lease=FakeLease(1)) == 3
 
