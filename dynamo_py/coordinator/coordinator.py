@@ -41,7 +41,7 @@ from dynamo_py.coordinator.earlier_writes import EarlierWrites
 from dynamo_py.coordinator.forwarding import Forwarding
 from dynamo_py.coordinator.get import GetCoordinator, GetRequest, OwnCopies
 from dynamo_py.coordinator.put import PutCoordinator, PutRequest
-from dynamo_py.coordinator.retries import BEGINNINGS_MAX, PlacementChanged, Retry
+from dynamo_py.coordinator.retries import BEGINNINGS_MAX, OtherCoordinator, PlacementChanged, Retry
 from dynamo_py.coordinator.scan import ScanCoordinator
 from dynamo_py.errors import (
     DeadlineExceeded,
@@ -265,6 +265,8 @@ class Coordinator:
                 if not (tries_left and isinstance(error, Retry)):
                     raise _final(error, message) from None
                 was_begun = error.outcome == "unknown"
+                if isinstance(error, OtherCoordinator):
+                    is_forwarded = False  # The sender may be unable to reach that primary.
 
     async def _carry_out_once(
         self, message: Message, deadline: float, is_forwarded: bool

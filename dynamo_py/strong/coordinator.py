@@ -272,7 +272,8 @@ class StrongCoordinator:
             if found.record is not None and found.record != own:
                 self._replica.merge([ReplicaPut(partition, key, 0, found.record)], _ignore)
         except DynamoError as error:
-            if on_found is None:
+            # A proposal that is at least as new serves as well, so deletes work on a full disk.
+            if on_found is None and not self._proposals.covers(partition, key, found.record):
                 answer(without_frames(error))
                 return
         if operation.proposer.is_over:  # For instance, because this node's copy was damaged.

@@ -117,6 +117,11 @@ class Proposals:
         """Return whether the key has a proposal here."""
         return key in self._acceptors[partition].proposals
 
+    def covers(self, partition: int, key: bytes, record: bytes | None) -> bool:
+        """Return whether the key has a proposal here that is at least as new as ``record``."""
+        proposal = self._acceptors[partition].proposals.get(key)
+        return proposal is not None and proposal.number >= number_of(record)
+
     def holds_any(self, partition: int) -> bool:
         """Return whether any key of ``partition`` has a proposal here."""
         return bool(self._acceptors[partition].proposals)

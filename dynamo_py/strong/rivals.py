@@ -4,8 +4,9 @@ Taking the ballot interrupts the other node's requests. If both keep doing that,
 progress. So before a node competes, it probes the other primaries, much like Raft's pre-vote:
 
 - It yields to an earlier primary that is coordinating and answers promptly.
-- It yields to any coordinator if a majority does not answer promptly, because then this node is
-  the slow one, and could not use the ballot in time.
+- It yields to the holder of the partition's ballot if a majority does not answer promptly, because
+  then this node is probably the slow one, and could not use the ballot in time. All links may be
+  slow, so a partition without a holder is always taken.
 
 Safety does not depend on these rules.
 """
@@ -67,12 +68,16 @@ class Rivals:
         primaries = view.route(partition).primaries
         others = [node for node in primaries if node != view.me]
         reachable = [node for node in others if node not in unable and self._reaches(view, node)]
-        active = [node for node in reachable if self._acceptors.silent_for_s(node) < YIELD_S]
-        holder = self._acceptors.proposals.promised(partition).node
-        rivals = active or [node for node in reachable if node == holder]
-        if not rivals or view.me not in primaries:
+        if view.me not in primaries:
             return
-        earlier = [node for node in active if primaries.index(node) < primaries.index(view.me)]
+        needed, before_me = majority(len(primaries)), primaries[: primaries.index(view.me)]
+        active = [node for node in reachable if self._acceptors.silent_for_s(node) < YIELD_S]
+        earlier = [node for node in active if node in before_me]
+        holder = self._acceptors.proposals.promised(partition).node
+        # A later primary that needs this node for its majority would be just as slow.
+        has_holder = holder in reachable and (holder in before_me or len(reachable) >= needed)
+        if not (earlier or has_holder):
+            return
         probes = {node: self._probe(view, node) for node in others}
         while True:
             answered = [node for node, probe in probes.items() if probe.is_answered]
@@ -80,10 +85,11 @@ class Rivals:
             for node in earlier:
                 if node in answered:
                     raise OtherCoordinator(view.name_of(node))
-            if len(answered) + 1 >= majority(len(primaries)) and set(earlier).isdisjoint(awaited):
+            may_take = not has_holder or len(answered) + 1 >= needed
+            if may_take and set(earlier).isdisjoint(awaited):
                 return
             if not awaited:
-                raise OtherCoordinator(view.name_of(rivals[0]))
+                raise OtherCoordinator(view.name_of(holder))
             await self._changed.wait()
 
     def _reaches(self, view: ClusterView, node: bytes) -> bool:

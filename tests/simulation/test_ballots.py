@@ -5,18 +5,21 @@ from __future__ import annotations
 import random
 from contextlib import suppress
 from functools import partial
+from itertools import combinations
 
 import pytest
 import trio
 
+from dynamo_py import Store
 from dynamo_py.causality import decode_context
 from dynamo_py.coordinator.retries import OtherCoordinator
+from dynamo_py.embedded import EmbeddedRequests
 from dynamo_py.errors import ConditionFailed, DynamoError
 from dynamo_py.runtime.lifetimes import in_parallel
 from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.strong.ballots import ballot_of
 from dynamo_py.strong.coordinator import SETTLE_S
-from dynamo_py.strong.rivals import YIELD_S
+from dynamo_py.strong.rivals import PROMPT_S, YIELD_S
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.scenarios import testbed
 from dynamo_py.testing.scenarios.members import replace_all_nodes
@@ -191,6 +194,46 @@ def test_a_first_primary_with_very_slow_links_leaves_its_keys_to_the_others(dela
         assert [await counter.add(1) for _ in range(15)] == list(range(1, 16))
 
     simulate(main)
+
+
+@pytest.mark.parametrize("nodes", [2, 3])
+def test_an_unused_partition_gets_a_coordinator_while_all_links_are_slow(nodes: int) -> None:
+    async def main(sim: Simulation) -> None:
+        seats, view = sim.store.bucket(SEATS), sim.nodes[1].view
+        keys = {view.partition_of(routing_key(SEATS, str(n))): str(n) for n in range(50)}
+        unused = keys.pop(0)
+
+        async def add_steadily(key: str) -> None:
+            while True:
+                await seats.counter(key).add(1)
+                await trio.sleep(YIELD_S / 4)
+
+        async with trio.open_nursery() as nursery:
+            for key in keys.values():
+                nursery.start_soon(add_steadily, key)
+            await trio.sleep(1)
+            for link in combinations(sim.nodes, 2):
+                sim.slow(link, delay_s=0.6 * PROMPT_S)
+            await trio.sleep(2 * PROMPT_S)
+            assert await seats.counter(unused).add(1, timeout=10) == 1
+            nursery.cancel_scope.cancel()
+
+    Simulation(nodes=nodes, partitions=PARTITIONS).run(main)
+
+
+def test_a_node_that_cannot_reach_the_coordinator_gets_there_through_another_primary() -> None:
+    async def main(sim: Simulation) -> None:
+        view = sim.nodes[1].view
+        primaries = view.route(view.partition_of(routing_key(SEATS, "orders"))).primaries
+        (entry,) = (node for node in sim.nodes.values() if node.view.me not in primaries)
+        names = view.name_of(primaries[0]), view.name_of(entry.view.me)
+        sim.network.block([names, names[::-1]])
+        # Like an HTTP client, an embedded store asks only its own node.
+        stores = [sim.store, Store(EmbeddedRequests(entry))] * 3
+        added = [await store.bucket(SEATS).counter("orders").add(1) for store in stores]
+        assert added == [1, 2, 3, 4, 5, 6]
+
+    Simulation(nodes=4, partitions=PARTITIONS).run(main)
 
 
 def test_a_distant_replica_causes_no_new_ballots() -> None:

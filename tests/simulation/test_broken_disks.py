@@ -84,3 +84,20 @@ def test_strong_keys_can_be_deleted_while_all_disks_are_nearly_full(nodes):
         assert not (await strong.get("old")).exists
 
     Simulation(nodes=nodes, partitions=4).run(main)
+
+
+def test_strong_keys_can_be_deleted_if_full_disks_have_lost_their_latest_copies():
+    async def main(sim):
+        strong = sim.store.bucket("strong/x")
+        for key in KEYS[:8]:
+            await strong.put(key, b"value")
+        for host in sim.hosts:
+            nearly_fill(host.disk)
+        with pytest.raises(DynamoError):
+            await sim.store.bucket("plain").put("new", b"value")
+
+        for key in KEYS[:8]:
+            await strong.delete(key)
+            assert not (await strong.get(key)).exists
+
+    Simulation(nodes=3, partitions=4).run(main)
