@@ -247,18 +247,23 @@ class Coordinator:
         deadline: float,
         is_forwarded: bool = False,
         was_begun: bool = False,
+        is_local: bool = False,
     ) -> Message:
         """Return the answer to a get, put or scan. Start it again after each `Retry`.
 
         ``is_forwarded`` says that another node has sent it on. ``was_begun`` says that `begin` may
-        have stored it already.
+        have stored it already. ``is_local`` says that the caller cannot turn to another node.
         """
         began_s, tries_left = self._monotonic(), BEGINNINGS_MAX - was_begun
+        successor: bytes | None = None
         while True:
             if isinstance(message, Put) and (was_begun or message.attempt):
                 now_s = self._monotonic()
                 message, began_s = repeated(message, was_begun, now_s - began_s), now_s
             try:
+                if successor is not None:
+                    ask = self._forwarding.ask_later_primary
+                    return await ask(self._view(), successor, message, deadline)
                 return await self._carry_out_once(message, deadline, is_forwarded)
             except DynamoError as error:
                 tries_left -= 1
@@ -267,6 +272,8 @@ class Coordinator:
                 was_begun = error.outcome == "unknown"
                 if isinstance(error, OtherCoordinator):
                     is_forwarded = False  # The sender may be unable to reach that primary.
+                    if is_local and _comes_later(self._view(), message, error.node):
+                        successor = error.node
 
     async def _carry_out_once(
         self, message: Message, deadline: float, is_forwarded: bool
@@ -479,6 +486,13 @@ def _get_request(view: ClusterView, partition: int, get: Get, answer: OnOutcome)
 def _decides(view: ClusterView, partition: int) -> bool:
     """Whether this node is the first primary that is up."""
     return view.me == next(filter(view.is_up, view.route(partition).primaries), None)
+
+
+def _comes_later(view: ClusterView, message: Message, node: bytes) -> bool:
+    """Whether ``node`` follows this node among the primaries, so that forwarding skips it."""
+    assert isinstance(message, GetOrPut), "only these have another coordinator"
+    primaries = view.route(view.partition_of(message.key)).primaries
+    return view.me in primaries and node in primaries[primaries.index(view.me) :]
 
 
 def _may_coordinate(view: ClusterView, partition: int, put: Put) -> bool:

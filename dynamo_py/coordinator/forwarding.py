@@ -43,6 +43,17 @@ class Forwarding:
         self._in_flight = in_flight
         self._monotonic = monotonic
 
+    async def ask_later_primary(
+        self, view: ClusterView, node: bytes, message: Message, deadline: float
+    ) -> Message:
+        """Have ``node`` carry out ``message``, with all the time that is left."""
+        wait_s = max(0.0, deadline - self._monotonic())
+        try:
+            return await self._links.ask(view.address_of(node), message, wait_s=wait_s)
+        except DynamoError as error:
+            self._in_flight.note_answer(node, error)
+            raise
+
     async def ask_primaries(
         self, view: ClusterView, partition: int, message: Get | Put, deadline: float
     ) -> Asked:

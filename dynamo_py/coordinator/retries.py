@@ -43,6 +43,7 @@ class BallotNeeded(Retry):
 class OtherCoordinator(Retry):
     """Another primary coordinates the strong key, so the request has to go there."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, node: bytes, name: str) -> None:
+        self.node = node
         self.reason = f"node {name} coordinates this key, but has not answered in time"
         super().__init__(outcome="not_applied")

@@ -547,6 +547,7 @@ class ClientRequests:
                     deadline=deadline,
                     is_forwarded=job.is_forwarded,
                     was_begun=job.was_begun,
+                    is_local=job.is_local,
                 )
             case OverwriteMany():
                 return await self._bulk_writer.overwrite(message, deadline=deadline)

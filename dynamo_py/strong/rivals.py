@@ -84,12 +84,12 @@ class Rivals:
             awaited = [node for node, probe in probes.items() if probe.ended_s == math.inf]
             for node in earlier:
                 if node in answered:
-                    raise OtherCoordinator(view.name_of(node))
+                    raise OtherCoordinator(node, view.name_of(node))
             may_take = not has_holder or len(answered) + 1 >= needed
             if may_take and set(earlier).isdisjoint(awaited):
                 return
             if not awaited:
-                raise OtherCoordinator(view.name_of(holder))
+                raise OtherCoordinator(holder, view.name_of(holder))
             await self._changed.wait()
 
     def _reaches(self, view: ClusterView, node: bytes) -> bool:

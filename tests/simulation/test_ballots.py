@@ -236,6 +236,21 @@ def test_a_node_that_cannot_reach_the_coordinator_gets_there_through_another_pri
     Simulation(nodes=4, partitions=PARTITIONS).run(main)
 
 
+def test_a_slow_first_primary_forwards_its_own_calls_to_the_holder_of_the_ballot() -> None:
+    """An embedded store, like the HTTP server, cannot turn to another node."""
+
+    async def main(sim: Simulation) -> None:
+        counter = sim.store.bucket(SEATS).counter("orders")
+        first = await coordinator_of(sim, SEATS, "orders")
+        await counter.add(0)
+        sim.slow(first, delay_s=0.8)
+        assert [await counter.add(1) for _ in range(3)] == [1, 2, 3]
+        embedded = Store(EmbeddedRequests(sim.nodes[first]))
+        assert await embedded.bucket(SEATS).counter("orders").add(1) == 4
+
+    simulate(main)
+
+
 def test_a_distant_replica_causes_no_new_ballots() -> None:
     async def main(sim: Simulation) -> None:
         sim.slow(await coordinator_of(sim, LOCKS, "job") % 3 + 1, delay_s=FAR_S)
