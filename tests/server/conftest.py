@@ -51,7 +51,9 @@ class FakeCoordinator:
     def begin(self, requests, *, wait_s):
         self.batches.append(list(requests))
 
-    async def carry_out(self, message, *, deadline, is_forwarded, was_begun, is_local):
+    async def carry_out(
+        self, message, *, deadline, is_forwarded=False, was_begun=False, is_local=False
+    ):
         if isinstance(message, Scan):
             await trio.sleep(PAGE_S)
             return Done()
