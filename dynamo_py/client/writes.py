@@ -26,7 +26,7 @@ from dynamo_py.errors import (
     is_settled,
     with_final_outcome,
 )
-from dynamo_py.wire.client.buckets import is_strong
+from dynamo_py.wire.client.buckets import STRONG_KEYS
 from dynamo_py.wire.client.values import Get, Put, Quorum, Stored
 from dynamo_py.wire.messages import Message
 
@@ -68,12 +68,13 @@ class Writes:
         ``is_change`` says that the value was computed from the previous one.
         """
         key, lanes = put.key, self.lanes
-        if is_strong(key):
+        if key.startswith(STRONG_KEYS):
             return await self._put_strong(ask, put, timeout_s)
         lane, is_reusable = lanes.enter(key), False
         try:
             put = replace(put, write_id=lanes.next_id(lane, is_change=is_change))
-            stored = _stored(await ask(put, timeout_s=timeout_s))
+            reply = await ask(put, timeout_s=timeout_s)
+            stored = reply if type(reply) is Stored else _stored(reply)
             is_reusable = not stored.is_retried
             return stored
         except DynamoError as error:

@@ -241,7 +241,6 @@ class Node:
             before_fields=self._storage.allow_fields,
             on_accepted=copies.inspections.note,
         )
-        copies.on_strong.subscribe(proposals.note_copy)
         # A crash may have left locks as proposals, which become copies only later.
         for key, proposal in proposals.among(with_prefix(LOCK_PREFIX), None):
             copies.lease_ages.observe(key, None, proposal.record)

@@ -41,7 +41,9 @@ from dynamo_py.replica.store import OnCommit, RowStore
 from dynamo_py.replica.write_mirror import WriteMirror
 from dynamo_py.replica.writes import RecordMaker, Write, Written
 from dynamo_py.runtime.process_limits import refusal_of
+from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.storage.engine import ALL_KEYS, KeyRange, RowChange, RowPage, Space
+from dynamo_py.wire.client.buckets import STRONG_KEYS
 from dynamo_py.wire.peer.replicas import ReplicaPut
 
 LOOKED_UP_TOGETHER = 8
@@ -104,6 +106,8 @@ class Replica:
         self._on_change = on_change or _ignore_change
         self._on_record = on_record or _ignore_record
         self._derive = derive or _nothing
+        self.on_strong: Subscribers[[int, bytes, bytes | None, bytes | None]] = Subscribers()
+        """Called with partition, key, and the bytes before and after a strong copy has changed."""
         self.mirror = WriteMirror()
         self.records = RecordMaker(
             minter,
@@ -299,6 +303,8 @@ class Replica:
         for copy in changed:
             partition, key, record = copy.partition, copy.key, copy.record
             self._on_change(partition, key, copy.held, copy.encoded, copy.held_digest)
+            if key.startswith(STRONG_KEYS):
+                self.on_strong(partition, key, copy.held, copy.encoded)
             self._on_record(partition, key, record)
             if len(record.siblings) > 1 or self.conflicts.values:
                 self.conflicts.note(key, record)
@@ -324,6 +330,8 @@ class Replica:
         if after is None:
             self._minter.forget(key)
         self._on_change(partition, key, held, encoded, digest)
+        if key.startswith(STRONG_KEYS):
+            self.on_strong(partition, key, held, encoded)
         self._on_record(partition, key, after)
         return True
 
@@ -342,6 +350,8 @@ class Replica:
             self._store.submit(gone, _ignore)
         for key, held in page.rows:
             self._on_change(partition, key, held, None, 0)
+            if key.startswith(STRONG_KEYS):
+                self.on_strong(partition, key, held, None)
         for key in keys:
             self._minter.forget(key)
             self._on_record(partition, key, None)

@@ -22,7 +22,6 @@ from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.storage.committer import Committer
 from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.storage.node_storage import NodeStorage
-from dynamo_py.wire.client.buckets import is_strong
 from dynamo_py.wire.locks import LOCK_PREFIX
 
 
@@ -51,8 +50,6 @@ class StoredCopies:
         )
         self.on_damage: Subscribers[[int]] = Subscribers()
         """Called with the partition of each damaged record that is found."""
-        self.on_strong: Subscribers[[int, bytes, Record | None]] = Subscribers()
-        """Called with partition, key and record when a copy changes in a strong bucket."""
         self.on_sorted: Subscribers[[int, bytes]] = Subscribers()
         """Called with partition and key of each copy that is stored in a sorted bucket."""
         self.trees = Trees(self.store, on_damage=self.on_damage)
@@ -70,7 +67,7 @@ class StoredCopies:
             clock,
             wall_ms=wall_ms,
             on_damage=self._on_damage,
-            on_change=self._on_change,
+            on_change=self.trees.note,
             on_record=self._on_record,
             derive=self.index.changes,
             hint_bytes_max=config.hint_bytes,
@@ -78,6 +75,7 @@ class StoredCopies:
         )
         self.replica.records.is_alone = True  # Until there is another member.
         self.lease_ages = LeaseAges(environment.clock.monotonic, self.replica.copy_or_nothing)
+        self.replica.on_strong.subscribe(self._time_lock)
         self.inspections = Inspections(
             self.store, self.replica.hints, storage.engine.get, wall_ms=wall_ms
         )
@@ -99,16 +97,13 @@ class StoredCopies:
         self.trees.mark_all_dirty()
         self.lease_ages.reset()
 
-    def _on_change(
-        self, partition: int, key: bytes, before: bytes | None, after: bytes | None, digest: int
+    def _time_lock(
+        self, partition: int, key: bytes, before: bytes | None, after: bytes | None
     ) -> None:
-        self.trees.note(partition, key, before, after, digest)
         if key.startswith(LOCK_PREFIX):
             self.lease_ages.observe(key, before, after)
 
     def _on_record(self, partition: int, key: bytes, record: Record | None) -> None:
-        if is_strong(key):
-            self.on_strong(partition, key, record)
         self.candidates.note(partition, key, record)
         self.inspections.note(partition, key)
         if record is not None and is_sorted(key):

@@ -12,7 +12,7 @@ from functools import partial
 
 import msgspec
 
-from dynamo_py.causality import Record, has_fields
+from dynamo_py.causality import has_fields
 from dynamo_py.causality.codec import number_of
 from dynamo_py.errors import Damaged, DynamoError, StorageError
 from dynamo_py.replica.hash_tree import digest_of
@@ -47,7 +47,7 @@ class Proposals:
         before_fields: Callable[[], None],
         on_accepted: Callable[[int, bytes], None],
     ) -> None:
-        """``replica`` holds the copies; the caller reports its changes to `note_copy`.
+        """``replica`` holds the copies.
 
         ``before_fields`` is as in `Replica`. ``on_accepted`` gets the partition and the key of each
         new proposal.
@@ -62,6 +62,7 @@ class Proposals:
         self._obsolete: list[RowChange] = []
         """Removals of rows whose proposals have become copies. They go with the next commit."""
         self.load()
+        replica.on_strong.subscribe(self._on_copy)
 
     def load(self) -> None:
         """Read everything from the store. Call it again after a commit has failed."""
@@ -259,12 +260,13 @@ class Proposals:
                 puts.append(ReplicaPut(partition, key, 0, proposal.record, base=base))
         if puts:
             with suppress(DynamoError):
-                self._replica.merge(puts, None)  # This leads to `note_copy`.
+                self._replica.merge(puts, None)  # This leads to `_on_copy`.
 
-    def note_copy(self, partition: int, key: bytes, record: Record | None) -> None:
-        """The key's copy has changed to ``record``, or is gone."""
+    def _on_copy(
+        self, partition: int, key: bytes, before: bytes | None, after: bytes | None
+    ) -> None:
         acceptor = self._acceptors[partition]
-        if acceptor.proposals and record and acceptor.on_copy(key, record.vector.number):
+        if key in acceptor.proposals and acceptor.on_copy(key, number_of(after)):
             self._obsolete.append(RowChange(Space.META, partition, PROPOSAL + key, None))
 
     def flush(self, on_commit: OnCommit) -> None:

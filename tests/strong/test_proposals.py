@@ -14,7 +14,6 @@ from dynamo_py.causality import (
     Record,
     Sibling,
     VersionVector,
-    decode_record,
     encode_record,
 )
 from dynamo_py.causality.codec import number_of
@@ -64,12 +63,10 @@ def started(disk: Disk) -> Proposals:
         HybridClock(lambda: NOW_MS),
         wall_ms=lambda: NOW_MS,
         on_damage=lambda partition: None,
-        on_record=lambda *copy: proposals.note_copy(*copy),
     )
-    proposals = Proposals(
+    return Proposals(
         disk, replica, 8, before_fields=lambda: None, on_accepted=lambda partition, key: None
     )
-    return proposals
 
 
 def ignore(error: StorageError | None) -> None:
@@ -167,7 +164,7 @@ def test_an_older_record_is_refused_whatever_has_become_of_the_newer_one(disk):
 def test_an_older_copy_takes_no_proposal_away(disk):
     proposals, older, newer = started(disk), proposed(1), proposed(2)
     proposals.accept([older, newer], ignore)
-    proposals.note_copy(P, KEY, decode_record(older.record))
+    proposals._replica.merge([older], ignore)
     proposals.tidy()
     assert proposals.newest(P, KEY) == started(disk).newest(P, KEY) == newer.record
 

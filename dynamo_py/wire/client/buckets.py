@@ -116,10 +116,11 @@ def type_of(bucket: str) -> str:
 
 def is_strong(key: bytes) -> bool:
     """Whether a routing key, or the start of one, lies in a strong bucket."""
-    return key.startswith(_STRONG)
+    return key.startswith(STRONG_KEYS)
 
 
-_STRONG = STRONG.encode()
+STRONG_KEYS = STRONG.encode()
+"""The prefix of strong routing keys. Code that runs for every request tests it without a call."""
 
 
 def _with_type(own: BucketProperties, of_type: BucketProperties | None) -> BucketProperties:

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
-from dynamo_py.wire.client.buckets import is_strong
+from dynamo_py.wire.client.buckets import STRONG_KEYS
 from dynamo_py.wire.messages import (
     Counter,
     Done,
@@ -118,12 +118,13 @@ class Put(Request[Stored], frozen=True):
     @property
     def is_decided(self) -> bool:
         """Whether a majority of the key's replicas decides on it."""
-        return is_strong(self.key)
+        return self.key.startswith(STRONG_KEYS)
 
     @property
     def needs_arbiter(self) -> bool:
         """Whether the same node should coordinate all such puts of a key."""
-        return self.if_unchanged or self.if_absent or self.replaces_all or is_strong(self.key)
+        is_conditional = self.if_unchanged or self.if_absent or self.replaces_all
+        return is_conditional or self.key.startswith(STRONG_KEYS)
 
 
 @request(31, needs=ANY_USER, since=1)
@@ -168,7 +169,7 @@ class Get(Request[Fetched], frozen=True):
     @property
     def is_decided(self) -> bool:
         """As `Put.is_decided`. One copy is read as it is."""
-        return is_strong(self.key) and not (self.only or self.quorum.answers == 1)
+        return self.key.startswith(STRONG_KEYS) and not (self.only or self.quorum.answers == 1)
 
     needs_arbiter = is_decided
 
