@@ -30,6 +30,7 @@ from dynamo_py.errors import DynamoError, InvalidRequest, SomeFailed, WrongState
 from dynamo_py.resolve import last_write_wins
 from dynamo_py.sync import Bucket, Store, connect
 from dynamo_py.wire.client import values as wire
+from dynamo_py.wire.client.buckets import STRONG
 from dynamo_py.wire.messages import Message
 
 Nodes = str | Iterable[str] | Store
@@ -114,6 +115,8 @@ class CacheEntries:
 
     @cached_property
     def _bucket(self) -> Bucket:
+        if str(self._name).startswith(STRONG):
+            raise InvalidRequest(f"a cache needs an ordinary bucket, and {self._name!r} is strong")
         store = store_at(self._nodes, self._access)
         return store.bucket(self._name, codec="raw", resolver=last_write_wins)
 

@@ -145,6 +145,11 @@ def test_nothing_is_pickled_with_another_serializer(flask_cache, bucket):
     assert flask_cache.get("alice") == {"visits": 1}
 
 
+def test_a_strong_bucket_is_refused(store):
+    with pytest.raises(InvalidRequest, match="a cache needs an ordinary bucket"):
+        cachelib.DynamoPyCache(store, bucket="strong/cache").get("alice")
+
+
 def test_options_of_another_backend_are_refused():
     with pytest.raises(InvalidRequest, match="'url': there are nodes, bucket, ttl"):
         make_region().configure("dynamo_py", arguments={"url": "127.0.0.1:7700"})
