@@ -31,7 +31,7 @@ from dyn_cli.waiting import CONVERGED, TRANSFERS
 from dynamo_py.client.bucket import Store
 from dynamo_py.client.connecting import connect
 from dynamo_py.client.results import Fetched
-from dynamo_py.errors import ConditionFailed, DynamoError, QuorumNotMet
+from dynamo_py.errors import ConditionFailed, DynamoError, QuorumNotMet, WriteExpired
 from dynamo_py.observability.tracing import Recorder, record_by
 from dynamo_py.runtime.lifetimes import background
 from dynamo_py.testing.workloads.locks import Locks
@@ -90,7 +90,7 @@ class Answers(Recorder):
                 self._note(message, began_s)
                 raise
             except DynamoError as error:
-                self._note_error(message, error)
+                self._note_error(message, error, timeout_s)
                 raise
             self._note(message, began_s)
             return answer
@@ -102,13 +102,16 @@ class Answers(Recorder):
         if isinstance(message, Get | Put):
             self._answered[message.key].append((began_s, trio.current_time()))
 
-    def _note_error(self, message: Message, error: DynamoError) -> None:
+    def _note_error(self, message: Message, error: DynamoError, timeout_s: float) -> None:
         if not isinstance(message, Get | Put):
             return
+        if isinstance(error, WriteExpired) and error.outcome == "not_applied":
+            return  # The client sends the write again under a new id, so the call has not failed.
         if isinstance(error, QuorumNotMet):
             self.without_majority += 1
         else:
-            self.errors[f"{type(error).__name__}: {error.message}"] += 1
+            request = f"{type(message).__name__} with {timeout_s:.1f} s left"
+            self.errors[f"{type(error).__name__}: {error.message} ({request})"] += 1
 
     def next_s(self, failure: NodeFailure) -> float:
         """After which time each key had a request answered that was sent after the failure.

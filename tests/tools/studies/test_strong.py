@@ -7,7 +7,7 @@ import math
 import pytest
 import trio
 
-from dynamo_py.errors import ConditionFailed, DeadlineExceeded, QuorumNotMet
+from dynamo_py.errors import ConditionFailed, DeadlineExceeded, QuorumNotMet, WriteExpired
 from dynamo_py.wire.client.values import Get, Quorum
 from studies.strong import KILLED, Answers, NodeFailure
 
@@ -48,3 +48,12 @@ async def test_every_key_has_to_be_answered_again(autojump_clock) -> None:
         await get(b"b")
     assert answers.next_s(failure) == pytest.approx(4.0)
     assert (answers.errors.total(), answers.without_majority) == (1, 1)
+
+
+@pytest.mark.parametrize(("outcome", "failed"), [("not_applied", 0), ("unknown", 1)])
+async def test_a_write_that_the_client_sends_again_has_not_failed(autojump_clock, outcome, failed):
+    answers, requests = Answers(), Requests()
+    requests.error = WriteExpired("too old", outcome=outcome)
+    with pytest.raises(WriteExpired):
+        await answers.requests(requests).ask(Get(b"a", Quorum(), 0, None), timeout_s=5.0)
+    assert answers.errors.total() == failed
