@@ -50,6 +50,8 @@ TTL_S_MIN = 1.0
 DRIFT = 0.01
 """The share of its ``ttl`` that others add before they replace a claim, because clocks run at
 different rates. With NTP they usually differ by less than 1 in 2,000."""
+NODE_DRIFT = 0.05
+"""As `DRIFT`, for the age that a node reports. A node's clock may run this much too fast."""
 POLL_S_MIN = 0.01
 POLL_S_MAX = 0.5
 """Bounds of the maximum pause between two polls of a waiter; see `_PollingPace`."""
@@ -285,7 +287,7 @@ class Lease:
         """Whether the lock is free or expired, and it is this waiter's turn."""
         if holder is not None:
             seen_s = self._sightings.held_s(self._name, found.siblings[0].dot)
-            if max(seen_s, error.age_ms / 1000) <= holder.ttl_s * (1 + DRIFT):
+            if max(seen_s / (1 + DRIFT), error.age_ms / 1000 / (1 + NODE_DRIFT)) <= holder.ttl_s:
                 return False
         # A node of release 0.3 that forwards a rejection drops `waiters_ahead`. Then only the
         # unchanged key shows that it is another waiter's turn.

@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from dynamo_py.client.bucket import Store
-from dynamo_py.client.locks import POLL_S_MAX
+from dynamo_py.client.locks import NODE_DRIFT, POLL_S_MAX
 from dynamo_py.embedded import EmbeddedRequests
 from dynamo_py.errors import Locked, LockLost, QuorumNotMet
 from dynamo_py.server.lock_queues import SILENCE_S_MAX
@@ -54,10 +54,20 @@ def test_the_first_caller_after_the_ttl_replaces_a_dead_holder(does_coordinator_
             sim.crash(await coordinator_of(sim))
         await trio.sleep_until(expiry_s - 1)
         assert await try_once(sim, "early") is None
-        await trio.sleep_until(expiry_s + 0.3)
+        await trio.sleep_until(expiry_s + TTL_S * NODE_DRIFT + 0.2)
         assert await try_once(sim, "cron") > token
 
     simulate(main)
+
+
+def test_a_node_with_a_fast_clock_does_not_end_a_lease_early():
+    async def main(sim: Simulation) -> None:
+        sim.host(1).clock.drift(1.05)
+        async with sim.store.lock("job", ttl=TTL_S) as lease:
+            await trio.sleep(lease.left - 0.05)
+            assert await try_once(sim, "early") is None
+
+    simulate(main, nodes=1)
 
 
 @pytest.mark.parametrize("crash_after_s", [0, 5])
@@ -67,7 +77,7 @@ def test_a_restarted_node_times_the_lease_from_its_start(crash_after_s):
         await trio.sleep(crash_after_s)
         sim.crash(1)
         sim.restart(1)
-        await trio.sleep(TTL_S + 0.2)
+        await trio.sleep(TTL_S * (1 + NODE_DRIFT) + 0.2)
         assert await try_once(sim, "cron") > token
 
     simulate(main, nodes=1)
