@@ -80,9 +80,11 @@ class Distances(Latencies[str]):
             return
         self._answers += 1
         node.answers += 1
+        node.window += 1
+        if took_s >= node.window_s and now < node.window_ends_s and node.answers > TRIALS:
+            return  # The usual case: the floor stays as it is.
         if node.answers == TRIALS:
             node.trials = TRIALS
-        node.window += 1
         if took_s < node.window_s:
             node.window_s = took_s
         if now >= node.window_ends_s and node.window >= WINDOW_ANSWERS:
@@ -116,7 +118,7 @@ class Distances(Latencies[str]):
         )
 
     def discard_slow_floors(self, names: Iterable[str]) -> None:
-        """Measure those of ``names`` afresh whose floor is at least `SLOW_S`."""
+        """Discard each named node's floor if it is at least `SLOW_S`, to measure it again."""
         for name in names:
             node = self._floors.get(name)
             if node is not None and node.floor_s >= SLOW_S:

@@ -156,7 +156,7 @@ class RequestHandlers:
         return ClientRequests(
             recorder().coordinator(self.coordinator),
             monotonic=self._node.clock.monotonic,
-            ring_digest=lambda: self._view().client_digest,
+            ring_digest=lambda: self._node.membership.view.client_digest,
             administration=self.administration.answer,
             requests_max=self._node.config.server.client_requests_max,
             timers=self._node.timers,

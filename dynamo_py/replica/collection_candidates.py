@@ -193,6 +193,9 @@ class CollectionCandidates:
             is_of_one_actor = vector.entries == (only.dot,) and not vector.cloud
             if is_of_one_actor and not (only.expires_ms or record.retired):
                 return None  # As for most records.
+            if len(vector.entries) > 1 or (record.retired and has_lane(record.retired[0])):
+                # The usual trimmable record: several coordinators or clients have written the key.
+                return min(milliseconds(only.timestamp), self._wall_ms()) + self._after_ms
         gone_ms = 0 if is_trimmable(record) else gone_from_ms(record)
         if gone_ms is None or (gone_ms and gone_ms > self._wall_ms() + HORIZON_MS):
             return None

@@ -36,7 +36,8 @@ from typing import Any, Final, NamedTuple, Protocol
 import cbor2
 import msgspec
 
-from dynamo_py.causality import SiblingWithFields, decode_record, has_fields
+from dynamo_py.causality import SiblingWithFields, decode_record
+from dynamo_py.causality.codec import WITH_FIELDS
 from dynamo_py.causality.siblings import Sibling
 from dynamo_py.config import CBOR_DEPTH_MAX
 from dynamo_py.errors import UNREADABLE, Damaged
@@ -226,8 +227,9 @@ class Index:
         properties = self.buckets.properties_of_key(key)
         if not (
             (properties is not NO_PROPERTIES and properties.indexed)
-            or (before and has_fields(before) and _HEADER_INDEX in before)
-            or (after and has_fields(after) and _HEADER_INDEX in after)
+            # As `has_fields`, but without a call, because every replica runs this for every put.
+            or (before and before[:1] == WITH_FIELDS and _HEADER_INDEX in before)
+            or (after and after[:1] == WITH_FIELDS and _HEADER_INDEX in after)
         ):
             return []
         old, new = self.entries(key, before), self.entries(key, after)
