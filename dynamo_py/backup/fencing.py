@@ -34,7 +34,7 @@ async def read_token_bound(requests: Requests, *, wait_s: float) -> int | None:
 async def raise_tokens_after(
     manifest: Manifest, requests: Requests, cluster_id: str, *, wait_s: float
 ) -> str | None:
-    """Raise the cluster's tokens above those of the backup's cluster; return a warning or None.
+    """Raise the fencing tokens above the bound in the backup; return a warning or None.
 
     If the user is no admin or the cluster's release is too old, waiting would not help, so the
     result is a warning. Raises `DynamoError` if a partition has no majority for ``wait_s`` seconds.

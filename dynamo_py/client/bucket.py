@@ -172,9 +172,9 @@ class Bucket:
         resolver: Resolver | None = None,
         queues: UpdateQueues | None = None,
     ) -> None:
-        """Without a ``codec`` that of the bucket's properties is used, else the usual one.
+        """``codec`` defaults to the codec in the bucket's properties, and then to the usual one.
 
-        Without a ``resolver`` that of the properties is used, and only by `update`. Buckets
+        ``resolver`` defaults to the resolver in the properties, which only `update` uses. Buckets
         with the same ``queues`` order their updates together.
         """
         self._requests = requests

@@ -52,7 +52,7 @@ class _Delete(Enum):
 
 
 DELETE: Final = _Delete.DELETE
-"""What the function given to `Bucket.update` returns to delete the key."""
+"""Return this from the function that you pass to `Bucket.update` to delete the key."""
 
 _changing: ContextVar[Ticket | None] = ContextVar("changing", default=None)
 """The update whose function is running in this thread."""

@@ -52,7 +52,7 @@ class Writes:
     """The puts of one client. Thread-safe."""
 
     def __init__(self, random_id: Callable[[], bytes], monotonic: Callable[[], float]) -> None:
-        """The arguments are those of `Lanes`."""
+        """Both arguments are passed on to `Lanes`."""
         self.lanes = Lanes(random_id, monotonic)
         self._monotonic = monotonic
         self.unsettled: dict[bytes, OrderedDict[bytes, None]] = {}

@@ -291,7 +291,7 @@ def with_change_applied(
 ) -> Write:
     """Return ``write`` with the value that results from applying its change to ``held``.
 
-    The other arguments, and the errors, are those of `dynamo_py.replica.data_types.changed`.
+    `dynamo_py.replica.data_types.changed` describes the other arguments and the errors.
     """
     assert write.value is not None, "a change is no delete"
     if write.data_type == END:
