@@ -262,21 +262,22 @@ class Coordinator:
                 message, began_s = repeated(message, was_begun, now_s - began_s), now_s
             try:
                 if successor is not None:
-                    ask = self._forwarding.ask_later_primary
+                    ask = self._forwarding.ask_coordinator
                     return await ask(self._view(), successor, message, deadline)
-                return await self._carry_out_once(message, deadline, is_forwarded)
+                return await self._carry_out_once(message, deadline, is_forwarded, is_local)
             except DynamoError as error:
                 tries_left -= 1
-                if not (tries_left and isinstance(error, Retry)):
+                is_gone = successor is not None and isinstance(error, NodeUnavailable)
+                if not (tries_left and (is_gone or isinstance(error, Retry))):
                     raise _final(error, message) from None
-                was_begun = error.outcome == "unknown"
+                was_begun, successor = error.outcome == "unknown", None
                 if isinstance(error, OtherCoordinator):
                     is_forwarded = False  # The sender may be unable to reach that primary.
-                    if is_local and _comes_later(self._view(), message, error.node):
+                    if is_local:  # Forwarding skips later primaries, and cuts off slow ones.
                         successor = error.node
 
     async def _carry_out_once(
-        self, message: Message, deadline: float, is_forwarded: bool
+        self, message: Message, deadline: float, is_forwarded: bool, is_local: bool
     ) -> Message:
         view = self._view()
         match message:
@@ -284,7 +285,7 @@ class Coordinator:
                 check_scan(message, view)
                 return await self._scans.scan(view, message, deadline=deadline)
             case Get() | Put() if message.is_decided:
-                return await self._decide(view, message, deadline, is_forwarded)
+                return await self._decide(view, message, deadline, is_forwarded, is_local)
             case Put():
                 return await self._put(view, message, deadline, is_forwarded)
             case _:
@@ -321,7 +322,12 @@ class Coordinator:
         return max(0.0, deadline - self._monotonic())
 
     async def _decide(
-        self, view: ClusterView, message: GetOrPut, deadline: float, is_forwarded: bool
+        self,
+        view: ClusterView,
+        message: GetOrPut,
+        deadline: float,
+        is_forwarded: bool,
+        is_local: bool,
     ) -> Message:
         """Return the answer to a get or put of a strong bucket.
 
@@ -336,6 +342,8 @@ class Coordinator:
         if asked.reply is not None:
             return asked.reply
         try:
+            if not is_primary and is_local and asked.silent:
+                raise OtherCoordinator(asked.silent[0], view.name_of(asked.silent[0]))
             if not is_primary:
                 text = "no primary of this key has answered: ask again"
                 raise NodeUnavailable(text, outcome="not_applied")
@@ -486,13 +494,6 @@ def _get_request(view: ClusterView, partition: int, get: Get, answer: OnOutcome)
 def _decides(view: ClusterView, partition: int) -> bool:
     """Whether this node is the first primary that is up."""
     return view.me == next(filter(view.is_up, view.route(partition).primaries), None)
-
-
-def _comes_later(view: ClusterView, message: Message, node: bytes) -> bool:
-    """Whether ``node`` follows this node among the primaries, so that forwarding skips it."""
-    assert isinstance(message, GetOrPut), "only these have another coordinator"
-    primaries = view.route(view.partition_of(message.key)).primaries
-    return view.me in primaries and node in primaries[primaries.index(view.me) :]
 
 
 def _may_coordinate(view: ClusterView, partition: int, put: Put) -> bool:

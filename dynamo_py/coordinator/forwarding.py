@@ -43,7 +43,7 @@ class Forwarding:
         self._in_flight = in_flight
         self._monotonic = monotonic
 
-    async def ask_later_primary(
+    async def ask_coordinator(
         self, view: ClusterView, node: bytes, message: Message, deadline: float
     ) -> Message:
         """Have ``node`` carry out ``message``, with all the time that is left."""

@@ -251,6 +251,22 @@ def test_a_slow_first_primary_forwards_its_own_calls_to_the_holder_of_the_ballot
     simulate(main)
 
 
+@pytest.mark.parametrize(("delay_s", "timeout_s"), [(0.27, 5), (0.6, 30)])
+def test_own_calls_of_every_node_succeed_if_all_links_are_slow(delay_s, timeout_s) -> None:
+    """Forwarding a call and one round of consensus take longer than `FORWARD_S` together."""
+
+    async def main(sim: Simulation) -> None:
+        await sim.store.bucket(SEATS).counter("orders").add(0)
+        for link in combinations(sim.nodes, 2):
+            sim.slow(link, delay_s=delay_s)
+        for number, node in enumerate(sim.nodes.values(), 1):
+            counter = Store(EmbeddedRequests(node)).bucket(SEATS).counter("orders")
+            assert await counter.add(1, timeout=timeout_s) == number
+            assert await counter.value(timeout=timeout_s) == number
+
+    Simulation(nodes=4, partitions=8).run(main)
+
+
 def test_a_distant_replica_causes_no_new_ballots() -> None:
     async def main(sim: Simulation) -> None:
         sim.slow(await coordinator_of(sim, LOCKS, "job") % 3 + 1, delay_s=FAR_S)
