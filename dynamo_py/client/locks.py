@@ -39,6 +39,7 @@ from dynamo_py.errors import (
     Locked,
     LockLost,
     WrongState,
+    with_final_outcome,
 )
 from dynamo_py.runtime.process_id import process_id
 from dynamo_py.wire.locks import LOCKS, Claim, decode_claim, encode_claim
@@ -254,6 +255,7 @@ class Lease:
         started_s, time_left = monotonic(), Countdown(self._requests, self._wait_s)
         pace = _PollingPace()
         is_stored = False  # Whether the key holds this lease's claim, which needs no turn.
+        may_be_stored = False
         while True:
             will_retry = time_left() > 0
             waited_s = None if is_stored else round(monotonic() - started_s, 3)
@@ -268,7 +270,7 @@ class Lease:
             except ConditionFailed as error:
                 found = _found_by(error)
                 holder = _holder_in(found)
-                is_stored = holder is not None and holder.id == self._id
+                is_stored, may_be_stored = holder is not None and holder.id == self._id, False
                 if is_stored or self._may_replace(holder, found, error):
                     self._context = found
                     continue
@@ -278,8 +280,9 @@ class Lease:
                 pause_s = pace.pause_s(holder, error.waiters_ahead, monotonic())
             except DynamoError as error:
                 # If the write was applied after all, the next attempt finds this lease's claim.
+                may_be_stored |= is_stored or error.outcome == "unknown"
                 if not error.retryable or not time_left():
-                    raise
+                    raise with_final_outcome(error, has_earlier_attempt=may_be_stored) from None
                 pause_s = POLL_S_MAX
             await self._requests.pause(max(POLL_S_MIN, min(pause_s, time_left())))
 
@@ -393,7 +396,7 @@ def _check(name: Any, ttl_s: float, wait: Any, renew: Any) -> None:
 def _needs_withdrawal(error: BaseException) -> bool:
     """Whether a waiter that ends with ``error`` may still be queued, or even hold the lock."""
     if isinstance(error, DynamoError):
-        return error.retryable and not isinstance(error, Locked)
+        return (error.retryable or error.outcome == "unknown") and not isinstance(error, Locked)
     return not isinstance(error, GeneratorExit)  # Nothing may be awaited after that.
 
 

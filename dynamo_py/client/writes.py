@@ -19,9 +19,11 @@ from dynamo_py.causality import encode_context
 from dynamo_py.causality.siblings import unmatchable_context
 from dynamo_py.client.lanes import Lanes
 from dynamo_py.errors import (
+    ConditionFailed,
     DynamoError,
+    InvalidRequest,
+    PermissionDenied,
     ProtocolError,
-    StorageError,
     WriteExpired,
     is_settled,
     with_final_outcome,
@@ -36,6 +38,9 @@ SETTLED_CONCURRENTLY = 32
 """Maximum number of puts that the first call for a key settles at a time. Others take one."""
 NEW_IDS_MAX = 8
 """Maximum number of times that a put is sent again because its write id has expired."""
+
+_DECISIONS = (ConditionFailed, WriteExpired, InvalidRequest)
+"""Answers to a settling attempt after which the put cannot be applied any more."""
 
 InParallel = Callable[[Callable[[], Coroutine[Any, Any, None]], int], Awaitable[None]]
 
@@ -149,8 +154,8 @@ class Writes:
                 try:
                     await ask(last, timeout_s=deadline - self._monotonic())
                 except DynamoError as error:
-                    if error.retryable or isinstance(error, ProtocolError | StorageError):
-                        raise with_final_outcome(error, is_write=False) from None
+                    if error.retryable or not isinstance(error, _DECISIONS):
+                        raise _cannot_settle(error) from None
                 write_ids.pop(write_id, None)
 
         is_first = self._first_settlers.setdefault(key, settle_in_turn) is settle_in_turn
@@ -170,6 +175,16 @@ class Writes:
             for write_id in list(write_ids):  # Another thread has added it meanwhile.
                 self._remember(key, write_id)
         return deadline - self._monotonic()
+
+
+def _cannot_settle(error: DynamoError) -> DynamoError:
+    """Return the error of a call that was not sent, because an earlier put is still unsettled."""
+    if isinstance(error, PermissionDenied):
+        return PermissionDenied(
+            "an earlier write of this store to the key may still be applied, and cancelling it"
+            " needs the right to write: restore that right, or connect again"
+        )
+    return with_final_outcome(error, is_write=False)
 
 
 def _take_turn(write_ids: OrderedDict[bytes, None]) -> bytes | None:

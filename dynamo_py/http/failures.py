@@ -16,6 +16,7 @@ from dynamo_py.errors import (
     QuorumNotMet,
     StorageError,
     TooManySiblings,
+    WriteExpired,
     WrongState,
 )
 from dynamo_py.http.exchange import TEXT, HttpError, HttpResponse
@@ -32,6 +33,7 @@ _STATUS: tuple[tuple[type[DynamoError], int], ...] = (
     (NodeUnavailable, 503),
     (DeadlineExceeded, 503),
     (StorageError, 503),
+    (WriteExpired, 503),
 )
 """The first kind that fits holds. Anything else is 500."""
 

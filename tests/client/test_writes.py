@@ -21,7 +21,6 @@ from dynamo_py.errors import (
     DeadlineExceeded,
     DynamoError,
     NodeUnavailable,
-    PermissionDenied,
     ProtocolError,
     WriteExpired,
     settled,
@@ -168,10 +167,7 @@ async def test_other_keys_and_reads_of_one_copy_settle_nothing(autojump_clock):
     assert list(client.writes.unsettled) == [STRONG]
 
 
-@pytest.mark.parametrize(
-    "reply",
-    [RETRIED, WriteExpired("too old", outcome="unknown"), PermissionDenied("may only read")],
-)
+@pytest.mark.parametrize("reply", [RETRIED, WriteExpired("too old", outcome="unknown")])
 async def test_a_final_answer_ends_the_settling(reply, autojump_clock):
     client = Client(unknown(), reply)
     await client.put()
