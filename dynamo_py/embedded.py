@@ -68,6 +68,16 @@ class EmbeddedRequests:
         """Whether the node has ended: then every request fails at once."""
 
     @property
+    def cluster(self) -> str:
+        """As `Requests.cluster`."""
+        return self._node.membership.state.cluster
+
+    @property
+    def cluster_id(self) -> str:
+        """As `Requests.cluster_id`."""
+        return self._node.membership.state.cluster_id.hex()
+
+    @property
     def partitions(self) -> int:
         """The number of partitions of the ring."""
         return self._node.view.ring.partitions

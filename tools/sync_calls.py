@@ -28,6 +28,7 @@ SOURCES = {
     "dynamo_py/client/scanned.py": ("Scanned",),
     "dynamo_py/client/locks.py": ("Lease",),
     "dynamo_py/client/data_types.py": ("Counter", "SetOf", "MapOf", "MapChange"),
+    "dynamo_py/client/low_level.py": ("LowLevelClient",),
     "dynamo_py/client/bucket.py": ("Bucket", "Store"),
 }
 """The classes to write, by the module that has them."""

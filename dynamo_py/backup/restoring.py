@@ -27,8 +27,9 @@ from dynamo_py.backup.places import BackupPlace, read_document, write
 from dynamo_py.backup.reading import rows_of
 from dynamo_py.backup.sending import MESSAGE_S, hybrid_time, in_batches, restore_keys
 from dynamo_py.client.bulk import IN_FLIGHT_MAX
+from dynamo_py.client.partition_walk import PartitionWalk, Range
 from dynamo_py.client.requests import Requests, ask_for
-from dynamo_py.client.whole_buckets import PAGE_KEYS, WorkProgress, delete_keys, in_all_partitions
+from dynamo_py.client.whole_buckets import PAGE_KEYS, delete_each
 from dynamo_py.errors import DynamoError
 from dynamo_py.wire.client.backups import ABSENT, RestoreMany, SavedKey, SavedValue
 from dynamo_py.wire.client.values import MAJORITY, VALUES_MAX, Quorum, Scan
@@ -183,10 +184,17 @@ class Restoration:
 
     async def _delete_others(self, since: int) -> None:
         """Delete the keys that were not written since this restoration began."""
-        for prefix in self.target.prefixes:
-            await delete_keys(
-                self._requests, prefix, self.target.has, until=since, timeout_s=MESSAGE_S
-            )
+
+        async def delete(part: Range, start: bytes) -> bytes | None:
+            asked = (part.partition, part.prefix, start, PAGE_KEYS, Quorum(MAJORITY), 0)
+            scan = Scan(*asked, with_contexts=True, until=since)
+            page = await ask_for(self._requests, scan, timeout_s=MESSAGE_S)
+            found = zip(page.keys, page.contexts, strict=True)
+            others = [each for each in found if self.target.has(each[0])]
+            await delete_each(self._requests, others, MESSAGE_S)
+            return page.next_start
+
+        await PartitionWalk(self._requests, self.target.prefixes).run(delete)
 
 
 async def check_may_write(requests: Requests, buckets: Iterable[str]) -> None:
@@ -214,18 +222,14 @@ async def count_keys(requests: Requests, scope: Scope) -> int:
     """How many keys in ``scope`` have a value now."""
     total = 0
 
-    async def count(partition: int, progress: WorkProgress) -> None:
+    async def count(part: Range, start: bytes) -> bytes | None:
         nonlocal total
-        for prefix in scope.prefixes:
-            start: bytes | None = b""
-            while start is not None:
-                quorum = Quorum(MAJORITY)
-                scan = Scan(partition, prefix, start, PAGE_KEYS, quorum, requests.ring_digest)
-                page = await ask_for(requests, scan, timeout_s=MESSAGE_S)
-                total += sum(map(scope.has, page.keys))
-                start = page.next_start
+        scan = Scan(part.partition, part.prefix, start, PAGE_KEYS, Quorum(MAJORITY), 0)
+        page = await ask_for(requests, scan, timeout_s=MESSAGE_S)
+        total += sum(map(scope.has, page.keys))
+        return page.next_start
 
-    await in_all_partitions(requests, count, None)
+    await PartitionWalk(requests, scope.prefixes).run(count)
     return total
 
 

@@ -36,10 +36,11 @@ from dynamo_py.backup.format import (
 )
 from dynamo_py.backup.places import BackupPlace, read_document, write
 from dynamo_py.backup.reading import read_manifest
+from dynamo_py.client.partition_walk import PartitionWalk, Range
 from dynamo_py.client.requests import Requests, ask_for
 from dynamo_py.client.whole_buckets import RecordPages
 from dynamo_py.errors import DynamoError
-from dynamo_py.runtime.lifetimes import background, for_each
+from dynamo_py.runtime.lifetimes import background
 from dynamo_py.wire.client.values import Quorum, Scan
 
 READERS = 3
@@ -60,15 +61,6 @@ class Taken(NamedTuple):
     keys: int
 
 
-class SourceCluster(NamedTuple):
-    """The cluster that is backed up."""
-
-    name: str
-    id: str
-    release: str
-    """Of this client."""
-
-
 class _Page(NamedTuple):
     """What was read of a range."""
 
@@ -87,7 +79,7 @@ class Backup:
         requests: Requests,
         place: BackupPlace,
         scope: Scope,
-        source: SourceCluster,
+        release: str,
         *,
         now: Callable[[], str],
         wait_s: float,
@@ -99,7 +91,7 @@ class Backup:
         self._place = place
         self._scope = scope
         self._prefixes = scope.prefixes
-        self._source = source
+        self._release = release
         self._now = now
         self._wait_s = wait_s
         self._on_progress = on_progress
@@ -123,7 +115,7 @@ class Backup:
                 return read_manifest(self._place)
             pages, arriving = trio.open_memory_channel[_Page](0)
             async with background() as nursery:
-                nursery.start_soon(self._read_all, pages, begun.partitions)
+                nursery.start_soon(self._read_all, pages)
                 await self._write_all(arriving)
             if self.unread:
                 return None
@@ -135,17 +127,18 @@ class Backup:
     def _begin(self) -> Unfinished:
         """Begin in an empty folder, or go on with what an earlier run has left."""
         names = self._place.names()
-        partitions, source = self._requests.partitions, self._source
+        partitions, cluster_id = self._requests.partitions, self._requests.cluster_id
         if MANIFEST in names and UNFINISHED not in names:
             raise BackupError("there is a finished backup here: name another folder")
         if UNFINISHED not in names:
             if names:
                 raise BackupError(f"the folder has other files, such as {names[0]}: name a new one")
-            new = Unfinished(FORMAT, source.name, source.id, partitions, self._scope, self._now())
+            cluster = self._requests.cluster
+            new = Unfinished(FORMAT, cluster, cluster_id, partitions, self._scope, self._now())
             write(self._place, UNFINISHED, document(new))
             return new
         begun = read_document(self._place, UNFINISHED, Unfinished)
-        if (begun.cluster_id, begun.partitions) != (source.id, partitions):
+        if (begun.cluster_id, begun.partitions) != (cluster_id, partitions):
             raise BackupError(
                 f"the unfinished backup here is of another cluster, {begun.cluster}: name another"
                 " folder"
@@ -177,7 +170,7 @@ class Backup:
         write(self._place, SETTINGS, content)
         manifest = Manifest(
             FORMAT,
-            self._source.release,
+            self._release,
             begun.cluster,
             begun.cluster_id,
             begun.began,
@@ -200,34 +193,21 @@ class Backup:
 
     # --- reading ----------------------------------------------------------------------------------
 
-    async def _read_all(self, pages: trio.MemorySendChannel[_Page], partitions: int) -> None:
-        async def read(each: int) -> None:
-            partition, prefix = divmod(each, len(self._prefixes))
-            start = self._read.get(each) or b""
+    async def _read_all(self, pages: trio.MemorySendChannel[_Page]) -> None:
+        async def read(part: Range, start: bytes) -> bytes | None:
             try:
-                await self._read_range(each, partition, self._prefixes[prefix], start, pages)
+                page = await self._pages.read(part.partition, part.prefix, start)
             except DynamoError as error:
                 if not error.retryable:
                     raise
-                self.unread[partition] = error
+                self.unread[part.partition] = error
+                return None
+            await pages.send(_Page(part.number, page.keys, page.records, page.next_start))
+            return page.next_start
 
-        ranges = range(partitions * len(self._prefixes))
-        left = [each for each in ranges if self._read.get(each, b"") is not None]
+        walk = PartitionWalk(self._requests, self._prefixes, concurrency=READERS)
         async with pages:
-            await for_each(left, read, at_once=READERS)
-
-    async def _read_range(
-        self,
-        number: int,
-        partition: int,
-        prefix: bytes,
-        start: bytes | None,
-        pages: trio.MemorySendChannel[_Page],
-    ) -> None:
-        while start is not None:
-            page = await self._pages.read(partition, prefix, start)
-            start = page.next_start
-            await pages.send(_Page(number, page.keys, page.records, start))
+            await walk.run(read, dict(self._read))
 
     # --- writing ----------------------------------------------------------------------------------
 

@@ -24,14 +24,15 @@ from dynamo_py.causality import decode_context
 from dynamo_py.causality.data_types import END, TYPE_FIELD, TypeState, data_type_of, encode_state
 from dynamo_py.client.backoff import pause_s_max
 from dynamo_py.client.properties import ttl_ms
-from dynamo_py.client.requests import TIMEOUT_S, Countdown, expected
+from dynamo_py.client.requests import Countdown
 from dynamo_py.client.results import Fetched, Sibling, Stored, stored
+from dynamo_py.client.values import RAW
 from dynamo_py.errors import DynamoError, InvalidRequest, SomeFailed, WrongState
 from dynamo_py.resolve import last_write_wins
 from dynamo_py.sync import Bucket, Store, connect
-from dynamo_py.wire.client import values as wire
+from dynamo_py.sync.calls import LowLevelClient
 from dynamo_py.wire.client.buckets import STRONG
-from dynamo_py.wire.messages import Message
+from dynamo_py.wire.keys import routing_key
 
 Nodes = str | Iterable[str] | Store
 """Where a cache is kept: addresses, as ``"host:port,host:port"`` or a list, or an open store."""
@@ -45,7 +46,6 @@ RETRYING_S_MAX = 60.0
 """Maximum time for which a write is retried while other clients keep changing its key."""
 
 T = TypeVar("T")
-M = TypeVar("M", bound=Message)
 
 ACCESS = ("tls", "credential")
 """The arguments of `connect` that say how to get in. Each cache takes them under these names."""
@@ -117,8 +117,15 @@ class CacheEntries:
     def _bucket(self) -> Bucket:
         if str(self._name).startswith(STRONG):
             raise InvalidRequest(f"a cache needs an ordinary bucket, and {self._name!r} is strong")
-        store = store_at(self._nodes, self._access)
-        return store.bucket(self._name, codec="raw", resolver=last_write_wins)
+        return self._store.bucket(self._name, codec="raw", resolver=last_write_wins)
+
+    @cached_property
+    def _store(self) -> Store:
+        return store_at(self._nodes, self._access)
+
+    @cached_property
+    def _low_level(self) -> LowLevelClient:
+        return self._store.low_level
 
     def get(self, key: str, default: Any = None) -> Any:
         """The value, or ``default``."""
@@ -209,11 +216,11 @@ class CacheEntries:
                 self._write(key, held, held.counter, ttl)
             else:
                 data = held.winner.value or b""
-                self._send(_put_message(self._bucket, key, data, ttl, held, if_unchanged=True))
+                self._send(key, data, ttl, held, if_unchanged=True)
             return True
 
         try:
-            self._send(_put_message(self._bucket, key, b"", ttl, None, data_type=END))
+            self._send(key, b"", ttl, None, data_type=END)
         except (WrongState, InvalidRequest):
             # There is nothing, or a node of an earlier release, which leaves that to its clients.
             return self._replace(key, copy)
@@ -255,7 +262,7 @@ class CacheEntries:
 
     def _replace(self, key: str, write: Callable[[HeldValue], T]) -> T:
         """Call ``write`` with what ``key`` holds, again if others have changed that meanwhile."""
-        requests = self._bucket._calls._requests
+        requests = self._low_level.requests
         left, started_s = Countdown(requests, RETRYING_S_MAX), requests.monotonic()
         held, conflicts, unchanged = self._held(key), 0, 0
         while True:
@@ -267,7 +274,7 @@ class CacheEntries:
                     raise
                 if conflicts > 1:
                     pause_s = pause_s_max(conflicts, requests.monotonic() - started_s, left())
-                    self._bucket._runner.run(requests.pause(pause_s))
+                    self._low_level.pause(pause_s)
                 started_s = requests.monotonic()
                 before, held = held, self._held(key)
                 unchanged += held.record == before.record
@@ -275,9 +282,7 @@ class CacheEntries:
                     raise
 
     def _held(self, key: str) -> HeldValue:
-        calls = self._bucket._calls
-        message = wire.Get(calls._key(key), wire.Quorum(), calls._requests.ring_digest)
-        return HeldValue.of(self._ask(message, wire.Fetched))
+        return HeldValue.of(self._low_level.get(routing_key(self._bucket.name, key)))
 
     def _value_in(self, held: HeldValue, sibling: RecordSibling) -> Any:
         is_counter = data_type_of(sibling) == COUNTER
@@ -289,46 +294,22 @@ class CacheEntries:
         """Store ``value`` in place of what was ``held``; ``conditions`` are those of `wire.Put`."""
         if is_number(value):
             return self._write(key, held, held.given(value), ttl, **conditions)
-        put = _put_message(self._bucket, key, self._dumps(value), ttl, held, **conditions)
-        return self._send(put)
+        return self._send(key, self._dumps(value), ttl, held, **conditions)
 
     def _write(
         self, key: str, held: HeldValue, new: TypeState, ttl: float | None, **conditions: bool
     ) -> Stored:
         """Store a counter in place of what was ``held``."""
         fields = {TYPE_FIELD: COUNTER.encode()}
-        put = _put_message(
-            self._bucket, key, encode_state(new), ttl, held, fields=fields, **conditions
-        )
-        return self._send(put)
+        return self._send(key, encode_state(new), ttl, held, fields=fields, **conditions)
 
-    def _send(self, put: wire.Put) -> Stored:
-        requests = self._bucket._calls._requests
-        return stored(self._bucket._runner.run(requests.writes.put(requests.ask, put, TIMEOUT_S)))
-
-    def _ask(self, message: Message, kind: type[M]) -> M:
-        requests = self._bucket._calls._requests
-        reply = self._bucket._runner.run(requests.ask(message, timeout_s=TIMEOUT_S))
-        return expected(kind, reply, message)
-
-
-def _put_message(
-    bucket: Bucket, key: str, value: bytes, ttl: float | None, held: HeldValue | None, **others: Any
-) -> wire.Put:
-    """A put in place of what was ``held``; ``others`` are further fields of the message."""
-    calls = bucket._calls
-    requests = calls._requests
-    return wire.Put(
-        calls._key(key),
-        calls._encoded(value),
-        held.context if held else b"",
-        b"",
-        0,
-        wire.Quorum(),
-        requests.ring_digest,
-        ttl_ms=ttl_ms(ttl),
-        **others,
-    )
+    def _send(
+        self, key: str, value: bytes, ttl: float | None, held: HeldValue | None, **options: Any
+    ) -> Stored:
+        """Put in place of what was ``held``. ``options`` are passed to `LowLevelClient.put`."""
+        routing, context = routing_key(self._bucket.name, key), held.context if held else b""
+        data = RAW.encode(value)
+        return stored(self._low_level.put(routing, data, context, ttl_ms=ttl_ms(ttl), **options))
 
 
 def _youngest(found: Fetched) -> Sibling | None:

@@ -30,6 +30,7 @@ from dynamo_py.client.foreign_names import (
     answers_to,
 )
 from dynamo_py.client.locks import Lease, Sightings
+from dynamo_py.client.low_level import LowLevelClient, too_large
 from dynamo_py.client.properties import QuorumLike, TtlLike, read_quorum, ttl_ms, write_quorum
 from dynamo_py.client.requests import TIMEOUT_S, Countdown, Requests, ask_for, expected
 from dynamo_py.client.results import (
@@ -81,6 +82,8 @@ class Store:
 
     admin: Admin
     """The cluster: its nodes and the properties of its buckets."""
+    low_level: LowLevelClient
+    """Records and wire messages, for the project's own tools. May change with any release."""
 
     def __init__(
         self,
@@ -98,6 +101,7 @@ class Store:
         self._codec = RAW if codec is None else codec_named(codec)
         self._queues = UpdateQueues(requests.monotonic)
         self.admin = Admin(requests)
+        self.low_level = LowLevelClient(requests)
         self._sightings = Sightings(requests.monotonic)
 
     def bucket(
@@ -286,9 +290,7 @@ class Bucket:
         if len(data) > self._value_bytes_max:
             if self._is_strong:
                 raise strong.too_large(data)
-            raise InvalidRequest(
-                f"a value has at most {VALUE_BYTES_MAX} bytes; this one has {len(data)}"
-            )
+            raise too_large(data)
         return data
 
     async def delete(

@@ -141,6 +141,16 @@ class Requests(Asking, Protocol):
     """Gives puts their write ids. `ask` has it settle earlier puts of a strong key first."""
 
     @property
+    def cluster(self) -> str:
+        """The name of the cluster."""
+        ...
+
+    @property
+    def cluster_id(self) -> str:
+        """The id of the cluster, in hexadecimal."""
+        ...
+
+    @property
     def is_closed(self) -> bool:
         """Whether every request fails, since the store was closed."""
         ...

@@ -6,19 +6,19 @@ leaves nothing behind that would go on.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Sequence
 from contextlib import suppress
 
 import msgspec
 
+from dynamo_py.client.partition_walk import OnProgress, PartitionWalk, Range
 from dynamo_py.client.requests import Requests, ask_for
 from dynamo_py.errors import ConditionFailed, DynamoError, QuorumNotMet, WrongState
 from dynamo_py.wire.client import values as wire
 from dynamo_py.wire.client.buckets import CountKeys, is_strong
 
-PARTITIONS_AT_ONCE = 8
 DELETES_AT_ONCE = 16
-"""Deletes in flight in each of these partitions, of keys that a node has left to the client."""
+"""Deletes in flight in each partition, of keys that a node has left to the client."""
 PAGE_KEYS = 128
 """Keys of a page that a node deletes at once. It begins all before it does anything else."""
 MAJORITY = wire.Quorum(wire.MAJORITY)
@@ -46,51 +46,34 @@ class BucketSizes(msgspec.Struct):
     """Partitions of which no copy could be counted, since all their nodes are down."""
 
 
-class WorkProgress(msgspec.Struct):
-    """How far a call has come that goes through all partitions. The call updates it."""
-
-    partitions: int
-    partitions_done: int = 0
-    keys: int = 0
-    """Keys that were counted or deleted."""
-
-
-OnProgress = Callable[[WorkProgress], object]
-
-
-def _ignore(progress: WorkProgress) -> None:
-    """For callers that show no progress."""
-
-
 async def count_buckets(
     requests: Requests, *, timeout_s: float, names_only: bool, on_progress: OnProgress | None
 ) -> BucketSizes:
     """Count the keys of all buckets; ``timeout_s`` is for each request."""
-    found = BucketSizes()
+    found, walk = BucketSizes(), PartitionWalk(requests, [b""], on_progress=on_progress)
 
-    async def count(partition: int, progress: WorkProgress) -> None:
-        start: bytes | None = b""
-        while start is not None:
-            message = CountKeys(partition, start, names_only)
-            page = await ask_for(requests, message, timeout_s=timeout_s)
-            for bucket, keys, size_bytes in page.counts:
-                size = found.by_bucket.setdefault(bucket, BucketSize())
-                size.keys += keys
-                size.bytes += size_bytes
-                progress.keys += keys
-            found.uncounted_partitions += not page.complete
-            start = page.next_start
+    async def count(part: Range, start: bytes) -> bytes | None:
+        message = CountKeys(part.partition, start, names_only)
+        page = await ask_for(requests, message, timeout_s=timeout_s)
+        for bucket, keys, size_bytes in page.counts:
+            size = found.by_bucket.setdefault(bucket, BucketSize())
+            size.keys += keys
+            size.bytes += size_bytes
+            walk.progress.keys += keys
+        found.uncounted_partitions += not page.complete
+        return page.next_start
 
-    await in_all_partitions(requests, count, on_progress)
+    await walk.run(count)
     return found
 
 
 class RecordPages:
-    """Reads pages of whole records as background work, for a backup or an export."""
+    """Reads pages of whole records from a majority, for a backup, an export or a comparison."""
 
-    def __init__(self, requests: Requests, *, wait_s: float) -> None:
+    def __init__(self, requests: Requests, *, wait_s: float, is_background: bool = True) -> None:
         """Replicas that are down or behind are waited for, until ``wait_s`` seconds have passed
-        without a page."""
+        without a page. Nodes slow down ``is_background`` pages in favour of other requests."""
+        self._is_background = is_background
         self._requests = requests
         self._wait_s = wait_s
         self._waits_until_s = requests.monotonic() + wait_s
@@ -110,7 +93,7 @@ class RecordPages:
                 MAJORITY,
                 requests.ring_digest,
                 with_records=True,
-                patient=True,
+                patient=self._is_background,
             )
             try:
                 page = await ask_for(requests, scan, timeout_s=RECORDS_PAGE_S)
@@ -138,53 +121,49 @@ def records_in(page: wire.ScanPage) -> list[bytes]:
 
 
 async def delete_keys(
-    requests: Requests,
-    prefix: bytes,
-    is_wanted: Callable[[bytes], bool] = lambda key: True,
-    *,
-    until: int = 0,
-    timeout_s: float,
-    on_progress: OnProgress | None = None,
+    requests: Requests, prefix: bytes, *, timeout_s: float, on_progress: OnProgress | None = None
 ) -> int:
-    """Delete the routing keys that begin so, each with the context of what was found of it.
+    """Delete the routing keys that begin with ``prefix``, and return their number.
 
-    So a value that comes in meanwhile and was not found survives. ``until`` is as in `Scan`.
-    An empty prefix stands for the keys of all buckets of which ``is_wanted`` says so. Returns how
-    many were deleted.
-
-    Replicas that are behind are waited for, for ``timeout_s`` seconds. After that what they have is
-    deleted, and `QuorumNotMet` says that keys may be left.
+    Each key is deleted with the context that the scan has found, so a concurrent write survives.
+    Replicas that are behind are waited for, for ``timeout_s`` seconds. After that the keys that
+    were found are deleted, and `QuorumNotMet` says that others may be left.
     """
+    walk = PartitionWalk(requests, [prefix], on_progress=on_progress)
     doubtful: set[int] = set()
+    waits_until_s: dict[int, float] = {}
 
-    async def delete(partition: int, progress: WorkProgress) -> None:
-        start: bytes | None = b""
-        waits_until_s = requests.monotonic() + timeout_s
-        while start is not None:
-            message = wire.Scan(
-                partition,
-                prefix,
-                start,
-                PAGE_KEYS,
-                MAJORITY,
-                requests.ring_digest,
-                with_contexts=True,
-                deletes=bool(prefix),
-                until=until,
-            )
-            page = await ask_for(requests, message, timeout_s=timeout_s)
-            deleted = page.deleted + await _delete_rest(requests, page, is_wanted, timeout_s)
-            progress.keys += deleted
-            if not page.degraded:
-                waits_until_s = requests.monotonic() + timeout_s
-            elif not doubtful and requests.monotonic() < waits_until_s:
-                await requests.pause(BEHIND_PAUSE_S)
-                continue
-            else:
-                doubtful.add(partition)
-            start = page.next_start
+    async def delete(part: Range, start: bytes) -> bytes | None:
+        partition = part.partition
+        waits_until_s.setdefault(partition, requests.monotonic() + timeout_s)
+        message = wire.Scan(
+            partition,
+            prefix,
+            start,
+            PAGE_KEYS,
+            MAJORITY,
+            requests.ring_digest,
+            with_contexts=True,
+            deletes=True,
+        )
+        page = await ask_for(requests, message, timeout_s=timeout_s)
+        # A node leaves strong keys to the client, and all keys if it is of release 0.2, is no
+        # primary, or has reached too few replicas.
+        if len(page.contexts) != len(page.keys):
+            raise WrongState("a node of release 0.1 cannot help with this: upgrade it first")
+        rest = list(zip(page.keys, page.contexts, strict=True))
+        deleted = page.deleted + await delete_each(requests, rest, timeout_s)
+        walk.progress.keys += deleted
+        if not page.degraded:
+            del waits_until_s[partition]
+        elif not doubtful and requests.monotonic() < waits_until_s[partition]:
+            await requests.pause(BEHIND_PAUSE_S)
+            return start
+        else:
+            doubtful.add(partition)
+        return page.next_start
 
-    deleted = (await in_all_partitions(requests, delete, on_progress)).keys
+    await walk.run(delete)
     if doubtful:
         raise QuorumNotMet(
             f"keys may be left in {len(doubtful)} of {requests.partitions} partitions, where too"
@@ -192,21 +171,14 @@ async def delete_keys(
             " `dyn-cli cluster wait --for hints,sync`",
             required=2,
         )
-    return deleted
+    return walk.progress.keys
 
 
-async def _delete_rest(
-    requests: Requests, page: wire.ScanPage, is_wanted: Callable[[bytes], bool], timeout_s: float
+async def delete_each(
+    requests: Requests, keys: Sequence[tuple[bytes, bytes]], timeout_s: float
 ) -> int:
-    """Delete the keys that a node has left of a page, one by one; returns how many.
-
-    They are strong or of several buckets, the node is of release 0.2 or no primary, or it reached
-    too few.
-    """
-    if len(page.contexts) != len(page.keys):
-        raise WrongState("a node of release 0.1 cannot help with this: upgrade it first")
-    seen = (each for each in zip(page.keys, page.contexts, strict=True) if is_wanted(each[0]))
-    deleted = 0
+    """Delete routing keys, each with its context, and return how many were deleted."""
+    seen, deleted = iter(keys), 0
 
     async def delete_in_turn() -> None:
         nonlocal deleted
@@ -217,27 +189,6 @@ async def _delete_rest(
                 await requests.writes.put(requests.ask, put, timeout_s)
                 deleted += 1
 
-    if page.keys:
-        await requests.in_parallel(delete_in_turn, min(DELETES_AT_ONCE, len(page.keys)))
+    if keys:
+        await requests.in_parallel(delete_in_turn, min(DELETES_AT_ONCE, len(keys)))
     return deleted
-
-
-async def in_all_partitions(
-    requests: Requests,
-    work: Callable[[int, WorkProgress], Awaitable[None]],
-    on_progress: OnProgress | None,
-) -> WorkProgress:
-    """Do ``work`` in each partition, in several at once. The first error ends it."""
-    progress = WorkProgress(requests.partitions)
-    report = on_progress or _ignore
-    report(progress)
-    waiting = iter(range(requests.partitions))
-
-    async def work_in_turn() -> None:
-        for partition in waiting:
-            await work(partition, progress)
-            progress.partitions_done += 1
-            report(progress)
-
-    await requests.in_parallel(work_in_turn, PARTITIONS_AT_ONCE)
-    return progress

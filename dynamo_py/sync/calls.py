@@ -29,16 +29,20 @@ from dynamo_py.client.foreign_names import (
     answers_to,
 )
 from dynamo_py.client.locks import Lease as AsyncLease
+from dynamo_py.client.low_level import NO_FIELDS
+from dynamo_py.client.low_level import LowLevelClient as AsyncLowLevelClient
 from dynamo_py.client.on_threads import Runner, original
+from dynamo_py.client.partition_walk import OnProgress
 from dynamo_py.client.properties import KEEP, BucketProperties, Keep, QuorumLike, TtlLike
-from dynamo_py.client.requests import TIMEOUT_S
+from dynamo_py.client.requests import TIMEOUT_S, Requests
 from dynamo_py.client.results import ContextLike, Fetched, Stored
 from dynamo_py.client.scanned import Scanned as AsyncScanned
 from dynamo_py.client.users import User
-from dynamo_py.client.whole_buckets import BucketSizes, OnProgress
+from dynamo_py.client.whole_buckets import BucketSizes
 from dynamo_py.errors import DynamoError
 from dynamo_py.resolve import Resolver
 from dynamo_py.wire.client import cluster as wire
+from dynamo_py.wire.client import values as messages
 from dynamo_py.wire.client.activity import Activity
 from dynamo_py.wire.client.cluster import HintFigures, Sync, Transfers
 from dynamo_py.wire.client.members import Changed, Drained, Loss, Plan
@@ -540,6 +544,53 @@ class MapChange:
         return self._calls.remove(name)
 
 
+class LowLevelClient:
+    """Reads and writes records without codecs or resolvers. Not covered by compatibility."""
+
+    def __init__(self, calls: AsyncLowLevelClient, runner: Runner) -> None:
+        self._calls = calls
+        self._runner = runner
+
+    @property
+    def requests(self) -> Requests:
+        """Sends any message. Partition walks and bulk writes take this object."""
+        return self._calls.requests
+
+    def get(self, key: bytes) -> messages.Fetched:
+        """Return the encoded record of a routing key, read with the bucket's quorum."""
+        return self._runner.run(self._calls.get(key))
+
+    def put(
+        self,
+        key: bytes,
+        value: bytes,
+        context: bytes,
+        *,
+        ttl_ms: int = 0,
+        fields: Mapping[str, bytes] = NO_FIELDS,
+        data_type: str = "",
+        if_absent: bool = False,
+        if_unchanged: bool = False,
+    ) -> messages.Stored:
+        """Write to a routing key. `dynamo_py.wire.client.values.Put` describes the arguments."""
+        return self._runner.run(
+            self._calls.put(
+                key,
+                value,
+                context,
+                ttl_ms=ttl_ms,
+                fields=fields,
+                data_type=data_type,
+                if_absent=if_absent,
+                if_unchanged=if_unchanged,
+            )
+        )
+
+    def pause(self, seconds_max: float) -> None:
+        """Wait for a random time of up to ``seconds_max``, to back off after a conflict."""
+        return self._runner.run(self._calls.pause(seconds_max))
+
+
 @answers(OF_A_STORE)
 class Store:
     """A connection to a cluster, or an embedded node. `bucket` gives access to its keys."""
@@ -552,6 +603,11 @@ class Store:
     def admin(self) -> Admin:
         """The cluster: its nodes and the properties of its buckets."""
         return Admin(self._calls.admin, self._runner)
+
+    @property
+    def low_level(self) -> LowLevelClient:
+        """Records and wire messages, for the project's own tools. May change with any release."""
+        return LowLevelClient(self._calls.low_level, self._runner)
 
     def bucket(
         self, name: str, *, codec: str | None = None, resolver: str | Resolver | None = None

@@ -106,10 +106,10 @@ def test_who_adds_a_value_beside_another_client_is_told_that_readers_get_that(
 ):
     send = CacheEntries._send
 
-    def send_beside_another(self, put):
+    def send_beside_another(self, *put, **options):
         if is_first:
             bucket.put("lock", b"the other's")
-        stored = send(self, put)
+        stored = send(self, *put, **options)
         bucket.put("lock", b"the other's")
         return stored
 

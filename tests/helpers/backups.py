@@ -6,7 +6,7 @@ from dynamo_py.backup.format import Scope
 from dynamo_py.backup.reading import read_manifest
 from dynamo_py.backup.restoring import Restoration
 from dynamo_py.backup.settings import saved_settings
-from dynamo_py.backup.taking import Backup, SourceCluster
+from dynamo_py.backup.taking import Backup
 
 ALL = Scope()
 WAIT_S = 20.0
@@ -14,9 +14,7 @@ WAIT_S = 20.0
 
 
 def backup_to(place, store, scope=ALL, **named):
-    requests = store._requests
-    source = SourceCluster(requests.cluster, requests.cluster_id, "0")
-    return Backup(requests, place, scope, source, now=lambda: "now", wait_s=WAIT_S, **named)
+    return Backup(store._requests, place, scope, "0", now=lambda: "now", wait_s=WAIT_S, **named)
 
 
 async def back_up(place, store, scope=ALL):

@@ -19,8 +19,9 @@ from dyn_cli.terminal import progress_line, progress_text
 
 if TYPE_CHECKING:
     from dynamo_py.client.bucket import Store
+    from dynamo_py.client.partition_walk import WorkProgress
     from dynamo_py.client.properties import BucketProperties
-    from dynamo_py.client.whole_buckets import BucketSizes, WorkProgress
+    from dynamo_py.client.whole_buckets import BucketSizes
 
 UNSET = "none"
 QUORUMS = ("r", "w", "dw", "pr", "pw")

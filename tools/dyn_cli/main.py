@@ -52,7 +52,7 @@ COMMANDS = LazyCommands(
         "explain": "dyn_cli.explain:explain",
         "bucket": "dyn_cli.buckets:bucket_commands",
         "backup": "dyn_cli.backup:backup",
-        "restore": "dyn_cli.backup:restore",
+        "restore": "dyn_cli.restore:restore",
         "top": "dyn_cli.top:top",
         "hints": "dyn_cli.hints:hints",
         "repair": "dyn_cli.repair:repair",

@@ -44,7 +44,7 @@ class BackedUp(Listed):
         if client.random.random() > BACKUPS_SHARE:
             await super()._look(client, key)
             return
-        requests = client.store._requests
+        requests = client.store.low_level.requests
         partitions = {k: requests.partition_of(routing_key(self.name, k)) for k in self.keys}
         pages, began_s = RecordPages(requests, wait_s=TIMEOUT_S), client.now()
         found: dict[str, Fetched] = {}
@@ -101,7 +101,7 @@ class NewKeys(Workload):
 
     async def _restore(self, client: Client, new: dict[str, _NewKey]) -> None:
         saved = [_saved(client, self.name, key, each.values) for key, each in new.items()]
-        outcomes = await restore_keys(client.store._requests, saved, wait_s=TIMEOUT_S)
+        outcomes = await restore_keys(client.store.low_level.requests, saved, wait_s=TIMEOUT_S)
         for sent, each in zip(saved, new.values(), strict=True):
             if not isinstance(outcomes[sent.key], DynamoError):
                 each.outcome = Outcome.ACKNOWLEDGED
@@ -180,7 +180,7 @@ class ReplacedKeys(Workload):
                 each.readable.add(values[key])
 
     async def _restore(self, client: Client, prefix: str, keys: dict[str, _Replaced]) -> None:
-        requests = client.store._requests
+        requests = client.store.low_level.requests
         since = await hybrid_time(requests)
         siblings = range(1 if self.name.startswith(STRONG) else SIBLINGS_MAX)
         values = {key: [self._new_value() for _ in siblings] for key in keys}
@@ -192,7 +192,7 @@ class ReplacedKeys(Workload):
 
     async def _drop(self, client: Client, prefix: str, keys: dict[str, _Replaced]) -> None:
         begin = bucket_prefix(self.name) + prefix.encode()
-        await delete_keys(client.store._requests, begin, timeout_s=TIMEOUT_S)
+        await delete_keys(client.store.low_level.requests, begin, timeout_s=TIMEOUT_S)
         for each in keys.values():
             each.dropped |= each.readable
 
@@ -217,7 +217,7 @@ class ReplacedKeys(Workload):
 
 def _saved(client: Client, bucket: str, key: str, values: list[bytes]) -> SavedKey:
     saved = [SavedValue(value, 0, {}) for value in values]
-    return SavedKey(routing_key(bucket, key), 0, client.store._requests.write_id(), saved)
+    return SavedKey(routing_key(bucket, key), 0, client.store.low_level.requests.write_id(), saved)
 
 
 async def _final_values(read: FinalReader, bucket: str, key: str) -> list[bytes]:

@@ -3,25 +3,21 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
-from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from dyn_cli.backup import DEGRADED, WAIT_S
+from dyn_cli.bulk_options import DEGRADED, WAIT_S
 from dyn_cli.command import Settings, command, usage_error
 from dyn_cli.connection import with_store
-from dyn_cli.failures import AnswerIsNo, ExitStatus, Refused
+from dyn_cli.failures import AnswerIsNo, Refused
 from dyn_cli.key_options import bucket_option, checked_bucket_if_any
 from dyn_cli.output import Answer, counted, note
 from dyn_cli.terminal import progress_line
 
 if TYPE_CHECKING:
-    from dyn_cli.files.importing import Columns, RowSource
-    from dyn_cli.files.ledger import Ledger
-    from dyn_cli.files.plans import Wishes
+    pass
 
 FORMATS = ("jsonl", "csv", "parquet")
 
@@ -139,90 +135,11 @@ def import_(settings: Settings, source: str, bucket: str | None, **wishes: Any) 
       dyn-cli import people.csv --key email --bucket people
       dyn-cli import redis://127.0.0.1:6379/0 --bucket sessions
     """
+    from dyn_cli.files.import_job import import_file, import_server
     from dyn_cli.files.plans import Wishes
 
     scheme, is_url, _ = source.partition("://")
     if is_url:
-        return _import_server(settings, scheme, source, bucket)
-    return _import_file(settings, Path(source), bucket, Wishes(**wishes))
-
-
-def _import_file(settings: Settings, path: Path, bucket: str | None, wishes: Wishes) -> Answer:
-    from dyn_cli.files.importing import Columns
-    from dyn_cli.files.ledger import ImportProgress, Ledger
-    from dyn_cli.files.plans import FileSource, choose_columns, find_plan
-
-    _check_is_file(path)
-    found = path.stat()
-    ledger = Ledger(path, (found.st_size, found.st_mtime_ns, bucket, wishes), "line")
-    plan = ledger.done.plan
-    if plan is None:
-        with progress_line(f"looking at {path}"):
-            plan, guesses = find_plan(path, wishes)
-        if guesses:
-            note(f"{path} is read as: {', '.join(guesses)}")
-        ledger.done = ImportProgress(plan=plan)
-    columns = Columns(*choose_columns(path, plan, wishes))
-    return _run(settings, ledger, FileSource(path, plan), columns, bucket)
-
-
-def _import_server(settings: Settings, scheme: str, url: str, bucket: str | None) -> Answer:
-    from dyn_cli.files.importing import Columns
-    from dyn_cli.files.ledger import Ledger
-
-    server: Any
-    if scheme in ("redis", "rediss"):
-        from dyn_cli.files.redis_server import RedisServer
-
-        server = RedisServer(url)
-    elif scheme == "riak":
-        from dyn_cli.files.riak_server import RiakServer
-
-        server = RiakServer(url, bucket)
-    else:
-        raise usage_error(f"{scheme}:// is neither redis:// nor riak://")
-    with closing(server):
-        ledger = Ledger(Path(server.name), (server.id, bucket), "key")
-        return _run(settings, ledger, server, Columns(None, None), bucket)
-
-
-def _run(
-    settings: Settings, ledger: Ledger, source: RowSource, columns: Columns, bucket: str | None
-) -> Answer:
-    """Import the rows that are left, and say what became of all."""
-    from dyn_cli.files.importing import Importer
-
-    unit = ledger.unit
-    if ledger.done.end:
-        note(f"going on after {counted(ledger.done.rows, unit)}")
-    with progress_line(f"importing {ledger.path}") as show:
-        importer = Importer(
-            ledger,
-            source,
-            columns,
-            bucket,
-            wait_s=settings.timeout_s or WAIT_S,
-            on_done=lambda done: show(f"{counted(done.stored, unit)} stored"),
-        )
-        done = with_store(settings, importer.run, timeout_s=None)
-    if not done.rows:
-        raise AnswerIsNo(f"{ledger.path} has no {unit}s to store: nothing was imported")
-    document: dict[str, object] = {"stored": done.stored, "rejected": done.rejected}
-    if done.expired:
-        document["expired"] = done.expired
-    if done.rejected:
-        document["rejected_file"] = str(ledger.rejected_path)
-        document["reasons"] = {reason: count for reason, (count, _) in done.reasons.items()}
-
-    def text() -> Iterator[str]:
-        yield f"{counted(done.stored, unit)} stored"
-        if done.repeated:
-            note(f"{done.repeated} of them had the key of a later one, which replaced them")
-        if done.expired:
-            note(f"{counted(done.expired, unit)} not stored, since their time to live is over")
-        if done.rejected:
-            note(f"{counted(done.rejected, unit)} not stored, see {ledger.rejected_path}")
-        for reason, (count, first) in done.reasons.items():
-            note(f"{count} of them, first {first}: {reason}")
-
-    return Answer(document, text(), ExitStatus.ANSWER_IS_NO if done.rejected else ExitStatus.DONE)
+        return import_server(settings, scheme, source, bucket)
+    _check_is_file(Path(source))
+    return import_file(settings, Path(source), bucket, Wishes(**wishes))

@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Iterator
 from itertools import chain
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Protocol
 
-import msgspec
-from msgspec import Raw
-
+from dyn_cli.files.columns import Columns, key_and_value
 from dyn_cli.files.ledger import ImportProgress, Ledger, ReadRow
-from dyn_cli.files.rows import Fields, ImportedKey, SourceRow
+from dyn_cli.files.rows import ImportedKey, SourceRow
 from dyn_cli.files.saved import UNREADABLE_ROW, Saved, check_readable, values_of
 from dyn_cli.files.storing import store_entries
 from dyn_cli.key_options import DEFAULT_BUCKET
@@ -20,7 +17,6 @@ from dynamo_py.causality.data_types import TYPE_FIELD
 from dynamo_py.client.bucket import Store
 from dynamo_py.client.bulk import by_node
 from dynamo_py.client.requests import Requests
-from dynamo_py.client.values import codec_named
 from dynamo_py.errors import DynamoError, InvalidRequest
 from dynamo_py.wire.client.backups import EXPIRED, SavedValue
 
@@ -31,7 +27,6 @@ BYTES_IN_FLIGHT_MAX = 4 * 1024 * 1024
 PAUSE_S = 0.02
 NOTE_S = 0.1
 """How often it is noted what is stored. So much is done again after a kill."""
-_encode = msgspec.json.Encoder().encode
 
 
 class RowSource(Protocol):
@@ -44,15 +39,6 @@ class RowSource(Protocol):
     def rows(self, end: Any, line: int) -> Iterator[SourceRow]:
         """The rows from a place on; ``end`` is 0 at the begin."""
         ...
-
-
-class Columns(NamedTuple):
-    """Where the key and the value of a row stand."""
-
-    key: str | None
-    """None where `export` wrote the rows."""
-    value: str | None
-    """None: the value is the whole row."""
 
 
 class Importer:
@@ -83,7 +69,7 @@ class Importer:
 
     async def run(self, store: Store) -> ImportProgress:
         """Store all rows that are left."""
-        requests: Any = store._requests
+        requests = store.low_level.requests
         is_there = await are_there(requests, self._ledger.done.samples.values())
         self._ledger.open_run(requests.cluster_id, restart=not is_there)
         done = self._ledger.done
@@ -191,35 +177,7 @@ class Importer:
         elif isinstance(content, Saved):
             entry = ImportedKey(bucket, content.key_bytes, values_of(content, codec))
         else:
-            key, data = _cells(content, self._columns, codec)
+            key, data = key_and_value(content, self._columns, codec)
             entry = ImportedKey(bucket, key, [SavedValue(data, 0, {})])
         entry.check()
         return entry
-
-
-def _cells(row: Fields, columns: Columns, codec: str | None) -> tuple[bytes, bytes]:
-    """The key of a row, and its value in the bucket's codec."""
-    name, value = columns
-    assert name is not None, "only exported rows name no column"
-    key = _plain(row.values.get(name))
-    if isinstance(key, bool | dict | list) or key is None or key == "":
-        raise InvalidRequest(f"there is no key in column {name}")
-    document = row.document
-    if value is not None:
-        if value not in row.values:
-            raise InvalidRequest(f"there is no column {value}")
-        cell = row.values[value]
-        if codec is None and isinstance(text := _plain(cell), str):
-            return str(key).encode(), text.encode()
-        document = bytes(cell) if isinstance(cell, Raw) else _encode(cell)
-    if codec == "cbor":
-        document = codec_named(codec).encode(json.loads(document))
-    return str(key).encode(), document
-
-
-def _plain(cell: Any) -> Any:
-    """A cell as a value of Python; a number as it is written."""
-    if not isinstance(cell, Raw):
-        return cell
-    data = bytes(cell)
-    return msgspec.json.decode(data) if data[:1] in b'"{[tfn' else data.decode()

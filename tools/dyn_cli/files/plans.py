@@ -2,25 +2,21 @@
 
 from __future__ import annotations
 
-import difflib
-import json
 from collections.abc import Iterator
-from itertools import islice
 from pathlib import Path
 from typing import Literal, NamedTuple, get_args
 
 import msgspec
 
 from dyn_cli.failures import Refused
-from dyn_cli.files import csv_file, json_file, parquet_file
-from dyn_cli.files.rows import Fields, SourceRow
-from dyn_cli.files.saved import UNREADABLE_ROW, Saved, are_exported, from_line
+from dyn_cli.files import csv_file, parquet_file
+from dyn_cli.files.json_layout import JsonLayout, find_json_layout, read_json_rows
+from dyn_cli.files.rows import SourceRow
+from dyn_cli.files.saved import Saved, are_exported
 from dyn_cli.files.stream import PARQUET, Encoding, find_encoding, first_bytes, open_text
 
 Format = Literal["jsonl", "csv", "parquet"]
 FORMATS: tuple[Format, ...] = get_args(Format)
-LOOKED_AT = 20
-"""One of so many objects says which columns there are."""
 TEXTS_MAX = 5
 """So many columns are named that are text though they look like numbers."""
 _BY_SUFFIX: dict[str, Format] = {
@@ -52,10 +48,7 @@ class ReadingPlan(msgspec.Struct):
     is_exported: bool
     encoding: Encoding = msgspec.field(default_factory=lambda: Encoding("utf-8"))
     layout: csv_file.CsvLayout | None = None
-    has_lines: bool = True
-    """Whether JSON has one object in each line."""
-    advice: str = ""
-    """What to do where one object has all rows."""
+    json: JsonLayout | None = None
 
 
 def format_of(path: Path) -> Format | None:
@@ -91,7 +84,8 @@ def find_plan(path: Path, wishes: Wishes) -> tuple[ReadingPlan, list[str]]:
     if name == "csv":
         plan = _plan_csv(path, sample, encoding, wishes, guesses)
     else:
-        plan = _plan_json(path, sample, encoding)
+        layout = find_json_layout(path, sample, encoding, guesses)
+        plan = ReadingPlan("jsonl", layout.columns, layout.is_exported, encoding, json=layout)
     return plan, guesses
 
 
@@ -119,66 +113,6 @@ def _plan_csv(
     return ReadingPlan("csv", layout.columns, layout.is_exported, encoding, layout)
 
 
-def _plan_json(path: Path, sample: bytes, encoding: Encoding) -> ReadingPlan:
-    has_lines = json_file.has_lines(sample)
-    with open_text(path, encoding) as stream:
-        rows = json_file.read_objects(stream, 0, 1, has_lines=has_lines, is_exported=False)
-        why = ""
-        for first in islice(rows, LOOKED_AT):
-            if isinstance(first.content, Fields):
-                break
-            why = why or f": line {first.line}: {first.content}"
-        else:
-            raise Refused(f"{path} has no object of JSON{why}")
-        is_alone = next(rows, None) is None
-    columns = list(json_file.columns_of(first.text))
-    try:
-        is_exported = bool(from_line(first.text).key)
-    except UNREADABLE_ROW:
-        is_exported = False
-    advice = _advice(path, first.text) if is_alone else ""
-    return ReadingPlan("jsonl", columns, is_exported, encoding, has_lines=has_lines, advice=advice)
-
-
-def _advice(path: Path, document: bytes) -> str:
-    """How to get at rows that one object has."""
-    for name, member in json_file.columns_of(document).items():
-        begin = bytes(member)[:1]
-        if begin in (b"[", b"{"):
-            rows = f".[{json.dumps(name)}][]" if begin == b"[" else "to_entries[]"
-            return (
-                f". It is one object: if its rows are in there, `jq -c '{rows}' {path} >"
-                " rows.jsonl` writes them one a line"
-            )
-    return ""
-
-
-def choose_columns(path: Path, plan: ReadingPlan, wishes: Wishes) -> tuple[str | None, str | None]:
-    """The columns of the key and of the value, which is the whole row where there is none.
-
-    Both are None for what `export` wrote. Raises `Refused` for columns that are not there.
-    """
-    key, value, columns = wishes.key, wishes.value, plan.columns
-    if plan.is_exported and key in (None, "key") and value in (None, "value"):
-        return None, None
-    plan.is_exported = False
-    known = ", ".join(columns[:20]) + (", …" if len(columns) > 20 else "")
-    if key is None and "key" not in columns:
-        raise Refused(f"which column has the key? Say it by --key: {path} has {known}{plan.advice}")
-    key = key or "key"
-    if value is None and {key, "value"} == set(columns):
-        value = "value"
-    for option, name in (("--key", key), ("--value", value)):
-        if name is not None and name not in columns:
-            by_small = {each.lower(): each for each in columns}
-            nearest = difflib.get_close_matches(name.lower(), by_small, n=1, cutoff=0.5)
-            hint = f": did you mean {by_small[nearest[0]]}?" if nearest else "."
-            raise Refused(
-                f"{option}: {path} has no column {name}{hint} It has {known}{plan.advice}"
-            )
-    return key, value
-
-
 def read_plan(path: Path, plan: ReadingPlan, end: int, line: int) -> Iterator[SourceRow]:
     """The rows of a file from a place on; ``end`` 0 is its begin."""
     if plan.format == "parquet":
@@ -192,9 +126,8 @@ def read_plan(path: Path, plan: ReadingPlan, end: int, line: int) -> Iterator[So
                 stream, plan.layout, end, line, is_exported=plan.is_exported
             )
         else:
-            yield from json_file.read_objects(
-                stream, end, line, has_lines=plan.has_lines, is_exported=plan.is_exported
-            )
+            assert plan.json is not None, "a text file is either CSV or JSON"
+            yield from read_json_rows(stream, plan.json, end, line, is_exported=plan.is_exported)
 
 
 class FileSource(NamedTuple):

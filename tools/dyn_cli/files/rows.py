@@ -64,3 +64,5 @@ class SourceRow(NamedTuple):
     """How it stands in the file."""
     content: Saved | Fields | ImportedKey | str
     """What it says, or why that cannot be read."""
+    loss: str = ""
+    """Describes a part of the row that ``content`` lacks. The import then ends with status 1."""

@@ -8,7 +8,8 @@ import json
 import pytest
 
 from dyn_cli.failures import Refused
-from dyn_cli.files.plans import Wishes, choose_columns, find_plan, read_plan
+from dyn_cli.files.columns import choose_columns
+from dyn_cli.files.plans import Wishes, find_plan, read_plan
 from dyn_cli.files.rows import Fields
 
 ORDERS = """id,customer,price,zip,date

@@ -1,0 +1,74 @@
+"""The client below `Bucket`: encoded records and wire messages, by routing key.
+
+Backups, imports, exports and the caches need details that `Bucket` hides, such as whole records,
+named fields and the cluster's time. This interface follows the wire protocol, and may change with
+any release.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from types import MappingProxyType
+
+from dynamo_py.client.requests import TIMEOUT_S, Requests, ask_for
+from dynamo_py.config import VALUE_BYTES_MAX
+from dynamo_py.errors import InvalidRequest
+from dynamo_py.wire.client import values as messages
+
+NO_FIELDS: Mapping[str, bytes] = MappingProxyType({})
+
+
+class LowLevelClient:
+    """Reads and writes records without codecs or resolvers. Not covered by compatibility."""
+
+    requests: Requests
+    """Sends any message. Partition walks and bulk writes take this object."""
+
+    def __init__(self, requests: Requests) -> None:
+        self.requests = requests
+
+    async def get(self, key: bytes) -> messages.Fetched:
+        """Return the encoded record of a routing key, read with the bucket's quorum."""
+        message = messages.Get(key, messages.Quorum(), self.requests.ring_digest)
+        return await ask_for(self.requests, message, timeout_s=TIMEOUT_S)
+
+    async def put(
+        self,
+        key: bytes,
+        value: bytes,
+        context: bytes,
+        *,
+        ttl_ms: int = 0,
+        fields: Mapping[str, bytes] = NO_FIELDS,
+        data_type: str = "",
+        if_absent: bool = False,
+        if_unchanged: bool = False,
+    ) -> messages.Stored:
+        """Write to a routing key. `dynamo_py.wire.client.values.Put` describes the arguments."""
+        if len(value) > VALUE_BYTES_MAX:
+            raise too_large(value)
+        requests = self.requests
+        message = messages.Put(
+            key,
+            value,
+            context,
+            b"",
+            0,
+            messages.Quorum(),
+            requests.ring_digest,
+            if_absent=if_absent,
+            ttl_ms=ttl_ms,
+            fields=dict(fields),
+            data_type=data_type,
+            if_unchanged=if_unchanged,
+        )
+        return await requests.writes.put(requests.ask, message, TIMEOUT_S)
+
+    async def pause(self, seconds_max: float) -> None:
+        """Wait for a random time of up to ``seconds_max``, to back off after a conflict."""
+        await self.requests.pause(seconds_max)
+
+
+def too_large(value: bytes) -> InvalidRequest:
+    """Return the error for a value that is longer than `VALUE_BYTES_MAX`."""
+    return InvalidRequest(f"a value has at most {VALUE_BYTES_MAX} bytes; this one has {len(value)}")
