@@ -21,11 +21,10 @@ from msgspec import Raw
 from dyn_cli.failures import Refused
 from dyn_cli.files.rows import Fields, SourceRow
 from dyn_cli.files.saved import COLUMNS, UNREADABLE_ROW, Saved, are_exported, from_cells, to_cells
+from dyn_cli.files.stream import ROW_BYTES_MAX
 from dyn_cli.output import counted
 
 DELIMITERS = ",;\t|"
-ROW_BYTES_MAX = 64 * 1024 * 1024
-"""A row that goes on for so long has a quote that nobody has closed."""
 PLAIN_BYTES = 1024 * 1024
 """A longer row without quotes is only split: `csv` takes four bytes for each character."""
 _LOOKED_AT = 200

@@ -18,6 +18,17 @@ import msgspec
 from dyn_cli.failures import Refused
 from dyn_cli.output import PROGRAM
 
+ROW_BYTES_MAX = 48 * 1024 * 1024
+"""Maximum size of a row in UTF-8, including its line break.
+
+A key holds up to 20 MiB of siblings, which take 27 MiB as base64, or up to 40 MiB as JSON whose
+quotes are doubled in a CSV cell. A reader must not decode a row of this size into one `str`,
+because a single emoji makes that four times as large.
+"""
+ROW_TOO_LARGE = f"the row is larger than the limit of {ROW_BYTES_MAX // 1024**2} MiB"
+"""The reason for rejecting a row that exceeds `ROW_BYTES_MAX`."""
+EXCERPT_BYTES = 1024
+"""Length of the prefix that stands in for a row that is too large to keep."""
 SAMPLE_BYTES = 256 * 1024
 """How much of a file is looked into to find out what it is."""
 _CHUNK_BYTES = 1024 * 1024
@@ -86,6 +97,28 @@ def read_some(stream: BinaryIO, count: int) -> bytes:
         return stream.read(count)
     except (EOFError, gzip.BadGzipFile, gzip.zlib.error) as error:  # type: ignore[attr-defined]
         raise Refused(f"the compressed file is damaged, or not complete: {error}") from None
+
+
+def read_line(stream: BinaryIO, bytes_max: int = ROW_BYTES_MAX) -> tuple[bytes, int]:
+    """Return the next line with its line break, and its size; ``(b"", 0)`` at the end.
+
+    If the size exceeds ``bytes_max``, the line is skipped in bounded memory, and only its first
+    `EXCERPT_BYTES` are returned.
+    """
+    piece = stream.readline(_CHUNK_BYTES)
+    size_bytes = len(piece)
+    if size_bytes < _CHUNK_BYTES and size_bytes <= bytes_max:
+        return piece, size_bytes
+    excerpt = piece[:EXCERPT_BYTES]
+    line = io.BytesIO(piece)  # Unlike joining a list, this never holds the line twice.
+    line.seek(size_bytes)
+    while not piece.endswith(b"\n") and (piece := stream.readline(_CHUNK_BYTES)):
+        size_bytes += len(piece)
+        if size_bytes <= bytes_max:
+            line.write(piece)
+        else:
+            line.truncate(0)
+    return line.getvalue() if size_bytes <= bytes_max else excerpt, size_bytes
 
 
 def find_encoding(path: Path, sample: bytes) -> Encoding:
