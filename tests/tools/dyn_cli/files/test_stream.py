@@ -1,5 +1,7 @@
 """Text files as streams of UTF-8: bounded lines, encodings and compression."""
 
+from __future__ import annotations
+
 import io
 
 import pytest
