@@ -113,7 +113,7 @@ class Coordinator:
         """
         self._replica = replica
         self._own_copies = own_copies
-        self._forwarding = Forwarding(links, around.peers.in_flight, around.clock.monotonic)
+        self._forwarding = Forwarding(links, around.peers.in_flight, view, around.clock.monotonic)
         self._view = view
         self._monotonic = around.clock.monotonic
         self.wall_ms = around.clock.wall_ms
@@ -262,8 +262,7 @@ class Coordinator:
                 message, began_s = repeated(message, was_begun, now_s - began_s), now_s
             try:
                 if successor is not None:
-                    ask = self._forwarding.ask_coordinator
-                    return await ask(self._view(), successor, message, deadline)
+                    return await self._forwarding.ask_coordinator(successor, message, deadline)
                 return await self._carry_out_once(message, deadline, is_forwarded, is_local)
             except DynamoError as error:
                 tries_left -= 1

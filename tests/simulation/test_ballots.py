@@ -262,9 +262,32 @@ def test_own_calls_of_every_node_succeed_if_all_links_are_slow(delay_s, timeout_
         for number, node in enumerate(sim.nodes.values(), 1):
             counter = Store(EmbeddedRequests(node)).bucket(SEATS).counter("orders")
             assert await counter.add(1, timeout=timeout_s) == number
+            with trio.move_on_after(0.1):  # The next call has to settle this one first.
+                await counter.add(0)
+            assert await counter.add(0, timeout=timeout_s) == number
             assert await counter.value(timeout=timeout_s) == number
 
     Simulation(nodes=4, partitions=8).run(main)
+
+
+@pytest.mark.parametrize("is_known_as_slow", [False, True])
+def test_own_calls_stop_waiting_for_a_slow_coordinator_once_it_is_down(is_known_as_slow) -> None:
+    async def main(sim: Simulation) -> None:
+        await sim.store.bucket(SEATS).counter("orders").add(0)
+        first = await coordinator_of(sim, SEATS, "orders")
+        others = [Store(EmbeddedRequests(node)) for k, node in sim.nodes.items() if k != first]
+        counters = [store.bucket(SEATS).counter("orders") for store in others]
+        for link in combinations(sim.nodes, 2):
+            sim.slow(link, delay_s=0.3)
+        for counter in counters if is_known_as_slow else ():
+            await counter.add(0)
+        sim.pause(first)
+        async with trio.open_nursery() as nursery:
+            for counter in counters:
+                nursery.start_soon(partial(counter.add, 1, timeout=12))
+        assert await counters[0].value(timeout=12) == len(counters)
+
+    Simulation(nodes=3, partitions=8).run(main)
 
 
 def test_a_distant_replica_causes_no_new_ballots() -> None:
