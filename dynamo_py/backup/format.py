@@ -167,7 +167,8 @@ class BucketSettings(msgspec.Struct):
     """The properties of a bucket or of a bucket type, as nodes store them."""
 
     bucket: str
-    properties: dict[str, int | str]
+    properties: dict[str, Any]
+    """A restore checks each value, so that an invalid one does not make the file unreadable."""
 
 
 class SavedSettings(msgspec.Struct):
