@@ -245,7 +245,7 @@ async def restore_settings(
             if name is None:
                 continue
             now = known.get(name, NO_PROPERTIES)
-            wanted = BucketProperties(**each.properties)  # type: ignore[arg-type]
+            wanted = BucketProperties(**each.properties)
             if now != wanted and (now == NO_PROPERTIES or (replaces and name not in types)):
                 try:
                     await _set(requests, name, wanted)
