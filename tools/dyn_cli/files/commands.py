@@ -115,6 +115,11 @@ def export(
 @click.option("--delimiter", callback=_checked_delimiter, help="What separates columns of CSV.")
 @click.option("--decimal", type=click.Choice((".", ",")), help="The decimal mark of CSV.")
 @click.option("--text", "is_text", is_flag=True, help="Keep the numbers of CSV as text.")
+@click.option(
+    "--unwrap",
+    type=click.Choice(("mongodb", "dynamodb", "none")),
+    help="The type annotations to remove from JSON.  [default: detected]",
+)
 def import_(settings: Settings, source: str, bucket: str | None, **wishes: Any) -> Answer:
     """Store the rows of a file, or the keys of another store.
 

@@ -37,6 +37,8 @@ class Wishes(NamedTuple):
     decimal: str | None = None
     is_text: bool = False
     """Whether all cells of a table are texts."""
+    unwrap: Literal["mongodb", "dynamodb", "none"] | None = None
+    """The type annotations to remove from JSON."""
 
 
 class ReadingPlan(msgspec.Struct):
