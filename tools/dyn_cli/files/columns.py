@@ -13,6 +13,7 @@ from msgspec import Raw
 from dyn_cli.failures import Refused
 from dyn_cli.files.plans import ReadingPlan, Wishes
 from dyn_cli.files.rows import Fields
+from dyn_cli.files.saved import check_readable
 from dynamo_py.client.values import codec_named
 from dynamo_py.errors import InvalidRequest
 
@@ -58,19 +59,25 @@ def key_and_value(row: Fields, columns: Columns, codec: str | None) -> tuple[byt
     name, value = columns
     assert name is not None, "only exported rows name no column"
     key = _plain(row.values.get(name))
-    if isinstance(key, bool | dict | list) or key is None or key == "":
+    if isinstance(key, bool | dict | list) or key is None or key in ("", b""):
         raise InvalidRequest(f"there is no key in column {name}")
+    key = key if isinstance(key, bytes) else str(key).encode()
     document = row.document
     if value is not None:
         if value not in row.values:
             raise InvalidRequest(f"there is no column {value}")
         cell = row.values[value]
+        if isinstance(cell, bytes):  # A binary column of a Parquet file.
+            if codec == "cbor":
+                return key, codec_named(codec).encode(cell)
+            check_readable(cell, codec)
+            return key, cell
         if codec is None and isinstance(text := _plain(cell), str):
-            return str(key).encode(), text.encode()
+            return key, text.encode()
         document = bytes(cell) if isinstance(cell, Raw) else _encode(cell)
     if codec == "cbor":
         document = codec_named(codec).encode(json.loads(document))
-    return str(key).encode(), document
+    return key, document
 
 
 def _plain(cell: Any) -> Any:
