@@ -9,7 +9,8 @@ from dynamo_py.http.riak import fields
 from dynamo_py.http.riak.indexes import terms_in
 
 _CONTENT_TYPE = re.compile(r"[\w!#$&^.+-]+/[\w!#$&^.+-]+\s*(;.*)?")
-_LINK = re.compile(r'\s*(<[^<>]*>(?:\s*;\s*[\w*-]+\s*=\s*(?:"[^"]*"|[^\s",;]*))*)\s*(?:,|$)')
+# The space after "=" is matched possessively. Otherwise each empty parameter doubles the time.
+_LINK = re.compile(r'\s*(<[^<>]*>(?:\s*;\s*[\w*-]+\s*=\s*+(?:"[^"]*"|[^\s",;]*))*)\s*(?:,|$)')
 _UP = re.compile(r';\s*rel="?up"?')
 _METADATA = "x-riak-meta-"
 _INDEX = "x-riak-index-"
