@@ -137,7 +137,7 @@ class Planner:
 
     def _unreadable_lines(self, source: str, bucket: str) -> list[str]:
         return [
-            f"{title(bucket)}: property {_shown(name)} is not restored: {reason}"
+            f"{title(bucket)}: property {shown(name)} is not restored: {reason}"
             for name, reason in self._unreadable.get(source, {}).items()
         ]
 
@@ -217,7 +217,7 @@ def _parse(saved: Mapping[str, object]) -> tuple[Properties, dict[str, str]]:
         try:
             properties |= split(msgspec.convert(fields, BucketProperties))
         except msgspec.MsgspecError:
-            unreadable[name] = f"{_shown(repr(value))} is not a valid value"
+            unreadable[name] = f"{shown(repr(value))} is not a valid value"
     return properties, unreadable
 
 
@@ -241,7 +241,7 @@ def change_message(bucket: str, properties: Properties, names: Collection[str]) 
 
 def title(bucket: str) -> str:
     """Return how messages refer to a bucket or bucket type."""
-    return f"bucket {'type ' if bucket.endswith(TYPE_END) else ''}{_shown(bucket)}"
+    return f"bucket {'type ' if bucket.endswith(TYPE_END) else ''}{shown(bucket)}"
 
 
 def listed(properties: Properties, names: Collection[str]) -> str:
@@ -254,10 +254,10 @@ def _assignment(name: str, value: Any) -> str:
         name, value = "ttl", value and f"{value / 1000:.3f}".rstrip("0").removesuffix(".")
     elif name in QUORUMS and value:
         value = getattr(properties_from(BucketProperties(**{name: value})), name)
-    return f"{name}={_shown(str(value or 'none'))}"
+    return f"{name}={shown(str(value or 'none'))}"
 
 
-def _shown(text: str) -> str:
+def shown(text: str) -> str:
     """Return text from a backup in a form that is safe to print on one line."""
     text = text if text.isprintable() and text else repr(text)
     return text if len(text) <= _SHOWN_CHARACTERS_MAX else f"{text[:_SHOWN_CHARACTERS_MAX]}…"

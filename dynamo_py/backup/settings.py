@@ -9,6 +9,7 @@ from dynamo_py.backup.bucket_plans import BucketPlan, Planner, change_message, l
 from dynamo_py.backup.format import BucketSettings, Manifest, SavedSettings, Scope
 from dynamo_py.backup.places import BackupPlace
 from dynamo_py.backup.reading import settings_of
+from dynamo_py.backup.users import all_left_out, restore_users
 from dynamo_py.client.requests import TIMEOUT_S, Requests, ask_for
 from dynamo_py.client.whole_buckets import count_buckets
 from dynamo_py.errors import InvalidRequest, PermissionDenied, ProtocolError, WrongState
@@ -94,11 +95,13 @@ async def apply_settings(
     """
     report = SettingsReport([], [], [], [])
     await _PropertyRestore(requests, saved, selection, report).run(is_dry_run=is_dry_run)
-    if selection.is_everything and saved.access and not is_dry_run:
-        try:
-            await ask_for(requests, RestoreAccess(saved.access), timeout_s=TIMEOUT_S)
-        except PermissionDenied:
-            report.notes.append("users are not restored: that needs an admin of everything")
+    if saved.access and selection.is_everything:
+        users = await restore_users(requests, saved.access, manifest, is_dry_run=is_dry_run)
+        report.changes.extend(users.changes)
+        report.failures.extend(users.failures)
+        report.notes.extend(users.notes)
+    elif saved.access:
+        report.notes.append(all_left_out(saved.access, "only a restore of everything adds users"))
     return report
 
 

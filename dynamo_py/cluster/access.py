@@ -127,6 +127,10 @@ class AccessMap(VersionedMap[_Key, AccessEntry]):
         user = self.user(entry.user)
         return user is not None and (entry.kind == USER or entry.user_version == user.version)
 
+    def stored(self, entry: AccessEntry) -> AccessEntry | None:
+        """Return the entry about the same thing as ``entry``, even if it is withdrawn."""
+        return self._by_key.get(self._key(entry))
+
     def user(self, name: str) -> AccessEntry | None:
         """The user's own entry; None if there is no such user."""
         return self._users[name] if self.is_user(name) else None
@@ -173,6 +177,11 @@ class AccessMap(VersionedMap[_Key, AccessEntry]):
         return 0 if user is None else user.version
 
     # --- changing -----------------------------------------------------------------------------
+
+    @property
+    def next_given_version(self) -> int:
+        """The version for new entries that are given together."""
+        return self._next_version() | 1
 
     def added(self, name: str) -> AccessEntry:
         """The entry of a new user; raises `InvalidRequest` or `WrongState`."""

@@ -200,6 +200,15 @@ class Membership:
         known, mine = self._comparable_digests(), self._own_digest()
         return all(known.get(seen.node) == mine for seen in self.view.others_up)
 
+    @property
+    def has_current_users(self) -> bool:
+        """Whether a majority of the members is up, and all that are up have this node's users."""
+        view, known = self.view, self._comparable_digests()
+        return len(view.up) * 2 > len(view.nodes) and all(
+            seen.node in known and known[seen.node].access == self.state.access.digest
+            for seen in view.others_up
+        )
+
     def progress_of(self, node: bytes) -> int:
         """The progress that ``node`` last published, before a restart too; 0 if there is none."""
         return PROGRESS.of(self._agent.member(node))

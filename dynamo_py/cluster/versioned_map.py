@@ -114,6 +114,11 @@ class VersionedMap(Generic[Key, E]):
         """The highest version among the entries that were there when some were dropped."""
         return self._floor_of(self._by_key[self.FLOOR]) if self.FLOOR in self._by_key else 0
 
+    @property
+    def has_purged(self) -> bool:
+        """Whether entries were ever dropped. It stays true when the floor is reset to 0."""
+        return self.FLOOR in self._by_key
+
     def merged(self, entries: Iterable[E]) -> Self:
         """The map with every entry that is newer than its own; itself if none is.
 

@@ -38,7 +38,7 @@ from dynamo_py.server.audit import AuditLog
 from dynamo_py.server.authentication import OWNER, Authentication
 from dynamo_py.server.authorization import NEEDS_CREDENTIAL, is_own_password, shown
 from dynamo_py.storage.node_storage import NodeStorage
-from dynamo_py.wire.client.backups import RestoreMany
+from dynamo_py.wire.client.backups import Access, RestoreAccess, RestoreMany, RestoreUsers
 from dynamo_py.wire.client.buckets import reads_some
 from dynamo_py.wire.client.settings import SetConfig
 from dynamo_py.wire.client.users import ChangeGrant, ChangeUser
@@ -57,6 +57,7 @@ REMOTE: ContextVar[str] = ContextVar("remote", default="")
 _OF_ONE_KEY = (Get, GetCopy, Put)
 _ABOUT_KEYS = (*_OF_ONE_KEY, OverwriteMany, RestoreMany)
 """Requests that are neither recorded in the audit log nor answered in part."""
+_CHANGES_USERS = (ChangeUser, ChangeGrant, RestoreAccess, RestoreUsers)
 
 log = get_logger(__name__)
 
@@ -178,7 +179,7 @@ class AccessControl:
         Returns where he may send others of its kind, as far as that will hold until the next view.
         """
         if user is None:
-            is_lasting = isinstance(message, ChangeUser | ChangeGrant) or (
+            is_lasting = isinstance(message, _CHANGES_USERS) or (
                 isinstance(message, SetConfig) and message.is_about_security
             )
             if self._is_required() or is_lasting:
@@ -251,6 +252,9 @@ class AccessControl:
         """Record what was done, and pass on what the user may know of the answer."""
         outcome = type(answer).__name__ if isinstance(answer, DynamoError) else "done"
         self._record(user, remote, message, outcome)
+        is_trial = isinstance(message, RestoreUsers) and message.is_trial
+        if isinstance(answer, Access) and not is_trial:
+            self.audit.restored(user, remote, answer.outcomes)
         if user is not None and not isinstance(answer, DynamoError):
             rights = ALL_RIGHTS if user == OWNER else self.users.now.rights(user)
             answer = shown(user, rights, message, answer)

@@ -21,16 +21,18 @@ from pathlib import Path
 import msgspec
 import trio
 
+from dynamo_py.cluster.access import PASSWORD, TOKEN, USER
 from dynamo_py.observability.log import get_logger
 from dynamo_py.observability.printable import printable_json
 from dynamo_py.observability.repeated_lines import RepeatedLines
 from dynamo_py.runtime.environment import Clock, Offload
 from dynamo_py.runtime.subscribers import Subscribers
+from dynamo_py.wire.client.backups import AccessOutcome, RestoreAccess, RestoreUsers
 from dynamo_py.wire.client.buckets import SetBucket
 from dynamo_py.wire.client.fencing import RaiseTokens
 from dynamo_py.wire.client.members import ChangeMember, ClearChanges, CommitChanges, DrainNode
 from dynamo_py.wire.client.settings import SetConfig
-from dynamo_py.wire.client.users import ChangeGrant, ChangeUser
+from dynamo_py.wire.client.users import ADD, CHANGE, ChangeGrant, ChangeUser
 from dynamo_py.wire.client.values import Scan
 from dynamo_py.wire.keys import SEPARATOR
 from dynamo_py.wire.messages import Message
@@ -54,7 +56,7 @@ TEXT_MAX = 200
 LIST_MAX = 20
 """Items of a list."""
 
-SHARED = (ChangeMember, CommitChanges, ChangeUser, ChangeGrant)
+SHARED = (ChangeMember, CommitChanges, ChangeUser, ChangeGrant, RestoreAccess, RestoreUsers)
 """Those that each member records, once they are done."""
 DONE = "done"
 
@@ -105,6 +107,13 @@ class AuditLog:
             self._add_unless_repeated(
                 self._changes, user, kind, facts, is_shared=isinstance(message, SHARED)
             )
+
+    def restored(self, user: str | None, remote: str, outcomes: Iterable[AccessOutcome]) -> None:
+        """Record each user, credential and right that a restore has added."""
+        for each in outcomes:
+            if not each.reason:
+                what = {**dict(_facts(_as_change(each))), "by": "restore"}
+                self._add({"user": user, "remote": remote, **what, "outcome": DONE}, is_shared=True)
 
     def joined(self, name: str, user: str | None, remote: str) -> None:
         """Record that this node has let another one in; ``user`` is whom its certificate names."""
@@ -225,6 +234,15 @@ def _cut(value: object) -> object:
     return value
 
 
+def _as_change(added: AccessOutcome) -> ChangeUser | ChangeGrant:
+    """Return the request whose audit line describes the same change."""
+    if added.kind == USER:
+        return ChangeUser(ADD, added.user)
+    if added.kind in (PASSWORD, TOKEN):
+        return ChangeUser(CHANGE, added.user, "*" * (added.kind == PASSWORD), added.scope.hex())
+    return ChangeGrant(added.user, added.kind, added.scope)
+
+
 def _facts(message: Message) -> Iterator[tuple[str, object]]:
     """What was asked, without values; nothing if it is not recorded."""
     match message:
@@ -259,6 +277,8 @@ def _facts(message: Message) -> Iterator[tuple[str, object]]:
             yield "action", "config set"
             yield "member", message.node
             yield "settings", [name for name, _ in message.changes]
+        case RestoreAccess() | RestoreUsers(is_trial=False):
+            yield "action", "users restore"
         case ChangeUser():
             yield "action", f"user {message.kind}"
             yield "of", message.user

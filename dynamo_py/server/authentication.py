@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import hmac
 import os
+import re
 import threading
 from base64 import b64decode, b64encode
 from collections.abc import Callable
@@ -317,6 +318,12 @@ def hashed_password(password: str, salt: bytes, cost: tuple[int, int, int]) -> s
 
 def _with(cost: tuple[int, int, int], salt: bytes, digest: bytes) -> str:
     return ":".join([*map(str, cost), b64encode(salt).decode(), b64encode(digest).decode()])
+
+
+def is_password_hash(text: str) -> bool:
+    """Return whether ``text`` has the form of a result of `hashed_password`."""
+    base64 = "(?:[A-Za-z0-9+/]{4}){0,64}(?:[A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?"
+    return re.fullmatch(f"(?:[1-9][0-9]?:){{3}}{base64}:{base64}", text) is not None
 
 
 def is_password(password: str, hashed: str, niceness: int = NICENESS) -> bool:

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import trio
 
-from dynamo_py.cluster.access import PASSWORD, TOKEN, USER, AccessMap
+from dynamo_py.cluster.access import PASSWORD, TOKEN, AccessMap
 from dynamo_py.cluster.membership import Membership
-from dynamo_py.errors import InvalidRequest, WrongState
+from dynamo_py.errors import InvalidRequest, NodeUnavailable, WrongState
 from dynamo_py.server.access_control import AccessControl
 from dynamo_py.server.dispatch import ClientHandlers
-from dynamo_py.wire.client.backups import Access, GetAccess, RestoreAccess
+from dynamo_py.server.restored_users import RestoredUsers, Source
+from dynamo_py.wire.client.backups import Access, GetAccess, RestoreAccess, RestoreUsers
 from dynamo_py.wire.client.users import (
     ADD,
     CHANGE,
     REMOVE,
+    TOKEN_ID_CHARACTERS,
     ChangeGrant,
     ChangeUser,
     GetUsers,
@@ -24,9 +26,6 @@ from dynamo_py.wire.client.users import (
 from dynamo_py.wire.levels import LEVEL_WITH_ACCESS, release_of
 from dynamo_py.wire.peer.membership import AccessEntry
 from dynamo_py.wire.rights import ADMIN_OF_ALL, RIGHTS, ROLE, Scopes
-
-TOKEN_ID_CHARACTERS = 12
-"""How much of a token's SHA-256 names it to people."""
 
 
 class UserRequests:
@@ -43,6 +42,7 @@ class UserRequests:
             ChangeGrant: self.change,
             GetAccess: self.get_access,
             RestoreAccess: self.restore_access,
+            RestoreUsers: self.restore_users,
         }
 
     async def get(self, asked: GetUsers) -> Users:
@@ -59,28 +59,52 @@ class UserRequests:
         return [entry for entry in known.entries if known.holds(entry)]
 
     async def restore_access(self, message: RestoreAccess) -> Access:
-        """Give what is not given now: users first, then what they had. Nothing without security."""
+        """Restore users for a client of release 0.3. Does nothing on a node without security."""
         if self._access_control is None:
             return Access([])
+        return await self._restore(message.entries, Source(), is_trial=False)
+
+    async def restore_users(self, message: RestoreUsers) -> Access:
+        """Add the users, credentials and rights of a backup that were never withdrawn here.
+
+        Raises `WrongState` on a node without security, `NodeUnavailable` if this node may have
+        missed a removal, and `StorageError`. Nothing is changed then.
+        """
+        is_own = message.cluster_id == self._membership.state.cluster_id.hex()
+        source = Source(message.cluster_id or "", message.taken_ms, is_own)
+        return await self._restore(message.entries, source, is_trial=message.is_trial)
+
+    async def _restore(self, saved: list[AccessEntry], source: Source, *, is_trial: bool) -> Access:
+        control, membership = self._control(), self._membership
         async with self._lock:
-            known = self._membership.state.access
-            made: list[AccessEntry] = []
-            here = set(known.users)
-            for entry in sorted(message.entries, key=lambda each: each.kind != USER):
-                name, kind, scope = entry.user, entry.kind, entry.scope
-                if kind == USER:
-                    new = known.user(name) or known.added(name)
-                elif kind == PASSWORD:
-                    if name in here:
-                        continue
-                    new = known.with_password(name, entry.secret)
-                else:
-                    new = known.given_to(name, kind, scope)
-                known = known.merged([new])
-                made.append(new)
-            if made:
-                await self._membership.state.decide(access=made)
-            return Access(self._given())
+            known = control.users.now
+            restored = RestoredUsers(known, saved, source)
+            if restored.entries:
+                self._refuse_older_nodes()
+                if len(membership.view.nodes) > 1 and not membership.has_current_users:
+                    raise NodeUnavailable(
+                        "this node's users are not in sync with a majority of the members, so it"
+                        " may have missed a removal: restore again once they are up",
+                        outcome="not_applied",
+                    )
+                if not is_trial:
+                    await self._store(known.merged(restored.entries))
+            return Access(self._given(), restored.outcomes)
+
+    async def _store(self, after: AccessMap) -> None:
+        """Store the new entries of ``after``. The first change also stores the first admin."""
+        stored = set(self._membership.state.access.entries)
+        new = [entry for entry in after.entries if entry not in stored]
+        await self._membership.state.decide(access=new)
+
+    def _refuse_older_nodes(self) -> None:
+        nodes = self._membership.view.nodes.values()
+        # One that is down may miss the change: rights can be withdrawn all the same.
+        if older := [node.name for node in nodes if 0 <= node.level < LEVEL_WITH_ACCESS]:
+            raise WrongState(
+                f"users need release {release_of(LEVEL_WITH_ACCESS)} on every node: upgrade"
+                f" {', '.join(older)}"
+            )
 
     def _control(self) -> AccessControl:
         if self._access_control is None:
@@ -101,13 +125,7 @@ class UserRequests:
         """
         control = self._control()
         await self._membership.drop_gone()  # It may make room for the change.
-        nodes = self._membership.view.nodes.values()
-        # One that is down may miss the change: rights can be withdrawn all the same.
-        if older := [node.name for node in nodes if 0 <= node.level < LEVEL_WITH_ACCESS]:
-            raise WrongState(
-                f"users need release {release_of(LEVEL_WITH_ACCESS)} on every node: upgrade"
-                f" {', '.join(older)}"
-            )
+        self._refuse_older_nodes()
         hashed = ""
         if isinstance(message, ChangeUser) and message.password:
             hashed = await control.authentication.hashed(message.password)
@@ -123,9 +141,7 @@ class UserRequests:
                     " on everything"
                 )
             if after is not known:
-                stored = set(self._membership.state.access.entries)
-                new = [entry for entry in after.entries if entry not in stored]
-                await self._membership.state.decide(access=new)
+                await self._store(after)
             return Users([_user(after, message.user)] if after.is_user(message.user) else [])
 
     async def _is_done(self, message: ChangeUser, control: AccessControl) -> bool:

@@ -35,6 +35,7 @@ from dynamo_py.wire.client.backups import (
     GetAccess,
     RestoreAccess,
     RestoreMany,
+    RestoreUsers,
     SavedKey,
     SavedValue,
 )
@@ -129,6 +130,7 @@ REQUESTS: dict[str, list[Message]] = {
         ChangeGrant("ann", ROLE, b"editors"),
         GetAccess(),
         RestoreAccess([]),
+        RestoreUsers([], None, 0),
         RaiseTokens(1),
     ],
     "a credential": [

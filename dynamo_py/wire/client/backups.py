@@ -4,17 +4,44 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from dynamo_py.wire.messages import Counter, Failure, Message, NodeId, Request, message, request
+from dynamo_py.wire.messages import (
+    Counter,
+    Failure,
+    Message,
+    Name,
+    NodeId,
+    Request,
+    Span,
+    message,
+    request,
+)
 from dynamo_py.wire.peer.membership import AccessEntry
 from dynamo_py.wire.rights import ADMIN_ALL, Scopes, write_of
 
 
-@message(37, since=2)
+class AccessOutcome(NamedTuple):
+    """What a restore does with a user, credential or right that the cluster does not have."""
+
+    user: str
+    kind: str
+    """As in `AccessEntry`."""
+    scope: bytes
+    """As in `AccessEntry`."""
+    reason: str = ""
+    """Why it is left out; empty if it is added."""
+    is_failure: bool = False
+    """Whether it is left out because it is invalid or exceeds a limit, and not on purpose."""
+
+
+@message(37, since=2, fields_before=(1, 1, 1))
 class Access(Message, frozen=True):
-    """The answer to `GetAccess` and to `RestoreAccess`."""
+    """The answer to `GetAccess`, `RestoreAccess` and `RestoreUsers`."""
 
     entries: list[AccessEntry]
     """Users, credentials and rights that are given now."""
+    outcomes: list[AccessOutcome] = []
+    """The result of a restore. The outcome of a user who is left out also covers the user's
+    credentials and rights."""
 
 
 @request(36, needs=ADMIN_ALL, since=2)
@@ -24,9 +51,28 @@ class GetAccess(Request[Access], frozen=True):
 
 @request(38, needs=ADMIN_ALL, since=2)
 class RestoreAccess(Request[Access], frozen=True):
-    """Give what was given once, unless it is given now. A user who is there keeps the password."""
+    """Like `RestoreUsers`, for a backup of unknown origin.
+
+    Do not send it: nodes below level 3 also add the entries that were withdrawn.
+    """
 
     entries: list[AccessEntry]
+
+
+@request(143, needs=ADMIN_ALL, since=3)
+class RestoreUsers(Request[Access], frozen=True):
+    """Add the users, credentials and rights of a backup that this cluster has never withdrawn.
+
+    Existing entries are not changed. The request is atomic, and may be repeated.
+    """
+
+    entries: list[AccessEntry]
+    cluster_id: Name | None
+    """The id of the cluster that was backed up, in hexadecimal; None if it is unknown."""
+    taken_ms: Span
+    """When the backup was started, in milliseconds since 1970."""
+    is_trial: bool = False
+    """Whether to return the outcomes without changing anything."""
 
 
 class SavedValue(NamedTuple):

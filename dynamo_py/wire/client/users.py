@@ -10,6 +10,8 @@ from dynamo_py.wire.rights import ADMIN_ALL, ANY_USER, EVERYTHING, ROLE, Rights,
 ADD = "add"
 CHANGE = "change"
 REMOVE = "remove"
+TOKEN_ID_CHARACTERS = 12
+"""Number of hexadecimal digits of a token's SHA-256 that identify it in messages."""
 
 
 class Grant(NamedTuple):

@@ -76,14 +76,15 @@ class AccessEntry(NamedTuple):
     user_version: Annotated[int, Meta(ge=0)]
     """The version of the user's own entry to which it belongs; 0 in that entry itself."""
     kind: str
-    """``user``, ``password``, ``token``, ``role``, ``read``, ``write`` or ``admin``."""
+    """``user``, ``password``, ``token``, ``role``, ``read``, ``write`` or ``admin``. An entry of
+    the kind ``restored`` has no user, and records the newest restored backup of a cluster."""
     scope: bytes
     """What a right applies to: routing keys that begin with this, all if it is empty. For a token,
     its SHA-256; for a role, its name."""
     version: Annotated[int, Meta(ge=0)]
     """Rises above all others of users and rights whenever it is given or withdrawn."""
     secret: str = ""
-    """Of a password: its hash."""
+    """Of a password: its hash. Of a user whom a restore has added: the version at that time."""
 
     def __repr__(self) -> str:
         """Without its secret."""
