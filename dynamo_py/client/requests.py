@@ -43,7 +43,7 @@ from dynamo_py.errors import (
 from dynamo_py.net.handshake import Handshake
 from dynamo_py.net.latencies import SLOW_S
 from dynamo_py.net.link import OnReply
-from dynamo_py.wire.client.backups import RestoreMany
+from dynamo_py.wire.client.backups import RestoreMany, RestoreUsers
 from dynamo_py.wire.client.buckets import BucketEntry, BucketProperties
 from dynamo_py.wire.client.cluster import Explain, GetRing, Ring
 from dynamo_py.wire.client.fencing import GetTokenBound, RaiseTokens
@@ -685,7 +685,8 @@ class RemoteRequests:
 
 def _is_too_old(error: DynamoError, message: Message) -> bool:
     """Return whether a node does not know a request that an upgraded node would carry out."""
-    return isinstance(error, ProtocolError) and isinstance(message, GetTokenBound | RaiseTokens)
+    is_new = isinstance(message, GetTokenBound | RaiseTokens | RestoreUsers)
+    return is_new and isinstance(error, ProtocolError)
 
 
 def _only_too_old(errors: Sequence[DynamoError], message: Message) -> DynamoError | None:
