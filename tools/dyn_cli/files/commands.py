@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -16,10 +16,9 @@ from dyn_cli.key_options import bucket_option, checked_bucket_if_any
 from dyn_cli.output import Answer, counted, note
 from dyn_cli.terminal import progress_line
 
-if TYPE_CHECKING:
-    pass
-
 FORMATS = ("jsonl", "csv", "parquet")
+_NOT_FOR_FILES = ("idna", "punycode", "unicode-escape", "raw-unicode-escape", "utf-7")
+"""Python's codecs that are not meant for files, or that buffer their input without a bound."""
 
 _format = click.option(
     "--format", type=click.Choice(FORMATS), help="The format.  [default: by the file's name]"
@@ -29,10 +28,16 @@ _format = click.option(
 def _checked_encoding(ctx: click.Context, param: click.Parameter, value: str | None) -> str | None:
     import codecs
 
+    if value is None:
+        return None
     try:
-        return None if value is None else codecs.lookup(value).name
-    except LookupError:
-        raise click.BadParameter(f"there is no encoding {value}", ctx, param) from None
+        name = codecs.lookup(value).name
+        "a".encode(name)  # Fails for codecs that are not text encodings, such as hex.
+    except (LookupError, ValueError):
+        name = None
+    if name is None or name in _NOT_FOR_FILES:
+        raise click.BadParameter(f"there is no encoding {value}", ctx, param)
+    return name
 
 
 def _checked_delimiter(ctx: click.Context, param: click.Parameter, value: str | None) -> str | None:

@@ -13,7 +13,14 @@ from dyn_cli.files import csv_file, parquet_file
 from dyn_cli.files.json_layout import JsonLayout, find_json_layout, read_json_rows
 from dyn_cli.files.rows import SourceRow
 from dyn_cli.files.saved import Saved, are_exported
-from dyn_cli.files.stream import PARQUET, Encoding, find_encoding, first_bytes, open_text
+from dyn_cli.files.stream import (
+    PARQUET,
+    SAMPLE_BYTES,
+    Encoding,
+    find_encoding,
+    first_bytes,
+    open_text,
+)
 
 Format = Literal["jsonl", "csv", "parquet"]
 FORMATS: tuple[Format, ...] = get_args(Format)
@@ -72,14 +79,11 @@ def find_plan(path: Path, wishes: Wishes) -> tuple[ReadingPlan, list[str]]:
         columns = parquet_file.columns_of(path)
         return ReadingPlan("parquet", columns, are_exported(columns)), []
     guesses = []
-    if wishes.encoding:
-        encoding = Encoding(wishes.encoding)
-    else:
-        encoding = find_encoding(path, sample)
-        if encoding.name != "utf-8":
-            guesses.append(f"text in {_shown(encoding.name)} (--encoding)")
+    encoding = find_encoding(path, sample, wishes.encoding)
+    if encoding.name != "utf-8" and not wishes.encoding:
+        guesses.append(f"text in {_shown(encoding.name)} (--encoding)")
     with open_text(path, encoding) as stream:
-        sample = stream.read(len(sample))
+        sample = stream.read(SAMPLE_BYTES)
     if name is None:
         name = "jsonl" if sample.lstrip()[:1] in (b"{", b"[") else "csv"
         guesses.append(f"the format {name} (--format)")

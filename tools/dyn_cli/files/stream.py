@@ -1,7 +1,8 @@
-"""The bytes of a text file as people save it: compressed or not, in UTF-8, UTF-16 or a code page.
+"""Reads a text file as a stream of UTF-8, whatever its compression, encoding and line breaks.
 
-`open_text` gives all of them as UTF-8 with lines that end in ``b"\\n"``. A place is a number of its
-bytes, from which another reader can go on.
+`open_text` returns lines that end in ``b"\\n"``. An offset counts the bytes of that stream, so that
+another reader can resume there. Bytes that are invalid in the file's encoding are also invalid in
+the stream, so that readers reject their row instead of storing a replacement character.
 """
 
 from __future__ import annotations
@@ -10,6 +11,8 @@ import codecs
 import gzip
 import io
 import re
+import zlib
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -30,7 +33,7 @@ ROW_TOO_LARGE = f"the row is larger than the limit of {ROW_BYTES_MAX // 1024**2}
 EXCERPT_BYTES = 1024
 """Length of the prefix that stands in for a row that is too large to keep."""
 SAMPLE_BYTES = 256 * 1024
-"""How much of a file is looked into to find out what it is."""
+"""Number of bytes at the start of a file that are used to detect its format."""
 _CHUNK_BYTES = 1024 * 1024
 _BOMS = (
     (codecs.BOM_UTF8, "utf-8"),
@@ -54,6 +57,13 @@ _OTHER_KINDS = {
     " redis://127.0.0.1:6399/0",
 }
 _BREAK = re.compile(rb"\r(?!\n)|\n")
+_QUOTED = re.compile(rb'"[^"]*"')
+_TEXT_LINE = re.compile(rb"[^\0\n]{3,}\n[^\0]")
+"""A first line that can be neither UTF-16 nor UTF-32."""
+_NON_ASCII_LINE = re.compile(r"[^\0-\x7f][^\r\n]*")
+_INVALID_LINE = re.compile(r"[\udc80-\udcff][^\r\n]*")
+_KEEP_INVALID = "dyn-cli-keep-invalid"
+"""The name of the codec error handler `_keep_invalid`."""
 _SYMBOLS = "\u0192\u2020-\u2022\u02c6\u2030\u2039\u203a\u2122\xa1-\xb6\xb8-\xbf"
 _NOT_WESTERN = re.compile(rf"[\xc0-\xff]{{4}}|[^\W\d_][{_SYMBOLS}][^\W\d_]|\xa3[^\W\d_]")
 """What texts in other code pages look like when they are read as Windows-1252: symbols in words."""
@@ -70,33 +80,20 @@ class Encoding(msgspec.Struct):
     """Whether lines end in a carriage return alone."""
 
 
+class DamagedFile(Refused):
+    """The rest of a file cannot be decompressed or decoded. Any read may raise this."""
+
+
 def first_bytes(path: Path) -> bytes:
-    """The begin of a file, decompressed; raises `Refused` or `OSError` where there is none."""
+    """Return the start of a file, decompressed. Raises `Refused` or `OSError`."""
     with _opened(path) as stream:
-        sample = read_some(stream, SAMPLE_BYTES)
+        sample = stream.read(SAMPLE_BYTES)
     if not sample:
         raise Refused(f"{path} is empty: nothing was imported")
     for begin, kind in _OTHER_KINDS.items():
         if sample.startswith(begin):
             raise Refused(f"{path} is {kind}")
     return sample
-
-
-def _opened(path: Path) -> BinaryIO:
-    stream = path.open("rb")
-    if stream.read(len(_GZIP)) == _GZIP:
-        stream.close()
-        return gzip.open(path)  # type: ignore[return-value]
-    stream.seek(0)
-    return stream
-
-
-def read_some(stream: BinaryIO, count: int) -> bytes:
-    """Up to ``count`` bytes; raises `Refused` where a compressed file is cut off or damaged."""
-    try:
-        return stream.read(count)
-    except (EOFError, gzip.BadGzipFile, gzip.zlib.error) as error:  # type: ignore[attr-defined]
-        raise Refused(f"the compressed file is damaged, or not complete: {error}") from None
 
 
 def read_line(stream: BinaryIO, bytes_max: int = ROW_BYTES_MAX) -> tuple[bytes, int]:
@@ -121,79 +118,186 @@ def read_line(stream: BinaryIO, bytes_max: int = ROW_BYTES_MAX) -> tuple[bytes, 
     return line.getvalue() if size_bytes <= bytes_max else excerpt, size_bytes
 
 
-def find_encoding(path: Path, sample: bytes) -> Encoding:
-    """The encoding of a file; reads all of it, since one letter may tell. Raises `Refused`."""
-    first_break = _BREAK.search(sample.replace(b"\0", b""))  # Also in UTF-16.
-    has_old_breaks = first_break is not None and first_break[0] == b"\r"
+# --- finding the encoding -------------------------------------------------------------------------
+
+
+def find_encoding(path: Path, sample: bytes, named: str | None = None) -> Encoding:
+    """Return the encoding of a file that starts with ``sample``; ``named`` is the user's choice.
+
+    Reads the whole file, because a single letter may decide, and because damage to a compressed
+    file shows only at its end. Raises `Refused`.
+    """
+    name, begin = _declared_encoding(path, sample, named)
+    if name is None:
+        name = _utf_8_or_code_page(path)
+    elif _is_compressed(path):
+        for _ in _chunks(path):
+            pass
+    try:
+        start = codecs.getincrementaldecoder(name)(_KEEP_INVALID).decode(sample[begin:])
+    except UnicodeError as error:
+        raise Refused(f"{path} is not in {name} (--encoding): {error}") from None
+    text = start.encode("ascii", "replace")
+    # A line break inside a quoted cell may differ from those between the rows.
+    first_break = _BREAK.search(_QUOTED.sub(b"_", text)) or _BREAK.search(text)
+    return Encoding(name, begin, first_break is not None and first_break[0] == b"\r")
+
+
+def _declared_encoding(path: Path, sample: bytes, named: str | None) -> tuple[str | None, int]:
+    """Return the encoding that is evident without a scan, and the size of its byte-order mark."""
+    named = named and codecs.lookup(named).name.removesuffix("-sig")
     for bom, name in _BOMS:
         if sample.startswith(bom):
-            return Encoding(name, len(bom), has_old_breaks)
+            if named and not name.startswith(named):
+                raise Refused(
+                    f"{path} starts with the byte-order mark of {name.upper()}, so it is not in"
+                    f" {named}: leave out --encoding"
+                )
+            return name, len(bom)
+    if named in ("utf-16", "utf-32"):
+        return named + ("-be" if sample[0] == 0 else "-le"), 0
     nulls = sample.count(0)
-    if nulls > len(sample) // 4:
-        share_at_odd = sample[1::2].count(0) / nulls
-        if 0.1 < share_at_odd < 0.9:
-            raise Refused(f"{path} is no text: it has {nulls} NUL bytes at its begin")
-        return Encoding("utf-16-le" if share_at_odd > 0.5 else "utf-16-be", 0, has_old_breaks)
-    with _opened(path) as stream:
-        decoder = codecs.getincrementaldecoder("utf-8")()
-        while chunk := read_some(stream, _CHUNK_BYTES):
-            try:
-                decoder.decode(chunk)
-            except UnicodeDecodeError:
-                return Encoding(_code_page(path, chunk), 0, has_old_breaks)
-    return Encoding("utf-8", 0, has_old_breaks)
+    if named or nulls <= len(sample) // 4 or _TEXT_LINE.match(sample):
+        return named, 0
+    if not any(sample[2::4] + sample[3::4]):
+        return "utf-32-le", 0
+    if not any(sample[0::4] + sample[1::4]):
+        return "utf-32-be", 0
+    share_at_odd = sample[1::2].count(0) / nulls
+    if 0.1 < share_at_odd < 0.9:
+        raise Refused(
+            f"{path} is no text: it has {nulls} NUL bytes at its start. If it is text, name its"
+            " encoding with --encoding"
+        )
+    return "utf-16-le" if share_at_odd > 0.5 else "utf-16-be", 0
 
 
-def _code_page(path: Path, chunk: bytes) -> str:
-    """The encoding of bytes that are not all UTF-8."""
-    valid = broken = 0
-    foreign = []
-    for line in chunk.split(b"\n")[:-1] or [chunk]:
-        if not line.isascii():
-            try:
-                line.decode()
-                valid += 1
-            except UnicodeDecodeError:
-                broken += 1
-                foreign.append(line)
-    if valid >= broken:
-        return "utf-8"  # Some lines are damaged.
-    try:
-        text = b"\n".join(foreign).decode("cp1252")
-    except UnicodeDecodeError:
-        text = ""
-    if not text or _NOT_WESTERN.search(text):
+def _utf_8_or_code_page(path: Path) -> str:
+    """Return the encoding of a file without a byte-order mark. Raises `Refused` if it is unclear.
+
+    A file with any line of UTF-8 is never read in a code page, because that would garble the line.
+    """
+    decoder = codecs.getincrementaldecoder("utf-8")("surrogateescape")
+    lines = invalid_lines = letters = invalid_bytes = 0  # ASCII is not counted.
+    is_western = True
+    for chunk in _chunks(path):
+        text = decoder.decode(chunk, final=not chunk)
+        if text.isascii():
+            continue
+        lines += len(_NON_ASCII_LINE.findall(text))
+        letters += len(text) - len(text.encode("ascii", "ignore"))
+        if found := len(_INVALID_LINE.findall(text)):
+            invalid_lines += found
+            invalid_bytes += len(text) - len(text.encode("utf-8", "ignore").decode())
+            is_western = is_western and _is_western(chunk)
+    valid_lines = lines - invalid_lines
+    if valid_lines >= invalid_lines or letters >= 2 * invalid_bytes:
+        return "utf-8"  # The readers reject the invalid rows.
+    if not is_western:
         raise Refused(
             f"{path} is not in UTF-8, and its code page is not clear: name it, as in --encoding"
             " cp1250 (Central Europe), cp1251 (Cyrillic), cp1253 (Greek), cp932 (Japanese), gbk"
-            " (Chinese), cp850 (DOS)"
+            " (Chinese), cp850 (DOS). --encoding utf-8 rejects only the rows that are not UTF-8"
+        )
+    if letters > invalid_bytes:
+        raise Refused(
+            f"{path} mixes UTF-8 with another encoding: --encoding utf-8 rejects the rows that are"
+            " not UTF-8, and --encoding cp1252 reads all rows as Windows-1252"
         )
     return "cp1252"
 
 
+def _is_western(chunk: bytes) -> bool:
+    try:
+        return not _NOT_WESTERN.search(chunk.decode("cp1252"))
+    except UnicodeDecodeError:
+        return False
+
+
+def _chunks(path: Path) -> Iterator[bytes]:
+    """Yield the decompressed bytes of a file, and finally ``b""``."""
+    with _opened(path) as stream:
+        while chunk := stream.read(_CHUNK_BYTES):
+            yield chunk
+    yield b""
+
+
+# --- opening --------------------------------------------------------------------------------------
+
+
 def open_text(path: Path, encoding: Encoding, begin: int = 0) -> BinaryIO:
-    """The text of a file from the place ``begin`` on, in UTF-8."""
+    """Open the text of a file as UTF-8, at the offset ``begin``."""
     stream = _opened(path)
-    stream.seek(encoding.begin)
-    if encoding.name != "utf-8" or encoding.has_old_breaks:
-        stream = io.BufferedReader(_Recoded(stream, encoding), SAMPLE_BYTES)
-        while begin:
-            begin -= len(stream.read(min(begin, _CHUNK_BYTES)))
-        return stream
-    if begin:
-        stream.seek(encoding.begin + begin)
+    try:
+        _skip(stream, encoding.begin)
+        if encoding.name != "utf-8" or encoding.has_old_breaks:
+            stream = io.BufferedReader(_Recoded(stream, encoding), SAMPLE_BYTES)
+        _skip(stream, begin)
+    except BaseException:
+        stream.close()
+        raise
     return stream
 
 
+def _skip(stream: BinaryIO, count: int) -> None:
+    if stream.seekable():
+        stream.seek(count, io.SEEK_CUR)
+        return
+    while chunk := stream.read(min(count, _CHUNK_BYTES)):
+        count -= len(chunk)
+
+
+def _is_compressed(path: Path) -> bool:
+    with path.open("rb") as file:
+        return file.read(len(_GZIP)) == _GZIP
+
+
+def _opened(path: Path) -> BinaryIO:
+    if _is_compressed(path):
+        return io.BufferedReader(_Decompressed(path), SAMPLE_BYTES)
+    return path.open("rb")
+
+
+class _Decompressed(io.RawIOBase):
+    """A gzip file whose errors are all `DamagedFile`."""
+
+    def __init__(self, path: Path) -> None:
+        self._file = gzip.GzipFile(path)
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        try:
+            return self._file.readinto1(memoryview(buffer)[:_CHUNK_BYTES])
+        except (EOFError, gzip.BadGzipFile, zlib.error) as error:
+            raise DamagedFile(f"the compressed file is damaged, or not complete: {error}") from None
+
+    def close(self) -> None:
+        self._file.close()
+        super().close()
+
+
+def _keep_invalid(error: UnicodeError) -> tuple[str | bytes, int]:
+    """Replace undecodable input with the byte 0xFF, which never occurs in UTF-8."""
+    assert isinstance(error, UnicodeDecodeError | UnicodeEncodeError)
+    return "\udcff" if isinstance(error, UnicodeDecodeError) else b"\xff", error.end
+
+
+codecs.register_error(_KEEP_INVALID, _keep_invalid)
+
+
 class _Recoded(io.RawIOBase):
-    """The text of another stream in UTF-8, or with other line breaks."""
+    """Converts another stream to UTF-8, and its line breaks to line feeds if necessary."""
 
     def __init__(self, stream: BinaryIO, encoding: Encoding) -> None:
         self._stream = stream
-        # Bytes that are no text stay what they are, but for those of UTF-16.
-        errors = "replace" if encoding.name.startswith("utf-") else "surrogateescape"
-        self._decode = codecs.getincrementaldecoder(encoding.name)(errors).decode
-        self._encoding = encoding
+        decoder = codecs.getincrementaldecoder(encoding.name)(_KEEP_INVALID)
+        self._decoder = (
+            io.IncrementalNewlineDecoder(decoder, translate=True)
+            if encoding.has_old_breaks
+            else decoder
+        )
         self._left = b""
 
     def readable(self) -> bool:
@@ -202,10 +306,11 @@ class _Recoded(io.RawIOBase):
     def readinto(self, buffer: Any) -> int:
         while not self._left:
             chunk = self._stream.read(SAMPLE_BYTES)
-            text = self._decode(chunk, final=not chunk)
-            if self._encoding.has_old_breaks:
-                text = text.replace("\r", "\n")
-            self._left = text.encode("utf-8", "surrogateescape")
+            try:
+                text = self._decoder.decode(chunk, not chunk)
+            except UnicodeError as error:  # Some stateful codecs bypass the error handler.
+                raise DamagedFile(f"the file cannot be decoded (--encoding): {error}") from None
+            self._left = text.encode("utf-8", _KEEP_INVALID)
             if not chunk:
                 break
         count = min(len(buffer), len(self._left))

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import gzip
 import io
+from pathlib import Path
 
 import pytest
 
-from dyn_cli.files.stream import EXCERPT_BYTES, read_line
+from dyn_cli.failures import Refused
+from dyn_cli.files.stream import EXCERPT_BYTES, find_encoding, first_bytes, open_text, read_line
 
 MIB = 1024 * 1024
 
@@ -19,3 +22,61 @@ def test_a_line_above_the_limit_is_skipped_and_the_next_one_is_read(size_bytes: 
     assert read_line(stream, 2 * MIB) == (expected, size_bytes)
     assert read_line(stream, 2 * MIB) == (b"next", 4)
     assert read_line(stream, 2 * MIB) == (b"", 0)
+
+
+def text_of(path: Path, data: bytes, named: str | None = None) -> bytes:
+    path.write_bytes(data)
+    with open_text(path, find_encoding(path, first_bytes(path), named)) as stream:
+        return stream.read()
+
+
+@pytest.mark.parametrize("is_late", [True, False])
+def test_one_latin_1_line_does_not_change_the_utf_8_lines(is_late: bool, tmp_path: Path) -> None:
+    lines = ["1,Zoë\n".encode(), b"2,plain\n" * 300_000, "3,René Hervé\n".encode("latin-1")]
+    data = b"".join(lines if is_late else reversed(lines))
+    assert text_of(tmp_path / "a", data) == data
+
+
+def test_a_file_that_is_mostly_not_utf_8_but_partly_is_refused(tmp_path: Path) -> None:
+    with pytest.raises(Refused, match=r"mixes UTF-8 .* --encoding cp1252"):
+        text_of(tmp_path / "a", "1,Zoë\n".encode() + "2,René\n".encode("latin-1") * 5)
+
+
+@pytest.mark.parametrize(
+    ("saved_as", "named"),
+    [
+        ("cp1252", None),
+        ("mac_roman", "mac_roman"),
+        ("utf-8-sig", "utf-8"),
+        ("utf-8", "utf-8-sig"),
+        ("utf-16", "utf-16-le"),
+        ("utf-16-be", "utf-16"),
+        ("utf-32-le", None),
+    ],
+)
+@pytest.mark.parametrize("line_break", ["\n", "\r"])
+def test_a_named_encoding_is_read_like_a_detected_one(
+    saved_as: str, named: str | None, line_break: str, tmp_path: Path
+) -> None:
+    data = f"id,name{line_break}1,Zoë".encode(saved_as)
+    assert text_of(tmp_path / "a", data, named) == "id,name\n1,Zoë".encode()
+
+
+def test_an_encoding_that_contradicts_the_byte_order_mark_is_refused(tmp_path: Path) -> None:
+    with pytest.raises(Refused, match="leave out --encoding"):
+        text_of(tmp_path / "a", "Zoë".encode("utf-8-sig"), "cp1252")
+
+
+def test_invalid_utf_16_stays_invalid(tmp_path: Path) -> None:
+    data = "a\ud800b\nc".encode("utf-16", "surrogatepass")
+    assert text_of(tmp_path / "a", data) == b"a\xffb\nc"
+
+
+@pytest.mark.parametrize(("saved_as", "named"), [("utf-8-sig", None), ("utf-8", "utf-8")])
+def test_a_truncated_gzip_file_is_refused_before_any_row_is_read(
+    saved_as: str, named: str | None, tmp_path: Path
+) -> None:
+    path = tmp_path / "a.gz"
+    path.write_bytes(gzip.compress(("1,a\n" * 200_000).encode(saved_as))[:-20])
+    with pytest.raises(Refused, match="not complete"):
+        find_encoding(path, first_bytes(path), named)
