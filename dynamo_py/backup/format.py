@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 
 from dynamo_py.causality import SiblingWithFields, decode_record
-from dynamo_py.errors import WrongState
+from dynamo_py.errors import UNREADABLE, WrongState
 from dynamo_py.wire.keys import SEPARATOR
 from dynamo_py.wire.locks import LOCKS
 from dynamo_py.wire.peer.membership import AccessEntry
@@ -202,7 +202,7 @@ def row_of(routing_key: bytes, record: bytes) -> BackupRow:
     values = [
         Value(
             data_of(sibling.value or b""),
-            sibling.timestamp,
+            sibling.original_timestamp,
             sibling.expires_ms,
             {name: data_of(content) for name, content in sibling.fields}
             if isinstance(sibling, SiblingWithFields)
@@ -222,8 +222,8 @@ def row_from(line: bytes) -> BackupRow:
     """The row in a line; raises `BackupError`."""
     try:
         return _rows.decode(line)
-    except msgspec.MsgspecError as error:
-        raise BackupError(f"a line of the backup cannot be read: {error}") from None
+    except UNREADABLE as error:
+        raise BackupError(str(error)) from None
 
 
 def document(content: Any) -> bytes:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import hashlib
 import io
+from collections import Counter, deque
 from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import IO, NamedTuple
 
 import msgspec
@@ -19,11 +21,19 @@ from dynamo_py.backup.format import (
     BackupRow,
     Manifest,
     SavedSettings,
+    Scope,
+    bytes_of,
     row_from,
 )
 from dynamo_py.backup.places import BackupPlace, read_document
+from dynamo_py.client.low_level import too_large
+from dynamo_py.config import VALUE_BYTES_MAX
+from dynamo_py.errors import UNREADABLE, DynamoError
+from dynamo_py.wire.keys import routing_key
 
 CHUNK_BYTES = 1024 * 1024
+LINE_BYTES_MAX = 256 * 1024 * 1024
+"""Longer lines are damaged. JSON can make the siblings of a key six times as long as they are."""
 
 
 class FileFault(NamedTuple):
@@ -58,36 +68,94 @@ def read_manifest(place: BackupPlace) -> Manifest:
                 "this backup is unfinished: give the command that began it again"
             ) from None
         raise BackupError("there is no backup here: it has no manifest.json") from None
-    except msgspec.MsgspecError as error:
+    except UNREADABLE as error:
         raise BackupError(f"manifest.json is damaged: {error}") from None
 
 
+class DamagedFile(BackupError):
+    """A file of a backup cannot be restored."""
+
+    def __init__(self, file: BackupFile, what: str) -> None:
+        super().__init__(f"{file.name} is {what}")
+        self.fault = FileFault(file.name, what, file.keys)
+
+
 def faults_in(place: BackupPlace, manifest: Manifest) -> Iterator[FileFault | None]:
-    """Read every byte; yields for each file what is wrong with it, None if nothing is."""
+    """Read every file as a restore does. Yields the fault of each file, or None if it has none."""
     for file in (manifest.settings, *manifest.records):
         try:
-            with place.open(file.name) as opened:
-                is_sound = _digest(opened) == file.sha256
-        except FileNotFoundError:
-            yield FileFault(file.name, "missing", file.keys)
+            if file is manifest.settings:
+                settings_of(place, manifest)
+            else:
+                deque(rows_of(place, file, manifest.scope), maxlen=0)
+        except DamagedFile as error:
+            yield error.fault
         else:
-            yield None if is_sound else FileFault(file.name, "damaged", file.keys)
+            yield None
 
 
-def _digest(opened: IO[bytes]) -> str:
-    found = hashlib.sha256()
-    while data := opened.read(CHUNK_BYTES):
-        found.update(data)
-    return found.hexdigest()
+@contextmanager
+def _checked(place: BackupPlace, file: BackupFile) -> Iterator[IO[bytes]]:
+    """Open a file whose checksum is right; otherwise raise `DamagedFile`."""
+    if "/" in file.name or "\0" in file.name or file.name in ("", ".", ".."):
+        raise DamagedFile(file, "not a name of a file in the backup")
+    try:
+        opened = place.open(file.name)
+    except FileNotFoundError:
+        raise DamagedFile(file, "missing") from None
+    with opened:
+        digest = hashlib.sha256()
+        while data := opened.read(CHUNK_BYTES):
+            digest.update(data)
+        if digest.hexdigest() != file.sha256:
+            raise DamagedFile(file, "damaged")
+        opened.seek(0)
+        yield opened
 
 
-def rows_of(place: BackupPlace, file: BackupFile) -> Iterator[BackupRow]:
-    """The keys in a file of records, one after the other."""
-    with place.open(file.name) as opened:
-        lines = zstandard.ZstdDecompressor().stream_reader(opened, read_across_frames=True)
-        yield from map(row_from, io.BufferedReader(lines, CHUNK_BYTES))
+def rows_of(
+    place: BackupPlace, file: BackupFile, scope: Scope | None = None
+) -> Iterator[BackupRow]:
+    """Yield the keys in a file of records, which must lie in ``scope`` if one is given.
+
+    Raises `DamagedFile`, possibly after some rows: another program may have written the file with a
+    right checksum and wrong content.
+    """
+    counts: Counter[str] = Counter()
+    with _checked(place, file) as opened:
+        stream = zstandard.ZstdDecompressor().stream_reader(opened, read_across_frames=True)
+        lines, number = io.BufferedReader(stream, CHUNK_BYTES), 1
+        try:
+            while line := lines.readline(LINE_BYTES_MAX):
+                row = row_from(line)
+                _check_row(row, scope)
+                counts[row.bucket] += 1
+                yield row
+                number += 1
+        except (DynamoError, zstandard.ZstdError) as error:
+            raise DamagedFile(file, f"damaged in line {number}: {error}") from None
+    if counts != Counter(file.keys):
+        raise DamagedFile(file, "damaged: it does not have the keys that the manifest counts")
+
+
+def _check_row(row: BackupRow, scope: Scope | None) -> None:
+    key = routing_key(row.bucket, bytes_of(row.key))
+    if scope is not None and not scope.has(key):
+        raise BackupError("the key lies outside the scope in the manifest")
+    if not row.values:
+        raise BackupError("the key has no values")
+    for value in row.values:
+        if not (0 <= value.timestamp < 2**63 and 0 <= value.expires_ms < 2**63):
+            raise BackupError("a timestamp or an expiry time is out of range")
+        if len(data := bytes_of(value.value)) > VALUE_BYTES_MAX:
+            raise too_large(data)
 
 
 def settings_of(place: BackupPlace, manifest: Manifest) -> SavedSettings:
-    """The properties of buckets, users and rights."""
-    return read_document(place, manifest.settings.name, SavedSettings)
+    """Return the properties of buckets, users and rights; raises `DamagedFile`."""
+    file = manifest.settings
+    with _checked(place, file):
+        try:
+            return read_document(place, file.name, SavedSettings)
+        except (BackupError, *UNREADABLE) as error:
+            raise DamagedFile(file, f"damaged: {error}") from None

@@ -1,250 +1,301 @@
-"""Restores a backup into a running cluster: of any size, partition count and later release.
+"""Restores the keys of a backup into a running cluster of any size and partition count.
 
-Nodes decide key by key (`dynamo_py.coordinator.restoring`). `Restoration.survey` has them say what
-would happen, and changes nothing. Complete files are noted beside the backup, if that can be
-written to, so that a command that is given again goes on after them.
+1. `Restoration.read` checks every file, and sorts the wanted keys into a table.
+2. `Restoration.survey` compares the cluster with that table, and changes nothing.
+3. `Restoration.write` sends the keys that differ. The nodes decide on each of them again
+   (`dynamo_py.coordinator.restoring`), because clients may write meanwhile.
+4. `Restoration.verify` compares once more. Only this comparison decides the result.
+
+No step depends on an earlier run. After an interruption, the survey finds the keys that are already
+there, and they are not sent again.
 """
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
-from hashlib import blake2b, sha256
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from itertools import islice
+from typing import NamedTuple
 
-import msgspec
+import trio
 
-from dynamo_py.backup.format import (
-    BackupError,
-    BackupFile,
-    BackupRow,
-    Manifest,
-    Scope,
-    bytes_of,
-    document,
+from dynamo_py.backup.comparing import SCANNED_PER_GET, Comparison, Status, prefixes_for
+from dynamo_py.backup.expected import ExpectedKey, ExpectedKeys, fingerprint_of
+from dynamo_py.backup.format import BackupFile, BackupRow, Manifest, Scope, bytes_of
+from dynamo_py.backup.places import BackupPlace
+from dynamo_py.backup.reading import DamagedFile, FileFault, rows_of, settings_of
+from dynamo_py.backup.sending import (
+    MESSAGE_S,
+    check_may_write,
+    hybrid_time,
+    in_batches,
+    restore_keys,
+    until_answered,
 )
-from dynamo_py.backup.places import BackupPlace, read_document, write
-from dynamo_py.backup.reading import rows_of
-from dynamo_py.backup.sending import MESSAGE_S, hybrid_time, in_batches, restore_keys
+from dynamo_py.causality import Record
 from dynamo_py.client.bulk import IN_FLIGHT_MAX
-from dynamo_py.client.partition_walk import PartitionWalk, Range
-from dynamo_py.client.requests import Requests, ask_for
+from dynamo_py.client.requests import Requests
 from dynamo_py.client.whole_buckets import PAGE_KEYS, delete_each
-from dynamo_py.errors import DynamoError
-from dynamo_py.wire.client.backups import ABSENT, RestoreMany, SavedKey, SavedValue
-from dynamo_py.wire.client.values import MAJORITY, VALUES_MAX, Quorum, Scan
-from dynamo_py.wire.keys import bucket_prefix
+from dynamo_py.errors import DynamoError, PermissionDenied
+from dynamo_py.wire.client.backups import SavedKey, SavedValue
+
+ROWS_PER_STEP = 1024
+FAILURES_MAX = 100
+"""Maximum number of rejected keys that are named."""
+
+_EQUAL = (Status.SAME, Status.SAME_BUT_OLDER)
+_AHEAD = 0x80
+"""Added to a key's status if its value is dated after the start of the survey."""
 
 
-class RestoreProgress(msgspec.Struct):
-    """How far a restoration has come."""
+class Wanted(NamedTuple):
+    """What to restore, and how."""
 
-    run: bytes
-    since: int
-    files: list[str] = []
-    outcomes: dict[int, int] = {}
-    """How many of their keys had each outcome."""
-    samples: dict[str, bytes] = {}
-    """A key of each of their buckets: see `are_there`."""
+    scope: Scope
+    replaces: bool = False
+    """Whether newer values are replaced, and other keys deleted. Otherwise they stay."""
+    rename_to: str = ""
+    """The bucket into which the only bucket of ``scope`` is restored."""
 
 
 class Restoration:
-    """One restoration of a backup, in one run of the command or in several."""
+    """One run of a restore. Call its steps in order."""
 
     def __init__(
         self,
         requests: Requests,
-        cluster_id: str,
         place: BackupPlace,
         manifest: Manifest,
-        scope: Scope,
+        wanted: Wanted,
+        expected: ExpectedKeys,
         *,
-        replaces: bool,
-        rename_to: str = "",
-        skipped: Iterable[str] = (),
         wait_s: float,
-        on_progress: Callable[[int], object] = lambda keys: None,
+        on_progress: Callable[[str, int], object] = lambda step, keys: None,
     ) -> None:
-        """``scope`` is what is wanted. What the backup was not asked for stays as it is.
+        """``expected`` is an empty table.
 
-        ``rename_to`` names the bucket in which the keys of the only bucket in ``scope`` go.
-        ``skipped`` are damaged files: with any of them nothing is deleted. Nodes that are down are
-        waited for, until ``wait_s`` seconds have brought nothing.
+        Nodes that are down are waited for until ``wait_s`` seconds pass without progress. Raises
+        `BackupError` if the backup was taken of less than is wanted.
         """
         self._requests = requests
         self._place = place
         self._manifest = manifest
-        self._scope = scope = manifest.scope.narrowed(scope)
-        self._replaces = replaces
-        self._rename_to = rename_to
-        self._skipped = set(skipped)
+        self._wanted = wanted
+        self.replaces = wanted.replaces
+        self._expected = expected
         self._wait_s = wait_s
         self._on_progress = on_progress
-        target = (cluster_id, scope.buckets, scope.prefix, rename_to, replaces)
-        name = sha256(msgspec.json.encode((manifest.began, *target))).hexdigest()[:12]
-        self._progress_name = f"restoring-{name}.json"
-        self._outcomes: Counter[int] = Counter()
-        self._samples: dict[str, bytes] = {}
-        self.target = Scope((rename_to,), scope.prefix) if rename_to else scope
-        """Where the keys go."""
+        self.scope = scope = manifest.scope.narrowed(wanted.scope)
+        self._target = Scope((wanted.rename_to,), scope.prefix) if wanted.rename_to else scope
+        self._files: list[tuple[BackupFile, range]] = []
+        """The sound files, each with the numbers of its wanted rows."""
+        self._statuses = bytearray()
+        """By row number: the `Status` that the survey has found. 0 for a repeated key."""
+        self._bounds: dict[str, tuple[bytes, bytes]] = {}
+        self._survey: Comparison | None = None
+        self.faults: list[FileFault] = []
+        self.failures: dict[bytes, str] = {}
+        """Routing keys that the cluster has rejected, and why."""
+        self.restored = self.deleted = 0
+        self.has_seen_all_buckets = True
+        """False if the user may not look for extra keys in buckets that the backup lacks."""
 
-    async def survey(self) -> Counter[int]:
-        """How many keys would have each outcome of `RestoredMany`."""
-        self._outcomes.clear()
-        for file in self._files():
-            await self._send(file, RestoreProgress(b"", 0), is_trial=True)
-        return self._outcomes
+    @property
+    def buckets(self) -> dict[str, str]:
+        """The buckets that are restored: their names in the backup, and in the cluster."""
+        return {name: self._wanted.rename_to or name for name in self.scope.buckets or self._bounds}
 
-    async def restore(self) -> Counter[int]:
-        """Write the keys, and count their outcomes in all runs.
+    @property
+    def has_all_keys(self) -> bool:
+        """Whether no file of records is damaged."""
+        return len(self._files) == len(self._manifest.records)
 
-        With ``replaces`` also delete those that are not in the backup.
-        """
-        progress = self._earlier() or RestoreProgress(
-            self._requests.write_id(), await hybrid_time(self._requests) if self._replaces else 0
-        )
-        self._note(progress)  # Before the first write: the next run finds keys there.
-        self._outcomes = Counter(progress.outcomes)
-        for file in self._files():
-            if file.name not in progress.files:
-                await self._send(file, progress)
-                progress.files.append(file.name)
-                progress.outcomes = dict(self._outcomes)
-                progress.samples |= self._samples
-                self._note(progress)
-        if self._replaces and not self._skipped:  # What is in damaged files stays.
-            await self._delete_others(progress.since)
-        with suppress(OSError):
-            self._place.remove(self._progress_name)
-        return self._outcomes
+    @property
+    def is_exact(self) -> bool:
+        """Whether the cluster should have no keys other than those that were read."""
+        return self.replaces and self.has_all_keys
 
-    async def is_going_on(self) -> bool:
-        """Whether an earlier run was interrupted, and none of its buckets was dropped since."""
-        earlier = self._earlier()
-        if earlier is None or await are_there(self._requests, earlier.samples.values()):
-            return earlier is not None
-        self._place.remove(self._progress_name)
-        return False
-
-    # --- progress ---------------------------------------------------------------------------------
-
-    def _earlier(self) -> RestoreProgress | None:
-        """How far an interrupted run has come."""
-        with suppress(FileNotFoundError, BackupError):
-            return read_document(self._place, self._progress_name, RestoreProgress)
-        return None
-
-    def _note(self, progress: RestoreProgress) -> None:
-        with suppress(OSError):  # The backup may be read-only: then a later run begins again.
-            write(self._place, self._progress_name, document(progress))
+    def differences(self, comparison: Comparison) -> dict[Status, int]:
+        """Return the numbers of keys that are not as this restore should leave them."""
+        wrong = [Status.MISSING, Status.OLDER]
+        wrong += [Status.NEWER] if self.replaces else []
+        wrong += [Status.EXTRA] if self.is_exact else []
+        return {status: count for status in wrong if (count := comparison.counts[status])}
 
     # --- reading the backup -----------------------------------------------------------------------
 
-    def _files(self) -> list[BackupFile]:
-        buckets = set(self._scope.buckets)
-        return [
-            file
-            for file in self._manifest.records
-            if file.name not in self._skipped and (not buckets or buckets & file.keys.keys())
-        ]
+    async def read(self) -> int:
+        """Check every file, set `faults`, and return the number of wanted rows."""
+        try:
+            settings_of(self._place, self._manifest)
+        except DamagedFile as error:
+            self.faults.append(error.fault)
+        count = 0
+        for file in self._manifest.records:
+            first = count
+            keys = (self._expected_key(*each) for each in enumerate(self._rows(file), first))
+            try:
+                while step := list(islice(keys, ROWS_PER_STEP)):
+                    self._expected.add(step)
+                    count += len(step)
+                    self._on_progress("checked", count)
+                    await trio.lowlevel.checkpoint()
+            except DamagedFile as error:
+                self.faults.append(error.fault)
+                self._expected.remove_from(count := first)
+            else:
+                self._files.append((file, range(first, count)))
+        self._statuses, self._bounds = bytearray(count), self._expected.bounds()
+        return count
 
-    def _saved(self, file: BackupFile, run: bytes) -> Iterator[SavedKey]:
-        for row in rows_of(self._place, file):
-            if self._scope.has(row.routing_key):
-                saved = _saved_key(self._renamed(row), run)
-                if not any(value.expires_ms for value in saved.values):
-                    self._samples[row.bucket] = saved.key
-                yield saved
+    def _rows(self, file: BackupFile) -> Iterator[BackupRow]:
+        """Yield the wanted rows of a file, in the bucket into which they are restored."""
+        is_all, rename_to = self.scope == self._manifest.scope, self._wanted.rename_to
+        for row in rows_of(self._place, file, self._manifest.scope):
+            if is_all or self.scope.has(row.routing_key):
+                yield BackupRow(rename_to, row.key, row.values) if rename_to else row
 
-    def _renamed(self, row: BackupRow) -> BackupRow:
-        return BackupRow(self._rename_to, row.key, row.values) if self._rename_to else row
+    def _expected_key(self, number: int, row: BackupRow) -> ExpectedKey:
+        key, timestamp = row.routing_key, max(value.timestamp for value in row.values)
+        values = (fingerprint_of(v.value, v.expires_ms, v.fields.items()) for v in _values(row))
+        partition = self._requests.partition_of(key)
+        return ExpectedKey(number, partition, key, timestamp, b"".join(values))
+
+    async def check_rights(self) -> None:
+        """Raise `PermissionDenied` unless the user may write each bucket's first and last key."""
+        keys = {key for bounds in self._bounds.values() for key in bounds}
+        await check_may_write(self._requests, sorted(keys))
+
+    # --- comparing --------------------------------------------------------------------------------
+
+    async def survey(self) -> Comparison:
+        """Compare the cluster with the backup, and remember what `write` has to change."""
+        began = await hybrid_time(self._requests)
+
+        def remember(key: ExpectedKey, status: Status, record: Record) -> None:
+            is_ahead = bool(record.siblings) and record.timestamp() > began
+            self._statuses[key.number] = status + _AHEAD * is_ahead
+
+        self._survey = await self._compare("compared", remember, saves_extra=self.is_exact)
+        return self._survey
+
+    async def verify(self) -> Comparison:
+        """Compare the cluster with the backup again, and set `restored`."""
+        assert self._survey is not None, "the survey comes first"
+        restored = bytearray(len(self._statuses))
+
+        def mark(key: ExpectedKey, status: Status, record: Record) -> None:
+            before = self._statuses[key.number] & ~_AHEAD
+            restored[key.number] = status in _EQUAL and before not in _EQUAL
+
+        is_sparse = self._survey.counts[Status.EXTRA] > SCANNED_PER_GET * len(self._statuses)
+        result = await self._compare("verified", mark, scans=self.is_exact or not is_sparse)
+        self.restored = restored.count(1)
+        return result
+
+    async def _compare(
+        self,
+        step: str,
+        on_key: Callable[[ExpectedKey, Status, Record], object],
+        *,
+        scans: bool = True,
+        saves_extra: bool = False,
+    ) -> Comparison:
+        """Compare by the widest scan that is needed and permitted; otherwise key by key."""
+
+        def new() -> Comparison:
+            def report(keys: int) -> None:
+                self._on_progress(step, keys)
+
+            return Comparison(self._requests, self._expected, on_key, report, wait_s=self._wait_s)
+
+        denied = None
+        for prefixes in self._scans() if scans else ():
+            try:
+                await (result := new()).scan(prefixes, self._target.has, saves_extra=saves_extra)
+            except PermissionDenied as error:
+                denied, self.has_seen_all_buckets = error, bool(self._target.buckets)
+            else:
+                return result
+        if denied is not None and self.is_exact:
+            raise denied  # Only a scan can find the keys that the backup does not have.
+        await (result := new()).look_up()
+        return result
+
+    def _scans(self) -> list[Sequence[bytes]]:
+        """Return the prefixes of the scans to try, the widest first."""
+        target = self._target
+        if target.buckets:
+            return [sorted(set(target.prefixes))]
+        own = Scope(tuple(self._bounds), target.prefix).prefixes if self._bounds else []
+        widest = [b""] if self.is_exact else prefixes_for(own)
+        return [widest] if widest == own else [widest, own]
 
     # --- writing ----------------------------------------------------------------------------------
 
-    async def _send(
-        self, file: BackupFile, progress: RestoreProgress, *, is_trial: bool = False
-    ) -> None:
-        requests, wait_s = self._requests, self._wait_s
-        batches = in_batches(requests, self._saved(file, progress.run))
+    async def write(self) -> None:
+        """Write the keys that the survey has found to differ, and delete the extra ones."""
+        assert self._survey is not None, "the survey comes first"
+        due = {Status.MISSING, Status.OLDER, Status.SAME_BUT_OLDER}
+        if not self.replaces:
+            await self._send({*due, *(each + _AHEAD for each in due)}, since=0)
+            return
+        # Values that are written from now on stay. A value that the survey has seen must go even if
+        # a wrong clock has dated it in the future.
+        due.add(Status.NEWER)
+        since = await hybrid_time(self._requests)
+        await self._send({*due}, since=since)
+        ahead = {each + _AHEAD for each in due}
+        await self._send(ahead, since=max(since, self._survey.latest_timestamp))
+        await self._delete_extra()
+
+    async def _send(self, statuses: set[int], *, since: int) -> None:
+        requests, sent = self._requests, 0
+        batches = in_batches(requests, self._saved(statuses))
 
         async def send_in_turn() -> None:
+            nonlocal sent
             for batch in batches:
-                outcomes = await restore_keys(
-                    requests, batch, since=progress.since, is_trial=is_trial, wait_s=wait_s
-                )
-                for outcome in outcomes.values():
-                    if isinstance(outcome, DynamoError):
-                        raise outcome
-                    self._outcomes[outcome] += 1
-                self._on_progress(self._outcomes.total())
+                outcomes = await restore_keys(requests, batch, since=since, wait_s=self._wait_s)
+                for key, outcome in outcomes.items():
+                    if isinstance(outcome, DynamoError) and len(self.failures) < FAILURES_MAX:
+                        self.failures[key] = outcome.message
+                sent += len(batch)
+                self._on_progress("written", sent)
 
         await requests.in_parallel(send_in_turn, IN_FLIGHT_MAX)
 
-    # --- deleting ---------------------------------------------------------------------------------
+    def _saved(self, statuses: set[int]) -> Iterator[SavedKey]:
+        """Yield the keys for which the survey has found one of these statuses."""
+        for file, numbers in self._files:
+            found = self._statuses[numbers.start : numbers.stop]
+            if statuses.isdisjoint(found):
+                continue
+            for status, row in zip(found, self._rows(file), strict=True):
+                if status in statuses:
+                    timestamp = max(value.timestamp for value in row.values)
+                    write_id = self._requests.write_id()
+                    yield SavedKey(row.routing_key, timestamp, write_id, _values(row))
 
-    async def _delete_others(self, since: int) -> None:
-        """Delete the keys that were not written since this restoration began."""
+    async def _delete_extra(self) -> None:
+        requests, extra = self._requests, self._expected.extra()
 
-        async def delete(part: Range, start: bytes) -> bytes | None:
-            asked = (part.partition, part.prefix, start, PAGE_KEYS, Quorum(MAJORITY), 0)
-            scan = Scan(*asked, with_contexts=True, until=since)
-            page = await ask_for(self._requests, scan, timeout_s=MESSAGE_S)
-            found = zip(page.keys, page.contexts, strict=True)
-            others = [each for each in found if self.target.has(each[0])]
-            await delete_each(self._requests, others, MESSAGE_S)
-            return page.next_start
+        async def delete_in_turn() -> None:
+            while keys := list(islice(extra, PAGE_KEYS)):
+                delete = partial(delete_each, requests, keys, MESSAGE_S)
+                deleted = await until_answered(requests, delete, wait_s=self._wait_s)
+                self.deleted += deleted
+                self._on_progress("deleted", self.deleted)
 
-        await PartitionWalk(self._requests, self.target.prefixes).run(delete)
-
-
-async def check_may_write(requests: Requests, buckets: Iterable[str]) -> None:
-    """Raise `PermissionDenied`, with a bucket's name, unless the user may write to all."""
-    saved = [SavedKey(bucket_prefix(bucket) + b"key", 0, bytes(16), []) for bucket in buckets]
-    for start in range(0, len(saved), VALUES_MAX):
-        message = RestoreMany(saved[start : start + VALUES_MAX], 0, is_trial=True)
-        await ask_for(requests, message, timeout_s=MESSAGE_S)
-
-
-async def are_there(requests: Requests, keys: Iterable[bytes]) -> bool:
-    """Whether all these routing keys have values.
-
-    A command that goes on after an interruption must not skip what was dropped meanwhile.
-    """
-    saved = [SavedKey(key, 0, bytes(16), [SavedValue(b"", 0, {})]) for key in keys]
-    for start in range(0, len(saved), VALUES_MAX):
-        message = RestoreMany(saved[start : start + VALUES_MAX], 0, is_trial=True)
-        if ABSENT in (await ask_for(requests, message, timeout_s=MESSAGE_S)).outcomes:
-            return False
-    return True
+        await requests.in_parallel(delete_in_turn, IN_FLIGHT_MAX)
 
 
-async def count_keys(requests: Requests, scope: Scope) -> int:
-    """How many keys in ``scope`` have a value now."""
-    total = 0
-
-    async def count(part: Range, start: bytes) -> bytes | None:
-        nonlocal total
-        scan = Scan(part.partition, part.prefix, start, PAGE_KEYS, Quorum(MAJORITY), 0)
-        page = await ask_for(requests, scan, timeout_s=MESSAGE_S)
-        total += sum(map(scope.has, page.keys))
-        return page.next_start
-
-    await PartitionWalk(requests, scope.prefixes).run(count)
-    return total
-
-
-def _saved_key(row: BackupRow, run: bytes) -> SavedKey:
-    key = row.routing_key
-    return SavedKey(
-        key,
-        max(value.timestamp for value in row.values),
-        blake2b(key, key=run, digest_size=16).digest(),
-        [
-            SavedValue(
-                bytes_of(value.value),
-                value.expires_ms,
-                {name: bytes_of(content) for name, content in value.fields.items()},
-            )
-            for value in row.values
-        ],
-    )
+def _values(row: BackupRow) -> list[SavedValue]:
+    return [
+        SavedValue(
+            bytes_of(value.value),
+            value.expires_ms,
+            {name: bytes_of(content) for name, content in value.fields.items()},
+        )
+        for value in row.values
+    ]

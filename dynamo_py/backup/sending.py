@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import TypeVar
 
@@ -16,6 +16,8 @@ MESSAGE_S = 10.0
 """How long one message may take before it is sent again."""
 PAUSE_S = 0.5
 """Before keys are sent again that no node could store."""
+PROBED_KEYS_MAX = 8
+"""Number of keys whose rights one message checks. The longest keys have to fit."""
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -49,24 +51,45 @@ async def until_done(
     return outcomes
 
 
+async def until_answered(
+    requests: Requests, call: Callable[[], Awaitable[R]], *, wait_s: float
+) -> R:
+    """Return the result of ``call``, and retry it for ``wait_s`` seconds if it may yet succeed."""
+    ends_s = requests.monotonic() + wait_s
+    while True:
+        try:
+            return await call()
+        except DynamoError as error:
+            if not error.retryable or requests.monotonic() >= ends_s:
+                raise
+        await requests.pause(PAUSE_S)
+
+
 async def restore_keys(
     requests: Requests,
     saved: Iterable[SavedKey],
     *,
     since: int = 0,
-    is_trial: bool = False,
     wait_s: float,
 ) -> dict[bytes, int | DynamoError]:
-    """The outcome of `RestoreMany` for each key, or why it is refused. Raises as `until_done`."""
+    """Return the outcome of `RestoreMany` for each key, or its refusal. Raises as `until_done`.
+
+    Each write id in ``saved`` must be new.
+    """
 
     async def send(left: dict[bytes, SavedKey]) -> dict[bytes, int | DynamoError]:
         outcomes: dict[bytes, int | DynamoError] = {}
-        for batch in in_batches(requests, left.values()):  # Owners may have changed.
-            message = RestoreMany(batch, requests.ring_digest, since, is_trial)
+        batches = list(in_batches(requests, left.values()))  # Owners may have changed.
+        while batches:
+            batch = batches.pop()
+            message = RestoreMany(batch, requests.ring_digest, since, is_once=True)
             try:
                 reply = await ask_for(requests, message, timeout_s=MESSAGE_S)
             except DynamoError as error:
-                outcomes |= {each.key: error for each in batch}
+                if len(batch) > 1 and not (error.retryable or isinstance(error, PermissionDenied)):
+                    batches += ([each] for each in batch)  # One key must not stop the others.
+                else:
+                    outcomes |= {each.key: error for each in batch}
                 continue
             failures = map(to_error, reply.failures)
             for each, outcome in zip(batch, reply.outcomes, strict=True):
@@ -74,6 +97,14 @@ async def restore_keys(
         return outcomes
 
     return await until_done(requests, {each.key: each for each in saved}, send, wait_s=wait_s)
+
+
+async def check_may_write(requests: Requests, keys: Sequence[bytes]) -> None:
+    """Raise `PermissionDenied` unless the user may write all these routing keys."""
+    saved = [SavedKey(key, 0, bytes(16), []) for key in keys]
+    for start in range(0, len(saved), PROBED_KEYS_MAX):
+        message = RestoreMany(saved[start : start + PROBED_KEYS_MAX], 0, is_trial=True)
+        await ask_for(requests, message, timeout_s=MESSAGE_S)
 
 
 async def hybrid_time(requests: Requests) -> int:

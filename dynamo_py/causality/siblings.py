@@ -56,6 +56,7 @@ from dynamo_py.causality.attempts import (
     youngest,
 )
 from dynamo_py.causality.version_vector import Dot, VersionVector
+from dynamo_py.causality.write_ids import original_timestamp_of
 
 NEVER_EXPIRES = 0
 
@@ -79,6 +80,11 @@ class Sibling(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_field
     def attempt(self) -> bytes:
         """The name of the attempt that stored this sibling."""
         return attempt_of(self.timestamp, self.write_id)
+
+    @property
+    def original_timestamp(self) -> int:
+        """When the value was first written. Only a restored value is older than ``timestamp``."""
+        return original_timestamp_of(self.write_id) or self.timestamp
 
     def is_value_at(self, now_ms: int) -> bool:
         """Whether this is a value at ``now_ms``: neither a tombstone nor expired."""

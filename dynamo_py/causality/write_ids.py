@@ -16,11 +16,17 @@ write for each lane.
 In a strong bucket the sequence number is the client's estimate of the cluster's time, in ticks.
 That lets nodes forget whole lanes, and refuse all numbers up to the highest that they have
 forgotten (`dynamo_py.strong.receipts`). A wrong estimate causes a refusal, never a wrong result.
+
+A restored value has an id of a third kind: its original hybrid timestamp (8 bytes), a nonce (4) and
+a checksum of both (4). So the value remembers when it was first written, until the next write
+replaces it, and the record format stays the same. A random id passes the checks with a probability
+of 2^-38.
 """
 
 from __future__ import annotations
 
 from typing import Final
+from zlib import crc32
 
 MARKER: Final = b"\xd7\x4c"
 """Distinguishes these ids from the random ones of other clients."""
@@ -34,6 +40,8 @@ TICKS_PER_MS: Final = 32
 """Resolution of sequence numbers in strong buckets. They last until the year 2248."""
 CHANGE: Final = b"change"
 """Ends the id of a value that `update` has computed from the previous value."""
+ORIGINAL_TIMESTAMP_END: Final = 2**58
+"""Restored values remember timestamps below this one, which is in the year 2109."""
 
 _STRONG_SEQUENCE_AT = LANE_BYTES + len(STRONG_MARKER)
 
@@ -48,3 +56,17 @@ def strong_sequence_of(write_id: bytes) -> int:
     if write_id.startswith(MARKER) and write_id.startswith(STRONG_MARKER, LANE_BYTES):
         return int.from_bytes(write_id[_STRONG_SEQUENCE_AT:], "big")
     return 0
+
+
+def restored_write_id(original_timestamp: int, nonce: int) -> bytes:
+    """Return the id for restoring a value that was first written at ``original_timestamp``."""
+    head = original_timestamp.to_bytes(8, "big") + (nonce % 2**32).to_bytes(4, "big")
+    return head + crc32(head).to_bytes(4, "big")
+
+
+def original_timestamp_of(write_id: bytes) -> int:
+    """Return the timestamp in the id of a restored value; 0 for any other id."""
+    timestamp = int.from_bytes(write_id[:8], "big")
+    if timestamp >= ORIGINAL_TIMESTAMP_END or write_id[12:] != crc32(write_id[:12]).to_bytes(4):
+        return 0
+    return timestamp

@@ -217,12 +217,15 @@ class Coordinator:
         """``put`` with its bucket's defaults."""
         bucket = view.buckets.properties_of_key(put.key)
         put = apply_put_defaults(bucket, put)
+        expires_ms = put.expires_ms
+        if expires_ms is None:
+            expires_ms = self._latest_ms() + put.ttl_ms if put.ttl_ms else 0
         write = Write(
             put.context,
             put.value,
             put.write_id,
             put.attempt > 0,
-            self._latest_ms() + put.ttl_ms if put.ttl_ms else 0,
+            expires_ms,
             self.wall_ms() - put.age_ms if put.attempt else 0,
             # A strong bucket may have a resolver from a release in which its name meant nothing.
             put.replaces_all or (is_last_write_wins(bucket) and not put.is_decided),

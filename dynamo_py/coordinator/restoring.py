@@ -7,8 +7,9 @@ The table of ``dyn-cli restore``: what the key has now, and what becomes of it.
     written earlier                     as in the backup
 
 Earlier and later go by hybrid time, since version vectors are trimmed and no longer tell what a
-record of last month has seen. A key is written in one step, with all its siblings, and only as long
-as nobody else writes to it: else it is looked at again.
+record of last month has seen. A restored value counts as written at its original time. A key is
+written in one step, with all its siblings, and only if no other client has written to it since it
+was read. Otherwise it is read again.
 """
 
 from __future__ import annotations
@@ -28,7 +29,8 @@ from dynamo_py.causality import (
     encode_context,
     timestamp_at,
 )
-from dynamo_py.cluster.buckets import apply_write_defaults
+from dynamo_py.causality.write_ids import ORIGINAL_TIMESTAMP_END, restored_write_id
+from dynamo_py.cluster.buckets import apply_write_defaults, is_last_write_wins
 from dynamo_py.coordinator.batch import Outcomes
 from dynamo_py.coordinator.bulk import Outcome, raise_if_refused
 from dynamo_py.coordinator.coordinator import ALONE_AT_ONCE, Coordinator
@@ -105,7 +107,7 @@ class Restorer:
             wanted = _alive(each.values, self._wall_ms())
             kept = self._kept(each, wanted, record, message)
             if kept is None:
-                writes[number] = each.key, _write(each.write_id, wanted, record, message.since)
+                writes[number] = each.key, _write(each, wanted, record, message)
             else:
                 outcomes[number] = kept
         strong = {n: writes.pop(n) for n, (key, _) in list(writes.items()) if is_strong(key)}
@@ -153,13 +155,13 @@ class Restorer:
             key,
             write.value,
             encode_context(write.context),
-            # A get does not show which writes a deleted strong key remembers.
-            blake2b(write.write_id + encode_context(write.context), digest_size=16).digest(),
+            write.write_id,
             0,
             Quorum(),
             ring,
             ttl_ms=max(1, write.expires_ms - self._wall_ms()) if write.expires_ms else 0,
             fields=dict(write.fields),
+            expires_ms=write.expires_ms,  # A coordinator of release 0.3 has only `ttl_ms`.
         )
         try:
             return await self._coordinator.carry_out(put, deadline=deadline)
@@ -172,33 +174,51 @@ class Restorer:
         """The outcome where the key stays as it is; None if it is to have the ``wanted`` values."""
         if not wanted:
             return EXPIRED
-        values = held.values(self._wall_ms())
+        now_ms, since = self._wall_ms(), message.since
+        values = held.values(now_ms)
+        bucket = self._coordinator.view.buckets.properties_of_key(saved.key)
+        if is_last_write_wins(bucket) and held.winner(now_ms) is None:
+            values = ()  # A later delete hides them from readers.
+        if message.is_once and held.has_write(_write_id(saved.write_id, saved.timestamp, 0)):
+            return RESTORED
         if not values:
             return ABSENT if message.is_trial else None
         written = max(sibling.timestamp for sibling in values)
-        if written > message.since and [_saved(sibling) for sibling in values] == wanted:
-            return SAME
-        if written > saved.timestamp and (message.is_trial or not message.since):
+        original = max(sibling.original_timestamp for sibling in values)
+        if written > since and [_saved(sibling) for sibling in values] == wanted:
+            # Otherwise a backup from between the two times would win a later merge.
+            needs_its_time = original < saved.timestamp < ORIGINAL_TIMESTAMP_END
+            return None if needs_its_time and not message.is_trial else SAME
+        if original > saved.timestamp and (message.is_trial or not since):
             return YOUNGER
-        if written > message.since > 0:
+        if written > since > 0:
             return YOUNGER
         return OLDER if message.is_trial else None
 
 
-def _write(write_id: bytes, wanted: list[SavedValue], held: Record, since: int) -> Write:
+def _write(saved: SavedKey, wanted: list[SavedValue], held: Record, message: RestoreMany) -> Write:
     """The write that gives a key the ``wanted`` values in place of what was ``held``."""
-    seen = _seen(held, since)
+    seen, seed = _seen(held, message.since), saved.write_id
+    if is_strong(saved.key) and not message.is_once:
+        # A get does not show which writes a deleted strong key remembers.
+        seed = blake2b(seed + encode_context(seen), digest_size=16).digest()
+    # A known id would be taken for a retry, although that value has been deleted since.
+    while True:
+        write_ids = [_write_id(seed, saved.timestamp, number) for number in range(len(wanted))]
+        if not any(map(held.has_write, write_ids)):
+            break
+        seed = blake2b(seed, digest_size=16, person=b"again").digest()
     first, *others = (
         Write(
             seen,
             value.value,
-            _write_id(write_id, number, held),
+            write_id,
             False,
             value.expires_ms,
             fields=value.fields,
             if_unchanged=True,
         )
-        for number, value in enumerate(wanted)
+        for write_id, value in zip(write_ids, wanted, strict=True)
     )
     return replace(first, siblings=tuple(others)) if others else first
 
@@ -216,16 +236,12 @@ def _alive(values: list[SavedValue], now_ms: int) -> list[SavedValue]:
     return [value for value in values if not 0 < value.expires_ms <= now_ms]
 
 
-def _write_id(write_id: bytes, number: int, held: Record) -> bytes:
-    """The id of one sibling's write. The first has that of its key: most keys have no other.
-
-    An id that ``held`` knows would be taken for a repetition, though that value was deleted since.
-    """
+def _write_id(seed: bytes, timestamp: int, number: int) -> bytes:
+    """Return the id of one sibling's write. It holds the original timestamp, if there is one."""
+    if 0 < timestamp < ORIGINAL_TIMESTAMP_END:
+        return restored_write_id(timestamp, int.from_bytes(seed[-4:], "big") + number)
     salt = number.to_bytes(4, "big")
-    found = blake2b(write_id, digest_size=16, salt=salt).digest() if number else write_id
-    while held.has_write(found):
-        found = blake2b(found, digest_size=16, person=b"again").digest()
-    return found
+    return blake2b(seed, digest_size=16, salt=salt).digest() if number else seed
 
 
 def _saved(sibling: Sibling) -> SavedValue:

@@ -14,13 +14,13 @@ import pytest
 import trio
 
 import dynamo_py
-from backups import ALL, back_up, backup_to, restoration
+from backups import ALL, back_up, backup_to, restore
 from dyn_cli.dev.temporary import temporary_cluster
 from dynamo_py.backup import taking
 from dynamo_py.backup.format import BackupRow, bytes_of
 from dynamo_py.backup.places import Folder
 from dynamo_py.backup.reading import faults_in, read_manifest, rows_of
-from dynamo_py.backup.settings import restore_settings, saved_settings
+from dynamo_py.backup.settings import saved_settings
 from dynamo_py.causality.data_types import TYPE_FIELD, decode_state
 from dynamo_py.client.values import value_of
 
@@ -175,8 +175,7 @@ async def test_each_key_is_as_it_was_at_some_moment_of_the_backup(cluster, tmp_p
             temporary_cluster(nodes=nodes, partitions=partitions) as other,
             dynamo_py.connect(*other.addresses) as store,
         ):
-            await restore_settings(store._requests, place, read_manifest(place), replaces=False)
-            await restoration(place, store).restore()
+            await restore(place, store)
             properties = (await store.admin.buckets())["changing"]
             assert (properties.w, properties.ttl) == (2 if nodes > 1 else None, 10**6)
             again = Folder(tmp_path / f"from {nodes}")

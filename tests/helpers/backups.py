@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import asynccontextmanager, closing
+
+from dynamo_py.backup.expected import ExpectedKeys
 from dynamo_py.backup.format import Scope
-from dynamo_py.backup.reading import read_manifest
-from dynamo_py.backup.restoring import Restoration
-from dynamo_py.backup.settings import saved_settings
+from dynamo_py.backup.reading import read_manifest, settings_of
+from dynamo_py.backup.restoring import Restoration, Wanted
+from dynamo_py.backup.settings import Selection, apply_settings, saved_settings
 from dynamo_py.backup.taking import Backup
 
 ALL = Scope()
@@ -22,16 +25,35 @@ async def back_up(place, store, scope=ALL):
     return await backup_to(place, store, scope).take(settings)
 
 
-def restoration(place, store, scope=ALL, *, replaces=False, rename_to=""):
-    requests = store._requests
-    manifest = read_manifest(place)
-    return Restoration(
-        requests,
-        requests.cluster_id,
-        place,
-        manifest,
-        scope,
-        replaces=replaces,
-        rename_to=rename_to,
-        wait_s=WAIT_S,
-    )
+@asynccontextmanager
+async def restoration(place, store, scope=ALL, *, replaces=False, rename_to="", **named):
+    """A restoration that has read its backup."""
+    wanted, manifest = Wanted(scope, replaces, rename_to), read_manifest(place)
+    with closing(ExpectedKeys()) as expected:
+        run = Restoration(
+            store._requests, place, manifest, wanted, expected, wait_s=WAIT_S, **named
+        )
+        await run.read()
+        assert not run.faults
+        yield run
+
+
+async def survey(place, store, scope=ALL, **named):
+    """The number of keys with each status."""
+    async with restoration(place, store, scope, **named) as run:
+        return (await run.survey()).counts
+
+
+async def restore(place, store, scope=ALL, **named):
+    """Restore keys and settings, check the final comparison, and return how many keys changed."""
+    async with restoration(place, store, scope, **named) as run:
+        await run.survey()
+        manifest, selection = (
+            read_manifest(place),
+            Selection(run.buckets, scope == ALL, run.replaces),
+        )
+        saved = settings_of(place, manifest)
+        await apply_settings(store._requests, saved, manifest, selection, is_dry_run=False)
+        await run.write()
+        assert (run.failures, run.differences(await run.verify())) == ({}, {})
+        return run.restored

@@ -2,30 +2,26 @@
 
 from __future__ import annotations
 
-import math
 from collections import Counter
 from pathlib import Path
 from shutil import copytree
 
 import pytest
 
-from backups import back_up, backup_to, restoration
+from backups import back_up, backup_to, restore, survey
 from dynamo_py.backup import restoring, taking
+from dynamo_py.backup.comparing import Status
 from dynamo_py.backup.format import Scope
 from dynamo_py.backup.places import Folder
 from dynamo_py.backup.reading import faults_in, read_manifest, rows_of
-from dynamo_py.backup.restoring import count_keys
-from dynamo_py.backup.settings import restore_settings, saved_settings
+from dynamo_py.backup.settings import saved_settings
 from dynamo_py.causality import timestamp_at
 from dynamo_py.errors import WrongState
 from dynamo_py.wire.client.backups import (
-    ABSENT,
     EXPIRED,
-    OLDER,
-    RESTORED,
-    SAME,
-    YOUNGER,
     RestoreMany,
+    SavedKey,
+    SavedValue,
 )
 
 RELEASED = Path(__file__).parents[1] / "released"
@@ -86,7 +82,7 @@ async def test_a_backup_of_each_release_restores(cluster, tmp_path):
     assert not any(faults_in(place, manifest))
     await cluster.start("n1")
     async with cluster.store_at("n1") as store:
-        await restoration(place, store).restore()
+        await restore(place, store)
         assert await contents(store) == EVERY_KIND
 
 
@@ -101,9 +97,7 @@ async def test_a_backup_restores_into_another_cluster(make_cluster, tmp_path):
     assert manifest.keys == {"plain": len(KEYS) + 5, "sized": 1}
     await other.start("m1", data_dir=str(tmp_path / "other"))
     async with other.store_at("m1") as store:
-        await restore_settings(store._requests, place, manifest, replaces=False)
-        outcomes = await restoration(place, store).restore()
-        assert outcomes == {RESTORED: len(KEYS) + 6}
+        assert await restore(place, store) == len(KEYS) + 6
         assert await contents(store) == EVERY_KIND
         assert (await store.admin.buckets())["sized"].ttl == 1000
 
@@ -138,10 +132,9 @@ async def test_what_is_there_decides_what_a_restoration_does(
             return {key: (await bucket.get(key)).one() for key in [k async for k in bucket.scan()]}
 
         await change()
-        survey = await restoration(place, store).survey()
-        assert survey == {SAME: 1, YOUNGER: 1, ABSENT: 1}
-        assert await count_keys(store._requests, Scope()) == 3
-        await restoration(place, store).restore()
+        statuses = (Status.SAME, Status.NEWER, Status.MISSING, Status.EXTRA)
+        assert await survey(place, store) == dict.fromkeys(statuses, 1)
+        await restore(place, store)
         assert await found() == {
             "same": b"old",
             "later": b"new",
@@ -150,28 +143,27 @@ async def test_what_is_there_decides_what_a_restoration_does(
         }
         for _ in range(2):  # A second time too.
             await change()
-            await restoration(place, store, replaces=True).restore()
+            await restore(place, store, replaces=True)
             assert await found() == {"same": b"old", "later": b"old", "deleted": b"old"}
-        copied = restoration(place, store, Scope(("plain",)), rename_to="copy")
-        assert (await copied.restore())[RESTORED] == 3
+        assert await restore(place, store, Scope(("plain",)), rename_to="copy") == 3
         assert [key async for key in store.bucket("copy").scan()]
 
 
 @pytest.mark.parametrize("scope", [Scope(), Scope(("carts/shop",))], ids=["all", "one"])
 async def test_a_bucket_comes_back_with_its_type(make_cluster, tmp_path, scope):
     cluster, other = make_cluster(), make_cluster(cluster="other")
-    place, names = Folder(tmp_path / "backup"), {"carts/shop": "carts/shop"}
+    place, shop = Folder(tmp_path / "backup"), Scope(("carts/shop",))
     await cluster.start("n1")
     async with cluster.store_at("n1") as store:
         await store.admin.set_bucket("carts/", codec="json")
         await store.bucket("carts/shop").put("ann", ["apples"])
-        manifest = await back_up(place, store, scope)
+        await back_up(place, store, scope)
     await other.start("m1", data_dir=str(tmp_path / "other"))
     async with other.store_at("m1") as store:
-        await restore_settings(store._requests, place, manifest, names, replaces=True)
+        await restore(place, store, shop, replaces=True)
         assert (await store.admin.buckets())["carts/"].codec == "json"
         await store.admin.set_bucket("carts/", codec="cbor")
-        await restore_settings(store._requests, place, manifest, names, replaces=True)
+        await restore(place, store, shop, replaces=True)
         assert (await store.admin.buckets())["carts/"].codec == "cbor", "others may have this type"
 
 
@@ -193,7 +185,7 @@ async def test_what_was_restored_stays_where_the_first_nodes_clock_is_ahead(
         await bucket.counter("counter").add(2)
         await bucket.overwrite("changed", b"new")
         await bucket.delete("deleted")
-        await restoration(place, store, replaces=True).restore()
+        await restore(place, store, replaces=True)
         assert [(await bucket.get(key)).one() for key in ("changed", "deleted")] == [b"old"] * 2
         assert await bucket.counter("counter").add(1) == 6
 
@@ -210,14 +202,13 @@ async def test_strong_buckets_are_restored_key_by_key(cluster, tmp_path):
         await seats.delete("12A")
         await seats.overwrite("12B", b"carol")
         await seats.delete("left")
-        outcomes = await restoration(place, store).restore()
-        assert outcomes == {RESTORED: 2, YOUNGER: 1}
+        assert await restore(place, store) == 2
         assert (await seats.get("12A")).one() == b"alice"
         assert (await seats.get("12B")).one() == b"carol"
         assert await seats.counter("left").add(1) == 8
 
 
-async def test_an_interrupted_backup_and_restoration_go_on(make_cluster, tmp_path, monkeypatch):
+async def test_an_interrupted_backup_resumes(make_cluster, tmp_path, monkeypatch):
     monkeypatch.setattr(taking, "FILE_S", 0.0)  # A file for each page.
     cluster, place = make_cluster(), Folder(tmp_path / "backup")
     await cluster.start("n1")
@@ -242,32 +233,6 @@ async def test_an_interrupted_backup_and_restoration_go_on(make_cluster, tmp_pat
         assert rows == dict.fromkeys(KEYS, 1)
         with pytest.raises(WrongState, match="finished"):
             await backup_to(place, store).take(settings)
-
-        await store.admin.drop_bucket("plain")
-
-        def interrupt_after(keys: int) -> None:
-            if keys >= 20:
-                raise ZeroDivisionError
-
-        async def restore_some() -> None:
-            first = restoration(place, store)
-            first._on_progress = interrupt_after
-            with pytest.RaisesGroup(
-                ZeroDivisionError, allow_unwrapped=True, flatten_subgroups=True
-            ):
-                await first.restore()
-
-        await restore_some()
-        await store.admin.drop_bucket("plain")
-        assert not await restoration(place, store).is_going_on(), "what is noted has gone"
-        await restore_some()
-        second = restoration(place, store)
-        assert await second.is_going_on()
-        assert (await second.restore()).total() == len(KEYS)
-        assert sorted([key async for key in bucket.scan()]) == sorted(KEYS)
-        assert {len((await bucket.get(key)).siblings) for key in KEYS} == {1}
-        assert not await restoration(place, store).is_going_on()
-        assert (await restoration(place, store).survey()) == {SAME: len(KEYS)}
 
 
 async def test_a_backup_that_was_interrupted_after_its_manifest_is_completed(
@@ -294,33 +259,6 @@ async def test_a_backup_that_was_interrupted_after_its_manifest_is_completed(
             await back_up(place, store)
 
 
-@pytest.mark.parametrize("name", ["plain", "strong/seats"])
-async def test_a_restoration_that_was_interrupted_in_its_first_file_goes_on(
-    cluster, tmp_path, monkeypatch, name
-):
-    monkeypatch.setattr(taking, "FILE_S", math.inf)
-
-    async def send_and_end(*args, **named) -> None:
-        await send(*args, **named)
-        raise InterruptedError
-
-    place = Folder(tmp_path / "backup")
-    await cluster.start("n1")
-    async with cluster.store_at("n1") as store:
-        bucket = store.bucket(name)
-        await bucket.overwrite_many(dict.fromkeys(KEYS, b"value"))
-        await back_up(place, store)
-        await store.admin.drop_bucket(name)
-        first = restoration(place, store)
-        send, first._send = first._send, send_and_end
-        with pytest.raises(InterruptedError):
-            await first.restore()
-        await bucket.delete(KEYS[0])  # Its tombstone knows the write that has restored it.
-        assert await restoration(place, store).is_going_on()
-        assert await restoration(place, store).restore() == {RESTORED: 1, SAME: len(KEYS) - 1}
-        assert (await bucket.get(KEYS[0])).one() == b"value"
-
-
 async def test_a_client_that_knew_fewer_nodes_restores_into_all(make_cluster, tmp_path):
     cluster, place = make_cluster(), Folder(tmp_path / "backup")
     await cluster.start("n1")
@@ -331,7 +269,7 @@ async def test_a_client_that_knew_fewer_nodes_restores_into_all(make_cluster, tm
         for name in ("n2", "n3", "n4", "n5"):
             await cluster.start(name)
         await cluster.wait_settled()
-        assert await restoration(place, store).restore() == {RESTORED: len(KEYS)}
+        assert await restore(place, store) == len(KEYS)
 
 
 async def test_older_values_are_replaced(make_cluster, tmp_path):
@@ -344,8 +282,8 @@ async def test_older_values_are_replaced(make_cluster, tmp_path):
         await other.bucket("plain").put("key", b"old")
         await store.bucket("plain").put("key", b"new")
         await back_up(place, store)
-        assert await restoration(place, other).survey() == {OLDER: 1}
-        assert await restoration(place, other).restore() == {RESTORED: 1}
+        assert await survey(place, other) == {Status.OLDER: 1}
+        assert await restore(place, other) == 1
         assert (await other.bucket("plain").get("key")).one() == b"new"
 
 
@@ -354,11 +292,9 @@ async def test_what_has_expired_since_stays_away(make_cluster, tmp_path):
     await cluster.start("n1")
     async with cluster.store_at("n1") as store:
         await store.bucket("plain").put("key", b"value", ttl=3600)
-        manifest = await back_up(place, store)
-        (row,) = rows_of(place, manifest.records[0])
-        row.values[0].expires_ms = 1
+        await back_up(place, store)
         await store.admin.drop_bucket("plain")
-        saved = restoring._saved_key(row, bytes(16))
+        saved = SavedKey(b"plain\0key", 1, bytes(16), [SavedValue(b"value", 1, {})])
         reply = await store._requests.ask(RestoreMany([saved], 0), timeout_s=5)
         assert reply.outcomes == [EXPIRED]
         assert not (await store.bucket("plain").get("key")).values

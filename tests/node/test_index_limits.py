@@ -10,7 +10,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from backups import back_up, restoration
+from backups import back_up, restore
 from dynamo_py.backup.places import Folder
 from dynamo_py.causality import Dot, Sibling
 from dynamo_py.client.finding import find_message
@@ -77,7 +77,7 @@ async def test_no_write_stores_more_entries_than_the_limits_allow(make_cluster, 
             await items.put(key, value)
         await back_up(Folder(tmp_path / "backup"), store)
         await check_and_delete()
-        await restoration(Folder(tmp_path / "backup"), store).restore()
+        await restore(Folder(tmp_path / "backup"), store)
         await check_and_delete()
         await items.overwrite_many(oversized)
         await check_and_delete()

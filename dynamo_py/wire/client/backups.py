@@ -90,7 +90,8 @@ class SavedKey(NamedTuple):
 
     key: bytes
     timestamp: Counter
-    """The hybrid timestamp of its youngest value."""
+    """The hybrid timestamp of its youngest value. The restored values remember it, and later
+    restores compare with it."""
     write_id: NodeId
     """As in `Put`: the same in each attempt to restore the key, and another one in each restoration
     that is wanted."""
@@ -126,7 +127,7 @@ class RestoredMany(Message, frozen=True):
     """The node's hybrid timestamp."""
 
 
-@request(39, needs=write_of("keys"), since=2)
+@request(39, needs=write_of("keys"), since=2, fields_before=(4, 4, 4))
 class RestoreMany(Request[RestoredMany], frozen=True):
     """Make keys what they were: each with all its siblings, or not at all.
 
@@ -142,6 +143,9 @@ class RestoreMany(Request[RestoredMany], frozen=True):
     is younger than this hybrid timestamp. Then every key is written, at a later time."""
     is_trial: bool = False
     """Whether only to say what would become of each key."""
+    is_once: bool = False
+    """Whether the client uses each write id for one write only. A key that knows the id is then not
+    written again, so a delayed attempt cannot undo a later delete."""
 
     @property
     def keys(self) -> Scopes:

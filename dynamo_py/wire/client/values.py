@@ -69,7 +69,7 @@ class Stored(Message, frozen=True):
     """The write has had more than one attempt, so the client abandons its lane."""
 
 
-@request(10, needs=write_of("key"), nodes_ask=True, fields_before=(10, 12))
+@request(10, needs=write_of("key"), nodes_ask=True, fields_before=(10, 12, 14))
 class Put(Request[Stored], frozen=True):
     """Put a value, or delete. A node that is no primary of the key forwards it, once.
 
@@ -114,6 +114,9 @@ class Put(Request[Stored], frozen=True):
     replaces_all: bool = False
     """Replace also what the coordinator knows and ``context`` does not. Send it to the first
     primary that is up: then the last one wins."""
+    expires_ms: Counter | None = None
+    """For a restore: the exact expiry time in milliseconds since 1970, or 0 for none. It takes
+    precedence over ``ttl_ms`` and the bucket's ttl."""
 
     @property
     def is_decided(self) -> bool:

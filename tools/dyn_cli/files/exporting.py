@@ -1,28 +1,31 @@
-"""Writes the keys of a bucket to a file, and goes on where an earlier run has ended.
+"""Writes the keys of a bucket to a file, and resumes after an interruption.
 
-The rows gather in ``FILE.part``. Beside it ``FILE.exporting`` says how long that is, and what of
-the bucket is in it; what comes after that length is cut off by the next run. Parquet cannot be
-continued, so its rows gather as JSON lines first.
+The rows are collected in ``FILE.part``. ``FILE.exporting`` has that file's length and checksum, and
+the position in each partition. The next run resumes only if the file still matches. A Parquet file
+cannot be appended to, so its rows are collected as JSON lines first.
 """
 
 from __future__ import annotations
 
 import gzip
 import os
+import zlib
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any
 
 import msgspec
 
 from dyn_cli.failures import OutputFailed
 from dyn_cli.files import csv_file, parquet_file
 from dyn_cli.files.plans import Format
-from dyn_cli.files.progress import ProgressFile
 from dyn_cli.files.saved import from_line, saved_key, to_line
 from dyn_cli.output import counted, note
+from dynamo_py import __version__
+from dynamo_py.backup.jobs import ResumableJob
 from dynamo_py.client.bucket import Store
+from dynamo_py.client.partition_walk import PartitionWalk, Range
 from dynamo_py.client.whole_buckets import RecordPages
 from dynamo_py.wire.client.values import ScanPage
 from dynamo_py.wire.keys import bucket_prefix
@@ -42,7 +45,8 @@ class Exported(msgspec.Struct):
     cluster: str = ""
     partitions: int = 0
     size_bytes: int = 0
-    """The length of the file."""
+    checksum: int = 0
+    """The length of the file, and its CRC-32."""
     keys: int = 0
     began: str = ""
     """When the first run began: what was read then is not read again."""
@@ -74,8 +78,8 @@ class Exporter:
         self._wait_s = wait_s
         self._on_progress = on_progress
         self._part = path.with_name(f"{path.name}.part")
-        given = (format, bucket, prefix.hex())
-        self._progress = ProgressFile(path.with_name(f"{path.name}.exporting"), given, Exported)
+        given = (__version__, format, bucket, prefix.hex())
+        self._job = ResumableJob(path.with_name(f"{path.name}.exporting"), given, Exported)
         self._is_compressed = path.suffix == ".gz" and format != "parquet"
         self._done = Exported()
         self._note_at_s = 0.0
@@ -87,36 +91,37 @@ class Exporter:
 
     async def run(self, store: Store) -> Exported:
         """Write all keys that are left; the file is there once it is complete."""
-        requests: Any = store._requests
+        requests = store.low_level.requests
         cluster = requests.cluster_id, requests.partitions
-        done = self._progress.read()
-        if done is None or (done.cluster, done.partitions) != cluster:
+
+        async def still_holds(earlier: Exported) -> bool:
+            return (earlier.cluster, earlier.partitions) == cluster and self._part_has(earlier)
+
+        done = await self._job.resume(still_holds)
+        if done is None:
             done = Exported(*cluster, began=datetime.now(UTC).isoformat(timespec="seconds"))
         elif done.keys:
             note(f"going on after {counted(done.keys, 'key')}, as of {done.began} or later")
         self._done = done
         pages = RecordPages(requests, wait_s=self._wait_s)
         codec = requests.properties_of(self._bucket).codec or None
-        left = iter([n for n in range(done.partitions) if done.read.get(n, b"") is not None])
 
-        async def read_in_turn() -> None:
-            for partition in left:
-                start: bytes | None = done.read.get(partition) or b""
-                while start is not None:
-                    page = await pages.read(partition, self._prefix, start)
-                    done.degraded |= page.degraded
-                    start = page.next_start
-                    self._add(partition, page, codec)
-                    if requests.monotonic() >= self._note_at_s:
-                        self._write()
-                        self._note_at_s = requests.monotonic() + NOTE_S
+        async def export_page(part: Range, start: bytes) -> bytes | None:
+            page = await pages.read(part.partition, part.prefix, start)
+            done.degraded |= page.degraded
+            self._add(part.number, page, codec)
+            if requests.monotonic() >= self._note_at_s:
+                self._write()
+                self._note_at_s = requests.monotonic() + NOTE_S
+            return page.next_start
 
-        await requests.in_parallel(read_in_turn, READERS)
+        walk = PartitionWalk(requests, [self._prefix], concurrency=READERS)
+        await walk.run(export_page, dict(done.read))
         self._write()
         if done.keys:
             self._finish()
         self._part.unlink(missing_ok=True)
-        self._progress.remove()
+        self._job.finish()
         return done
 
     # --- the file ---------------------------------------------------------------------------------
@@ -145,23 +150,36 @@ class Exporter:
                 file.truncate(done.size_bytes)
                 file.write(data)
             done.size_bytes += len(data)
+            done.checksum = zlib.crc32(data, done.checksum)
             done.keys += self._keys
             done.read |= self._read
-            self._progress.write(done)
+            self._job.save(done)
         except OSError as error:
             raise self._failed(error) from None
         self._rows, self._rows_bytes, self._keys, self._read = [], 0, 0, {}
         self._on_progress(done)
 
+    def _part_has(self, done: Exported) -> bool:
+        """Return whether the partial file still begins with the bytes that were written to it."""
+        checksum, left = 0, done.size_bytes
+        with suppress(FileNotFoundError), self._part.open("rb") as file:
+            while data := file.read(min(left, NOTE_BYTES)):
+                checksum, left = zlib.crc32(data, checksum), left - len(data)
+        return not left and checksum == done.checksum
+
     def _finish(self) -> None:
+        if not self._part_has(self._done):
+            raise OutputFailed(f"another program has changed {self._part}: export again")
         try:
             if self._format == "parquet":
                 new = self._path.with_name(f"{self._path.name}.new")
                 with self._part.open("rb") as lines:
                     parquet_file.write_rows(new, map(from_line, lines))
-                os.replace(new, self._path)
             else:
-                os.replace(self._part, self._path)
+                new = self._part
+            with new.open("rb") as file:
+                os.fsync(file.fileno())
+            os.replace(new, self._path)
         except OSError as error:
             raise self._failed(error) from None
 

@@ -5,44 +5,46 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from dyn_cli.bulk_options import WAIT_S
 from dyn_cli.command import Settings, usage_error
 from dyn_cli.connection import with_store
 from dyn_cli.failures import AnswerIsNo, ExitStatus
+from dyn_cli.files.columns import Columns, choose_columns
+from dyn_cli.files.importing import Importer, RowSource
+from dyn_cli.files.ledger import Ledger
+from dyn_cli.files.plans import FileSource, Wishes, find_plan
 from dyn_cli.output import Answer, counted, note
 from dyn_cli.terminal import progress_line
-
-if TYPE_CHECKING:
-    from dyn_cli.files.columns import Columns
-    from dyn_cli.files.importing import RowSource
-    from dyn_cli.files.ledger import Ledger
-    from dyn_cli.files.plans import Wishes
+from dynamo_py.backup.expected import as_os_errors
+from dynamo_py.client.bucket import Store
 
 
 def import_file(settings: Settings, path: Path, bucket: str | None, wishes: Wishes) -> Answer:
-    from dyn_cli.files.columns import choose_columns
-    from dyn_cli.files.ledger import ImportProgress, Ledger
-    from dyn_cli.files.plans import FileSource, find_plan
-
-    found = path.stat()
-    ledger = Ledger(path, (found.st_size, found.st_mtime_ns, bucket, wishes), "line")
+    """Import the rows of a file. Without a ``bucket``, exported rows go to their own."""
+    before = path.stat()
+    # A program can set the modification time, but not the time of the last change of the inode.
+    version = (before.st_ino, before.st_size, before.st_mtime_ns, before.st_ctime_ns)
+    ledger = Ledger(path, (version, bucket, wishes), "line")
     plan = ledger.done.plan
     if plan is None:
         with progress_line(f"looking at {path}"):
             plan, guesses = find_plan(path, wishes)
         if guesses:
             note(f"{path} is read as: {', '.join(guesses)}")
-        ledger.done = ImportProgress(plan=plan)
+        ledger.done.plan = plan
     columns = choose_columns(path, plan, wishes)
-    return _run(settings, ledger, FileSource(path, plan), columns, bucket)
+    _run(settings, ledger, FileSource(path, plan), columns, bucket)
+    answer, after = _summary(ledger), path.stat() if path.exists() else before
+    if (after.st_size, after.st_mtime_ns) != (before.st_size, before.st_mtime_ns):
+        note(f"{path} has changed while it was read, so rows may be missing: import it again")
+        return answer._replace(status=ExitStatus.ANSWER_IS_NO)
+    return answer
 
 
 def import_server(settings: Settings, scheme: str, url: str, bucket: str | None) -> Answer:
-    from dyn_cli.files.columns import Columns
-    from dyn_cli.files.ledger import Ledger
-
+    """Import the keys of Redis or Riak."""
     server: Any
     if scheme in ("redis", "rediss"):
         from dyn_cli.files.redis_server import RedisServer
@@ -56,46 +58,64 @@ def import_server(settings: Settings, scheme: str, url: str, bucket: str | None)
         raise usage_error(f"{scheme}:// is neither redis:// nor riak://")
     with closing(server):
         ledger = Ledger(Path(server.name), (server.id, bucket), "key")
-        return _run(settings, ledger, server, Columns(None, None), bucket)
+        _run(settings, ledger, server, Columns(None, None), bucket)
+    return _summary(ledger)
 
 
 def _run(
     settings: Settings, ledger: Ledger, source: RowSource, columns: Columns, bucket: str | None
-) -> Answer:
-    """Import the rows that are left, and say what became of all."""
-    from dyn_cli.files.importing import Importer
-
+) -> None:
+    """Import the rows that are left."""
     unit = ledger.unit
-    if ledger.done.end:
-        note(f"going on after {counted(ledger.done.rows, unit)}")
-    with progress_line(f"importing {ledger.path}") as show:
-        importer = Importer(
-            ledger,
-            source,
-            columns,
-            bucket,
-            wait_s=settings.timeout_s or WAIT_S,
-            on_done=lambda done: show(f"{counted(done.stored, unit)} stored"),
-        )
-        done = with_store(settings, importer.run, timeout_s=None)
+
+    async def run(store: Store) -> None:
+        wait_s = settings.timeout_s or WAIT_S
+        importer = Importer(store, ledger, source, columns, bucket, wait_s=wait_s)
+        with progress_line("checking the progress of an earlier run"):
+            await ledger.open(store.low_level.requests.cluster_id, importer.is_in_cluster)
+        if ledger.was_outdated:
+            note("starting again, because the result of the interrupted run has changed")
+        elif ledger.done.rows:
+            note(f"going on after {counted(ledger.done.rows, unit)}")
+        with progress_line(f"importing {ledger.path}") as show:
+            await importer.run(lambda: show(f"{counted(ledger.done.rows, unit)} read"))
+
+    with as_os_errors(), closing(ledger):
+        with_store(settings, run, timeout_s=None)
+
+
+def _summary(ledger: Ledger) -> Answer:
+    """Say what has become of every row."""
+    done, unit = ledger.done, ledger.unit
     if not done.rows:
         raise AnswerIsNo(f"{ledger.path} has no {unit}s to store: nothing was imported")
-    document: dict[str, object] = {"stored": done.stored, "rejected": done.rejected}
-    if done.expired:
-        document["expired"] = done.expired
-    if done.rejected:
+    is_complete = not (done.rejected or done.incomplete)
+    document: dict[str, object] = {
+        "read": done.rows,
+        "stored": done.stored,
+        "replaced": done.replaced,
+        "expired": done.expired,
+        "rejected": done.rejected,
+        "incomplete": done.incomplete,
+    }
+    if not is_complete:
         document["rejected_file"] = str(ledger.rejected_path)
         document["reasons"] = {reason: count for reason, (count, _) in done.reasons.items()}
 
     def text() -> Iterator[str]:
         yield f"{counted(done.stored, unit)} stored"
-        if done.repeated:
-            note(f"{done.repeated} of them had the key of a later one, which replaced them")
-        if done.expired:
-            note(f"{counted(done.expired, unit)} not stored, since their time to live is over")
+        if done.rows != done.stored:
+            note(
+                f"{counted(done.rows, unit)} read = {done.stored} stored + {done.replaced} replaced"
+                f" by a later {unit} + {done.expired} expired + {done.rejected} rejected"
+            )
+        if done.replaced:
+            note(f"{counted(done.replaced, unit)} had the key of a later one")
         if done.rejected:
             note(f"{counted(done.rejected, unit)} not stored, see {ledger.rejected_path}")
+        if done.incomplete:
+            note(f"{counted(done.incomplete, unit)} stored in part, see {ledger.rejected_path}")
         for reason, (count, first) in done.reasons.items():
             note(f"{count} of them, first {first}: {reason}")
 
-    return Answer(document, text(), ExitStatus.ANSWER_IS_NO if done.rejected else ExitStatus.DONE)
+    return Answer(document, text(), ExitStatus.DONE if is_complete else ExitStatus.ANSWER_IS_NO)

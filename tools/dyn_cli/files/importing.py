@@ -1,32 +1,42 @@
-"""Stores the rows of a file or of another store, and goes on where an earlier run has ended."""
+"""Stores the rows of a file or of another store, one window of rows after the other.
+
+The rows of a window are read and stored concurrently. Then the ledger counts them and saves its
+position, so a window bounds both the memory and the work that an interruption loses.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from itertools import chain
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Protocol
 
 from dyn_cli.files.columns import Columns, key_and_value
-from dyn_cli.files.ledger import ImportProgress, Ledger, ReadRow
+from dyn_cli.files.ledger import Ledger, ReadRow
 from dyn_cli.files.rows import ImportedKey, SourceRow
 from dyn_cli.files.saved import UNREADABLE_ROW, Saved, check_readable, values_of
-from dyn_cli.files.storing import store_entries
+from dyn_cli.files.storing import expected_key, store_entries
 from dyn_cli.key_options import DEFAULT_BUCKET
-from dynamo_py.backup.restoring import are_there, check_may_write
+from dynamo_py.backup.comparing import Comparison, Status, prefixes_for
+from dynamo_py.backup.expected import ExpectedKeys
+from dynamo_py.backup.sending import check_may_write, hybrid_time
 from dynamo_py.causality.data_types import TYPE_FIELD
+from dynamo_py.causality.hlc import milliseconds
 from dynamo_py.client.bucket import Store
 from dynamo_py.client.bulk import by_node
-from dynamo_py.client.requests import Requests
-from dynamo_py.errors import DynamoError, InvalidRequest
+from dynamo_py.errors import DynamoError, InvalidRequest, PermissionDenied
 from dynamo_py.wire.client.backups import EXPIRED, SavedValue
+from dynamo_py.wire.keys import routing_key
 
 IN_FLIGHT_MAX = 8
-"""Messages that are stored at once, of up to 128 keys or one large value each."""
-BYTES_IN_FLIGHT_MAX = 4 * 1024 * 1024
-"""No further message is sent while those in flight have so much."""
-PAUSE_S = 0.02
-NOTE_S = 0.1
-"""How often it is noted what is stored. So much is done again after a kill."""
+"""Maximum number of messages in flight, each with up to 128 keys or one large value."""
+WINDOW_ROWS = 8192
+WINDOW_BYTES = 4 * 1024 * 1024
+WINDOW_S = 1.0
+"""A window ends at the first of these limits. It may grow to twice as much while it waits for a row
+after which its reader can resume."""
+LOOKED_UP_MAX = 2000
+"""Up to this number of stored keys are checked one by one, because a scan would cost more."""
+
+_Pending = tuple[ReadRow, ImportedKey]
 
 
 class RowSource(Protocol):
@@ -46,116 +56,139 @@ class Importer:
 
     def __init__(
         self,
+        store: Store,
         ledger: Ledger,
         source: RowSource,
         columns: Columns,
         bucket: str | None,
         *,
         wait_s: float,
-        on_done: Callable[[ImportProgress], object],
     ) -> None:
         """``bucket`` None: each row has its own. ``wait_s`` is how long nodes are waited for."""
+        self._store = store
+        self._requests = store.low_level.requests
         self._ledger = ledger
         self._source = source
         self._columns = columns
         self._bucket = bucket
         self._wait_s = wait_s
-        self._on_done = on_done
-        self._note_at_s = 0.0
-        self._latest: dict[bytes, ReadRow] = {}
-        """For each key that is to be stored the last row that has it."""
-        self._in_flight: set[bytes] = set()
-        self._bytes_in_flight = 0
+        self._offset_ms = 0.0
+        """The cluster's time minus the monotonic time."""
 
-    async def run(self, store: Store) -> ImportProgress:
-        """Store all rows that are left."""
-        requests = store.low_level.requests
-        is_there = await are_there(requests, self._ledger.done.samples.values())
-        self._ledger.open_run(requests.cluster_id, restart=not is_there)
-        done = self._ledger.done
-        rows = self._source.rows(done.end, done.line)
-        if (row := next(rows, None)) is not None:
-            buckets = {self._bucket_of(row)}
-            rows = chain([row], rows)
-            del row  # It may be large.
-            if self._bucket is None and not done.run:
-                buckets |= self._source.buckets()
-            await check_may_write(requests, sorted(buckets))
-            done.run = done.run or requests.write_id()
-            self._ledger.save()
-            batches = by_node(
-                requests,
-                self._entries(rows, requests),
-                lambda entry: (requests.partition_of(entry.routing_key), entry.size_bytes),
-            )
-
-            async def store_in_turn() -> None:
-                while (batch := await self._next(batches, requests)) is not None:
-                    await self._store(batch, store, requests)
-                    self._note_if_due(requests)
-
-            await requests.in_parallel(store_in_turn, IN_FLIGHT_MAX)
-        self._ledger.end()
-        return done
-
-    def _note_if_due(self, requests: Requests) -> None:
-        if requests.monotonic() >= self._note_at_s:
-            self._ledger.note()
-            self._on_done(self._ledger.done)
-            self._note_at_s = requests.monotonic() + NOTE_S
-
-    def _entries(self, rows: Iterator[SourceRow], requests: Requests) -> Iterator[ImportedKey]:
-        """What is to be stored of each row that can be."""
-        for row in rows:
-            read = self._ledger.add(row)
+    async def is_in_cluster(self, keys: ExpectedKeys) -> bool:
+        """Return whether the cluster still has every key that an earlier run has stored."""
+        comparison = Comparison(self._requests, keys, wait_s=self._wait_s)
+        is_scanned = keys.rows() > LOOKED_UP_MAX
+        if is_scanned:
+            prefixes = prefixes_for([_common_prefix(*each) for each in keys.bounds().values()])
             try:
-                entry = read.entry = self._entry(row, requests)
+                await comparison.scan(prefixes, lambda key: False)
+            except PermissionDenied:
+                comparison = Comparison(self._requests, keys, wait_s=self._wait_s)
+                is_scanned = False
+        if not is_scanned:
+            await comparison.look_up()
+        wrong = comparison.counts.total() - comparison.same - comparison.counts[Status.EXPIRED]
+        return not (wrong or comparison.is_degraded)
+
+    async def run(self, on_progress: Callable[[], object]) -> None:
+        """Store all rows after the position of the open ledger."""
+        requests, done = self._requests, self._ledger.done
+        self._offset_ms = milliseconds(await hybrid_time(requests)) - requests.monotonic() * 1000
+        if not done.rows:
+            await self._check_rights()
+        rows = self._source.rows(done.end, done.line)
+        while window := await self._store_window(rows):
+            self._ledger.add(window)
+            del window  # It may be large.
+            on_progress()
+        self._ledger.finish()
+
+    async def _check_rights(self) -> None:
+        """Raise `PermissionDenied` before the first write if a row names a forbidden bucket."""
+        for bucket in sorted(self._source.buckets()) if self._bucket is None else ():
+            try:
+                await check_may_write(self._requests, [routing_key(bucket, "key")])
+            except InvalidRequest:
+                continue  # No bucket can have this name, so its rows are rejected.
+            except PermissionDenied:  # The user may have the right to a prefix.
+                await check_may_write(self._requests, self._first_key_of(bucket))
+
+    def _first_key_of(self, bucket: str) -> list[bytes]:
+        for row in self._source.rows(0, 1):
+            if self._bucket_of(row) == bucket:
+                try:
+                    return [self._entry(row).routing_key]
+                except UNREADABLE_ROW:
+                    continue
+        return []
+
+    # --- one window -------------------------------------------------------------------------------
+
+    async def _store_window(self, rows: Iterator[SourceRow]) -> list[ReadRow]:
+        """Read and store the next rows, and return them. Returns none at the end of the source."""
+        window: list[ReadRow] = []
+        seen: set[bytes] = set()
+        repeated: dict[bytes, _Pending] = {}
+
+        def first_of_each_key() -> Iterator[_Pending]:
+            for read, entry in self._read_window(rows, window):
+                if (key := entry.routing_key) in seen:
+                    repeated[key] = read, entry  # The last row wins, so it has to be sent last.
+                else:
+                    seen.add(key)
+                    yield read, entry
+
+        await self._store_all(first_of_each_key())
+        await self._store_all(repeated.values())
+        return window
+
+    def _read_window(self, rows: Iterator[SourceRow], window: list[ReadRow]) -> Iterator[_Pending]:
+        """Append the next rows to ``window``, and yield those that are to be stored."""
+        began_s, size_bytes = self._requests.monotonic(), 0
+        for row in rows:
+            window.append(read := ReadRow(row._replace(content="")))
+            now_s = self._requests.monotonic()
+            size_bytes += len(row.text)
+            try:
+                entry = self._entry(row)
             except UNREADABLE_ROW as error:
-                read.reason = str(error)
-                self._note_if_due(requests)
-                continue
-            if (earlier := self._latest.get(entry.routing_key)) is not None:
-                self._ledger.done.repeated += 1
-                earlier.entry = None
-            self._latest[entry.routing_key] = read
-            yield entry
+                read.reason = str(error) or "the row cannot be read"
+            else:
+                size_bytes += entry.size_bytes
+                now_ms = now_s * 1000 + self._offset_ms
+                read.has_expired = all(0 < value.expires_ms <= now_ms for value in entry.values)
+                if not read.has_expired:
+                    yield read, entry
+            filled = max(
+                len(window) / WINDOW_ROWS, size_bytes / WINDOW_BYTES, (now_s - began_s) / WINDOW_S
+            )
+            if filled >= (1 if row.end is not None else 2):
+                return
 
-    async def _next(
-        self, batches: Iterator[list[ImportedKey]], requests: Requests
-    ) -> list[ImportedKey] | None:
-        """The next batch, once there is memory for it."""
-        while self._bytes_in_flight >= BYTES_IN_FLIGHT_MAX:
-            await requests.pause(PAUSE_S)
-        return next(batches, None)
+    async def _store_all(self, pending: Iterable[_Pending]) -> None:
+        """Store rows that all have different keys, and set their outcomes."""
+        requests = self._requests
 
-    async def _store(self, batch: list[ImportedKey], store: Store, requests: Requests) -> None:
-        """Store what no later row replaces, once no earlier row with the same key is in flight."""
-        keys = {entry.routing_key for entry in batch}
-        while not keys.isdisjoint(self._in_flight):
-            await requests.pause(PAUSE_S)
-        entries = {
-            entry.routing_key: entry
-            for entry in batch
-            if (read := self._latest.get(entry.routing_key)) is not None and read.entry is entry
-        }
-        reads = {key: self._latest.pop(key) for key in entries}
-        size_bytes = sum(entry.size_bytes for entry in entries.values())
-        self._in_flight.update(entries)
-        self._bytes_in_flight += size_bytes
-        run = self._ledger.done.run
-        outcomes = await store_entries(store, entries.values(), run, wait_s=self._wait_s)
-        self._bytes_in_flight -= size_bytes
-        self._in_flight.difference_update(entries)
-        samples = self._ledger.done.samples
-        for key, read in reads.items():
-            if isinstance(outcome := outcomes[key], DynamoError):
-                read.reason = outcome.message
-            elif outcome == EXPIRED:
-                read.has_expired = True
-            elif not any(each.expires_ms for each in entries[key].values):
-                samples[entries[key].bucket] = key
-            read.entry = None
-            read.row = read.row._replace(content="")  # It may be large.
+        def address_of(each: _Pending) -> tuple[int, int]:
+            return requests.partition_of(each[1].routing_key), each[1].size_bytes
+
+        batches = by_node(requests, pending, address_of)
+
+        async def store_in_turn() -> None:
+            for batch in batches:
+                now_ms = int(requests.monotonic() * 1000 + self._offset_ms)
+                entries = [entry for _, entry in batch]
+                outcomes = await store_entries(self._store, entries, now_ms, wait_s=self._wait_s)
+                for read, entry in batch:
+                    if isinstance(outcome := outcomes[entry.routing_key], DynamoError):
+                        read.reason = outcome.message
+                    elif outcome == EXPIRED:
+                        read.has_expired = True
+                    else:
+                        read.stored = expected_key(requests, entry)
+
+        await requests.in_parallel(store_in_turn, IN_FLIGHT_MAX)
 
     # --- from a row to a key ----------------------------------------------------------------------
 
@@ -163,10 +196,10 @@ class Importer:
         named = row.content.bucket if isinstance(row.content, Saved | ImportedKey) else ""
         return self._bucket or named or DEFAULT_BUCKET
 
-    def _entry(self, row: SourceRow, requests: Requests) -> ImportedKey:
+    def _entry(self, row: SourceRow) -> ImportedKey:
         """What is to be stored; raises one of `UNREADABLE_ROW`."""
         content, bucket = row.content, self._bucket_of(row)
-        codec = requests.properties_of(bucket).codec or None
+        codec = self._requests.properties_of(bucket).codec or None
         if isinstance(content, str):
             raise InvalidRequest(content)
         if isinstance(content, ImportedKey):
@@ -181,3 +214,8 @@ class Importer:
             entry = ImportedKey(bucket, key, [SavedValue(data, 0, {})])
         entry.check()
         return entry
+
+
+def _common_prefix(low: bytes, high: bytes) -> bytes:
+    differing = (at for at, (a, b) in enumerate(zip(low, high, strict=False)) if a != b)
+    return low[: next(differing, len(low))]

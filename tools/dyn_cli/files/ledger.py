@@ -1,21 +1,26 @@
-"""What an import has done so far, for the next run of the command and for its user.
+"""Accounts for every row of an import: rows read = stored + replaced + expired + rejected.
 
-Rows are stored many at once, and not in order. What is noted is always a begin of the source: all
-rows up to some place.
+The ledger keeps three files beside the source. ``SOURCE.rejected`` lists the rows that were not
+stored, or not completely. The other two only let an interrupted import resume, and are removed at
+its end: ``SOURCE.importing`` has the position and the counts, and ``SOURCE.importing.keys`` has a
+fingerprint of each row that was stored.
 """
 
 from __future__ import annotations
 
 import os
-from collections import deque
+import sqlite3
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
 import msgspec
 
 from dyn_cli.files.plans import ReadingPlan
-from dyn_cli.files.progress import ProgressFile
-from dyn_cli.files.rows import ImportedKey, SourceRow
+from dyn_cli.files.rows import SourceRow
+from dynamo_py import __version__
+from dynamo_py.backup.expected import ExpectedKey, ExpectedKeys
+from dynamo_py.backup.jobs import ResumableJob
 
 REASONS_MAX = 20
 OTHERS = "other reasons"
@@ -30,116 +35,157 @@ class ImportProgress(msgspec.Struct):
     end: int | str = 0
     line: int = 1
     stored: int = 0
+    """Until the import ends, this includes rows that a distant later row has replaced."""
+    replaced: int = 0
     expired: int = 0
     rejected: int = 0
+    incomplete: int = 0
+    """Rows that were stored without some of their parts. They also count as stored or replaced."""
     rejected_bytes: int = 0
     """The length of the file of rejected rows."""
     reasons: dict[str, tuple[int, str]] = {}
-    """Why rows were rejected: how many for each reason, and the first of them."""
-    repeated: int = 0
-    """Rows whose key a later one close to them has too."""
-    run: bytes = b""
-    """Tells this import from others, in all runs of the command."""
-    samples: dict[str, bytes] = {}
-    """A routing key of each bucket, of those that are stored."""
+    """For each reason of a rejection or a loss: the number of rows, and the first of them."""
     plan: ReadingPlan | None = None
 
     @property
     def rows(self) -> int:
-        """How many rows are done, whatever became of them."""
-        return self.stored + self.expired + self.rejected
+        """The number of rows that were read."""
+        return self.stored + self.replaced + self.expired + self.rejected
 
 
-class ReadRow(msgspec.Struct, eq=False):
-    """A row from when it is read until it and all before it are done."""
+class ReadRow(msgspec.Struct):
+    """A row, and what has become of it. With no outcome set, a later row has replaced it."""
 
     row: SourceRow
-    entry: ImportedKey | None = None
-    """What is to be stored of it; None: it is done."""
-    reason: str = ""
-    """Why it is rejected."""
+    """Without its content, which may be large."""
+    stored: ExpectedKey | None = None
     has_expired: bool = False
+    reason: str = ""
+    """Why it was rejected."""
 
 
 class Ledger:
-    """The rows that are read and not done yet, and the files beside the source that tell of others.
+    """The counts and the files of one import. Close it at the end."""
 
-    ``SOURCE.importing`` has how far the import has come, ``SOURCE.rejected`` the rows that were not
-    stored.
-    """
-
-    def __init__(self, path: Path, given: object, unit: str) -> None:
-        """``given`` is what must be the same for a run to go on with an earlier one."""
+    def __init__(self, path: Path, arguments: object, unit: str) -> None:
+        """A later run resumes only if it has the same ``arguments``."""
         self.path = path
         self.rejected_path = path.with_name(f"{path.name}.rejected")
         self.unit = unit
-        """What a row is: a line, or a key."""
-        self._progress = ProgressFile(
-            path.with_name(f"{path.name}.importing"), given, ImportProgress
-        )
-        self.done = self._progress.read() or ImportProgress()
-        self._rows: deque[ReadRow] = deque()
+        """What a row is called: a line, or a key."""
+        note_path = path.with_name(f"{path.name}.importing")
+        self._job = ResumableJob(note_path, (__version__, arguments), ImportProgress)
+        self._keys_path: Path | None = note_path.with_name(f"{note_path.name}.keys")
+        self._keys: ExpectedKeys | None = None
+        self.done = ImportProgress(plan=(self._job.unchecked() or ImportProgress()).plan)
+        self._is_open = False
+        self.was_outdated = False
+        """Whether an earlier run's progress had to be discarded."""
 
-    def open_run(self, cluster: str, *, restart: bool) -> None:
-        """Begin, or go on where an earlier run for the same cluster ended, unless ``restart``."""
-        if restart or self.done.cluster != cluster:
-            self.done = ImportProgress(cluster=cluster, plan=self.done.plan)
+    async def open(
+        self, cluster: str, is_in_cluster: Callable[[ExpectedKeys], Awaitable[bool]]
+    ) -> None:
+        """Resume an earlier run if everything that it has stored ``is_in_cluster``, or start."""
+        keys = self._keys = self._open_keys()
+
+        async def still_holds(earlier: ImportProgress) -> bool:
+            keys.remove_from(earlier.stored)
+            holds = (
+                earlier.cluster == cluster
+                and _size_of(self.rejected_path) >= earlier.rejected_bytes
+                and keys.rows() == earlier.stored
+                and await is_in_cluster(keys)
+            )
+            self.was_outdated = not holds
+            return holds
+
+        earlier = await self._job.resume(still_holds) if self._keys_path else None
+        self.done = earlier or ImportProgress(cluster=cluster, plan=self.done.plan)
+        keys.remove_from(self.done.stored)
         if self.done.rejected_bytes:
             os.truncate(self.rejected_path, self.done.rejected_bytes)
-        else:
-            self.rejected_path.unlink(missing_ok=True)
+        elif self.rejected_path.exists():
+            self.rejected_path.unlink()
+        self._is_open = True
+        self._save()
 
-    def add(self, row: SourceRow) -> ReadRow:
-        """The next row of the source."""
-        self._rows.append(ReadRow(row))
-        return self._rows[-1]
+    def _open_keys(self) -> ExpectedKeys:
+        assert self._keys_path is not None
+        try:
+            return ExpectedKeys.reopened(self._keys_path)
+        except (OSError, sqlite3.DatabaseError):
+            # The folder is read-only, or another import of the same source is running.
+            self._keys_path = None
+            return ExpectedKeys()
 
-    def save(self) -> None:
-        """Write how far the import has come. Where nobody may write, each run begins again."""
-        with suppress(OSError):
-            self._progress.write(self.done)
-
-    def end(self) -> None:
-        """Note all: the import is complete."""
-        self.note(is_last=True)
-        self._progress.remove()
-
-    def note(self, *, is_last: bool = False) -> None:
-        """Note all rows before the first that is not done: no later run stores them again."""
-        done, count = self.done, 0
-        for number, read in enumerate(self._rows, 1):
-            if read.entry is not None:
-                break
-            if read.row.end is not None or is_last:
-                count = number
-        if not count:
-            return
-        rejected: list[tuple[SourceRow, str]] = []
-        for _ in range(count):
-            row, _, reason, has_expired = msgspec.structs.astuple(self._rows.popleft())
-            if reason:
-                rejected.append((row, reason))
-            elif has_expired:
-                done.expired += 1
-            else:
-                done.stored += 1
-        if row.end is not None:
-            done.end, done.line = row.end, row.line + (row.text.count(b"\n") or 1)
+    def add(self, rows: Sequence[ReadRow]) -> None:
+        """Count the next rows of the source, and save the progress if a reader can resume there."""
+        assert self._keys is not None, "the ledger is open"
+        done = self.done
+        stored = [read.stored for read in rows if read.stored is not None]
+        self._keys.add(ExpectedKey(n, *key[1:]) for n, key in enumerate(stored, done.stored))
+        rejected = [(read.row, read.reason) for read in rows if read.reason]
+        expired = sum(read.has_expired for read in rows)
+        done.stored += len(stored)
         done.rejected += len(rejected)
-        if rejected:
-            done.rejected_bytes = self._add_rejected(rejected)
-        for row, reason in rejected:
-            if reason not in done.reasons and len(done.reasons) >= REASONS_MAX:
-                reason = OTHERS
-            times, first = done.reasons.get(reason, (0, ""))
-            place = f"line {row.line}" if self.unit == "line" else row.text.decode(errors="replace")
-            done.reasons[reason] = times + 1, first or place
-        self.save()
+        done.expired += expired
+        done.replaced += len(rows) - len(stored) - len(rejected) - expired
+        lossy = [r.row for r in rows if r.row.loss and not (r.reason or r.has_expired)]
+        done.incomplete += len(lossy)
+        self._report(sorted(rejected + [(row, row.loss) for row in lossy], key=_line_of))
+        if (last := rows[-1].row).end is not None:
+            done.end, done.line = last.end, last.line + (last.text.count(b"\n") or 1)
+            self._save()
 
-    def _add_rejected(self, rows: list[tuple[SourceRow, str]]) -> int:
-        """Write rows with their places and the reasons; returns how long the file is."""
+    def finish(self) -> None:
+        """Count the rows that distant later rows have replaced, and remove the progress notes."""
+        assert self._keys is not None, "the ledger is open"
+        distinct = self._keys.distinct()
+        self.done.replaced += self.done.stored - distinct
+        self.done.stored = distinct
+        self._remove_notes()
+
+    def close(self) -> None:
+        """Close the table of keys. An import that has failed at its start leaves no notes."""
+        if self._keys is not None:
+            if self._is_open and not self.done.rows:
+                self._remove_notes()
+            self._keys.close()
+
+    def _remove_notes(self) -> None:
+        if self._keys_path is not None:
+            self._job.finish()
+            with suppress(OSError):
+                self._keys_path.unlink()
+            self._keys_path = None
+
+    def _save(self) -> None:
+        if self._keys_path is not None:
+            self._job.save(self.done)
+
+    def _report(self, rows: list[tuple[SourceRow, str]]) -> None:
+        """Append rows to the file of rejected rows, and count their reasons."""
+        if not rows:
+            return
+        reasons = self.done.reasons
         with self.rejected_path.open("ab") as file:
             for row, reason in rows:
                 text = row.text.decode(errors="backslashreplace").rstrip("\r\n")
-                file.write(_encode({"line": row.line, "reason": reason, "row": text}) + b"\n")
-            return file.tell()
+                why = reason.encode(errors="backslashreplace").decode()
+                file.write(_encode({"line": row.line, "reason": why, "row": text}) + b"\n")
+                if why not in reasons and len(reasons) >= REASONS_MAX:
+                    why = OTHERS
+                times, first = reasons.get(why, (0, ""))
+                place = f"line {row.line}" if self.unit == "line" else text
+                reasons[why] = times + 1, first or place
+            self.done.rejected_bytes = file.tell()
+
+
+def _line_of(reported: tuple[SourceRow, str]) -> int:
+    return reported[0].line
+
+
+def _size_of(path: Path) -> int:
+    with suppress(OSError):
+        return path.stat().st_size
+    return 0

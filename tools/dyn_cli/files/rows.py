@@ -51,6 +51,8 @@ class ImportedKey(NamedTuple):
                 raise InvalidRequest(
                     f"a value has at most {VALUE_BYTES_MAX} bytes; this one has {len(value.value)}"
                 )
+            if not 0 <= value.expires_ms < 2**63:
+                raise InvalidRequest(f"expires_ms: {value.expires_ms} is out of range")
 
 
 class SourceRow(NamedTuple):

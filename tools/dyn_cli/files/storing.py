@@ -1,22 +1,21 @@
-"""Stores keys in bulk in place of what the store has, however often that is begun again.
+"""Stores imported keys in bulk, in place of their present values. Repeating that is harmless.
 
-One plain value is overwritten. All else is written as a backup is restored: with its siblings, its
-end and its fields, and only if it is not there already.
+A plain value is overwritten. Any other key is written as in a restore, with its siblings, expiry
+times and fields. In both cases a value without an expiry time gets the ttl of its bucket.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Sequence
 from functools import partial
-from hashlib import blake2b
 from itertools import groupby
 from operator import attrgetter
 
-import msgspec
-
 from dyn_cli.files.rows import ImportedKey
+from dynamo_py.backup.expected import ANY_EXPIRY, ExpectedKey, fingerprint_of
 from dynamo_py.backup.sending import MESSAGE_S, restore_keys, until_done
 from dynamo_py.client.bucket import Bucket, Store
+from dynamo_py.client.requests import Requests
 from dynamo_py.errors import DynamoError, SomeFailed
 from dynamo_py.wire.client.backups import RESTORED, SavedKey
 from dynamo_py.wire.keys import bucket_prefix
@@ -27,13 +26,13 @@ _bucket = attrgetter("bucket")
 
 
 async def store_entries(
-    store: Store, entries: Iterable[ImportedKey], run: bytes, *, wait_s: float
+    store: Store, entries: Sequence[ImportedKey], now_ms: int, *, wait_s: float
 ) -> dict[bytes, int | DynamoError]:
     """Store these keys; returns by routing key their outcomes as in `RestoredMany`, or refusals.
 
-    ``run`` tells this import from others. What brings nothing for ``wait_s`` seconds is an error.
+    ``now_ms`` is the cluster's time. Raises after ``wait_s`` seconds without progress.
     """
-    requests, entries = store._requests, list(entries)
+    requests = store.low_level.requests
     outcomes: dict[bytes, int | DynamoError] = {}
     plain = sorted((each for each in entries if each.is_plain), key=_bucket)
     for bucket, its in groupby(plain, _bucket):
@@ -44,7 +43,7 @@ async def store_entries(
             await until_done(requests, values, send, wait_s=wait_s),
         )
         outcomes |= {prefix + key: outcome for key, outcome in found.items()}
-    others = (_saved_key(each, run) for each in entries if not each.is_plain)
+    others = (_saved_key(requests, each, now_ms) for each in entries if not each.is_plain)
     return outcomes | await restore_keys(requests, others, wait_s=wait_s)
 
 
@@ -56,7 +55,19 @@ async def _overwrite(bucket: Bucket, values: dict[bytes, bytes]) -> dict[bytes, 
     return dict.fromkeys(values, RESTORED)
 
 
-def _saved_key(entry: ImportedKey, run: bytes) -> SavedKey:
-    """A row has the same write id in each run of one import."""
-    write_id = blake2b(msgspec.msgpack.encode(entry), key=run, digest_size=16).digest()
-    return SavedKey(entry.routing_key, NEWEST, write_id, entry.values)
+def _saved_key(requests: Requests, entry: ImportedKey, now_ms: int) -> SavedKey:
+    values = entry.values
+    if ttl_ms := requests.properties_of(entry.bucket).ttl_ms:
+        values = [each._replace(expires_ms=each.expires_ms or now_ms + ttl_ms) for each in values]
+    return SavedKey(entry.routing_key, NEWEST, requests.write_id(), values)
+
+
+def expected_key(requests: Requests, entry: ImportedKey) -> ExpectedKey:
+    """Return the state in which `store_entries` leaves a key. The ledger gives it its number."""
+    key = entry.routing_key
+    default_ms = ANY_EXPIRY if requests.properties_of(entry.bucket).ttl_ms else 0
+    values = [
+        fingerprint_of(each.value, each.expires_ms or default_ms, each.fields.items())
+        for each in entry.values
+    ]
+    return ExpectedKey(0, requests.partition_of(key), key, 0, b"".join(values))

@@ -46,9 +46,10 @@ def store(nodes) -> Iterator[dynamo_py.sync.Store]:
 
 
 @pytest.fixture
-def dyn_cli(nodes, monkeypatch, capsysbinary, tmp_path) -> Callable[..., Ran]:
+def dyn_cli(nodes, monkeypatch, capsysbinary, tmp_path, tmp_path_factory) -> Callable[..., Ran]:
     """Runs a command in the directory of the test."""
     monkeypatch.setenv("DYN_NODES", nodes)
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path_factory.mktemp("state")))
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("dyn_cli.main.close_output", lambda: None)  # Other tests go on printing.
 

@@ -149,7 +149,7 @@ def test_a_key_with_siblings_is_named_that_a_strong_bucket_cannot_take(dyn_cli, 
         store.bucket("carts").put("ann", value)
     assert dyn_cli("backup", "monday").status == 0
     ran = dyn_cli("restore", "monday", "--bucket", "carts", "--as", "strong/carts")
-    assert ran.status == ExitStatus.REFUSED
+    assert ran.status == ExitStatus.ANSWER_IS_NO
     assert "'ann' had siblings" in ran.err
 
 

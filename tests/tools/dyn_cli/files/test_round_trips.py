@@ -99,7 +99,11 @@ def test_what_export_wrote_comes_back_the_same(name, filled, dyn_cli, store, nod
         values = {key: store.bucket(bucket).get(key).values for key in keys}
         store.bucket(bucket).delete_many(keys)
         ran = dyn_cli("import", f"{bucket}-{name}", "--json")
-        assert (ran.status, ran.document) == (0, {"stored": len(keys), "rejected": 0})
+        assert (ran.status, ran.document["stored"], ran.document["read"]) == (
+            0,
+            len(keys),
+            len(keys),
+        )
         assert set(store.bucket(bucket).scan()) == set(keys)
         for key in keys:
             assert list(map(repr, store.bucket(bucket).get(key).values)) == list(
@@ -143,5 +147,5 @@ def test_rows_that_have_expired_are_not_counted_as_stored(dyn_cli, store, tmp_pa
     rows = [{"key": "old", "text": "a", "expires_ms": 1}, {"key": "new", "text": "b"}]
     (tmp_path / "old.jsonl").write_text("".join(f"{json.dumps(row)}\n" for row in rows))
     ran = dyn_cli("import", "old.jsonl", "--bucket", "old", "--json")
-    assert (ran.status, ran.document) == (0, {"stored": 1, "expired": 1, "rejected": 0})
+    assert (ran.status, ran.document["stored"], ran.document["expired"]) == (0, 1, 1)
     assert list(store.bucket("old").scan()) == ["new"]

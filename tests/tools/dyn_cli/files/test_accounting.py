@@ -1,0 +1,148 @@
+"""An import accounts for every row, and neither it nor an export trusts its progress note."""
+
+from __future__ import annotations
+
+import json
+import os
+import random
+from pathlib import Path
+
+import pytest
+
+from dyn_cli.failures import ExitStatus
+from dyn_cli.files import exporting, importing
+from dyn_cli.files.ledger import Ledger
+
+ROWS = 60
+
+
+@pytest.fixture(autouse=True)
+def small_windows(monkeypatch):
+    monkeypatch.setattr(importing, "WINDOW_ROWS", 10)
+
+
+@pytest.fixture
+def bucket(request, store):
+    return store.bucket(request.node.name)
+
+
+def write_rows(rows) -> None:
+    Path("rows.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+
+
+def contents(bucket) -> dict:
+    return {found.key: found.one() for found in bucket.scan(values=True)}
+
+
+def interrupt_import(dyn_cli, monkeypatch, *command, windows: int) -> None:
+    """Run an import, and end it when it has stored one window more than it has counted."""
+    left = iter(range(windows))
+
+    def add(self, rows, original=Ledger.add) -> None:
+        if next(left, None) is None:
+            raise KeyboardInterrupt
+        original(self, rows)
+
+    with monkeypatch.context() as patched:
+        patched.setattr(Ledger, "add", add)
+        assert dyn_cli(*command).status == ExitStatus.INTERRUPTED
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_rows_read_are_stored_replaced_expired_or_rejected(seed, bucket, dyn_cli, monkeypatch):
+    chance = random.Random(seed)
+    kinds = {"plain": {}, "lasting": {"expires_ms": 2**45}, "expired": {"expires_ms": 1}}
+    kinds["rejected"] = {"key": ""}
+    chosen = ["plain", *chance.choices(list(kinds), k=ROWS - 1)]
+    rows = [
+        {"bucket": bucket.name, "key": f"k{chance.randrange(25)}", "text": f"{n}"} | kinds[kind]
+        for n, kind in enumerate(chosen)
+    ]
+    write_rows(rows)
+    if seed:
+        interrupt_import(dyn_cli, monkeypatch, "import", "rows.jsonl", windows=seed)
+    counts = dyn_cli("import", "rows.jsonl", "--json").document
+    good = [row for row in rows if row["key"] and row.get("expires_ms") != 1]
+    assert contents(bucket) == (last := {row["key"]: row["text"].encode() for row in good})
+    assert [counts[name] for name in ("read", "stored", "replaced", "expired", "rejected")] == [
+        *(ROWS, len(last), len(good) - len(last)),
+        *(chosen.count("expired"), chosen.count("rejected")),
+    ]
+    assert len(Path("rows.jsonl.rejected").read_text().splitlines()) == counts["rejected"]
+    assert sorted(os.listdir()) == ["rows.jsonl", "rows.jsonl.rejected"]
+
+
+def rewrite_source(bucket) -> None:
+    before = os.stat("rows.jsonl")
+    Path("rows.jsonl").write_text(Path("rows.jsonl").read_text().replace("good", "fine"))
+    os.utime("rows.jsonl", ns=(before.st_atime_ns, before.st_mtime_ns))
+
+
+CHANGES = {
+    "nothing": lambda bucket: None,
+    "a key deleted": lambda bucket: bucket.delete("k7"),
+    "a key overwritten": lambda bucket: bucket.overwrite("k7", b"bad"),
+    "a key given a ttl": lambda bucket: bucket.overwrite("k7", b"good", ttl=3600),
+    "the note removed": lambda bucket: os.remove("rows.jsonl.importing"),
+    "the table removed": lambda bucket: os.remove("rows.jsonl.importing.keys"),
+    "the table damaged": lambda bucket: os.truncate("rows.jsonl.importing.keys", 5000),
+    "the rejected rows removed": lambda bucket: os.remove("rows.jsonl.rejected"),
+    "the source rewritten": rewrite_source,
+}
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_an_import_resumes_only_if_its_earlier_work_is_intact(change, bucket, dyn_cli, monkeypatch):
+    monkeypatch.setattr(importing, "LOOKED_UP_MAX", 0 if "key" in change else ROWS)
+    keys = ["k0", "", *(f"k{number}" for number in range(1, ROWS))]
+    write_rows({"bucket": bucket.name, "key": key, "text": "good"} for key in keys)
+    interrupt_import(dyn_cli, monkeypatch, "import", "rows.jsonl", windows=3)
+    CHANGES[change](bucket)
+    ran = dyn_cli("import", "rows.jsonl")
+    assert ("going on after 30 lines" in ran.err) == (change == "nothing")
+    assert f"{ROWS + 1} lines read = {ROWS} stored + 0 replaced" in ran.err
+    value = b"fine" if "source" in change else b"good"
+    assert contents(bucket) == dict.fromkeys(filter(None, keys), value)
+    assert bucket.get("k7").siblings[0].ttl is None
+    assert json.loads(Path("rows.jsonl.rejected").read_text())["line"] == 2
+
+
+def test_a_file_that_grows_during_its_import_is_no_success(bucket, dyn_cli, monkeypatch):
+    def append_and_finish(self, finish=Ledger.finish) -> None:
+        with Path("rows.jsonl").open("a") as file:
+            file.write('{"id": 2}\n')
+        finish(self)
+
+    write_rows([{"id": 1}])
+    monkeypatch.setattr(Ledger, "finish", append_and_finish)
+    ran = dyn_cli("import", "rows.jsonl", "--key", "id", "--bucket", bucket.name)
+    assert (ran.status, "has changed" in ran.err) == (ExitStatus.ANSWER_IS_NO, True)
+
+
+def test_every_kind_of_row_gets_the_ttl_of_its_bucket(bucket, dyn_cli, store):
+    store.admin.set_bucket(bucket.name, ttl=3600)
+    kinds = {"text": "x", "set": ["x"], "counter": 1}
+    write_rows({"bucket": bucket.name, "key": kind, kind: value} for kind, value in kinds.items())
+    assert dyn_cli("import", "rows.jsonl").status == 0
+    assert [0 < found.siblings[0].ttl <= 3601 for found in bucket.scan(values=True)] == [True] * 3
+
+
+@pytest.mark.parametrize("damage", [b"", b"X" * 100_000, None], ids=["cut", "changed", "removed"])
+def test_an_export_starts_again_if_its_partial_file_has_changed(
+    damage, bucket, dyn_cli, monkeypatch
+):
+    def interrupt(self) -> None:
+        raise KeyboardInterrupt
+
+    bucket.overwrite_many({f"k{number}": b"value" for number in range(ROWS)})
+    command = ("export", "out.jsonl", "--bucket", bucket.name)
+    with monkeypatch.context() as patched:
+        patched.setattr(exporting.Exporter, "_finish", interrupt)
+        assert dyn_cli(*command).status == ExitStatus.INTERRUPTED
+    part = Path("out.jsonl.part")
+    part.unlink() if damage is None else part.write_bytes(damage)
+    assert dyn_cli(*command).status == 0
+    assert (
+        len({json.loads(line)["key"] for line in Path("out.jsonl").read_text().splitlines()})
+        == ROWS
+    )

@@ -1,0 +1,197 @@
+"""Runs the steps of a restore, a dry run or a verification, and asks before replacing keys."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Awaitable, Callable
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import NamedTuple, TypeVar
+
+import click
+
+from dyn_cli import restore_report
+from dyn_cli.bulk_options import DEGRADED, WAIT_S, describe_faults
+from dyn_cli.command import Settings, usage_error
+from dyn_cli.connection import with_store_in_trio
+from dyn_cli.failures import AnswerIsNo, Refused
+from dyn_cli.output import Answer, counted, note, table_text
+from dyn_cli.terminal import progress_line
+from dynamo_py.backup.comparing import Comparison, Status
+from dynamo_py.backup.expected import ExpectedKeys, as_os_errors
+from dynamo_py.backup.fencing import raise_tokens_after
+from dynamo_py.backup.format import Manifest, Scope
+from dynamo_py.backup.jobs import ResumableJob, digest_of
+from dynamo_py.backup.places import BackupPlace, place_of
+from dynamo_py.backup.reading import read_manifest, settings_of
+from dynamo_py.backup.restoring import Restoration, Wanted
+from dynamo_py.backup.settings import Selection, SettingsReport, apply_settings
+from dynamo_py.client.bucket import Store
+from dynamo_py.client.requests import Requests
+
+T = TypeVar("T")
+NAMED_BUCKETS_MAX = 20
+
+
+class Flags(NamedTuple):
+    """The switches of the command."""
+
+    merge: bool
+    replace: bool
+    skip_damaged: bool
+    force: bool
+    dry_run: bool
+    verify: bool
+
+
+def run_restore(
+    settings: Settings, directory: str, scope: Scope, rename_to: str, flags: Flags
+) -> Answer:
+    """Restore or compare the keys in ``scope``, and return the summary."""
+    place = place_of(directory)
+    manifest = read_manifest(place)
+    if missing := [bucket for bucket in scope.buckets if bucket not in manifest.keys]:
+        known = ", ".join(list(manifest.keys)[:NAMED_BUCKETS_MAX]) or "nothing"
+        raise Refused(f"this backup has no keys of bucket {missing[0]}: it has {known}")
+    if manifest.degraded:
+        note(f"this backup is degraded: {DEGRADED}")
+    wanted = Wanted(scope, flags.replace or (flags.verify and not flags.merge), rename_to)
+
+    async def run(store: Store) -> Answer:
+        requests = store.low_level.requests
+        with as_os_errors(), closing(ExpectedKeys()) as expected:
+            return await _Run(settings, flags, requests, place, manifest, wanted, expected).run()
+
+    return with_store_in_trio(settings, run, timeout_s=None)
+
+
+class _Run:
+    """The part of the command that needs the cluster."""
+
+    def __init__(
+        self,
+        settings: Settings,
+        flags: Flags,
+        requests: Requests,
+        place: BackupPlace,
+        manifest: Manifest,
+        wanted: Wanted,
+        expected: ExpectedKeys,
+    ) -> None:
+        self._is_json = settings.is_json
+        self._flags = flags
+        self._requests = requests
+        self._place = place
+        self._manifest = manifest
+        self._wanted = wanted
+        self._wait_s = settings.timeout_s or WAIT_S
+        self._show: Callable[[str], None] = lambda text: None
+        self._restoration = Restoration(
+            requests,
+            place,
+            manifest,
+            wanted,
+            expected,
+            wait_s=self._wait_s,
+            on_progress=lambda step, keys: self._show(f"{counted(keys, 'key')} {step}"),
+        )
+        arguments = (requests.cluster_id, manifest.cluster_id, manifest.began, wanted)
+        self._note_path = _state_folder() / f"restoring-{digest_of(arguments)}.json"
+        self._job = ResumableJob(self._note_path, arguments, bool)
+        """Says only that a run was interrupted, so that its keys need no --merge."""
+
+    async def run(self) -> Answer:
+        """Carry out the steps that the flags ask for."""
+        restoration, flags = self._restoration, self._flags
+        await self._read()
+        if not flags.verify:
+            await restoration.check_rights()
+        survey = await self._step("comparing the cluster with the backup", restoration.survey)
+        if flags.verify:
+            settings = await self._apply_settings(is_dry_run=True)
+            return restore_report.of_verification(restoration, survey, settings)
+        needs_choice = self._needs_choice(survey)
+        if flags.dry_run:
+            settings = await self._apply_settings(is_dry_run=True)
+            return restore_report.of_dry_run(restoration, survey, settings, needs_choice)
+        self._agree(survey, needs_choice)
+        if warning := await raise_tokens_after(
+            self._manifest, self._requests, self._requests.cluster_id, wait_s=self._wait_s
+        ):
+            note(warning)
+        with suppress(OSError):
+            self._note_path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self._job.save(True)
+        settings = await self._apply_settings(is_dry_run=False)
+        for line in settings.changes:  # Now, because an interrupted run would never show them.
+            note(line)
+        await self._step("restoring", restoration.write)
+        result = await self._step("verifying", restoration.verify)
+        if not restoration.differences(result):
+            self._job.finish()
+        return restore_report.of_restore(restoration, result, settings)
+
+    async def _step(self, text: str, step: Callable[[], Awaitable[T]]) -> T:
+        with progress_line(text) as self._show:
+            return await step()
+
+    async def _read(self) -> None:
+        """Check the backup, and raise unless it has something to restore."""
+        rows = await self._step("checking the backup", self._restoration.read)
+        faults, prefix = self._restoration.faults, self._wanted.scope.prefix
+        if faults and not self._flags.skip_damaged:
+            raise Refused(
+                f"nothing was restored: {describe_faults(faults)}; --skip-damaged uses all the rest"
+            )
+        if faults:
+            note(f"missing in what is restored: {describe_faults(faults)}")
+        if prefix and not rows:
+            raise AnswerIsNo(
+                f"this backup has no keys that begin with {prefix}: nothing was restored"
+            )
+
+    async def _apply_settings(self, *, is_dry_run: bool) -> SettingsReport:
+        restoration, manifest = self._restoration, self._manifest
+        if any(fault.file == manifest.settings.name for fault in restoration.faults):
+            return SettingsReport([], [], [], [])
+        selection = Selection(
+            restoration.buckets, restoration.scope == Scope(), restoration.replaces
+        )
+        saved = settings_of(self._place, manifest)
+        return await apply_settings(
+            self._requests, saved, manifest, selection, is_dry_run=is_dry_run
+        )
+
+    def _needs_choice(self, survey: Comparison) -> bool:
+        """Return whether keys exist, unless they are the unchanged work of an interrupted run."""
+        if self._flags.merge or self._flags.replace:
+            return False
+        if survey.counts[Status.NEWER] or survey.counts[Status.OLDER]:
+            return True
+        is_half_done = survey.same_by_restore == survey.same and survey.counts[Status.MISSING]
+        return bool(survey.same) and not (is_half_done or self._job.unchecked())
+
+    def _agree(self, survey: Comparison, needs_choice: bool) -> None:
+        """Show how many keys each line of the table concerns; raise if that is not wanted."""
+        flags, counts = self._flags, survey.counts
+        there = survey.same + counts[Status.NEWER] + counts[Status.OLDER]
+        if (flags.replace or (there and (flags.merge or needs_choice))) and not self._is_json:
+            click.echo(table_text(*restore_report.table_of(self._restoration, survey)), err=True)
+        if needs_choice:
+            raise Refused(
+                f"{counted(there, 'key')} of the backup exist there: nothing was restored; add"
+                " --merge or --replace"
+            )
+        if flags.replace and not flags.force and (counts[Status.NEWER] or counts[Status.EXTRA]):
+            if not sys.stdin.isatty():
+                raise usage_error(
+                    "this replaces or deletes keys: add --force, since there is no terminal to ask"
+                )
+            click.confirm("Replace and delete these keys?", abort=True, err=True)
+
+
+def _state_folder() -> Path:
+    """Return the folder for state that outlasts a run, by the XDG specification."""
+    base = os.environ.get("XDG_STATE_HOME", "")
+    return Path(base if os.path.isabs(base) else os.path.expanduser("~/.local/state"), "dyn-cli")
