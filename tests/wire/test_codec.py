@@ -161,6 +161,7 @@ def test_fields_missing_at_the_end_have_their_defaults():
         data_type="",
         if_unchanged=False,
         replaces_all=False,
+        expires_ms=None,
     )
 
 
