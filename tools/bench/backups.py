@@ -131,11 +131,12 @@ async def compare(records: int, value_bytes: int, nodes: int, kills: int, turns:
     """Measure, and print a line for each command."""
     generator = random.Random(1)
 
-    async def run_killed(command: Sequence[str], cluster: DevCluster, within_s: float) -> None:
+    async def run_killed(command: Sequence[str], cluster: DevCluster, within_s: float) -> float:
         moments = [START_S + generator.uniform(0, 2 * within_s / kills) for _ in range(kills)]
         await until_idle(cluster)
         taken = await trio.to_thread.run_sync(run, command, cluster, moments)
-        _show(command[0], taken, loaded)
+        _show("verify" if "--verify" in command else command[0], taken, loaded)
+        return taken.seconds
 
     with TemporaryDirectory(prefix="backup-") as directory:
         folder, file = f"{directory}/backup", f"{directory}/rows.jsonl"
@@ -157,7 +158,9 @@ async def compare(records: int, value_bytes: int, nodes: int, kills: int, turns:
             export = ("export", file, "--bucket", plan.bucket_name)
             await run_killed(export, cluster, loaded.seconds / 3)
         async with temporary_cluster(nodes=nodes, partitions=256) as cluster:
-            await run_killed(("restore", folder), cluster, loaded.seconds)
+            restore_s = await run_killed(("restore", folder), cluster, loaded.seconds)
+            verify_s = await run_killed(("restore", folder, "--verify"), cluster, restore_s / 4)
+            click.echo(f"checking and comparing take {verify_s / restore_s:.2f} of the restore")
             await run_killed(("import", file, "--bucket", "imported"), cluster, loaded.seconds)
 
 
