@@ -42,9 +42,20 @@ def _checked_encoding(ctx: click.Context, param: click.Parameter, value: str | N
 
 def _checked_delimiter(ctx: click.Context, param: click.Parameter, value: str | None) -> str | None:
     value = {"tab": "\t", r"\t": "\t"}.get(value or "", value)
-    if value is not None and (len(value) != 1 or value in '"\r\n'):
+    if value is not None and (len(value) != 1 or value in '"\r\n' or "\ud800" <= value <= "\udfff"):
         raise click.BadParameter("one character, or tab", ctx, param)
     return value
+
+
+def _checked_columns(
+    ctx: click.Context, param: click.Parameter, value: str | None
+) -> tuple[str, ...] | None:
+    if value is None:
+        return None
+    names = tuple(name.strip() for name in value.split(","))
+    if not all(names) or len(set(names)) < len(names) or not "".join(names).isprintable():
+        raise click.BadParameter("distinct names between commas, such as id,name", ctx, param)
+    return names
 
 
 def _check_is_file(path: Path) -> None:
@@ -118,6 +129,23 @@ def export(
 @_format
 @click.option("--encoding", callback=_checked_encoding, help="The encoding of a text, as cp1250.")
 @click.option("--delimiter", callback=_checked_delimiter, help="What separates columns of CSV.")
+@click.option(
+    "--columns",
+    metavar="A,B,C",
+    callback=_checked_columns,
+    help="The names of the columns, for CSV without a header.",
+)
+@click.option(
+    "--header-line",
+    type=click.IntRange(min=1),
+    metavar="N",
+    help="The line of the CSV header. Earlier lines are skipped.",
+)
+@click.option(
+    "--quoting",
+    type=click.Choice(("double", "none", "backslash")),
+    help="How CSV protects cells: in double quotes, not at all, or with psql's backslashes.",
+)
 @click.option("--decimal", type=click.Choice((".", ",")), help="The decimal mark of CSV.")
 @click.option("--text", "is_text", is_flag=True, help="Keep the numbers of CSV as text.")
 @click.option(

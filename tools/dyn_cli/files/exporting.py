@@ -18,7 +18,7 @@ from pathlib import Path
 import msgspec
 
 from dyn_cli.failures import OutputFailed
-from dyn_cli.files import csv_file, parquet_file
+from dyn_cli.files import csv_export, parquet_file
 from dyn_cli.files.plans import Format
 from dyn_cli.files.saved import from_line, saved_key, to_line
 from dyn_cli.output import counted, note
@@ -129,7 +129,7 @@ class Exporter:
     def _add(self, partition: int, page: ScanPage, codec: str | None) -> None:
         for key, record in zip(page.keys, page.records, strict=True):
             saved = saved_key(key, record, codec)
-            row = csv_file.row_of(saved) if self._format == "csv" else to_line(saved) + b"\n"
+            row = csv_export.row_of(saved) if self._format == "csv" else to_line(saved) + b"\n"
             self._rows.append(row)
             self._rows_bytes += len(row)
         self._keys += len(page.keys)
@@ -141,7 +141,7 @@ class Exporter:
         """Append what has gathered, and note it."""
         done = self._done
         if self._rows and not done.size_bytes and self._format == "csv":
-            self._rows.insert(0, csv_file.header())
+            self._rows.insert(0, csv_export.header())
         data = b"".join(self._rows)
         if data and self._is_compressed:
             data = gzip.compress(data, LEVEL)  # Several such parts are one file.

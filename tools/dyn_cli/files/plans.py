@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Literal, NamedTuple, get_args
 
@@ -10,12 +11,16 @@ import msgspec
 
 from dyn_cli.failures import Refused
 from dyn_cli.files import csv_file, parquet_file
+from dyn_cli.files.csv_layout import CsvLayout, CsvOptions, find_layout
+from dyn_cli.files.csv_records import Quoting
+from dyn_cli.files.csv_survey import survey
 from dyn_cli.files.json_layout import JsonLayout, find_json_layout, read_json_rows
 from dyn_cli.files.rows import SourceRow
 from dyn_cli.files.saved import Saved, are_exported
 from dyn_cli.files.stream import (
     PARQUET,
     SAMPLE_BYTES,
+    DamagedFile,
     Encoding,
     find_encoding,
     first_bytes,
@@ -24,8 +29,8 @@ from dyn_cli.files.stream import (
 
 Format = Literal["jsonl", "csv", "parquet"]
 FORMATS: tuple[Format, ...] = get_args(Format)
-TEXTS_MAX = 5
-"""So many columns are named that are text though they look like numbers."""
+BUCKETS_MAX = 10_000
+"""Maximum number of an export's buckets whose rights are checked before the import starts."""
 _BY_SUFFIX: dict[str, Format] = {
     **dict.fromkeys((".jsonl", ".ndjson", ".json"), "jsonl"),
     **dict.fromkeys((".csv", ".tsv", ".tab", ".txt"), "csv"),
@@ -46,6 +51,10 @@ class Wishes(NamedTuple):
     """Whether all cells of a table are texts."""
     unwrap: Literal["mongodb", "dynamodb", "none"] | None = None
     """The type annotations to remove from JSON."""
+    columns: tuple[str, ...] | None = None
+    """The names of the columns of a CSV file that has no header."""
+    header_line: int | None = None
+    quoting: Quoting | None = None
 
 
 class ReadingPlan(msgspec.Struct):
@@ -56,7 +65,7 @@ class ReadingPlan(msgspec.Struct):
     """Those of its first row."""
     is_exported: bool
     encoding: Encoding = msgspec.field(default_factory=lambda: Encoding("utf-8"))
-    layout: csv_file.CsvLayout | None = None
+    layout: CsvLayout | None = None
     json: JsonLayout | None = None
 
 
@@ -73,6 +82,8 @@ def find_plan(path: Path, wishes: Wishes) -> tuple[ReadingPlan, list[str]]:
     sample = first_bytes(path)
     is_parquet = sample.startswith(PARQUET)
     name = "parquet" if is_parquet else wishes.format or format_of(path)
+    if (wishes.columns or wishes.header_line) and name not in ("csv", None):
+        raise Refused(f"--columns and --header-line are for CSV, but {path} is read as {name}")
     if name == "parquet":
         if not is_parquet:
             raise Refused(f"{path} is no Parquet file: say what it is by --format jsonl or csv")
@@ -84,11 +95,13 @@ def find_plan(path: Path, wishes: Wishes) -> tuple[ReadingPlan, list[str]]:
         guesses.append(f"text in {_shown(encoding.name)} (--encoding)")
     with open_text(path, encoding) as stream:
         sample = stream.read(SAMPLE_BYTES)
-    if name is None:
+    if name is None and (wishes.columns or wishes.header_line):
+        name = "csv"
+    elif name is None:
         name = "jsonl" if sample.lstrip()[:1] in (b"{", b"[") else "csv"
         guesses.append(f"the format {name} (--format)")
     if name == "csv":
-        plan = _plan_csv(path, sample, encoding, wishes, guesses)
+        plan = _plan_csv(path, encoding, wishes, guesses)
     else:
         layout = find_json_layout(path, sample, encoding, guesses)
         plan = ReadingPlan("jsonl", layout.columns, layout.is_exported, encoding, json=layout)
@@ -99,31 +112,38 @@ def _shown(encoding: str) -> str:
     return {"cp1252": "Windows-1252"}.get(encoding, encoding.upper().removesuffix("-LE"))
 
 
-def _plan_csv(
-    path: Path, sample: bytes, encoding: Encoding, wishes: Wishes, guesses: list[str]
-) -> ReadingPlan:
-    layout = csv_file.find_layout(sample, wishes.delimiter, wishes.key)
-    if wishes.delimiter is None and layout.delimiter != ",":
-        name = "tabs" if layout.delimiter == "\t" else layout.delimiter
-        guesses.append(f"columns separated by {name} (--delimiter)")
-    if layout.header_line > 1:
-        guesses.append(f"the header in line {layout.header_line}")
-    if not (layout.is_exported or wishes.is_text):
-        with open_text(path, encoding, layout.begin) as stream:
-            texts = csv_file.find_numbers(stream, layout, wishes.decimal)
-        if layout.decimal == "," and wishes.decimal is None:
-            guesses.append("numbers with decimal commas (--decimal)")
-        guesses += texts[:TEXTS_MAX]
-        if len(texts) > TEXTS_MAX:
-            guesses.append(f"{len(texts) - TEXTS_MAX} further columns as text")
+def _plan_csv(path: Path, encoding: Encoding, wishes: Wishes, guesses: list[str]) -> ReadingPlan:
+    options = CsvOptions(
+        wishes.key or "key",
+        wishes.delimiter,
+        wishes.quoting,
+        wishes.decimal,
+        wishes.is_text,
+        wishes.columns,
+        wishes.header_line,
+    )
+    with open_text(path, encoding) as stream:
+        layout = find_layout(stream, options, guesses)
+    if not layout.is_exported:
+        layout = survey(partial(open_text, path, encoding, layout.begin), layout, options, guesses)
     return ReadingPlan("csv", layout.columns, layout.is_exported, encoding, layout)
 
 
 def read_plan(path: Path, plan: ReadingPlan, end: int, line: int) -> Iterator[SourceRow]:
-    """The rows of a file from a place on; ``end`` 0 is its begin."""
+    """Yield the rows of a file after the offset ``end``, which is in this ``line``."""
     if plan.format == "parquet":
         yield from parquet_file.read_rows(path, end, is_exported=plan.is_exported)
         return
+    try:
+        for row in _text_rows(path, plan, end, line):
+            line = row.line
+            yield row
+            del row  # It may be large.
+    except DamagedFile as error:  # Planning has read the file, so it has changed since then.
+        yield SourceRow(None, line, b"", f"the rest of the file cannot be read: {error}")
+
+
+def _text_rows(path: Path, plan: ReadingPlan, end: int, line: int) -> Iterator[SourceRow]:
     if plan.layout is not None and not end:
         end, line = plan.layout.begin, plan.layout.line
     with open_text(path, plan.encoding, end) as stream:
@@ -134,6 +154,10 @@ def read_plan(path: Path, plan: ReadingPlan, end: int, line: int) -> Iterator[So
         else:
             assert plan.json is not None, "a text file is either CSV or JSON"
             yield from read_json_rows(stream, plan.json, end, line, is_exported=plan.is_exported)
+
+
+def _bucket_of(row: SourceRow) -> str:
+    return row.content.bucket if isinstance(row.content, Saved) else ""
 
 
 class FileSource(NamedTuple):
@@ -148,8 +172,12 @@ class FileSource(NamedTuple):
             return set()
         if self.plan.format == "parquet":
             return parquet_file.buckets_of(self.path)
-        contents = (row.content for row in self.rows(0, 1))
-        return {each.bucket for each in contents if isinstance(each, Saved) and each.bucket}
+        buckets: set[str] = set()
+        for bucket in filter(None, map(_bucket_of, self.rows(0, 1))):
+            buckets.add(bucket)
+            if len(buckets) >= BUCKETS_MAX:
+                break
+        return buckets
 
     def rows(self, end: int, line: int) -> Iterator[SourceRow]:
         """As `read_plan`."""

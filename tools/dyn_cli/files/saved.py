@@ -13,10 +13,13 @@ What has no such form without a loss is in ``base64``.
 
 from __future__ import annotations
 
+import binascii
+import codecs
 import json
+import re
 from base64 import b64decode, b64encode
 from collections.abc import Collection, Mapping
-from typing import Any
+from typing import Any, Literal
 
 import cbor2
 import msgspec
@@ -33,16 +36,21 @@ from dynamo_py.causality.data_types import (
     encode_state,
 )
 from dynamo_py.client.values import codec_named, value_of
-from dynamo_py.errors import UNREADABLE, InvalidRequest, WrongState
+from dynamo_py.config import KEY_BYTES_MAX
+from dynamo_py.errors import UNREADABLE, InvalidRequest, ProtocolError, WrongState
 from dynamo_py.replica.data_types import STATE_BYTES_MAX
 from dynamo_py.wire.client.backups import SavedValue
-from dynamo_py.wire.keys import SEPARATOR
+from dynamo_py.wire.keys import SEPARATOR, bucket_prefix
 
 COLUMNS = ("bucket", "key", "type", "value", "more")
 """Those of an exported table: ``type`` is the kind of the value, ``more`` has the rest as JSON."""
 KINDS = ("value", "cbor", "text", "base64", *DATA_TYPES)
-_IN_TABLES = {"json": "value"}
-"""The kinds that tables call otherwise, where ``value`` is a column."""
+EXPIRES_MS_MAX = 2**62
+"""The latest expiry time. Nodes can add any clock difference to it without an overflow."""
+_LARGE_BYTES = 512 * 1024
+"""Smaller values take little space and memory in any form."""
+_FORMULA = re.compile(r"[\t\r\n]|[\s\0-\x1f\ufeff]*+[-=+@\uff0d\uff1d\uff0b\uff20]")
+"""The start of a cell that a spreadsheet may compute, also after trimming or in full width."""
 _WHITESPACE = b" \t\r\n"
 _ACTOR = 1
 """Makes the counters, sets and maps of files. Those of nodes are random, and not so low."""
@@ -83,8 +91,14 @@ _decode = msgspec.json.Decoder(Saved).decode
 
 
 def from_line(line: bytes) -> Saved:
-    """The key in a line of JSON; raises `msgspec.MsgspecError`."""
-    return _decode(line)
+    """The key in a line of JSON; raises one of `UNREADABLE_ROW`."""
+    return _checked(_decode(line))
+
+
+def _checked(saved: Saved) -> Saved:
+    if saved.bucket:
+        bucket_prefix(saved.bucket)
+    return saved
 
 
 def to_line(saved: Saved) -> bytes:
@@ -152,7 +166,10 @@ def _with_data_type(kind: str, data: bytes) -> Saved | None:
 
     state = decode_state(data)
     found = Saved(**{kind: document_of(state, kind, has_context=False)["value"]})
-    again = decode_state(_state_of(kind, getattr(found, kind)))
+    try:
+        again = decode_state(_state_of(kind, getattr(found, kind)))
+    except InvalidRequest:  # Merged replicas can exceed the limits of a single operation.
+        return None
     return found if value_of(kind, again) == value_of(kind, state) else None
 
 
@@ -161,6 +178,8 @@ def _with_data_type(kind: str, data: bytes) -> Saved | None:
 
 def values_of(saved: Saved, codec: str | None) -> list[SavedValue]:
     """The values to store in a bucket with this codec; raises `InvalidRequest`."""
+    for each in (saved, *saved.siblings):
+        _check_value(each, is_sibling=each is not saved)
     return [
         SavedValue(
             _data_in(each, codec),
@@ -169,6 +188,17 @@ def values_of(saved: Saved, codec: str | None) -> list[SavedValue]:
         )
         for each in (saved, *saved.siblings)
     ]
+
+
+def _check_value(saved: Saved, *, is_sibling: bool) -> None:
+    """Reject a value that a node cannot take, or of which a part would be ignored."""
+    if not 0 <= saved.expires_ms <= EXPIRES_MS_MAX:
+        raise InvalidRequest(f"expires_ms: milliseconds since 1970, from 0 to {EXPIRES_MS_MAX}")
+    kinds = [kind for kind in KINDS if getattr(saved, kind) is not UNSET]
+    if len(kinds) > 1:
+        raise InvalidRequest(f"it has more than one value: {' and '.join(kinds)}")
+    if is_sibling and (saved.bucket or saved.key != "" or saved.siblings):
+        raise InvalidRequest("a sibling cannot have a bucket, a key or siblings")
 
 
 def kind_of(saved: Saved) -> str:
@@ -197,8 +227,17 @@ def _data_in(saved: Saved, codec: str | None) -> bytes:
             data = found if isinstance(found, bytes) else found.encode()
             if TYPE_FIELD not in saved.fields:
                 check_readable(data, codec)
+            else:
+                _check_state(data)
             return data
     return _state_of(kind, found)
+
+
+def _check_state(data: bytes) -> None:
+    try:
+        decode_state(data)
+    except ProtocolError as error:
+        raise InvalidRequest(f"the field {TYPE_FIELD} is set, but the value is {error}") from None
 
 
 def check_readable(data: bytes, codec: str | None) -> None:
@@ -237,8 +276,12 @@ def _operation(kind: str, value: Any) -> Any:
         case "set":
             return {"add_all": value}
         case "flag":
+            if value not in (True, False):
+                raise InvalidRequest("map: a flag is true or false")
             return "enable" if value else "disable"
         case "map":
+            if not isinstance(value, dict):
+                raise InvalidRequest("map: an inner map is an object")
             return {
                 "update": {
                     name: _operation(name.rpartition("_")[2], inner)
@@ -251,8 +294,27 @@ def _operation(kind: str, value: Any) -> Any:
 # --- tables ---------------------------------------------------------------------------------------
 
 
-def to_cells(saved: Saved) -> tuple[str, str, str, str, str]:
-    """The cells of a table's row, by `COLUMNS`."""
+class _More(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):
+    """The content of the column ``more``."""
+
+    key: Data | int | UnsetType = UNSET
+    """A key that is not text."""
+    expires_ms: int = 0
+    fields: dict[str, Data] = {}
+    siblings: list[Saved] = []
+    escaped: list[Literal["bucket", "key", "value"]] = []
+    """The cells that have an apostrophe in front, so that a spreadsheet does not compute them.
+
+    Without this list, such a cell could not be told from a value that starts with an apostrophe,
+    which release 0.3 exported as it is.
+    """
+
+
+_decode_more = msgspec.json.Decoder(_More).decode
+
+
+def to_cells(saved: Saved, *, escapes_formulas: bool = False) -> tuple[str, str, str, str, str]:
+    """Return the cells of a table's row, in the order of `COLUMNS`."""
     kind = kind_of(saved)
     value = getattr(saved, kind)
     match kind:
@@ -264,43 +326,92 @@ def to_cells(saved: Saved) -> tuple[str, str, str, str, str]:
             cell = b64encode(value).decode()
         case _:
             cell = _encode(value).decode()
-    more: dict[str, Any] = {}
-    key = saved.key
+    more = _More(UNSET, saved.expires_ms, saved.fields, saved.siblings)
+    bucket, key = saved.bucket, saved.key
     if isinstance(key, Base64):
-        more["key"], key = key, ""
-    for name in ("expires_ms", "fields", "siblings"):
-        if rest := getattr(saved, name):
-            more[name] = rest
-    names = {kind: name for name, kind in _IN_TABLES.items()}
-    rest_text = _encode(more).decode() if more else ""
-    return saved.bucket, str(key), names.get(kind, kind), cell, rest_text
+        more.key, key = key, ""
+    key = str(key)
+    if escapes_formulas:
+        if _FORMULA.match(bucket):
+            bucket = f"'{bucket}"
+            more.escaped.append("bucket")
+        if _FORMULA.match(key):
+            key = f"'{key}"
+            more.escaped.append("key")
+        # The other kinds are JSON. It can start with a minus sign only if it is a plain number.
+        if kind in ("text", "base64") and _FORMULA.match(cell):
+            cell = f"'{cell}"
+            more.escaped.append("value")
+    rest = _encode(more).decode()
+    return bucket, key, "json" if kind == "value" else kind, cell, "" if rest == "{}" else rest
 
 
 def from_cells(row: Mapping[str, Any]) -> Saved:
-    """The key in a table's row; raises `msgspec.MsgspecError` or `InvalidRequest`."""
-    kind, cell = str(row["type"]), row["value"] or ""
-    kind = _IN_TABLES.get(kind, kind)
+    """Return the key in a table's row, whose cells are `str` or UTF-8.
+
+    Raises one of `UNREADABLE_ROW`.
+    """
+    cells = {name: _bytes_in(name, row.get(name)) for name in COLUMNS}
+    if any(len(cells[name]) > KEY_BYTES_MAX + 1 for name in ("bucket", "key", "type")):
+        raise InvalidRequest(f"a bucket, key or type is longer than {KEY_BYTES_MAX} bytes")
+    if any(cell for name, cell in row.items() if name not in COLUMNS):
+        raise InvalidRequest("it has a cell in a column without a name")
+    kind = cells["type"].decode()
+    kind = "value" if kind == "json" else kind
     if kind not in KINDS:
-        raise InvalidRequest(f"type: one of json, {', '.join(KINDS[1:])}, not {kind!r}")
-    document: dict[str, Any] = {"bucket": row.get("bucket") or "", "key": row["key"] or ""}
-    document |= msgspec.json.decode(row.get("more") or "{}", type=dict[str, Raw])
-    large: Any = UNSET  # What may be large is not copied into the document.
+        raise InvalidRequest(f"type: one of json, {', '.join(KINDS[1:])}, not {kind[:40]!r}")
+    more = _more_in(cells["more"] or b"{}")
+    for name in set(more.escaped):
+        # A spreadsheet may have removed the apostrophe. The original cell never starts with one.
+        cells[name] = cells[name].removeprefix(b"'")
+    if more.key is not UNSET and cells["key"]:
+        raise InvalidRequest("it has a key both in the column key and in the column more")
+    saved = _value_in(kind, cells["value"])
+    saved.bucket = cells["bucket"].decode()
+    saved.key = cells["key"].decode() if more.key is UNSET else more.key
+    saved.expires_ms, saved.fields, saved.siblings = more.expires_ms, more.fields, more.siblings
+    return _checked(saved)
+
+
+def _bytes_in(name: str, cell: object) -> bytes:
+    if isinstance(cell, bytes):
+        return cell
+    if isinstance(cell, str | int) and not isinstance(cell, bool):
+        return str(cell).encode()
+    if cell is None:
+        return b""
+    raise InvalidRequest(f"{name}: expected text, not {type(cell).__name__}")
+
+
+def _more_in(cell: bytes) -> _More:
+    return _decode_more(cell)
+
+
+def _value_in(kind: str, cell: bytes) -> Saved:
     try:
-        match kind:
-            case "text":
-                large = cell
-            case "base64":
-                large = b64decode(cell, validate=True)
-            case "value":
-                large = _check_json(cell)
-            case _:
-                document[kind] = Raw(cell.encode())
-    except ValueError as error:
+        if kind == "base64":
+            return Saved(base64=b64decode(cell, validate=True))
+        if not _is_utf_8(cell):
+            raise InvalidRequest("it has bytes that are no text in UTF-8")
+        if kind == "text":
+            # Both forms store the same bytes, and a `str` may take four times the memory.
+            return Saved(base64=cell) if len(cell) > _LARGE_BYTES else Saved(text=cell.decode())
+        document = _check_json(cell)
+        if kind == "value":
+            return Saved(value=document)
+        return _decode(_encode({kind: document}))
+    except (binascii.Error, msgspec.DecodeError) as error:
         raise InvalidRequest(f"value: {error}") from None
-    saved = _decode(_encode(document))
-    if large is not UNSET:
-        setattr(saved, kind, large)
-    return saved
+
+
+def _is_utf_8(data: bytes) -> bool:
+    pieces = (data[at : at + _LARGE_BYTES] for at in range(0, len(data), _LARGE_BYTES))
+    try:
+        for _ in codecs.iterdecode(pieces, "utf-8"):
+            pass
+    except UnicodeDecodeError:
+        return False
+    return True
 
 
 UNREADABLE_ROW = (InvalidRequest, WrongState, msgspec.MsgspecError, *UNREADABLE)

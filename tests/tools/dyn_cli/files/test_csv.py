@@ -1,0 +1,262 @@
+"""A CSV row is stored as written or rejected, and each guess names the option that settles it."""
+
+from __future__ import annotations
+
+import gzip
+import io
+import json
+import tracemalloc
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import pytest
+
+from dyn_cli.failures import Refused
+from dyn_cli.files import csv_records
+from dyn_cli.files.csv_records import Dialect, RecordReader
+from dyn_cli.files.plans import Wishes, find_plan, read_plan
+from dyn_cli.files.stream import ROW_TOO_LARGE
+
+MIB = 1024 * 1024
+
+
+class Read(NamedTuple):
+    rows: list[dict[str, Any]]
+    rejected: dict[int, str]
+    said: str
+
+    def column(self, name: str) -> list[Any]:
+        return [row[name] for row in self.rows]
+
+
+@pytest.fixture
+def read(tmp_path: Path):
+    def read_file(data: str | bytes, key: str = "id", **wishes: Any) -> Read:
+        path = tmp_path / "a.csv"
+        path.write_bytes(data if isinstance(data, bytes) else data.encode())
+        plan, guesses = find_plan(path, Wishes(key=key, **wishes))
+        found = Read([], {}, ", ".join(guesses))
+        for row in read_plan(path, plan, 0, 1):
+            if isinstance(row.content, str):
+                found.rejected[row.line] = row.content
+            else:
+                found.rows.append(json.loads(row.content.document))
+        return found
+
+    return read_file
+
+
+# --- quotes ---------------------------------------------------------------------------------------
+
+RECORDS = 'id\ttitle\n1\t"Untitled\n2\tBlue\n3\tSingle 12"\n4\tRed\n'
+
+
+@pytest.mark.parametrize("delimiter", "\t|")
+def test_stray_quotes_swallow_no_rows_of_a_file_without_quoting(read, delimiter):
+    found = read(RECORDS.replace("\t", delimiter))
+    assert found.column("title") == ['"Untitled', "Blue", 'Single 12"', "Red"]
+    assert "quotes as text (--quoting)" in found.said
+
+
+def test_a_cell_that_looks_like_rows_is_reported_and_the_option_settles_it(read):
+    data = RECORDS.replace("\t", ",")
+    assert read(data).column("id") == [1, 4]
+    assert "from line 2 on, though its lines look like rows (--quoting)" in read(data).said
+    assert read(data, quoting="none").column("id") == [1, 2, 3, 4]
+    assert read(data, quoting="double").said == ""
+
+
+def test_a_spreadsheets_file_with_tabs_keeps_its_quoting(read):
+    found = read('id\tnote\n1\t"two\nlines"\n2\t"12"" single"\n')
+    assert found.column("note") == ["two\nlines", '12" single']
+
+
+def test_the_lines_of_a_truncated_cell_are_not_taken_for_rows(read):
+    found = read('id,a,b\n1,x,y\n2,x,"Dear Ann,\nthanks\nfor the\nred, green, blue\n')
+    assert (found.column("id"), list(found.rejected)) == ([1], [3])
+
+
+class CountedReader(RecordReader):
+    scanned_bytes = 0
+
+    def _scan(self):
+        found = super()._scan()
+        self.scanned_bytes += found[0]
+        return found
+
+
+def test_rows_with_stray_quotes_are_scanned_a_bounded_number_of_times(monkeypatch):
+    monkeypatch.setattr(csv_records, "_REREAD_BYTES_FREE", 0)
+    data = b"".join(b'%d,12","x\n%d,a,b\n' % (n, n) for n in range(1000))
+    reader = CountedReader(io.BytesIO(data), Dialect(","), 0, 1, widths=range(3, 4))
+    assert [bool(record.fault) for record in reader] == [True, False] * 1000
+    assert reader.scanned_bytes < 7 * len(data)
+
+
+@pytest.mark.parametrize("delimiter", ",§")
+@pytest.mark.parametrize("chunk_bytes", [1, 2, 3, 5])
+def test_records_do_not_depend_on_the_size_of_reads(monkeypatch, delimiter, chunk_bytes):
+    data = 'a,"b""",é\r\n\r\n"x\n""y",,""\n1,"open,3\n4,5,6\n"a"b,c,d\n7,8,"9"'
+    data = data.replace(",", delimiter).encode()
+
+    def records():
+        return list(RecordReader(io.BytesIO(data), Dialect(delimiter), 0, 1, widths=range(3, 4)))
+
+    expected = records()
+    monkeypatch.setattr(csv_records, "_CHUNK_BYTES", chunk_bytes)
+    assert records() == expected
+    assert [len(each.cells) for each in expected] == [3, 3, 0, 3, 0, 3]
+
+
+# --- sizes ----------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("start", "piece", "end"),
+    [
+        (b"", b"x", b""),
+        (b'"', b"x", b'"'),
+        (b'"', b"x", b""),
+        (b'"', b"a line of text\n", b'"'),
+        (b'"', b'""' + b"x" * 9, b'"'),
+    ],
+    ids=["plain", "quoted", "unclosed", "many lines", "doubled quotes"],
+)
+def test_a_huge_row_is_rejected_in_bounded_memory(read, monkeypatch, start, piece, end):
+    monkeypatch.setattr(csv_records, "ROW_BYTES_MAX", MIB)
+    huge = start + piece * (20 * MIB // len(piece)) + end
+    data = gzip.compress(b"id,note\n1,a\n2," + huge + b"\n3,c\n4,d\n", 1)
+    tracemalloc.start()
+    try:
+        found = read(data)
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert (found.column("id"), found.rejected) == ([1, 3, 4], {3: ROW_TOO_LARGE})
+    assert peak_bytes < 14 * MIB
+
+
+def test_an_unclosed_quote_before_more_rows_than_the_limit_costs_one_row(read, monkeypatch):
+    monkeypatch.setattr(csv_records, "ROW_BYTES_MAX", 100_000)
+    found = read('id,note\n0,"open\n' + f"1,{'x' * 1000}\n" * 300)
+    assert (len(found.rows), list(found.rejected)) == (300, [2])
+
+
+def test_a_large_cell_is_stored_as_written(read):
+    cell = 'é😀"\\\x01,\n' * 150_000
+    quoted = cell.replace('"', '""')
+    assert read(f'id,note,n\n1,"{quoted}",\n2,b,5\n').rows[0] == {"id": 1, "note": cell, "n": None}
+
+
+def test_a_wide_header_is_read_whole_or_refused(read):
+    def table(width):
+        return "id" + "".join(f",column_of_the_survey_{n}" for n in range(width)) + "\n1"
+
+    assert len(read(table(12_000) + ",5" * 12_000).rows[0]) == 12_001
+    with pytest.raises(Refused, match="the header is larger than"):
+        read(table(50_000))
+
+
+# --- numbers --------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("data", "decimal"),
+    [
+        ("id;pieces\n1;1.250\n2;900\n", ","),
+        ("id;price;pieces\n1;3,5;1.250\n2;4;900\n", ","),
+        ("id\tweight\tpieces\n1\t3.5\t1,250\n2\t4\t900\n", "."),
+        ("id\tpieces\n1\t1,250\n2\t900\n", "."),
+    ],
+)
+def test_a_column_that_may_have_thousands_stays_text_until_the_mark_is_named(read, data, decimal):
+    found = read(data)
+    assert found.column("pieces")[1] == "900"
+    assert "pieces as text, since line 2 has 1" in found.said
+    assert "thousands (--decimal)" in found.said
+    assert read(data, decimal=decimal).column("pieces") == [1250, 900]
+
+
+def test_three_decimals_are_fractions_if_the_file_shows_its_decimal_mark(read):
+    assert read("id;kg\n1;1,250\n2;0,5\n").column("kg") == [1.25, 0.5]
+    found = read("id,kg\n1,1.250\n")
+    assert found.column("kg") == [1.25]
+    assert found.said == "kg as fractions, though line 2 has 1.250 (--decimal)"
+
+
+@pytest.mark.parametrize("code", ["12E345", "12E3", "1e999", "1.5e-999", "9" * 310])
+def test_a_code_that_looks_like_a_number_stays_text(read, code):
+    found = read(f"id,code\n1,{code}\n2,480112\n")
+    assert found.column("code") == [code, "480112"]
+    assert found.said.startswith("code as text, since line 2")
+
+
+def test_scientific_notation_is_a_number(read):
+    assert read("id,x\n1,1.2E+05\n2,1e-05\n3,0e0\n").column("x") == [120000, 0.00001, 0]
+
+
+def test_a_key_stays_as_it_is_written(read):
+    assert read("id;n\n1,5;1,5\n2,10;2\n").rows[0] == {"id": "1,5", "n": 1.5}
+
+
+# --- headers --------------------------------------------------------------------------------------
+
+
+def test_unnamed_last_columns_are_kept_if_any_row_fills_them(read):
+    found = read("id,Which fruit?,,,\n1,apple\n2,,pear,plum,\n", is_text=True)
+    assert [list(row.values()) for row in found.rows] == [
+        ["1", "apple", "", ""],
+        ["2", "", "pear", "plum"],
+    ]
+
+
+def test_duplicate_names_lose_no_cell(read):
+    assert read("id,a,a,a_3\n1,2,3,4\n").rows == [{"id": 1, "a": 2, "a_3_": 3, "a_3": 4}]
+
+
+def test_the_unnamed_index_of_pandas_can_be_the_key(read):
+    assert read(",a\n0,x\n1,y\n", key="column_1").column("column_1") == [0, 1]
+
+
+def test_with_columns_the_first_row_is_data_however_empty(read):
+    found = read("1,,\n2,Bob,7\n", columns=("id", "name", "age"))
+    assert found.rows == [{"id": 1, "name": "", "age": None}, {"id": 2, "name": "Bob", "age": 7}]
+
+
+def test_the_text_format_of_psql_is_unescaped(read):
+    found = read('1\t"a\\tb\\\\N\\n\t\\N\n2\t\\N\t7\n', columns=("id", "note", "n"))
+    assert found.rows == [
+        {"id": 1, "note": '"a\tb\\N\n', "n": None},
+        {"id": 2, "note": None, "n": 7},
+    ]
+
+
+def test_windows_paths_keep_their_backslashes(read):
+    found = read("id\tpath\n1\tC:\\new\\table\n")
+    assert found.column("path") == ["C:\\new\\table"]
+    assert "backslashes as text, as in line 2 (--quoting)" in found.said
+
+
+@pytest.mark.parametrize(
+    ("data", "wishes", "why"),
+    [
+        ("1,Ann\n2,Bob\n", {}, "line 1 looks like data.*--columns"),
+        ("1,Ann\n2,Bob\n", {"key": "1"}, "line 1 looks like data.*--columns"),
+        ("1,Ann\n2,Bob\n", {"key": "column_1"}, "line 1 looks like data.*--columns"),
+        ("a,Ann\nb,key\nc,Eve\n", {"key": "key"}, "line 1 above it looks like a row"),
+        ("1,a,b\n2,a,b\n3,a,b\n", {"columns": ("id", "a")}, "names 2 columns, but .* 3 cells"),
+        ('id,"name\n1,Ann\n', {}, "the header in line 1 cannot be read"),
+        (b"id,n\xe4me\n1,Zo\xc3\xab\n", {}, "invalid .* --encoding"),
+    ],
+)
+def test_a_doubtful_header_is_refused_with_the_option(read, data, wishes, why):
+    with pytest.raises(Refused, match=why):
+        read(data, **wishes)
+
+
+def test_the_header_line_can_be_named(read):
+    assert read('from,"2024\nid,n\n1,2\n', header_line=2).rows == [{"id": 1, "n": 2}]
+
+
+def test_years_may_be_the_names_of_columns(read):
+    assert read("id,2023,2024\nPE,1,2\n").rows == [{"id": "PE", "2023": 1, "2024": 2}]

@@ -1,0 +1,263 @@
+"""Finds the delimiter and the header of a CSV file from its first rows."""
+
+from __future__ import annotations
+
+import io
+import re
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from itertools import islice
+from typing import BinaryIO, NamedTuple
+
+import msgspec
+
+from dyn_cli.failures import Refused
+from dyn_cli.files.csv_records import Dialect, Quoting, Record, RecordReader
+from dyn_cli.files.saved import are_exported
+from dyn_cli.files.stream import SAMPLE_BYTES, read_line
+from dyn_cli.output import counted
+
+DELIMITERS = ",;\t|"
+HEADER_BYTES_MAX = 1024 * 1024
+"""Maximum size of the header together with the titles above it."""
+NO_HEADER_ADVICE = "If the file has no header, name its columns with --columns A,B,C"
+_ROWS_COMPARED = 200
+"""Maximum number of rows that decide the delimiter and the header."""
+_SEPARATOR = re.compile(rb'"?sep=([\t !#-~])"?[,;\t]*\r?\n', re.I)
+"""The first line by which Excel is told the delimiter."""
+_DATA = re.compile(rb"[-+]?\d[\d.,:/ T+-]*|\S+@\S+\.\w+|\\N|[0-9a-f-]{32,36}")
+"""Cells that are unlikely to be names: numbers, dates, email addresses, NULL and UUIDs."""
+
+
+class CsvOptions(NamedTuple):
+    """The user's choices for a CSV file. None means that the setting is detected."""
+
+    key: str
+    delimiter: str | None
+    quoting: Quoting | None
+    decimal: str | None
+    is_text: bool
+    columns: Sequence[str] | None
+    header_line: int | None
+
+
+class CsvLayout(msgspec.Struct):
+    """How the rows of a file are read."""
+
+    dialect: Dialect
+    columns: list[str]
+    cells_min: int
+    """The columns after these have no name, and a row may omit them."""
+    begin: int
+    """The offset of the first row after the header."""
+    line: int
+    """The line of that offset."""
+    has_quoted_header: bool = False
+    numbers: list[int] = []
+    """The columns that have a number or nothing in every row."""
+    decimal: str = "."
+
+    @property
+    def is_exported(self) -> bool:
+        """Whether the file has the columns that `export` writes."""
+        return are_exported(self.columns[: self.cells_min])
+
+
+def find_layout(stream: BinaryIO, options: CsvOptions, guesses: list[str]) -> CsvLayout:
+    """Return the layout of the file in ``stream``, and add each guess to ``guesses``.
+
+    Raises `Refused` if the header is missing or unclear.
+    """
+    begin, line = 0, 1
+    while line < (options.header_line or 1) and (size_bytes := read_line(stream, 0)[1]):
+        begin, line = begin + size_bytes, line + 1
+    sample = stream.read(HEADER_BYTES_MAX + 1)
+    delimiters = options.delimiter or DELIMITERS
+    is_cut = len(sample) > HEADER_BYTES_MAX
+    if declared := _SEPARATOR.match(sample):
+        delimiters = options.delimiter or declared[1].decode()
+        sample, begin, line = sample[declared.end() :], begin + declared.end(), line + 1
+    dialects = [Dialect(each, options.quoting or "double") for each in delimiters]
+    found = {each: _first_rows(sample, each, begin, line) for each in dialects}
+    dialect = max(dialects, key=lambda each: _fitness(found[each], options))
+    rows = found[dialect]
+    if not rows:
+        raise Refused("there is no row in it: nothing was imported")
+    cut_at = begin + len(sample) if is_cut else None
+    if options.columns is not None:
+        layout = _without_header(rows, dialect, options.columns, begin, line, guesses)
+    else:
+        header = rows[0] if options.header_line else _find_header(rows, options.key, guesses)
+        if header.end == cut_at:
+            raise Refused(f"the header is larger than {HEADER_BYTES_MAX} bytes. {NO_HEADER_ADVICE}")
+        layout = _below_header(header, dialect)
+    if options.delimiter is None and dialect.delimiter != ",":
+        name = "tabs" if dialect.delimiter == "\t" else dialect.delimiter
+        guesses.append(f"columns separated by {name} (--delimiter)")
+    return layout
+
+
+def _first_rows(sample: bytes, dialect: Dialect, begin: int, line: int) -> list[Record]:
+    def rows() -> Iterator[Record]:
+        for count, row in enumerate(
+            RecordReader(io.BytesIO(sample), dialect, begin, line, widths=None)
+        ):
+            if row.fault or any(map(bytes.strip, row.cells)):
+                yield row
+            if count >= 2 and row.end - begin > SAMPLE_BYTES:
+                return
+
+    return list(islice(rows(), _ROWS_COMPARED))
+
+
+def _fitness(rows: list[Record], options: CsvOptions) -> tuple[int, ...]:
+    """Rank a delimiter by the rows that it yields."""
+    if options.columns is not None:
+        return (sum(len(row.cells) == len(options.columns) for row in rows),)
+    width, count = _usual_width(rows)
+    headers = (row for row in rows if len(row.cells) > 1 and _has_name(row, options.key))
+    if header := next(headers, None):
+        return 2, -header.line, count if width > 1 else 0
+    if width < 2 or _name(rows[0].text) == options.key:
+        return (0,)
+    return 1, count, -next(at for at, row in enumerate(rows) if len(row.cells) == width)
+
+
+def _usual_width(rows: list[Record]) -> tuple[int, int]:
+    """Return the most common number of cells, and how many rows have it."""
+    widths = Counter(len(row.cells) for row in rows if row.cells)
+    return max(widths.items(), key=lambda each: each[::-1], default=(0, 0))
+
+
+# --- the header -----------------------------------------------------------------------------------
+
+
+def _find_header(rows: list[Record], key: str, guesses: list[str]) -> Record:
+    """Return the first row that names the column ``key``, or else the first that is no title."""
+    width, _ = _usual_width(rows)
+    tabular = [row for row in rows if len(row.cells) >= min(width, 2)]
+    header = next((row for row in tabular if _has_name(row, key)), None)
+    if header is None and _has_name(rows[0], key):
+        header = rows[0]
+    is_named = header is not None
+    header = header or next((row for row in rows if not _is_title(row, width)), rows[0])
+    data = [cell for cell in header.cells if _DATA.fullmatch(cell.strip())]
+    if data and (not is_named or key in map(_name, data)) and _is_like_next(header, rows):
+        raise Refused(
+            f"line {header.line} looks like data and not like a header: it has {_name(data[0])}."
+            f" {NO_HEADER_ADVICE}. If it is the header, add --header-line {header.line}"
+        )
+    above = [row for row in rows if row.line < header.line]
+    for row in above:
+        if len(row.cells) >= len(header.cells) and not _is_title(row, len(header.cells)):
+            raise Refused(
+                f"line {header.line} has the column {key}, but line {row.line} above it looks like"
+                f" a row. To skip the lines above, add --header-line {header.line}."
+                f" {NO_HEADER_ADVICE}"
+            )
+    if above:
+        skipped = counted(len(above), "title")
+        guesses.append(f"the header in line {header.line}, below {skipped} (--header-line)")
+    elif data and _is_like_next(header, rows):
+        guesses.append(f"the header in line {header.line}, though it looks like data (--columns)")
+    return header
+
+
+def _is_title(row: Record, width: int) -> bool:
+    """Whether a row is too short for a table of this width, or has only its first cell."""
+    if row.fault or width < 2:
+        return False
+    return len(row.cells) <= width / 2 or not any(map(bytes.strip, row.cells[1:]))
+
+
+def _is_like_next(header: Record, rows: list[Record]) -> bool:
+    """Whether ``header`` has data in each column in which the next row has data."""
+    following = next((row.cells for row in rows if row.line > header.line), [])
+    return all(
+        _DATA.fullmatch(above.strip())
+        for above, below in zip(header.cells, following, strict=False)
+        if above and _DATA.fullmatch(below.strip())
+    )
+
+
+def _name(cell: bytes) -> str:
+    return cell.decode(errors="replace").strip().strip("\ufeff")
+
+
+def _has_name(row: Record, name: str) -> bool:
+    """Whether ``row`` names the key column, or one of the columns of a combined key."""
+    names = {name, *name.split(",")} - {""}
+    # A quote after a space is still a part of the cell here.
+    return any(_name(cell) in names or _name(cell).strip('"') in names for cell in row.cells)
+
+
+def _below_header(header: Record, dialect: Dialect) -> CsvLayout:
+    if len(header.cells) > 1 and all(cell[:1] == b" " for cell in header.cells[1:]):
+        dialect = msgspec.structs.replace(dialect, has_spaces=True)
+        again = next(iter(RecordReader(io.BytesIO(header.text), dialect, 0, 0, widths=None)))
+        header = header._replace(cells=again.cells, fault=again.fault)
+    if header.fault:
+        raise Refused(
+            f"the header in line {header.line} cannot be read: {header.fault}. If the header is in"
+            " another line, name that with --header-line"
+        )
+    try:
+        header.text.decode()
+    except UnicodeDecodeError:
+        raise Refused(
+            f"the header in line {header.line} has bytes that are invalid in the file's encoding:"
+            " name the encoding with --encoding"
+        ) from None
+    names = list(map(_name, header.cells))
+    return CsvLayout(
+        dialect,
+        _unique(names),
+        max((number for number, name in enumerate(names, 1) if name), default=1),
+        header.end,
+        header.line + header.text.count(b"\n"),
+        has_quoted_header=dialect.quoting == "double" and _has_quoted_cell(header.text, dialect),
+    )
+
+
+def _has_quoted_cell(text: bytes, dialect: Dialect) -> bool:
+    return any(cell.lstrip(b" ")[:1] == b'"' for cell in text.split(dialect.delimiter.encode()))
+
+
+def _unique(names: list[str]) -> list[str]:
+    """Give unnamed and duplicate columns a name with their number."""
+    taken, seen, unique = set(names), {""}, []
+    for number, name in enumerate(names, 1):
+        chosen = name
+        if name in seen:
+            chosen = f"{name or 'column'}_{number}"
+            while chosen in taken:
+                chosen += "_"
+        seen.add(name)
+        taken.add(chosen)
+        unique.append(chosen)
+    return unique
+
+
+def _without_header(
+    rows: list[Record],
+    dialect: Dialect,
+    columns: Sequence[str],
+    begin: int,
+    line: int,
+    guesses: list[str],
+) -> CsvLayout:
+    """Return the layout for ``--columns``, with which no row is a title."""
+    width, _ = _usual_width(rows)
+    has_fitting_row = any(
+        len(row.cells) >= len(columns) and not any(row.cells[len(columns) :]) for row in rows
+    )
+    if len(rows) > 2 and width and not has_fitting_row:
+        raise Refused(
+            f"--columns names {counted(len(columns), 'column')}, but the rows have"
+            f" {counted(width, 'cell')}: name every column, and check --delimiter"
+        )
+    first = rows[0]
+    if list(map(_name, first.cells)) == list(columns):
+        guesses.append(f"the header in line {first.line}, because it repeats --columns")
+        return _below_header(first, dialect)
+    return CsvLayout(dialect, list(columns), len(columns), begin, line)

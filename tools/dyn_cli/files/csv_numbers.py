@@ -1,0 +1,176 @@
+"""Decides which columns of a CSV file hold numbers.
+
+A column holds numbers only if every cell is a number or empty. If a cell has two readings, such as
+``1.250``, the user is told the column, the cell and the option that decides.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+from unicodedata import normalize
+
+NOTES_MAX = 5
+"""Maximum number of columns that are described. Further columns are only named."""
+NAMES_MAX = 50
+_CELL_BYTES_MAX = 400
+"""A longer cell is never a number."""
+_OTHER_MARK = {".": ",", ",": "."}
+
+
+def _number(mark: str, *, has_groups: bool) -> re.Pattern[bytes]:
+    whole = r"0|[1-9]\d*"
+    if has_groups:
+        whole += rf"|[1-9]\d{{0,2}}(?:[{_OTHER_MARK[mark]}]\d{{3}})+"
+    return re.compile(rf"(?:-?(?:{whole})(?:[{mark}]\d+)?(?:[eE][+-]?\d+)?)?".encode())
+
+
+_PLAIN = {mark: _number(mark, has_groups=False) for mark in ".,"}
+"""A number in JSON's syntax with this decimal mark, or an empty cell."""
+_GROUPED = {mark: _number(mark, has_groups=True) for mark in ".,"}
+"""The same, with the other mark between thousands."""
+_THOUSANDS = re.compile(rb"-?[1-9]\d{0,2}[.,]\d{3}")
+_EXTREME = re.compile(rb"[eE]|\d{300}")
+_CODE = re.compile(rb"\d{2,}[eE]\d+")
+"""Scientific notation has one digit before the exponent, so this is more likely a part number."""
+_SHORT_CODE = re.compile(rb"\d[eE]\d+")
+_ALMOST_A_NUMBER = re.compile(
+    r"[^\w\s]?\s?(?!0\d)(?:\d{1,3}(?:[., '\u2019]\d{3})+|\d+)(?:[.,]\d+)?\s?[^\w\s]?"
+)
+"""A number with thousands, a currency, a percent sign or an unusual minus sign."""
+
+
+def as_json(cell: bytes, decimal: str) -> bytes:
+    """Return the number in ``cell`` with a decimal point and without thousands separators."""
+    if decimal == ".":
+        return cell.replace(b",", b"")
+    return cell.replace(b".", b"").replace(b",", b".")
+
+
+@dataclass
+class _Column:
+    """The evidence about one column. Each `str` says where a cell is, as "line 2 has 1.250"."""
+
+    marks: list[str]
+    """The decimal marks with which all cells so far are numbers."""
+    is_filled: bool = False
+    has_fractions: bool = False
+    """Whether a cell has a mark that cannot be a thousands separator."""
+    thousands: str = ""
+    code: str = ""
+    why_text: str = ""
+
+
+class NumberFinder:
+    """Collects the evidence from all rows, block by block."""
+
+    def __init__(self, names: list[str], key: str, delimiter: str, decimal: str | None) -> None:
+        self._names = names
+        self._keys = {key, *key.split(",")}
+        self._decimal = decimal
+        self._is_comma_separated = delimiter == ","
+        self._patterns = _GROUPED if decimal else _PLAIN
+        # Between commas, a quoted 1,250 is far more often a thousand than a fraction.
+        self._marks = [decimal] if decimal else ["."] if delimiter == "," else [".", ","]
+        self._columns = [_Column(self._marks) for _ in names]
+
+    def add(self, rows: Sequence[Sequence[bytes]], lines: Sequence[int]) -> None:
+        """Examine complete rows, which start in these lines."""
+        if not rows:
+            return
+        by_column = zip(*rows, strict=True)
+        for name, column, cells in zip(self._names, self._columns, by_column, strict=True):
+            if column.marks:
+                self._add_cells(column, cells, lines, is_key=name in self._keys)
+
+    def _add_cells(
+        self, column: _Column, cells: Sequence[bytes], lines: Sequence[int], *, is_key: bool
+    ) -> None:
+        def where(at: int) -> str:
+            text = " ".join(cells[at][:160].decode(errors="replace").split())[:40]
+            return f"line {lines[at]} has {text if text.isprintable() else ascii(text)}"
+
+        marks, column.marks = column.marks, []
+        if max(map(len, cells)) <= _CELL_BYTES_MAX:
+            column.marks = [m for m in marks if all(map(self._patterns[m].fullmatch, cells))]
+        if not column.marks:
+            at = self._surprising_text(cells, marks, had_numbers=column.is_filled)
+            if at is not None:
+                column.why_text = where(at)
+            return
+        column.is_filled = column.is_filled or any(cells)
+        mark = column.marks[0]
+        for at, cell in enumerate(cells):
+            if len(cell) < 300 and (cell.isdigit() or not cell):
+                continue
+            if is_key and as_json(cell, mark) != cell:
+                column.marks = []  # A key is stored as it is written.
+                return
+            if _EXTREME.search(cell):
+                is_code = self._decimal is None and _CODE.fullmatch(cell)
+                if (is_unfit := not _fits_a_float(as_json(cell, mark))) or is_code:
+                    column.marks = []
+                    column.why_text = where(at) + ("" if is_unfit else " (--decimal)")
+                    return
+                if not column.code and _SHORT_CODE.fullmatch(cell):
+                    column.code = where(at)
+            if not column.has_fractions and mark.encode() in cell:
+                if not _THOUSANDS.fullmatch(cell):
+                    column.has_fractions = True
+                elif not column.thousands:
+                    column.thousands = where(at)
+
+    def _surprising_text(
+        self, cells: Sequence[bytes], marks: list[str], *, had_numbers: bool
+    ) -> int | None:
+        """Return the first cell that is no number, unless the column is obviously text."""
+        are_numbers = max(
+            (
+                [len(c) <= _CELL_BYTES_MAX and bool(self._patterns[m].fullmatch(c)) for c in cells]
+                for m in marks
+            ),
+            key=sum,
+        )
+        first = are_numbers.index(False)
+        text = normalize("NFKC", cells[first][:_CELL_BYTES_MAX].decode(errors="replace")).strip()
+        if text.isdecimal() and text[0] == "0":
+            return None  # As in postal codes.
+        is_rare = 2 * are_numbers.count(False) <= sum(map(bool, cells))
+        return first if had_numbers or is_rare or _ALMOST_A_NUMBER.fullmatch(text) else None
+
+    def decide(self, guesses: list[str]) -> tuple[list[int], str]:
+        """Return the columns of numbers and their decimal mark; add each guess to ``guesses``."""
+        proven = {each.marks[0] for each in self._columns if each.marks and each.has_fractions}
+        decimal = self._decimal or ("," if "," in proven else ".")
+        if decimal == "," and self._decimal is None:
+            guesses.append("numbers with decimal commas (--decimal)")
+        is_certain = decimal in proven or self._is_comma_separated
+        numbers, notes = [], {}
+        for at, (name, column) in enumerate(zip(self._names, self._columns, strict=True)):
+            is_ambiguous = column.thousands and not (column.has_fractions or self._decimal)
+            if not column.marks:
+                if column.why_text:
+                    notes[name] = f"as text, since {column.why_text}"
+            elif is_ambiguous and not (is_certain and decimal in column.marks):
+                notes[name] = f"as text, since {column.thousands}, maybe thousands (--decimal)"
+            elif decimal not in column.marks:
+                notes[name] = "as text, since it has decimal points"
+            elif column.is_filled:
+                numbers.append(at)
+                if is_ambiguous:
+                    notes[name] = f"as fractions, though {column.thousands} (--decimal)"
+                elif column.code and not self._decimal:
+                    notes[name] = f"as numbers, though {column.code} (--text)"
+        guesses += [f"{name} {note}" for name, note in list(notes.items())[:NOTES_MAX]]
+        if others := list(notes)[NOTES_MAX:]:
+            names = " ".join(others[:NAMES_MAX]) + (" …" if len(others) > NAMES_MAX else "")
+            guesses.append(f"similar doubts about {names} (--decimal, --text)")
+        return numbers, decimal
+
+
+def _fits_a_float(number: bytes) -> bool:
+    """Whether a program reads ``number`` neither as infinity nor wrongly as zero."""
+    value = float(number)
+    return math.isfinite(value) and (value != 0 or not number.lower().split(b"e")[0].strip(b"-0."))

@@ -1,0 +1,322 @@
+"""Splits a CSV stream into records and cells, in linear time and bounded memory.
+
+A quoted cell may contain line breaks, so a stray quote makes the following rows look like a part of
+one cell. If a record of several lines turns out to be broken, the reader therefore rejects only its
+first line and reads the others again, unless they look like the text of a cell and not like rows.
+
+Cells are bytes, because a `str` can take four times as much memory.
+"""
+
+from __future__ import annotations
+
+import csv
+import re
+from collections.abc import Iterator
+from itertools import islice
+from typing import BinaryIO, Literal, NamedTuple
+
+import msgspec
+
+from dyn_cli.files.stream import EXCERPT_BYTES, ROW_BYTES_MAX, ROW_TOO_LARGE
+
+Quoting = Literal["double", "none", "backslash"]
+CELLS_MAX = 65_536
+"""Maximum number of cells in a record."""
+TEXT_BYTES_MAX = 1024 * 1024
+"""A larger record keeps only an excerpt of its text."""
+UNCLOSED_QUOTE = "a quote is opened and never closed (--quoting none reads quotes as text)"
+_TEXT_AFTER_QUOTE = "a closing quote is followed by text (--quoting none reads quotes as text)"
+_CARRIAGE_RETURN = "it has a carriage return outside quotes"
+_TOO_MANY_CELLS = f"it has more than {CELLS_MAX} cells"
+
+_CHUNK_BYTES = 64 * 1024
+"""Size of a read. Shorter lines cannot exceed `CELLS_MAX` or the field size limit of `csv`."""
+_LOOKAHEAD_BYTES = 4
+"""The longest token: a delimiter in UTF-8."""
+_LINES_COMPARED = 50
+"""Number of lines that decide whether the text of a cell looks like rows."""
+_REREAD_BYTES_FREE = 1024 * 1024
+"""Recovery may scan this many bytes again, plus twice the input. This keeps the time linear."""
+
+_IN_QUOTES = re.compile(rb'[^"]*+(?:""[^"]*+)*+')
+_IN_QUOTES_AND_LINE = re.compile(rb'[^"\n]*+(?:""[^"\n]*+)*+')
+_SPACES = re.compile(rb" *+")
+_RETURNS = re.compile(rb"\r*+")
+_LINE = re.compile(rb"[^\n]*+")
+_FILLED_LINE = re.compile(rb"[^\r\n]++")
+_BLANK_LINES = re.compile(rb"[\r\n]*\n")
+
+
+class Dialect(msgspec.Struct, frozen=True):
+    """The syntax of a CSV file."""
+
+    delimiter: str
+    quoting: Quoting = "double"
+    """``double``: as in RFC 4180. Otherwise a quote is an ordinary character."""
+    has_spaces: bool = False
+    """Whether a space follows each delimiter."""
+
+
+class Record(NamedTuple):
+    """A row whose cells have no names or types yet."""
+
+    end: int
+    line: int
+    text: bytes
+    cells: list[bytes]
+    fault: str = ""
+    """Why the record cannot be split. It has no cells then."""
+    hides_rows: bool = False
+    """Whether the lines of one of its cells could also be rows of their own."""
+    was_padded: bool = False
+    """Whether NUL bytes were removed from the end of a cell."""
+
+    def has(self, byte: bytes) -> bool:
+        """Whether the record contains ``byte``, also if ``text`` is only an excerpt."""
+        is_excerpt = len(self.text) == EXCERPT_BYTES
+        return byte in self.text or (is_excerpt and any(byte in cell for cell in self.cells))
+
+
+class _BufferFull(Exception):
+    """The current record exceeds `ROW_BYTES_MAX`."""
+
+
+class RecordReader:
+    """Iterates over the records of ``stream``, which is at ``offset`` and in ``line``."""
+
+    def __init__(
+        self,
+        stream: BinaryIO,
+        dialect: Dialect,
+        offset: int,
+        line: int,
+        *,
+        widths: range | None,
+        is_exported: bool = False,
+    ) -> None:
+        """``widths`` has the valid numbers of cells, if they are known.
+
+        The text of a cell in an export is never taken for rows, because it is arbitrary data.
+        """
+        self._stream = stream
+        self._dialect = dialect
+        self._delimiter = dialect.delimiter.encode()
+        self._cell_end = re.compile(re.escape(self._delimiter) + rb"|\r|\n")
+        self._has_quotes = dialect.quoting == "double"
+        self._widths = widths
+        self._is_exported = is_exported
+        self._buffer = bytearray()
+        """Unconsumed input. It starts at ``_offset``, in ``_line``."""
+        self._offset, self._line = offset, line
+        self._is_skipping = False
+        """Whether the current record is too large, and is discarded while it is scanned."""
+        self._reread_to = offset
+        """The start of the last line that a broken record has reached."""
+        self._reread_bytes = 2 * offset
+        """Starts at the allowance for earlier input, which this reader has not earned."""
+
+    def __iter__(self) -> Iterator[Record]:
+        buffer = self._buffer
+        while buffer or self._fill():
+            if blank := _BLANK_LINES.match(buffer):
+                self._drop(blank.end())
+                continue
+            size = buffer.find(b"\n", 0, _CHUNK_BYTES) + 1
+            text = bytes(buffer[:size])
+            if size and (cells := self._split_line(text)) is not None:
+                del buffer[:size]
+                self._offset += size
+                self._line += 1
+                yield Record(self._offset, self._line - 1, text, cells)
+            else:
+                yield self._read_record()
+
+    def _split_line(self, text: bytes) -> list[bytes] | None:
+        """The fast path: return the cells of a short line, if it is a complete and valid record."""
+        text = text.rstrip(b"\r\n")
+        if b"\r" in text:
+            return None
+        dialect = self._dialect
+        if not (self._has_quotes and b'"' in text):
+            cells = text.split(self._delimiter)
+            return [cell.lstrip(b" ") for cell in cells] if dialect.has_spaces else cells
+        try:
+            reader = csv.reader(
+                [text.decode()],
+                delimiter=dialect.delimiter,
+                skipinitialspace=dialect.has_spaces,
+                strict=True,
+            )
+            return list(map(str.encode, next(reader)))
+        except (csv.Error, UnicodeDecodeError):
+            return None
+
+    # --- the general case -------------------------------------------------------------------------
+
+    def _read_record(self) -> Record:
+        try:
+            end, spans, fault = self._scan()
+            if end > ROW_BYTES_MAX:
+                raise _BufferFull
+        except _BufferFull:
+            return self._skip_record()
+        buffer = self._buffer
+        second_line = buffer.find(b"\n", 0, end - 1) + 1
+        if second_line:
+            are_rows = self._are_rows(second_line, end)
+            if self._widths and not fault and are_rows:
+                has_extra = any(start < stop for start, stop, _ in spans[self._widths[-1] :])
+                if has_extra or len(spans) < self._widths[0]:
+                    fault = UNCLOSED_QUOTE
+            if fault and (are_rows or fault != UNCLOSED_QUOTE):
+                self._count_reread(end)
+                end, fault = second_line, UNCLOSED_QUOTE
+            elif fault:
+                fault = f"{fault}; the row extends to the end of the file"
+        with memoryview(buffer) as view:
+            cells = [] if fault else [_cell(view, *span) for span in spans]
+            text = bytes(view[: end if end <= TEXT_BYTES_MAX else EXCERPT_BYTES])
+        hides_rows = bool(second_line and cells) and any(
+            self._hides_rows(start, stop, end) for start, stop, _ in spans
+        )
+        line = self._line
+        self._drop(end)
+        return Record(self._offset, line, text, cells, fault, hides_rows)
+
+    def _hides_rows(self, start: int, stop: int, end: int) -> bool:
+        """Whether the lines that the cell in this span touches look like rows of their own."""
+        buffer = self._buffer
+        second_line = buffer.find(b"\n", start, stop) + 1
+        if not second_line or not self._are_rows(second_line, buffer.find(b"\n", stop) + 1 or end):
+            return False
+        # The cells after an ordinary cell of two lines can make its second line look complete.
+        has_third_line = buffer.find(b"\n", second_line, stop) >= 0
+        return has_third_line or self._are_rows(buffer.rfind(b"\n", 0, start) + 1, second_line)
+
+    def _skip_record(self) -> Record:
+        """Consume a record that is too large, or its first line if that has a stray quote."""
+        offset, line, text = self._offset, self._line, bytes(self._buffer[:EXCERPT_BYTES])
+        self._count_reread(len(self._buffer))
+        self._is_skipping = True
+        end, _, fault = self._scan()
+        self._is_skipping = False
+        self._drop(end)
+        size_bytes = self._offset - offset
+        if size_bytes > ROW_BYTES_MAX and fault == UNCLOSED_QUOTE and self._line > line + 1:
+            fault = f"{fault}; the row extends to the end of the file"
+        elif size_bytes > ROW_BYTES_MAX:
+            fault = ROW_TOO_LARGE
+        return Record(self._offset, line, text[:size_bytes], [], fault)
+
+    def _scan(self) -> tuple[int, list[tuple[int, int, bool]], str]:
+        """Return the end of the next record, the span of each cell, and any syntax error.
+
+        A span is a start, a stop and whether the cell is quoted. After a syntax error, the end is
+        the end of the line that has the error.
+        """
+        buffer, at = self._buffer, 0
+        spans: list[tuple[int, int, bool]] = []
+        fault = _TOO_MANY_CELLS
+        while len(spans) < CELLS_MAX:
+            if self._dialect.has_spaces:
+                at = self._advance(_SPACES, at)
+            start = at = self._look_ahead(at)
+            is_quoted = self._has_quotes and buffer.startswith(b'"', at)
+            if is_quoted:
+                at = self._closing_quote(at + 1)
+                if not buffer.startswith(b'"', at):
+                    fault = UNCLOSED_QUOTE
+                    break
+                spans.append((start + 1, at, True))
+                at = self._look_ahead(at + 1)
+            else:
+                at = self._end_of_plain_cell(at)
+                spans.append((start, at, False))
+            if not buffer.startswith(self._delimiter, at):
+                at = self._advance(_RETURNS, at)
+                is_at_end = at == len(buffer) or buffer.startswith(b"\n", at)
+                fault = "" if is_at_end else _TEXT_AFTER_QUOTE if is_quoted else _CARRIAGE_RETURN
+                break
+            at += len(self._delimiter)
+        at = self._advance(_LINE, at)
+        return min(at + 1, len(buffer)), spans, fault
+
+    def _closing_quote(self, at: int) -> int:
+        """Return the position of the closing quote, or the position at which the search ends."""
+        at = self._advance(_IN_QUOTES_AND_LINE, at)
+        if not self._buffer.startswith(b"\n", at):
+            return at
+        bytes_max = _REREAD_BYTES_FREE + 2 * len(self._buffer)
+        if self._offset < self._reread_to and self._reread_bytes > bytes_max + 2 * self._offset:
+            return at
+        if self._is_skipping:
+            at = self._look_ahead(at, _CHUNK_BYTES)
+            if self._are_rows(at + 1, len(self._buffer)):
+                return at
+        return self._advance(_IN_QUOTES, at)
+
+    def _end_of_plain_cell(self, at: int) -> int:
+        while not (found := self._cell_end.search(self._buffer, at)):
+            at = max(at, len(self._buffer) - _LOOKAHEAD_BYTES)
+            at = self._release(at)
+            if not self._fill():
+                return len(self._buffer)
+        return found.start()
+
+    def _are_rows(self, start: int, stop: int) -> bool:
+        """Whether at least half of the first lines in this span have enough cells for a row."""
+        if self._is_exported or self._widths is None:
+            return not self._is_exported
+        lines = islice(_FILLED_LINE.finditer(self._buffer, start, stop), _LINES_COMPARED)
+        cells = [self._buffer.count(self._delimiter, *line.span()) + 1 for line in lines]
+        return bool(cells) and 2 * sum(count >= self._widths[0] for count in cells) >= len(cells)
+
+    def _count_reread(self, end: int) -> None:
+        self._reread_bytes += end
+        self._reread_to = self._offset + self._buffer.rfind(b"\n", 0, end - 1) + 1
+
+    # --- the buffer -------------------------------------------------------------------------------
+
+    def _advance(self, pattern: re.Pattern[bytes], at: int) -> int:
+        """Return the end of the match of ``pattern`` at ``at``, reading more input as needed."""
+        while True:
+            match = pattern.match(self._buffer, at)
+            assert match is not None, "these patterns also match the empty string"
+            at = match.end()
+            if at + _LOOKAHEAD_BYTES <= len(self._buffer):
+                return at
+            at = self._release(at)
+            if not self._fill():
+                return at
+
+    def _look_ahead(self, at: int, count: int = _LOOKAHEAD_BYTES) -> int:
+        """Buffer ``count`` bytes after ``at``, if there are any, and return the new ``at``."""
+        while at + count > len(self._buffer):
+            at = self._release(at)
+            if not self._fill():
+                break
+        return at
+
+    def _release(self, at: int) -> int:
+        """Free the input before ``at`` if the record is being skipped; return the new ``at``."""
+        if self._is_skipping:
+            self._drop(at)
+            return 0
+        if at > ROW_BYTES_MAX:
+            raise _BufferFull
+        return at
+
+    def _fill(self) -> bool:
+        chunk = self._stream.read(_CHUNK_BYTES)
+        self._buffer += chunk
+        return bool(chunk)
+
+    def _drop(self, count: int) -> None:
+        self._offset += count
+        self._line += self._buffer.count(b"\n", 0, count)
+        del self._buffer[:count]
+
+
+def _cell(view: memoryview, start: int, stop: int, is_quoted: bool) -> bytes:
+    cell = bytes(view[start:stop])
+    return cell.replace(b'""', b'"') if is_quoted else cell

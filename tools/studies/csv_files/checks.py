@@ -1,0 +1,196 @@
+"""The properties of the CSV reader. Each check raises `Violation` if one does not hold."""
+
+from __future__ import annotations
+
+import csv
+import io
+import json
+import re
+from contextlib import suppress
+from pathlib import Path
+from random import Random
+from typing import NamedTuple
+
+import msgspec
+
+from dyn_cli.failures import Refused
+from dyn_cli.files import csv_export
+from dyn_cli.files.csv_layout import CsvLayout
+from dyn_cli.files.plans import ReadingPlan, Wishes, find_plan, read_plan
+from dyn_cli.files.rows import Fields, SourceRow
+from dyn_cli.files.saved import UNREADABLE_ROW, Saved, values_of
+from dyn_cli.files.stream import open_text
+from studies.csv_files.tables import Cell, Table
+
+_RESUMES_MAX = 4
+"""Maximum number of rows of a file after which reading is resumed."""
+_FORMULA = re.compile(r"[\t\r]|[\s\0]*[-=+@\uff1d]")
+_NEGATIVE = re.compile(r"-[\d.]+")
+
+
+class Violation(Exception):
+    """A row is lost, changed or read differently after resuming."""
+
+
+class Reading(NamedTuple):
+    """The result of reading a whole file."""
+
+    plan: ReadingPlan
+    guesses: list[str]
+    rows: list[SourceRow]
+
+    @property
+    def layout(self) -> CsvLayout:
+        assert self.plan.layout is not None
+        return self.plan.layout
+
+    @property
+    def documents(self) -> list[dict[str, Cell]]:
+        contents = (row.content for row in self.rows)
+        return [json.loads(each.document) for each in contents if isinstance(each, Fields)]
+
+    @property
+    def rejected(self) -> list[SourceRow]:
+        return [row for row in self.rows if isinstance(row.content, str)]
+
+
+def _require(condition: object, message: str) -> None:
+    if not condition:
+        raise Violation(message)
+
+
+def check_file(path: Path, wishes: Wishes, random: Random) -> Reading:
+    """Read any small file, and check the properties that need no knowledge of its content.
+
+    Raises `Refused` if the reader refuses the file.
+    """
+    plan, guesses = find_plan(path, wishes._replace(format="csv"))
+    reading = Reading(plan, guesses, list(read_plan(path, plan, 0, 1)))
+    _check_coverage(path, reading)
+    for row in reading.rows:
+        if isinstance(row.content, Fields):
+            _check_cells(row.text, row.content, reading.layout)
+        elif isinstance(row.content, Saved):
+            for codec in (None, "json", "cbor"):
+                with suppress(*UNREADABLE_ROW):  # Any other error is a crash.
+                    values_of(row.content, codec)
+    saved_plan = msgspec.json.decode(msgspec.json.encode(plan), type=ReadingPlan)
+    for at in random.sample(range(len(reading.rows)), min(_RESUMES_MAX, len(reading.rows))):
+        end = reading.rows[at].end
+        assert isinstance(end, int)
+        again = [(row.end, row.text, row.content) for row in read_plan(path, saved_plan, end, 1)]
+        expected = [(row.end, row.text, row.content) for row in reading.rows[at + 1 :]]
+        _require(again == expected, f"resuming at offset {end} gives other rows")
+    return reading
+
+
+def _check_coverage(path: Path, reading: Reading) -> None:
+    """Every byte after the header belongs to exactly one row, or to a blank line."""
+    with open_text(path, reading.plan.encoding) as stream:
+        text = stream.read()
+    blank = b' \t\r\n\v\f\0"' + reading.layout.dialect.delimiter.encode()
+    at = reading.layout.begin
+    for row in reading.rows:
+        assert isinstance(row.end, int)
+        start = row.end - len(row.text)
+        _require(start >= at and text[start : row.end] == row.text, f"line {row.line} is misplaced")
+        _require(not text[at:start].strip(blank), f"text before line {row.line} is in no row")
+        _require(row.line == text.count(b"\n", 0, start) + 1, f"line {row.line} is miscounted")
+        at = row.end
+    _require(not text[at:].strip(blank), "the end of the file is in no row")
+
+
+def _check_cells(text: bytes, fields: Fields, layout: CsvLayout) -> None:
+    """A stored row has the cells that Python's own CSV reader finds in its text."""
+    dialect = layout.dialect
+    stored = list(json.loads(fields.document, parse_int=str, parse_float=str).values())
+    if dialect.quoting == "backslash":
+        return
+    reader = csv.reader(
+        [text.decode()],
+        delimiter=dialect.delimiter,
+        skipinitialspace=dialect.has_spaces,
+        quoting=csv.QUOTE_MINIMAL if dialect.quoting == "double" else csv.QUOTE_NONE,
+    )
+    cells = [cell if layout.is_exported else cell.rstrip("\0") for cell in next(reader)]
+    for at in layout.numbers:
+        if at < len(cells):
+            whole, mark, fraction = cells[at].partition(layout.decimal)
+            cells[at] = re.sub("[.,]", "", whole) + (mark and ".") + fraction
+    width = max(len(cells), len(stored))
+    expected = cells + [""] * (width - len(cells))
+    found = [cell or "" for cell in stored] + [""] * (width - len(stored))
+    _require(found == expected, f"{text!r} is stored as {fields.document!r}")
+
+
+def check_table(path: Path, table: Table, random: Random) -> None:
+    """Check a generated table, both with explicit options and with detection."""
+    path.write_bytes(table.data)
+    for wishes in (table.explicit, table.needed):
+        try:
+            reading = check_file(path, wishes, random)
+        except Refused as refusal:
+            if table.damage != "cut gzip":
+                _require("--" in str(refusal), f"the refusal names no option: {refusal}")
+                _require(table.damage or wishes is table.needed, f"needless refusal: {refusal}")
+            continue
+        _require(table.damage != "cut gzip", "a truncated file is accepted")
+        _check_rows(table, reading, is_explicit=wishes is table.explicit)
+
+
+def _check_rows(table: Table, reading: Reading, *, is_explicit: bool) -> None:
+    """Each intact row is stored as written, is rejected, or is affected by a reported guess."""
+    documents, said = reading.documents, " ".join(reading.guesses)
+    if is_explicit and table.damage is None:
+        _require(documents == table.rows and not reading.rejected, "an intact table is changed")
+        return
+    if not is_explicit and _has_reported_other_style(table, reading):
+        return
+    by_key = {each.get("id"): each for each in documents}
+    for row in table.rows:
+        key = str(row["id"])
+        if key in table.damaged:
+            continue
+        if key not in by_key:
+            is_rejected = any(key.encode() in each.text for each in reading.rejected)
+            # A stray quote and a later one form a valid cell. Only detection warns of it.
+            is_in_cell = any(key in str(each) for each in documents) and (
+                is_explicit or "--quoting" in said or reading.rejected
+            )
+            _require(table.damage, f"row {key} of an intact table is not stored")
+            _require(is_rejected or is_in_cell, f"row {key} is neither stored nor rejected")
+            continue
+        if reading.rejected and any("\n" in str(cell) for cell in row.values()):
+            continue  # A stray quote in an earlier row may have taken the first lines of this one.
+        for name, cell in row.items():
+            found = by_key[key].get(name)
+            is_as_written = found == str(cell).replace(".", table.style.decimal)
+            is_reported = not isinstance(cell, str) and name in said
+            _require(found == cell or is_as_written or is_reported, f"{cell!r} became {found!r}")
+
+
+def _has_reported_other_style(table: Table, reading: Reading) -> bool:
+    """Whether detection chose another style than the writer, and named the option for it."""
+    said, dialect = " ".join(reading.guesses), reading.layout.dialect
+    encoding = reading.plan.encoding.name
+    return (
+        (not encoding.startswith(table.style.encoding[:6]) and "--encoding" in said)
+        or (dialect.delimiter != table.style.delimiter and "--delimiter" in said)
+        or (dialect.quoting != table.style.quoting and "--quoting" in said)
+    )
+
+
+def exported(keys: list[Saved]) -> bytes:
+    """Return the CSV export of these keys."""
+    return csv_export.header() + b"".join(map(csv_export.row_of, keys))
+
+
+def check_export(path: Path, keys: list[Saved], random: Random) -> None:
+    """An export has no formula, and imports unchanged without any guess."""
+    path.write_bytes(data := exported(keys))
+    for cells in csv.reader(io.StringIO(data.decode(), newline="")):
+        for cell in cells:
+            _require(not _FORMULA.match(cell) or _NEGATIVE.fullmatch(cell), f"formula: {cell!r}")
+    reading = check_file(path, Wishes(), random)
+    _require(not reading.guesses, f"an export needs guesses: {reading.guesses}")
+    _require([row.content for row in reading.rows] == keys, "an export imports differently")

@@ -1,0 +1,201 @@
+"""Generates tables, and writes them in random dialects and encodings with random damage."""
+
+from __future__ import annotations
+
+import gzip
+from dataclasses import dataclass
+from random import Random
+
+from msgspec import Raw
+
+from dyn_cli.files.csv_records import Quoting
+from dyn_cli.files.plans import Wishes
+from dyn_cli.files.saved import Saved
+from dynamo_py.backup.format import data_of
+
+Cell = str | int | float | None
+
+_PIECES = (*"abc xyz", *',;|\t"\n\\', "12", "1.250", "2,5", "12E345", "=", "'", '""', "\\N", "\r\n")
+_ENCODINGS = {
+    "utf-8": "é😀ł日",
+    "utf-8-sig": "é😀ł",
+    "utf-16": "é😀日",
+    "utf-16-be": "éł",
+    "utf-32": "é😀",
+    "cp1252": "éü€",
+    "cp1251": "Жя",
+    "cp932": "日表ソ",
+}
+"""Some letters of each encoding. In cp932, the second byte of two of them is a backslash."""
+_INVALID = "\ue000"
+"""Stands for a byte that is invalid in UTF-8 until the text is encoded."""
+_ESCAPES = str.maketrans({"\\": "\\\\", "\t": "\\t", "\n": "\\n", "\r": "\\r"})
+_DAMAGES = ("short", "long", "open quote", "two quotes", "invalid byte", "cut", "cut gzip")
+
+
+@dataclass(frozen=True)
+class Style:
+    """How a table is written."""
+
+    delimiter: str
+    quoting: Quoting
+    quotes_all: bool
+    decimal: str
+    line_break: str
+    encoding: str
+    has_header: bool
+    titles: int
+
+
+@dataclass(frozen=True)
+class Table:
+    """A file, and the rows that it is meant to hold."""
+
+    data: bytes
+    rows: list[dict[str, Cell]]
+    damaged: set[str]
+    """The keys of the damaged rows. The key of a row occurs nowhere else in the file."""
+    damage: str | None
+    style: Style
+    needed: Wishes
+    """The options without which no reader could read the file."""
+    explicit: Wishes
+    """The options that leave nothing to guess."""
+
+
+def generate_table(random: Random) -> Table:
+    """Return a random table in a random style. About half of the tables are damaged."""
+    style = _style(random)
+    kinds = random.choices(("text", "text", "int", "float"), k=random.randint(1, 5))
+    names = [f"name {number}" for number in range(len(kinds))]
+    key_at = random.choice((0, 0, len(names)))
+    names.insert(key_at, "id")
+    rows = []
+    for number in range(random.choice((1, 2, 5, 12, 30))):
+        cells = [_cell(random, kind, style) for kind in kinds]
+        cells.insert(key_at, f"R{number}K")
+        rows.append(dict(zip(names, cells, strict=True)))
+    damage = random.choice(_DAMAGES) if random.random() < 0.5 else None
+    lines = [[_written(cell, style) for cell in row.values()] for row in rows]
+    damaged = {str(rows[at]["id"]) for at in _damage(random, damage, lines, style)}
+    if style.has_header:
+        lines.insert(0, [_written(name, style) for name in names])
+    text = "".join(f"Report {number}{style.line_break}" for number in range(style.titles))
+    for line in lines:
+        text += style.delimiter.join(line) + style.line_break * random.choice((1,) * 9 + (2,))
+    if damage == "cut" or random.random() < 0.2:
+        text = text.rstrip(style.line_break)
+    data = text.encode(style.encoding).replace(_INVALID.encode(), b"\xff")
+    if damage == "cut gzip":
+        data = gzip.compress(data, mtime=0)[: -random.randint(1, 15)]
+    elif random.random() < 0.1:
+        data = gzip.compress(data, mtime=0)
+    needed = Wishes(key="id", columns=None if style.has_header else tuple(names))
+    explicit = needed._replace(
+        encoding=style.encoding,
+        delimiter=style.delimiter,
+        quoting=style.quoting,
+        decimal=style.decimal,
+        header_line=style.titles + 1 if style.has_header else None,
+    )
+    return Table(data, rows, damaged, damage, style, needed, explicit)
+
+
+def _style(random: Random) -> Style:
+    delimiter = random.choice(",,;\t\t|")
+    quotings: tuple[Quoting, ...] = ("double", "none", "backslash")
+    has_header = random.random() < 0.8
+    return Style(
+        delimiter,
+        random.choice(quotings) if delimiter == "\t" else "double",
+        quotes_all=random.random() < 0.2,
+        decimal=random.choice(".,") if delimiter == ";" else ".",
+        line_break=random.choice(("\n", "\n", "\r\n", "\r")),
+        encoding=random.choice(("utf-8",) * 5 + tuple(_ENCODINGS)),
+        has_header=has_header,
+        titles=random.choice((0, 0, 0, 1, 2)) if has_header else 0,
+    )
+
+
+def _cell(random: Random, kind: str, style: Style) -> Cell:
+    if kind == "int":
+        return random.randint(-5000, 5000)
+    if kind == "float":
+        return random.randint(-99_999, 99_999) / random.choice((10, 1000))
+    if style.quoting == "backslash" and random.random() < 0.1:
+        return None
+    pieces = random.choices((*_PIECES, *_ENCODINGS[style.encoding]), k=random.randint(0, 5))
+    pieces.insert(random.randint(0, len(pieces)), "w")  # The cell is never a number.
+    text = "".join(pieces)
+    if style.quoting == "none":
+        return text.translate(dict.fromkeys(b"\t\r\n"))
+    # A file with carriage returns as line breaks has its line breaks converted, also in cells.
+    return text.replace("\r", "") if style.line_break == "\r" else text
+
+
+def _written(cell: Cell, style: Style) -> str:
+    if cell is None:
+        return "\\N"
+    text = cell if isinstance(cell, str) else str(cell).replace(".", style.decimal)
+    if style.quoting == "backslash":
+        return text.translate(_ESCAPES)
+    needs_quotes = style.quotes_all or any(each in text for each in f'"\r\n{style.delimiter}')
+    if style.quoting == "double" and needs_quotes:
+        return '"' + text.replace('"', '""') + '"'
+    return text
+
+
+def _damage(random: Random, damage: str | None, lines: list[list[str]], style: Style) -> set[int]:
+    """Damage the written cells of some rows, and return the indexes of those rows."""
+    at = random.randrange(len(lines))
+    cells = lines[at]
+    column = random.choice([n for n, cell in enumerate(cells) if "K" not in cell])
+    match damage:
+        case "short":
+            del cells[column]
+        case "long":
+            cells.append("extra")
+        case "open quote":
+            cells[column] = '"open'
+        case "two quotes":
+            later = random.randrange(at, len(lines))
+            cells[column], lines[later][column] = '"open', 'inches 12"'
+            return {at, later}
+        case "invalid byte" if style.encoding.startswith("utf-8"):
+            cells[column] = f"bad{_INVALID}"
+        case "cut":
+            at, last = len(lines) - 1, style.delimiter.join(lines[-1])
+            lines[at] = [last[: random.randint(1, len(last))]]
+        case _:
+            return set()
+    return {at}
+
+
+def generate_keys(random: Random) -> list[Saved]:
+    """Return keys for an export, with cells that look like formulas, escapes and rows."""
+
+    def text() -> str:
+        starts = ("", "", "=", "'=", "'", "-", "+", "@", " =", "\t", "\r", "\uff1d", "\0")
+        pieces = (*_PIECES, "\0", "é😀", "\nb,k,text,v,\n", "\n key | a | b\n")
+        return random.choice(starts) + "".join(random.choices(pieces, k=random.randint(0, 4)))
+
+    def value() -> Saved:
+        saved = random.choice(
+            (
+                Saved(text=text()),
+                Saved(text=text()),
+                Saved(base64=b"\xf8" + random.randbytes(3)),
+                Saved(value=Raw(random.choice((b"-1.50", b'"=1"', b'{"a": [1, "\\""]}')))),
+                Saved(cbor=[text()]),
+            )
+        )
+        if random.random() < 0.2:
+            saved.expires_ms, saved.fields = random.randrange(2**42), {"ct": text()}
+        return saved
+
+    keys = [value() for _ in range(random.randint(1, 8))]
+    for saved in keys:
+        saved.bucket = text().replace("\0", "") or "b"
+        saved.key = data_of(text().encode() + random.choice((b"k", b"k", b"\xff")))
+        saved.siblings = [value() for _ in range(random.choice((0, 0, 0, 2)))]
+    return keys
