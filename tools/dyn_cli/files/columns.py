@@ -1,88 +1,219 @@
-"""Chooses the columns that hold the key and the value, and takes both from each row."""
+"""Chooses the columns that hold the key and the value, and takes both from each row.
+
+A name that is not a column of the file may be a dotted path into a column, such as ``user.id``. A
+key may also combine several columns, such as ``customer,date``.
+"""
 
 from __future__ import annotations
 
 import difflib
-import json
+from collections.abc import Mapping
+from contextlib import suppress
+from itertools import islice
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import msgspec
-from msgspec import Raw
+from msgspec import UNSET, Raw
 
 from dyn_cli.failures import Refused
-from dyn_cli.files.plans import ReadingPlan, Wishes
+from dyn_cli.files.json_annotations import DYNAMODB_TYPES, ITEM
+from dyn_cli.files.json_layout import SAMPLED_BYTES_MAX, SAMPLED_ROWS_MAX, WHOLE_ROW
+from dyn_cli.files.json_values import REPEATED, cbor_of, members_of, repeated_name, text_of
+from dyn_cli.files.plans import ReadingPlan, Wishes, read_plan
 from dyn_cli.files.rows import Fields
 from dyn_cli.files.saved import check_readable
 from dynamo_py.client.values import codec_named
 from dynamo_py.errors import InvalidRequest
 
+_SHOWN_MAX = 20
+_NAME_CHARACTERS_MAX = 200
+"""Longer names are cut in messages."""
 _encode = msgspec.json.Encoder().encode
 
 
 class Columns(NamedTuple):
-    """Where the key and the value of a row stand."""
+    """The columns of the key and of the value."""
 
     key: str | None
-    """None where `export` wrote the rows."""
+    """None if `export` wrote the rows."""
     value: str | None
-    """None: the value is the whole row."""
+    """None if the value is the whole row."""
+    further_keys: tuple[str, ...] = ()
+    """The other parts of a key that combines several columns."""
+    is_value_guessed: bool = False
+    """Whether ``value`` was chosen because the first rows have no other column besides the key."""
 
 
 def choose_columns(path: Path, plan: ReadingPlan, wishes: Wishes) -> Columns:
-    """The columns of the key and of the value, which is the whole row where there is none.
+    """Return the columns of the key and of the value; both are None for exported rows.
 
-    Both are None for what `export` wrote. Raises `Refused` for columns that are not there.
+    Raises `Refused` if a column does not exist, or if the key does not identify DynamoDB's items.
     """
     key, value, columns = wishes.key, wishes.value, plan.columns
     if plan.is_exported and key in (None, "key") and value in (None, "value"):
         return Columns(None, None)
     plan.is_exported = False
-    advice = plan.json.advice if plan.json else ""
-    known = ", ".join(columns[:20]) + (", …" if len(columns) > 20 else "")
-    if key is None and "key" not in columns:
-        raise Refused(f"which column has the key? Say it by --key: {path} has {known}{advice}")
-    key = key or "key"
-    if value is None and {key, "value"} == set(columns):
+    unwrap = plan.json.unwrap if plan.json else "none"
+    if key is None and "key" not in columns and not (unwrap == "mongodb" and "_id" in columns):
+        raise Refused(f"which column has the key? Say it by --key: {path} has {_known(plan)}")
+    key = key or ("key" if "key" in columns else "_id")
+    is_value_guessed = value is None and {key, "value"} == set(columns)
+    if is_value_guessed:
         value = "value"
-    for option, name in (("--key", key), ("--value", value)):
-        if name is not None and name not in columns:
-            by_small = {each.lower(): each for each in columns}
-            nearest = difflib.get_close_matches(name.lower(), by_small, n=1, cutoff=0.5)
-            hint = f": did you mean {by_small[nearest[0]]}?" if nearest else "."
-            raise Refused(f"{option}: {path} has no column {name}{hint} It has {known}{advice}")
-    return Columns(key, value)
+    elif value == WHOLE_ROW and value not in columns:
+        value = None
+    if key in columns and value in (None, *columns) and unwrap != "dynamodb":
+        return Columns(key, value, (), is_value_guessed)
+    rows = _first_rows(path, plan)
+    parts = [key] if _existing(key, plan, rows) else key.split(",")
+    first, *further = (_checked("--key", each, path, plan, rows) for each in parts)
+    if value is not None:
+        value = _checked("--value", value, path, plan, rows)
+    chosen = Columns(first, value, tuple(further), is_value_guessed)
+    if unwrap == "dynamodb":
+        _check_unique(path, rows, chosen)
+    return chosen
+
+
+def _known(plan: ReadingPlan) -> str:
+    names = ", ".join(name[:_NAME_CHARACTERS_MAX] for name in plan.columns[:_SHOWN_MAX])
+    more = ", …" if len(plan.columns) > _SHOWN_MAX else ""
+    return f"{names}{more}{plan.json.advice if plan.json else ''}"
+
+
+def _first_rows(path: Path, plan: ReadingPlan) -> list[Fields]:
+    found: list[Fields] = []
+    size_bytes = 0
+    for row in islice(read_plan(path, plan, 0, 1), SAMPLED_ROWS_MAX):
+        if isinstance(row.content, Fields):
+            found.append(row.content)
+            size_bytes += len(row.content.document)
+        if size_bytes > SAMPLED_BYTES_MAX:
+            break
+    return found
+
+
+def _existing(name: str, plan: ReadingPlan, rows: list[Fields]) -> str | None:
+    """Return the column or path that ``name`` means, which may include removed annotations."""
+    steps = name.split(".")
+    spellings = [name]
+    match plan.json and plan.json.unwrap:
+        case "mongodb":
+            spellings.append(name.partition(".$")[0])
+        case "dynamodb":
+            for start in (0, 1) if steps[0] == ITEM else (0,):
+                if all(each in DYNAMODB_TYPES for each in steps[start + 1 :: 2]):
+                    spellings.append(".".join(steps[start::2]))
+    for spelling in spellings:
+        if spelling in plan.columns:
+            return spelling
+        for row in rows:
+            with suppress(InvalidRequest):
+                if _cell(row.values, spelling) is not UNSET:
+                    return spelling
+    return None
+
+
+def _checked(option: str, name: str, path: Path, plan: ReadingPlan, rows: list[Fields]) -> str:
+    if (found := _existing(name, plan, rows)) is not None:
+        return found
+    names = plan.columns
+    outer = name.rpartition(".")[0]
+    if outer and rows:
+        with suppress(InvalidRequest):
+            names = [*names, *(f"{outer}.{each}" for each in _inner(_cell(rows[0].values, outer)))]
+    by_small = {each.lower(): each for each in names if len(each) <= _NAME_CHARACTERS_MAX}
+    nearest = difflib.get_close_matches(name.lower(), by_small, n=1, cutoff=0.5)
+    hint = f": did you mean {by_small[nearest[0]]}?" if nearest else "."
+    raise Refused(f"{option}: {path} has no column {name}{hint} It has {_known(plan)}")
+
+
+def _check_unique(path: Path, rows: list[Fields], columns: Columns) -> None:
+    """Refuse a partition key alone, under which the items of a partition replace each other."""
+    documents: dict[bytes, bytes] = {}
+    for row in rows:
+        with suppress(InvalidRequest):
+            key = _key_of(row, columns)
+            if documents.setdefault(key, row.document) != row.document:
+                names = ",".join((columns.key or "", *columns.further_keys))
+                raise Refused(
+                    f"--key: several items of {path} have the key"
+                    f" {key[:_NAME_CHARACTERS_MAX].decode(errors='replace')}, and would replace"
+                    f" each other. If the table has a sort key, name it too: --key {names},SORT_KEY"
+                )
 
 
 def key_and_value(row: Fields, columns: Columns, codec: str | None) -> tuple[bytes, bytes]:
-    """The key of a row, and its value in the bucket's codec."""
-    name, value = columns
-    assert name is not None, "only exported rows name no column"
-    key = _plain(row.values.get(name))
-    if isinstance(key, bool | dict | list) or key is None or key in ("", b""):
-        raise InvalidRequest(f"there is no key in column {name}")
-    key = key if isinstance(key, bytes) else str(key).encode()
-    document = row.document
-    if value is not None:
-        if value not in row.values:
-            raise InvalidRequest(f"there is no column {value}")
-        cell = row.values[value]
+    """Return the key of a row, and its value in the bucket's codec; raises `InvalidRequest`."""
+    key, document = _key_of(row, columns), row.document
+    if columns.value is not None:
+        if columns.is_value_guessed and not row.values.keys() <= {columns.key, columns.value}:
+            raise InvalidRequest(
+                f"earlier rows have only the columns {columns.key} and value, and this one has"
+                f" more: --value {WHOLE_ROW} stores whole rows, --value value only that column"
+            )
+        if (cell := _cell(row.values, columns.value)) is UNSET:
+            raise InvalidRequest(f"there is no column {columns.value}")
         if isinstance(cell, bytes):  # A binary column of a Parquet file.
             if codec == "cbor":
                 return key, codec_named(codec).encode(cell)
             check_readable(cell, codec)
             return key, cell
-        if codec is None and isinstance(text := _plain(cell), str):
-            return key, text.encode()
+        if codec is None and isinstance(cell, str):
+            return key, cell.encode()
         document = bytes(cell) if isinstance(cell, Raw) else _encode(cell)
-    if codec == "cbor":
-        document = codec_named(codec).encode(json.loads(document))
-    return key, document
+        if codec is None and isinstance(cell, Raw) and document.startswith(b'"'):
+            return key, text_of(document)
+    return key, cbor_of(document) if codec == "cbor" else document
 
 
-def _plain(cell: Any) -> Any:
-    """A cell as a value of Python; a number as it is written."""
-    if not isinstance(cell, Raw):
-        return cell
-    data = bytes(cell)
-    return msgspec.json.decode(data) if data[:1] in b'"{[tfn' else data.decode()
+def _key_of(row: Fields, columns: Columns) -> bytes:
+    assert columns.key is not None, "only exported rows name no column"
+    if not columns.further_keys:
+        return _key_part(row, columns.key)
+    *leading, last = (_key_part(row, name) for name in (columns.key, *columns.further_keys))
+    # The escapes keep the parts ("a/b", "c") apart from ("a", "b/c").
+    return b"/".join(
+        (*(each.replace(b"%", b"%25").replace(b"/", b"%2F") for each in leading), last)
+    )
+
+
+def _key_part(row: Fields, name: str) -> bytes:
+    """Return a string in UTF-8, or a number as it is written."""
+    cell = _cell(row.values, name)
+    key = b""
+    if isinstance(cell, Raw):
+        text = bytes(cell)
+        if text[:1] not in b"{[tfn":
+            key = text_of(text) if text.startswith(b'"') else text
+    elif not (cell is None or cell is UNSET or isinstance(cell, bool | dict | list)):
+        key = cell if isinstance(cell, bytes) else str(cell).encode()
+    if key:
+        return key
+    inner = next(iter(_inner(cell)), None)
+    if inner is None:
+        raise InvalidRequest(f"there is no key in column {name}")
+    raise InvalidRequest(
+        f"there is no key in column {name}, but an object: name a path into it, such as"
+        f" --key {name}.{inner[:_NAME_CHARACTERS_MAX]}"
+    )
+
+
+def _cell(values: Mapping[str, Any], name: str) -> Any:
+    """Return the cell at a dotted path, or `UNSET`. A name that contains dots takes precedence."""
+    cell, end = values.get(name, UNSET), len(name)
+    while cell is UNSET and (end := name.rfind(".", 0, end)) >= 0:
+        if (outer := values.get(name[:end])) is REPEATED:
+            raise repeated_name(name[:end])
+        cell = _cell(inner, name[end + 1 :]) if (inner := _inner(outer)) else UNSET
+    if cell is REPEATED:
+        raise repeated_name(name)
+    return cell
+
+
+def _inner(cell: Any) -> Mapping[str, Any]:
+    """Return the members of a cell, which has none unless it is an object."""
+    if isinstance(cell, Raw) and bytes(memoryview(cell)[:1]) == b"{":
+        return members_of(bytes(cell))
+    return cell if isinstance(cell, dict) else {}

@@ -1,103 +1,477 @@
-"""Reads JSON lines, arrays of objects, and objects that go over several lines."""
+"""Splits a JSON file into elements: its lines, the items of its array, or consecutive objects.
+
+The splitter only matches quotes and brackets; `json_values` validates each element afterwards.
+A misspelled value or a NaN therefore costs one element and needs no recovery.
+
+If quotes or brackets do not match, the splitter looks for the start of the next element. It must
+not mistake an object inside the broken element for one, because that object would be stored:
+
+1. In JSON lines, the next element starts on the next line.
+2. If all elements start their lines at the same indentation, it is the next such line.
+3. Otherwise it is the next object that neither follows a name nor belongs to an inner list.
+
+Memory is bounded by `ROW_BYTES_MAX`. Time is linear, because no byte is scanned more than
+`_DEPTH_PAST_NEXT_MAX` times.
+"""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from typing import BinaryIO
+from contextlib import contextmanager
+from typing import BinaryIO, NamedTuple
 
 import msgspec
-from msgspec import Raw
 
-from dyn_cli.files.rows import Fields, SourceRow
-from dyn_cli.files.saved import UNREADABLE_ROW, from_line
-from dyn_cli.files.stream import SAMPLE_BYTES
+from dyn_cli.files.json_values import TOO_DEEP, members_of
+from dyn_cli.files.stream import EXCERPT_BYTES, ROW_BYTES_MAX, ROW_TOO_LARGE
+from dynamo_py.errors import InvalidRequest
 
-OBJECT_BYTES_MAX = 64 * 1024 * 1024
-"""An object that goes on for so long is not one row."""
-_CHUNK_BYTES = 256 * 1024
-_LOOKED_AT = 20
-_TOKEN = re.compile(rb'"[^"\\]*+(?:\\.[^"\\]*+)*+"|["{}\[\]]', re.S)
-"""What the end of an object depends on. A quote by itself begins a text that is not complete."""
-_BETWEEN = b" \t\r\n,[]"
-_columns = msgspec.json.Decoder(dict[str, Raw]).decode
+CHUNK_BYTES = 256 * 1024
+_PEEK_BYTES = 4096
+"""Maximum length of the patterns that are matched between elements."""
+_PAGE_HEAD_BYTES = 16 * 1024
+_INDENT_MAX = 32
+_DEPTH_MAX = 100_000
+_DEPTH_PAST_NEXT_MAX = 32
+"""Maximum depth of an element that contains a line that looks like the start of the next one."""
+
+_LINE_STRING = rb'"[^"\\\n]*+(?:\\.[^"\\\n]*+)*+"'
+_TO_BRACKET = re.compile(
+    rb'(?:[^"{}\[\]]*+%s(?=[ \t\r\n]*+[,:}\]])){0,1024}[^"{}\[\]]*+' % _LINE_STRING
+)
+"""Stops at a bracket, or at a string that is broken or not completely in the buffer."""
+_IN_STRING = re.compile(rb'[^"\\\n]*+(?:\\.[^"\\\n]*+){0,1024}')
+_SWALLOWED_BRACKET = re.compile(rb"[}\]] ?, ?\Z")
+"""The end of a string that lacks its closing quote, and thus extends to the next name."""
+_BLANKS = re.compile(rb"[ \t\r\n]*+")
+_SEPARATORS = re.compile(rb"(?:[ \t\r\n,\x1e]++|\xef\xbb\xbf){0,1024}")
+"""Includes the record separator of RFC 7464, and the byte-order marks of concatenated files."""
+_BEFORE_ELEMENT = rb"(?:\}[ \t]?)?(?:,[ \t]?)?"
+_IN_LINE = re.compile(rb"[^\n]*+")
+_ENDS_LINE = re.compile(rb"[ \t\r,]*+(?:\n|\Z)|[ \t]*+\{")
+"""Concatenated files may lack a line break between their objects."""
+_SCALAR = re.compile(rb"(?:%s|[-+.\w]++)(?=[ \t\r]*+(?:[,\]\n]|\Z))" % _LINE_STRING)
+_OPENS_ROWS = re.compile(rb"\[\s*+(?:[{\[\]]|\Z)")
+_OBJECT = re.compile(rb'[{](?=\s*+"[^"\n]{0,256}+"\s*+:)')
+"""Cannot match inside a string, so it finds objects even after a missing quote."""
+_ENDS_ROWS = re.compile(rb"\]\s*+(?:[{\[]|\Z)")
+_PAGE_NAMES = "Count ScannedCount ConsumedCapacity LastEvaluatedKey NextToken ResponseMetadata"
+_ENDS_ITEMS = re.compile(
+    rb'\]\s*+(?:,\s*+"(?:%s)"|\}\s*+(?:\{|\Z))' % _PAGE_NAMES.replace(" ", "|").encode()
+)
+_OPENS_ITEMS = re.compile(rb'"Items"\s*+:\s*+\[')
+_CLOSERS = {ord("{"): ord("}"), ord("["): ord("]")}
+_BEFORE_VALUE = {ord("}"): b":", ord("]"): b"[,"}
+"""The bytes that may precede a value, by the closing bracket of its container."""
+_QUOTE, _END = ord('"'), -1
+_validate = msgspec.json.Decoder(msgspec.Raw).decode
+
+_UNBALANCED = "it is no object of JSON: its quotes or brackets do not match"
+CUT_OFF = "the file ends before its closing bracket: it is incomplete, and the rest is missing"
+MORE_PAGES = (
+    "the scan is incomplete: its last page has a LastEvaluatedKey or NextToken, so the rest of"
+    " the table is not in this file"
+)
 
 
-def columns_of(document: bytes) -> dict[str, Raw]:
-    """The columns of a JSON object; raises `msgspec.MsgspecError`."""
-    return _columns(document)
+class Shape(msgspec.Struct, frozen=True):
+    """How the elements of a file are arranged."""
+
+    has_lines: bool = False
+    """Whether each line has one element."""
+    indent: int | None = None
+    """The indentation of the lines that start an element, if no inner object has it too."""
+    has_pages: bool = False
+    """Whether the elements are the ``Items`` of one or more responses from DynamoDB."""
+
+    def next_start(self) -> re.Pattern[bytes] | None:
+        """Return a pattern that ends at the next element or at the end of the array, if any."""
+        if self.has_lines:
+            return re.compile(rb"(?=\n)")
+        if self.indent is None:
+            return None
+        starts = rb"[ \t]{%d}%s(?=\{)" % (self.indent, _BEFORE_ELEMENT)
+        ends = rb"[ \t]{0,%d}(?=\])" % (self.indent - 1) if self.indent else rb"(?=\]\s*+\Z)"
+        return re.compile(rb"\n(?:%s|%s)" % (starts, ends))
 
 
-def has_lines(sample: bytes) -> bool:
-    """Whether each line of a file is an object, as far as its begin shows."""
-    lines = [line for line in sample.split(b"\n") if line.strip()]
-    if len(lines) == 1 and len(sample) >= SAMPLE_BYTES:  # It is longer than what was read.
-        return sample.lstrip().startswith(b"{")
-    looked_at = lines[:_LOOKED_AT]
-    return sum(map(_is_object, looked_at)) * 2 >= len(looked_at)
+def indent_of(line: bytes) -> int | None:
+    """Return the indentation of a line if an element can start it."""
+    found = re.match(rb"([ \t]{0,%d})%s\{" % (_INDENT_MAX, _BEFORE_ELEMENT), line)
+    return len(found[1]) if found else None
 
 
-def _is_object(text: bytes) -> bool:
+class Element(NamedTuple):
+    """The text of one row."""
+
+    end: int | None
+    """The offset after it; None for the report that the source is incomplete."""
+    line: int
+    text: bytes
+    fault: str = ""
+    """Why the text cannot be a row. It may then be an excerpt."""
+
+
+def page_head(text: bytes) -> tuple[int, set[str]] | None:
+    """If ``text`` starts a response from DynamoDB, return where its items start.
+
+    The second result has the names of the members that precede the items and are not null.
+    """
+    if opening := _OPENS_ITEMS.search(text, 0, _PAGE_HEAD_BYTES):
+        names = _names_in(text[: opening.start()] + b'"":null}')
+        if names is not None and names <= {*_PAGE_NAMES.split()}:
+            return opening.end(), names
+    return None
+
+
+def _names_in(document: bytes) -> set[str] | None:
     try:
-        _columns(text)
-    except UNREADABLE_ROW:
-        return False
-    return True
+        return {name for name, value in members_of(document).items() if bytes(value) != b"null"}
+    except InvalidRequest:
+        return None
 
 
-def read_objects(
-    stream: BinaryIO, begin: int, line: int, *, has_lines: bool, is_exported: bool
-) -> Iterator[SourceRow]:
-    """The objects from a place on, at which ``stream`` stands."""
-    documents = _lines(stream, begin, line) if has_lines else _objects(stream, begin, line)
-    for end, number, document in documents:
+class _Window:
+    """The buffered part of a stream. All positions are offsets in the stream.
+
+    The window keeps the bytes from its mark onwards, until they exceed `ROW_BYTES_MAX`.
+    """
+
+    def __init__(self, stream: BinaryIO) -> None:
+        self._stream = stream
+        self.data = bytearray()
+        self.base = 0
+        """The offset of the first byte of ``data``."""
+        self._mark = 0
+        self._counted, self._line = 0, 1
+        self._is_at_end = False
+        self._limit: int | None = None
+        self._last_dropped = ord(" ")
+        """The last byte before ``data`` that is not blank."""
+
+    @property
+    def end(self) -> int:
+        return self.base + len(self.data)
+
+    def mark(self, at: int) -> int:
+        """Release the bytes before ``at``, and return its line number."""
+        if at > self._counted:
+            self._line += self.data.count(b"\n", self._counted - self.base, at - self.base)
+            self._counted = at
+        self._mark = at
+        return self._line
+
+    def fill(self, at: int) -> bool:
+        """Read more for a scan that has reached ``at``; return False at the end of the stream."""
+        if self._is_at_end or (self._limit is not None and self.end >= self._limit):
+            return False
+        keep = self._mark if at - self._mark <= ROW_BYTES_MAX + _PAGE_HEAD_BYTES else at
+        self._drop(keep - _PEEK_BYTES)
+        chunk = self._stream.read(CHUNK_BYTES)
+        self.data += chunk
+        self._is_at_end = not chunk
+        return bool(chunk)
+
+    @contextmanager
+    def limited(self, end: int) -> Iterator[None]:
+        """Let the stream seem to end near ``end``, so that a look ahead releases nothing."""
+        self._limit = end
         try:
-            document.decode()  # Also the texts in it that nobody looks into.
-            if is_exported:
-                yield SourceRow(end, number, document, from_line(document))
-            else:
-                yield SourceRow(end, number, document, Fields(_columns(document), document))
-        except UNREADABLE_ROW as error:
-            yield SourceRow(end, number, document, f"it is no object of JSON: {error}")
+            yield
+        finally:
+            self._limit = None
+
+    def _drop(self, before: int) -> None:
+        if (count := before - self.base) > 0:
+            if before > self._counted:
+                self._line += self.data.count(b"\n", self._counted - self.base, count)
+                self._counted = before
+            self._last_dropped = self.byte_before(before)
+            del self.data[:count]
+            self.base = before
+
+    def byte(self, at: int) -> int:
+        while at >= self.base + len(self.data):
+            if not self.fill(at):
+                return _END
+        return self.data[at - self.base]
+
+    def byte_before(self, at: int) -> int:
+        """Return the last byte before ``at`` that is not blank."""
+        index = at - self.base
+        if index and self.data[index - 1] not in b" \t\r\n":
+            return self.data[index - 1]
+        while index:
+            start = max(0, index - 64)
+            if text := self.data[start:index].rstrip(b" \t\r\n"):
+                return text[-1]
+            index = start
+        return self._last_dropped
+
+    def match(self, pattern: re.Pattern[bytes], at: int) -> int | None:
+        """Return the end of a short match at ``at``."""
+        self._reach(at, _PEEK_BYTES)
+        index = at - self.base
+        found = pattern.match(self.data, index, index + _PEEK_BYTES)
+        return self.base + found.end() if found else None
+
+    def _reach(self, at: int, count: int) -> None:
+        while self.base + len(self.data) < at + count and self.fill(at):
+            pass
+
+    def skip(self, pattern: re.Pattern[bytes], at: int) -> int:
+        """Return the end of any number of matches of a pattern that also matches nothing."""
+        while True:
+            self._reach(at, 4)
+            found = pattern.match(self.data, at - self.base)
+            assert found is not None
+            start, at = at, self.base + found.end()
+            if at == start:
+                return at
+
+    def search(self, pattern: re.Pattern[bytes], at: int) -> int | None:
+        """Return the end of the next short match, and release the bytes before it."""
+        while True:
+            self._reach(at, 2 * _PEEK_BYTES)
+            if found := pattern.search(self.data, at - self.base):
+                return self.base + found.end()
+            if self._is_at_end:
+                return None
+            at = self.end - _PEEK_BYTES
+            self.mark(at)
+
+    def text(self, start: int, end: int) -> bytes:
+        """Return the bytes from ``start``, which has not been released, up to ``end``."""
+        self._reach(start, end - start)
+        return bytes(memoryview(self.data)[start - self.base : end - self.base])
+
+    def take(self, start: int, end: int) -> bytes:
+        """Like `text`, but release the bytes, so that a large row is in memory only once."""
+        text = self.text(start, end)
+        if end - start > CHUNK_BYTES:
+            self.mark(end)
+            self._drop(end - _PEEK_BYTES)
+        return text
 
 
-def _lines(stream: BinaryIO, end: int, line: int) -> Iterator[tuple[int, int, bytes]]:
-    """Each line with the place after it and its number."""
-    while text := stream.readline():
-        end += len(text)
-        if document := text.strip(b" \t\r\n,"):
-            yield end, line, document
-        line += 1
+class Splitter:
+    """Yields the elements of a stream, which must be at its start."""
 
+    def __init__(self, stream: BinaryIO, shape: Shape) -> None:
+        self._window = _Window(stream)
+        self._shape = shape
+        self._next_start = shape.next_start()
 
-def _objects(stream: BinaryIO, place: int, line: int) -> Iterator[tuple[int, int, bytes]]:
-    """As `_lines`, for objects wherever they begin and end."""
-    text = b""
-    """What was read and not yielded; ``place`` and ``line`` are where it begins."""
-    begin, depth, looked_at = -1, 0, 0
-    # Twice as much each time, since an incomplete text is looked through again.
-    while chunk := stream.read(max(_CHUNK_BYTES, len(text))):
-        text += chunk
-        done = 0
-        for token in _TOKEN.finditer(text, looked_at):
-            if token[0] == b'"':
+    def lines(self, start: int) -> Iterator[Element]:
+        """Yield the elements of JSON lines from the offset ``start``, an earlier element's end."""
+        window = self._window
+        while window.end < start:
+            window.mark(window.end)
+            if not window.fill(window.end):
+                return
+        at = start
+        while True:
+            window.mark(at)
+            at = window.skip(_SEPARATORS, at)
+            line, first = window.mark(at), window.byte(at)
+            if first == _END:
+                return
+            if (text := self._whole_line(at)) is not None:
+                at += len(text)
+                yield Element(at, line, text)
+                continue
+            excerpt = window.text(at, at + EXCERPT_BYTES)
+            end, fault = self._scan(at) if first == ord("{") else (at, _UNBALANCED)
+            if fault or window.match(_ENDS_LINE, end) is None:
+                end = window.skip(_IN_LINE, at if at >= window.base else end)
+            yield self._element(at, end, line, excerpt)
+            at = end
+
+    def _whole_line(self, at: int) -> bytes | None:
+        """Return the rest of the line if it is a valid object: that is quicker than a scan."""
+        data, index = self._window.data, at - self._window.base
+        end = data.find(b"\n", index, index + _PEEK_BYTES)
+        if end < 0 or data[index] != ord("{"):
+            return None
+        text = bytes(data[index:end]).rstrip(b" \t\r,")
+        try:
+            _validate(text)
+        except (msgspec.DecodeError, RecursionError):
+            return None
+        return text
+
+    def elements(self) -> Iterator[Element]:
+        """Yield the elements of arrays, of pages, or of consecutive objects."""
+        window, has_pages = self._window, self._shape.has_pages
+        at, open_lists, is_first, is_recovering = 0, 0, True, False
+        page_names: set[str] = set()
+        while True:
+            window.mark(at)
+            at = window.skip(_SEPARATORS, at)
+            line, first = window.mark(at), window.byte(at)
+            if first == _END:
                 break
-            looked_at = token.end()
-            if token[0] in (b"{", b"[") and (depth or token[0] == b"{"):
-                begin = begin if depth else token.start()
-                depth += 1
-            elif token[0] in (b"}", b"]") and depth:
-                depth -= 1
-                if not depth:
-                    if between := text[done:begin].strip(_BETWEEN):
-                        yield place + begin, line + text.count(b"\n", 0, done), between
-                    number = line + text.count(b"\n", 0, begin)
-                    yield place + looked_at, number, text[begin:looked_at]
-                    done = looked_at
-        if len(text) - done > OBJECT_BYTES_MAX:
-            break
-        line += text.count(b"\n", 0, done)
-        place += done
-        text, looked_at, begin = text[done:], looked_at - done, begin - done
-    if left := text.strip(_BETWEEN):
-        yield place + len(text), line, left
+            if has_pages and (is_recovering or not open_lists) and (head := self._page_head(at)):
+                at, open_lists, page_names = at + head[0], 1, head[1]
+            elif (
+                first == ord("[") and not has_pages and (is_first or window.match(_OPENS_ROWS, at))
+            ):
+                at, open_lists = at + 1, open_lists + 1
+            elif first == ord("]") and open_lists and not has_pages:
+                at, open_lists = at + 1, open_lists - 1
+            elif first == ord("]") and open_lists:
+                tail, names = self._page_tail(at + 1, line)
+                assert tail.end is not None
+                at, open_lists, page_names = tail.end, 0, page_names | names
+                if tail.fault:
+                    yield tail
+            else:
+                element, is_closed = self._element_at(at, line, first)
+                assert element.end is not None
+                at, is_recovering = element.end, bool(element.fault)
+                if is_closed:
+                    open_lists = 0
+                yield element
+                del element  # It may be large.
+            is_first = False
+        if open_lists:
+            yield Element(None, line, b"", CUT_OFF)
+        elif page_names & {"LastEvaluatedKey", "NextToken"}:
+            yield Element(None, line, b"", MORE_PAGES)
+
+    def _page_head(self, at: int) -> tuple[int, set[str]] | None:
+        return page_head(self._window.text(at, at + _PAGE_HEAD_BYTES))
+
+    def _page_tail(self, at: int, line: int) -> tuple[Element, set[str]]:
+        """Read the members of a page that follow its items; return them and their names."""
+        window = self._window
+        excerpt = window.text(at, at + EXCERPT_BYTES)
+        end, fault = self._scan(at, b"}")
+        if fault and end == at and window.byte(at) != _END:
+            end += 1
+        is_short = not fault and end - at <= _PAGE_HEAD_BYTES
+        names = _names_in(b'{"":null' + window.text(at, end)) if is_short else None
+        if names is None:
+            fault = "the end of a page is damaged, so the scan may be incomplete"
+        elif unknown := names - {*_PAGE_NAMES.split()}:
+            fault = f"the member {min(unknown)[:40]!r} next to Items is not stored (see --unwrap)"
+        return Element(end, line, excerpt[: end - at], fault), names or set()
+
+    def _element_at(self, at: int, line: int, first: int) -> tuple[Element, bool]:
+        """Return the element at ``at``, and whether it includes the file's closing bracket."""
+        window = self._window
+        if first not in _CLOSERS and (end := window.match(_SCALAR, at)) is not None:
+            return Element(end, line, window.text(at, end)), False
+        excerpt = window.text(at, at + EXCERPT_BYTES)
+        end, fault = self._scan(at) if first in _CLOSERS else (at, _UNBALANCED)
+        if not fault:
+            return self._element(at, end, line, excerpt), False
+        if self._next_start is None:
+            found = self._next_outer_object(max(end, at + 1))
+        else:
+            found = window.search(self._next_start, at if at >= window.base else end)
+        end = window.end if found is None else found
+        if found is None:
+            fault += ", and no further row was found in the rest of the file"
+        is_closed = found is None and window.byte_before(end) in b"]}"
+        return Element(end, line, excerpt[: end - at].rstrip(b" \t\r\n,"), fault), is_closed
+
+    def _element(self, start: int, end: int, line: int, excerpt: bytes) -> Element:
+        if end - start > ROW_BYTES_MAX:
+            return Element(end, line, excerpt, ROW_TOO_LARGE)
+        return Element(end, line, self._window.take(start, end))
+
+    def _scan(self, start: int, closers: bytes = b"") -> tuple[int, str]:
+        """Return the end of the list or object at ``start``, or the offset of a fault and why.
+
+        ``closers`` are the closing brackets of any lists and objects that are already open.
+        """
+        window, stack = self._window, bytearray(closers)
+        data, at, searched = window.data, start, start
+        while True:
+            found = _TO_BRACKET.match(data, at - window.base)
+            assert found is not None
+            index = found.end()
+            at = window.base + index
+            is_large = at - start > ROW_BYTES_MAX - 2 * CHUNK_BYTES
+            if self._next_start and (is_large or len(stack) > _DEPTH_PAST_NEXT_MAX):
+                # Give up while the next element, if it has been passed, is still in the window.
+                since = max(searched - 2 * _INDENT_MAX, start, window.base) - window.base
+                if self._next_start.search(data, since, index + 1):
+                    return at, ROW_TOO_LARGE if is_large else _UNBALANCED
+                searched = at
+            if index == len(data):
+                if not window.fill(at):
+                    return at, _UNBALANCED
+                continue
+            byte = data[index]
+            if byte == _QUOTE:
+                at, is_closed = self._string_end(at + 1)
+                if not is_closed:
+                    return at, _UNBALANCED
+            elif byte in _CLOSERS:
+                if stack and window.byte_before(at) not in _BEFORE_VALUE[stack[-1]]:
+                    return at, _UNBALANCED
+                if len(stack) == _DEPTH_MAX:
+                    return at, TOO_DEEP
+                stack.append(_CLOSERS[byte])
+                at += 1
+            elif byte != stack.pop():
+                return at, _UNBALANCED
+            elif not stack:
+                return at + 1, ""
+            else:
+                at += 1
+
+    def _string_end(self, at: int) -> tuple[int, bool]:
+        """Return the offset after the string that contains ``at``, or of a fault; and which it is.
+
+        A quote ends the string only if punctuation follows. That skips unescaped inner quotes.
+        """
+        window = self._window
+        while True:
+            at = window.skip(_IN_STRING, at)
+            if window.byte(at) != _QUOTE:
+                return at, False
+            follower = window.skip(_BLANKS, at + 1)
+            if window.byte(follower) in (*b",:}]", _END):
+                return follower, True
+            quote = at - window.base
+            if quote < 0 or window.data.find(b"\n", quote, follower - window.base) >= 0:
+                return follower, False
+            if window.byte_before(at) == ord("{"):
+                # The closing quote is missing, and this one belongs to the next object.
+                return window.base + max(window.data.rfind(b"{", 0, quote), 0), False
+            if _SWALLOWED_BRACKET.search(window.data, max(quote - 8, 0), quote):
+                return at, False
+            at = follower
+
+    def _next_outer_object(self, at: int) -> int | None:
+        """Return the offset of the next object that is not inside another element."""
+        window = self._window
+        while (found := window.search(_OBJECT, at)) is not None:
+            start = at = found - 1
+            window.mark(start)
+            if window.byte_before(start) in b'":[':
+                at = max(self._scan(start)[0], found)
+            elif (at := self._inner_list_end(start)) == start:
+                return start
+        return None
+
+    def _inner_list_end(self, start: int) -> int:
+        """Return the end of the inner list that has the object at ``start``, or else ``start``."""
+        window, at = self._window, start
+        ends_rows = _ENDS_ITEMS if self._shape.has_pages else _ENDS_ROWS
+        with window.limited(start + ROW_BYTES_MAX // 2):
+            while (first := window.byte(at)) != ord("]"):
+                if first in _CLOSERS:
+                    at, fault = self._scan(at)
+                    if fault:
+                        return start
+                elif (end := window.match(_SCALAR, at)) is not None:
+                    at = end
+                else:
+                    return start
+                at = window.skip(_SEPARATORS, at)
+            return at if window.match(ends_rows, at) is None else start

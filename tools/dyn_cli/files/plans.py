@@ -103,7 +103,7 @@ def find_plan(path: Path, wishes: Wishes) -> tuple[ReadingPlan, list[str]]:
     if name == "csv":
         plan = _plan_csv(path, encoding, wishes, guesses)
     else:
-        layout = find_json_layout(path, sample, encoding, guesses)
+        layout = find_json_layout(path, sample, encoding, wishes.unwrap, guesses)
         plan = ReadingPlan("jsonl", layout.columns, layout.is_exported, encoding, json=layout)
     return plan, guesses
 
@@ -144,16 +144,15 @@ def read_plan(path: Path, plan: ReadingPlan, end: int, line: int) -> Iterator[So
 
 
 def _text_rows(path: Path, plan: ReadingPlan, end: int, line: int) -> Iterator[SourceRow]:
-    if plan.layout is not None and not end:
+    if plan.json is not None:
+        with open_text(path, plan.encoding) as stream:
+            yield from read_json_rows(stream, plan.json, end, is_exported=plan.is_exported)
+        return
+    assert plan.layout is not None, "a text file is either CSV or JSON"
+    if not end:
         end, line = plan.layout.begin, plan.layout.line
     with open_text(path, plan.encoding, end) as stream:
-        if plan.layout is not None:
-            yield from csv_file.read_rows(
-                stream, plan.layout, end, line, is_exported=plan.is_exported
-            )
-        else:
-            assert plan.json is not None, "a text file is either CSV or JSON"
-            yield from read_json_rows(stream, plan.json, end, line, is_exported=plan.is_exported)
+        yield from csv_file.read_rows(stream, plan.layout, end, line, is_exported=plan.is_exported)
 
 
 def _bucket_of(row: SourceRow) -> str:

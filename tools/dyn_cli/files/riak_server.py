@@ -15,8 +15,8 @@ from typing import Any, NamedTuple
 from urllib.parse import quote, unquote, urlencode, urlsplit
 
 from dyn_cli.failures import Refused, no_answer
-from dyn_cli.files.json_file import read_objects
-from dyn_cli.files.rows import Fields, ImportedKey, SourceRow
+from dyn_cli.files.json_file import Shape, Splitter
+from dyn_cli.files.rows import ImportedKey, SourceRow
 from dyn_cli.files.saved import UNREADABLE_ROW, Saved, values_of
 from dynamo_py.errors import InvalidRequest
 from dynamo_py.http.exchange import HttpError, HttpRequest
@@ -158,8 +158,8 @@ class RiakServer:
         with closing(self._connection()) as connection:
             connection.request("GET", f"{bucket.path('keys')}?keys=stream", headers=self._headers)
             with connection.getresponse() as response:
-                for row in read_objects(response, 0, 1, has_lines=False, is_exported=False):
-                    if not isinstance(row.content, Fields) or "keys" not in row.content.values:
+                for row in Splitter(response, Shape()).elements():
+                    if row.fault or "keys" not in json.loads(row.text):
                         text = row.text[:200].decode(errors="replace")
                         raise Refused(f"{self.name}: {text}")
                     yield json.loads(row.text)["keys"], ""

@@ -25,6 +25,7 @@ import cbor2
 import msgspec
 from msgspec import UNSET, Raw, UnsetType
 
+from dyn_cli.files.json_values import cbor_of
 from dynamo_py.backup.format import Base64, Data, bytes_of, data_of
 from dynamo_py.causality import SiblingWithFields, decode_record
 from dynamo_py.causality.data_types import (
@@ -220,7 +221,7 @@ def _data_in(saved: Saved, codec: str | None) -> bytes:
     match kind:
         case "value":
             data = bytes(found)
-            return codec_named(codec).encode(json.loads(data)) if codec == "cbor" else data
+            return cbor_of(data) if codec == "cbor" else data
         case "cbor":
             return codec_named(codec or "cbor").encode(found)
         case "text" | "base64":

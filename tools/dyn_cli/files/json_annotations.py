@@ -1,0 +1,157 @@
+"""Removes the type annotations with which MongoDB and DynamoDB write their data as JSON.
+
+No value changes. Numbers keep all their digits, because they are copied as text. An annotation
+stays if plain JSON cannot express its value, as for NaN or a regular expression.
+"""
+
+from __future__ import annotations
+
+import re
+from base64 import b64decode
+from collections.abc import Callable
+from datetime import datetime, timedelta
+from typing import Any
+from uuid import UUID
+
+import msgspec
+from msgspec import Raw
+
+from dyn_cli.files.json_values import TOO_DEEP, decoded
+from dynamo_py.errors import InvalidRequest
+
+_NUMBER = re.compile(r"([-+]?)(?=\.?\d)0*+(\d*+)(?:\.(\d*+))?([eE][-+]?\d++)?", re.A)
+_encode = msgspec.json.Encoder().encode
+
+
+def _number(text: str) -> Raw:
+    """Return a decimal number in JSON's syntax, which allows none of ``+1``, ``.5`` and ``07``."""
+    if not (parts := _NUMBER.fullmatch(text)):
+        raise ValueError(text)
+    sign, whole, fraction, exponent = parts.groups("")
+    return Raw(f"{sign.strip('+')}{whole or 0}{fraction and '.'}{fraction}{exponent}".encode())
+
+
+# --- MongoDB: Extended JSON, versions 1 and 2 -----------------------------------------------------
+
+_ANNOTATION = re.compile(
+    rb'\{\s*+"\$(?:oid|number(?:Int|Long|Double|Decimal)|date|binary|type|uuid|symbol)"\s*+:'
+    rb'(?:"[^"\\]*+(?:\\.[^"\\]*+)*+"|[^{}"]++|\{[^{}]*+\}){1,12}\}',
+    re.S,
+)
+"""Cannot match inside a string, because the first quote would end that string."""
+_OBJECT_ID = re.compile(r"[0-9a-fA-F]{24}")
+_EPOCH = datetime(1970, 1, 1)
+_GENERIC_BINARY, _UUID_BINARY = 0, 4
+
+
+def unwrap_mongodb(document: bytes) -> bytes:
+    """Return a valid document without its annotations. All other bytes stay as they are."""
+    plain, start, view = bytearray(), 0, memoryview(document)
+    for annotation in _ANNOTATION.finditer(document):
+        try:
+            value = _encode(_mongodb_value(decoded(annotation[0])))
+        except (ValueError, OverflowError, InvalidRequest):
+            continue
+        plain += view[start : annotation.start()]
+        plain += value
+        start = annotation.end()
+    if not start:
+        return document
+    plain += view[start:]
+    return bytes(plain)
+
+
+def _mongodb_value(annotation: dict[str, Any]) -> Raw | str:
+    """Return the annotated value; raises `ValueError` if the annotation has to stay."""
+    match annotation:
+        case {"$binary": str(data), "$type": str(subtype)} if len(annotation) == 2:
+            return _binary(data, subtype)
+    ((name, value),) = annotation.items()
+    match name, value:
+        case "$oid", str() if _OBJECT_ID.fullmatch(value):
+            return str(value)
+        case "$numberInt" | "$numberLong" | "$numberDouble" | "$numberDecimal", str():
+            return _number(value)
+        case "$date" | "$uuid" | "$symbol", str():
+            return str(value)
+        case "$date", {"$numberLong": str(digits)} if len(value) == 1:
+            return _date(int(digits))
+        case "$date", int() if not isinstance(value, bool):
+            return _date(value)
+        case "$binary", {"base64": str(data), "subType": str(subtype)} if len(value) == 2:
+            return _binary(data, subtype)
+    raise ValueError(name)
+
+
+def _date(since_1970_ms: int) -> str:
+    """Return the time as mongoexport writes it, so that both of its modes give the same text."""
+    time = _EPOCH + timedelta(milliseconds=since_1970_ms)
+    return time.isoformat(timespec="milliseconds").rstrip("0").rstrip(".") + "Z"
+
+
+def _binary(data: str, subtype: str) -> str:
+    if int(subtype, 16) == _UUID_BINARY:
+        return str(UUID(bytes=b64decode(data, validate=True)))
+    if int(subtype, 16) != _GENERIC_BINARY:
+        raise ValueError(subtype)
+    return data
+
+
+# --- DynamoDB: attribute values -------------------------------------------------------------------
+
+DYNAMODB_TYPES = ("S", "N", "B", "BOOL", "NULL", "M", "L", "SS", "NS", "BS")
+ITEM = "Item"
+"""The only member of each line in an export to S3."""
+ITEM_BYTES_MAX = 8 * 1024 * 1024
+"""An item has at most 400 KB in DynamoDB, which leaves ample room for annotations."""
+
+
+def unwrap_dynamodb(document: bytes) -> bytes:
+    """Return a valid document, an item with or without ``{"Item": …}``, as a plain object.
+
+    Raises `InvalidRequest` unless every attribute has a type.
+    """
+    if len(document) > ITEM_BYTES_MAX:
+        raise InvalidRequest("it is too large for a DynamoDB item (see --unwrap)")
+    row = decoded(document)
+    for item in (row[ITEM], row) if row.keys() == {ITEM} else (row,):
+        try:
+            return _encode(_map(item))
+        except RecursionError:
+            raise InvalidRequest(TOO_DEEP) from None
+        except ValueError:
+            continue
+    raise InvalidRequest("it is not a DynamoDB item with a type on each attribute (see --unwrap)")
+
+
+def _map(attributes: Any) -> dict[str, Any]:
+    if not isinstance(attributes, dict):
+        raise ValueError("not a map")
+    return {name: _attribute(each) for name, each in attributes.items()}
+
+
+def _attribute(annotated: Any) -> Any:
+    """Return the annotated value; raises `ValueError` for any other object."""
+    if not isinstance(annotated, dict):
+        raise ValueError("no type")
+    ((name, value),) = annotated.items()
+    match name, value:
+        case ("S" | "B", str()) | ("BOOL", bool()):
+            return value
+        case "N", str():
+            return _number(value)
+        case "NULL", True:
+            return None
+        case "M", _:
+            return _map(value)
+        case "L", list():
+            return [_attribute(each) for each in value]
+        case "SS" | "BS" | "NS", list():
+            return [_attribute({name[0]: each}) for each in value]
+    raise ValueError(name)
+
+
+UNWRAPPERS: dict[str, Callable[[bytes], bytes]] = {
+    "mongodb": unwrap_mongodb,
+    "dynamodb": unwrap_dynamodb,
+}
