@@ -1,0 +1,57 @@
+"""Exports of release 0.3 import unchanged.
+
+``export-1`` has two buckets as that release exported them, and ``stored.jsonl`` has the bytes that
+its node held. Some cells start with an apostrophe, which later releases use as an escape.
+"""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from dyn_cli.files.plans import Wishes, find_plan, read_plan
+from dyn_cli.files.saved import values_of
+from dynamo_py.causality.data_types import TYPE_FIELD, decode_state
+from dynamo_py.client.values import value_of
+from dynamo_py.wire.client.backups import SavedValue
+from dynamo_py.wire.keys import routing_key
+
+FOLDER = Path(__file__).with_name("export-1")
+
+
+def comparable(values: list[SavedValue]) -> list[tuple[object, ...]]:
+    """Replace the state of a counter, set or map, which includes times, with its value."""
+    found = []
+    for data, expires_ms, fields in sorted(values, key=lambda each: each.value):
+        kind = fields.get(TYPE_FIELD, b"").decode()
+        found.append((value_of(kind, decode_state(data)) if kind else data, expires_ms, fields))
+    return found
+
+
+def stored() -> dict[bytes, object]:
+    return {
+        bytes.fromhex(row["routing_key"]): comparable(
+            [
+                SavedValue(
+                    bytes.fromhex(data), ms, {n: bytes.fromhex(v) for n, v in fields.items()}
+                )
+                for data, ms, fields in row["values"]
+            ]
+        )
+        for row in map(json.loads, (FOLDER / "stored.jsonl").read_bytes().splitlines())
+    }
+
+
+@pytest.mark.parametrize("suffix", ["jsonl", "csv", "parquet"])
+def test_an_export_of_release_0_3_imports_unchanged(suffix: str) -> None:
+    imported = {}
+    for name, codec in (("all", None), ("cbor", "cbor")):
+        path = FOLDER / f"{name}.{suffix}"
+        plan, guesses = find_plan(path, Wishes())
+        assert (plan.is_exported, guesses) == (True, [])
+        for row in read_plan(path, plan, 0, 1):
+            key = routing_key(row.content.bucket, row.content.key_bytes)
+            imported[key] = comparable(values_of(row.content, codec))
+    assert imported == stored()
