@@ -122,6 +122,8 @@ class Receipt(msgspec.Struct):
     """The last routing key of each range (`dynamo_py.backup.taking`); None: it is complete."""
     degraded: bool = False
     """As in `Manifest`."""
+    previous: str = ""
+    """The checksum of the receipt before it, or of `Unfinished`. Release 0.3 did not write it."""
 
 
 class Unfinished(msgspec.Struct):

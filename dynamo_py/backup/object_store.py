@@ -2,73 +2,120 @@
 
 from __future__ import annotations
 
-import os
-import socket
+import errno
+import filecmp
+import inspect
+import re
+import secrets
 import tempfile
-import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import IO, Any
 
 from dynamo_py.backup.format import BackupError
+from dynamo_py.backup.places import MADE, BackupPlace
+from dynamo_py.backup.urls import without_secrets
 
-MARKER = "writing.json"
-"""Changes every `BEAT_S` while somebody writes: object stores have no locks."""
-BEAT_S = 2.0
-DEAD_S = 10.0
-"""A marker that stays the same for so long is that of a command that was killed."""
+SSH_SCHEMES = ("sftp", "ssh")
+FILE_SERVER_SCHEMES = (*SSH_SCHEMES, "ftp", "smb", "webdav", "dav", "hdfs", "webhdfs", "arrow_hdfs")
+"""Stores that have real directories and show partly uploaded files.
 
-
-@contextmanager
-def _as_os_errors(what: str) -> Iterator[None]:
-    """Each package for a store has errors of its own: no credentials, nobody who answers."""
-    try:
-        yield
-    except (OSError, BackupError):
-        raise
-    except Exception as error:
-        raise OSError(None, str(error), what) from error
+Directories are created only in these stores, because in the others fsspec would create a bucket.
+"""
+CONFLICT_ATTEMPTS_MAX = 3
+"""Maximum number of attempts if S3 answers that a conditional write raced with another request."""
 
 
-class ObjectStore:
-    """A place (`dynamo_py.backup.places.BackupPlace`) below a URL, such as ``s3://backups/monday``."""
+class ObjectStore(BackupPlace):
+    """The files below a URL, such as ``s3://backups/monday``.
 
-    def __init__(self, url: str) -> None:
+    Only one thread at a time may use it, because SFTP and FTP connections are not thread-safe.
+    """
+
+    def __init__(self, files: Any, path: str, url: str, shown: str) -> None:
+        """``files`` is the fsspec file system for ``url``; ``shown`` names ``path`` in messages."""
+        self._files = files
+        self._path = path.rstrip("/")
+        self._url = url
+        self._shown = shown
+        self._scheme = ["", *re.findall(r"(?:^|::)(\w+)://", url)][-1]
+        put_file = getattr(files, "_put_file", files.put_file)
+        self._is_conditional = "mode" in inspect.signature(put_file).parameters
+
+    @classmethod
+    def at(cls, url: str) -> ObjectStore:
+        """Connect to the store. Raises `BackupError` for a bad URL, and otherwise `OSError`."""
         try:
             from fsspec.core import url_to_fs
         except ImportError:
             raise BackupError(
                 "backups to a URL need fsspec: pip install 'dynamo-py[object-store]'"
             ) from None
-        self._url = url.rstrip("/")
-        try:
-            self._files, self._path = url_to_fs(self._url)
-        except (ImportError, ValueError) as error:
-            raise BackupError(f"{url}: {error}") from None
-        if not self._path.strip("/"):
-            raise BackupError(f"{url} names no place: write it as s3://BUCKET/NAME")
+        shown = without_secrets(url, url)
+        with _as_os_errors(shown, url):
+            try:
+                files, path = url_to_fs(url.rstrip("/"))
+            except (ImportError, ValueError) as error:
+                raise BackupError(f"{shown}: {without_secrets(str(error), url)}") from None
+        if not path.strip("/"):
+            raise BackupError(f"{shown} names no place: write it as s3://BUCKET/NAME")
+        return cls(files, path, url, shown.partition("?")[0].rstrip("/"))
 
-    def names(self) -> list[str]:
-        """As `BackupPlace.names`."""
-        self._files.invalidate_cache()
-        try:
-            with _as_os_errors(self._url):
-                found = self._files.ls(self._path, detail=False)
-        except FileNotFoundError:
-            return []
-        names = (each.rstrip("/").rpartition("/")[2] for each in found)
-        return sorted(name for name in names if name != MARKER)
+    def __str__(self) -> str:
+        return self._shown
+
+    def sizes(self) -> dict[str, int]:
+        """As `BackupPlace.sizes`."""
+        return {name: entry.get("size") or 0 for name, entry in self._entries().items()}
+
+    def folders(self) -> list[str]:
+        """As `BackupPlace.folders`."""
+        return [name for name, entry in self._entries().items() if entry["type"] == "directory"]
+
+    def _entries(self) -> dict[str, dict[str, Any]]:
+        with _as_os_errors(self._shown, self._url):
+            self._files.invalidate_cache()
+            try:
+                found = self._files.ls(self._path, detail=True)
+            except FileNotFoundError as error:
+                # Some servers create a missing bucket on the first write, so refuse before that.
+                if _s3_code(error) == "NoSuchBucket":
+                    raise BackupError(
+                        f"the bucket of {self} does not exist: check its name, or create it"
+                    ) from None
+                return {}
+        entries = {}
+        for entry in found:
+            path = entry["name"].strip("/")
+            if path != self._path.strip("/"):
+                entries[path.rpartition("/")[2]] = entry
+            elif entry["type"] == "file" and entry.get("size"):  # An empty one marks a folder.
+                raise BackupError(f"{self} is a file: a backup is a folder")
+        return entries
+
+    def child(self, name: str) -> ObjectStore:
+        """As `BackupPlace.child`."""
+        return ObjectStore(self._files, f"{self._path}/{name}", self._url, f"{self}/{name}")
 
     def open(self, name: str) -> IO[bytes]:
         """As `BackupPlace.open`. Loads all of it first: no connection waits for its reader."""
         file = self.new_file()
         try:
-            with _as_os_errors(f"{self._url}/{name}"):
-                self._files.get_file(f"{self._path}/{name}", file.name)
-        except BaseException:
+            with self._accessing(name) as path:
+                self._files.get_file(path, file.name)
+        except BaseException as error:
             file.close()
+            # FTP, and S3 without the right to list the whole bucket, deny access to a missing file.
+            if isinstance(error, OSError) and self._is_missing(name):
+                raise FileNotFoundError(errno.ENOENT, "No such file", error.filename) from None
             raise
         return file
+
+    def _is_missing(self, name: str) -> bool:
+        try:
+            return name not in self._entries()
+        except OSError:
+            return False
 
     def new_file(self) -> IO[bytes]:
         """A file on this machine, until it is complete."""
@@ -77,53 +124,90 @@ class ObjectStore:
     def store(self, made: IO[bytes], name: str) -> None:
         """As `BackupPlace.store`."""
         made.flush()
-        with _as_os_errors(f"{self._url}/{name}"):
-            self._files.put_file(made.name, f"{self._path}/{name}")
+        try:
+            with self._accessing(name) as path:
+                if self._scheme in FILE_SERVER_SCHEMES:
+                    self._upload_and_rename(made.name, path)
+                else:
+                    self._put(made.name, path)
+        except FileExistsError:
+            # If a reply is lost, the library retries the write, which then conflicts with itself.
+            with self.open(name) as stored:
+                if not filecmp.cmp(stored.name, made.name, shallow=False):
+                    raise
+
+    def _upload_and_rename(self, source: str, path: str) -> None:
+        temporary = f"{self._path}/{MADE}{secrets.token_hex(8)}"
+        self._files.put_file(source, temporary)
+        if self._files.exists(path):
+            self._files.rm_file(temporary)
+            raise FileExistsError
+        self._files.mv(temporary, path)
+
+    def _put(self, source: str, path: str) -> None:
+        """Upload with ``If-None-Match: *``, unless the store or its library rejects that."""
+        attempts = 0
+        while self._is_conditional:
+            attempts += 1
+            try:
+                self._files.put_file(source, path, mode="create")
+            except Exception as error:
+                code = _s3_code(error)
+                if code in ("PreconditionFailed", "412"):
+                    raise FileExistsError from None
+                if code in ("NotImplemented", "501") or '"IfNoneMatch"' in str(error):
+                    self._is_conditional = False
+                elif code != "ConditionalRequestConflict" or attempts == CONFLICT_ATTEMPTS_MAX:
+                    raise
+            else:
+                return
+        self._files.put_file(source, path)
 
     def remove(self, name: str) -> None:
         """As `BackupPlace.remove`."""
-        with suppress(FileNotFoundError), _as_os_errors(f"{self._url}/{name}"):
-            self._files.rm_file(f"{self._path}/{name}")
+        with suppress(FileNotFoundError), self._accessing(name) as path:
+            self._files.rm_file(path)
+
+    def remove_if_empty(self) -> None:
+        """As `BackupPlace.remove_if_empty`. A folder of objects disappears with its last file."""
+        if self._scheme in FILE_SERVER_SCHEMES:
+            with suppress(OSError), _as_os_errors(self._shown, self._url):
+                if not self._entries():
+                    self._files.rmdir(self._path)
 
     @contextmanager
     def writing(self) -> Iterator[None]:
-        """As `BackupPlace.writing`, by a marker that its owner renews."""
-        with _as_os_errors(self._url):
-            self._files.makedirs(self._path, exist_ok=True)
-        marker = f"{self._path}/{MARKER}"
-        mine = f"{socket.gethostname()} {os.getpid()}"
-        ended = threading.Event()
-        found, waited_s = self._marker(marker), 0.0
-        while found is not None and waited_s < DEAD_S:
-            ended.wait(BEAT_S)
-            waited_s += BEAT_S
-            if self._marker(marker) != found:
-                raise BackupError(f"another command is writing to {self._url}")
+        """As `BackupPlace.writing`."""
+        if self._scheme in FILE_SERVER_SCHEMES:
+            private = {"mode": 0o700} if self._scheme in SSH_SCHEMES else {}
+            with _as_os_errors(self._shown, self._url):
+                self._files.makedirs(self._path, exist_ok=True, **private)
+        yield
 
-        def renew(beat: int = 0) -> None:
-            with _as_os_errors(marker):
-                self._files.pipe_file(marker, f"{mine} {beat}".encode())
+    @contextmanager
+    def _accessing(self, name: str) -> Iterator[str]:
+        with _as_os_errors(f"{self}/{name}", self._url):
+            yield f"{self._path}/{name}"
 
-        def renew_again() -> None:
-            beat = 0
-            while not ended.wait(BEAT_S):
-                beat += 1
-                with suppress(OSError):
-                    renew(beat)
 
-        renew()  # Before anything else: others look for it.
-        renewing = threading.Thread(target=renew_again, daemon=True)
-        renewing.start()
-        try:
-            yield
-        finally:
-            ended.set()
-            renewing.join()
-            self.remove(MARKER)
+@contextmanager
+def _as_os_errors(shown: str, url: str) -> Iterator[None]:
+    """Turn any library's error into an `OSError` about ``shown``, without the secrets of ``url``.
 
-    def _marker(self, path: str) -> Any:
-        try:
-            with _as_os_errors(path):
-                return self._files.cat_file(path)
-        except FileNotFoundError:
-            return None
+    The cause is dropped, because a traceback would print its text.
+    """
+    try:
+        yield
+    except BackupError:
+        raise
+    except Exception as error:
+        kinds = (FileNotFoundError, FileExistsError, PermissionError)
+        kind = next((each for each in kinds if isinstance(error, each)), OSError)
+        reason = getattr(error, "strerror", None) or str(error) or type(error).__name__
+        raise kind(None, without_secrets(str(reason), url), shown) from None
+
+
+def _s3_code(error: BaseException) -> str | None:
+    """The error code in the reply of S3. s3fs keeps botocore's error as the cause of its own."""
+    response = getattr(error.__cause__ or error, "response", None)
+    return response.get("Error", {}).get("Code") if isinstance(response, dict) else None

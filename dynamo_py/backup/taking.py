@@ -2,8 +2,8 @@
 
 The keys of one partition that begin with one prefix are a *range*. `READERS` of them are read at
 once, a page at a time. One task writes the pages to a file in the order in which they come. Each
-complete file has a `Receipt` beside it, with the last key of each range until there: a command
-that is given again goes on after it.
+complete file has a `Receipt` beside it, with the last key of each range so far, so that a later
+run can resume (`dynamo_py.backup.unfinished`).
 """
 
 from __future__ import annotations
@@ -20,22 +20,17 @@ import zstandard
 from dynamo_py.backup.fencing import read_token_bound
 from dynamo_py.backup.format import (
     FORMAT,
-    MANIFEST,
-    SETTINGS,
-    UNFINISHED,
-    BackupError,
     BackupFile,
     Manifest,
     Receipt,
     SavedSettings,
     Scope,
     Unfinished,
-    document,
     lines_of,
     row_of,
 )
-from dynamo_py.backup.places import BackupPlace, read_document, write
-from dynamo_py.backup.reading import read_manifest
+from dynamo_py.backup.places import BackupPlace
+from dynamo_py.backup.unfinished import UnfinishedBackup, recover_finished
 from dynamo_py.client.partition_walk import PartitionWalk, Range
 from dynamo_py.client.requests import Requests, ask_for
 from dynamo_py.client.whole_buckets import RecordPages
@@ -95,7 +90,6 @@ class Backup:
         self._now = now
         self._wait_s = wait_s
         self._on_progress = on_progress
-        self._files: list[BackupFile] = []
         self._read: dict[int, bytes | None] = {}
         """As `Receipt.read`, of all complete files."""
         self._keys = 0
@@ -108,88 +102,48 @@ class Backup:
         for prefix in self._prefixes:  # Raises where the user may not read them.
             scan = Scan(0, prefix, b"", 1, Quorum(1), self._requests.ring_digest)
             await ask_for(self._requests, scan, timeout_s=self._wait_s)
+        requests = self._requests
+        wanted = Unfinished(
+            FORMAT,
+            requests.cluster,
+            requests.cluster_id,
+            requests.partitions,
+            self._scope,
+            self._now(),
+        )
         with self._place.writing():
-            begun = self._begin()
-            if MANIFEST in self._place.names():  # The last run was ended at its last step.
-                self._remove_state()
-                return read_manifest(self._place)
+            if finished := await trio.to_thread.run_sync(recover_finished, self._place, wanted):
+                return finished
+            backup = await trio.to_thread.run_sync(UnfinishedBackup, self._place, wanted, settings)
+            while receipt := await trio.to_thread.run_sync(backup.adopt_next):
+                self._count(receipt)
+                self._pages.is_degraded |= receipt.degraded
             pages, arriving = trio.open_memory_channel[_Page](0)
             async with background() as nursery:
                 nursery.start_soon(self._read_all, pages)
-                await self._write_all(arriving)
+                await self._write_all(arriving, backup)
             if self.unread:
                 return None
-            token_bound = await read_token_bound(self._requests, wait_s=self._wait_s)
-            return self._finish(begun, settings, token_bound)
-
-    # --- the state in the folder ------------------------------------------------------------------
-
-    def _begin(self) -> Unfinished:
-        """Begin in an empty folder, or go on with what an earlier run has left."""
-        names = self._place.names()
-        partitions, cluster_id = self._requests.partitions, self._requests.cluster_id
-        if MANIFEST in names and UNFINISHED not in names:
-            raise BackupError("there is a finished backup here: name another folder")
-        if UNFINISHED not in names:
-            if names:
-                raise BackupError(f"the folder has other files, such as {names[0]}: name a new one")
-            cluster = self._requests.cluster
-            new = Unfinished(FORMAT, cluster, cluster_id, partitions, self._scope, self._now())
-            write(self._place, UNFINISHED, document(new))
-            return new
-        begun = read_document(self._place, UNFINISHED, Unfinished)
-        if (begun.cluster_id, begun.partitions) != (cluster_id, partitions):
-            raise BackupError(
-                f"the unfinished backup here is of another cluster, {begun.cluster}: name another"
-                " folder"
+            token_bound = await read_token_bound(requests, wait_s=self._wait_s)
+            manifest = Manifest(
+                FORMAT,
+                self._release,
+                backup.begun.cluster,
+                backup.begun.cluster_id,
+                backup.begun.began,
+                self._now(),
+                self._scope,
+                backup.settings,
+                backup.files,
+                self._pages.is_degraded,
+                token_bound,
             )
-        if begun.scope != self._scope:
-            raise BackupError(
-                "the unfinished backup here is of other buckets, or another prefix: name another"
-                " folder"
-            )
-        if MANIFEST in names:
-            return begun
-        for name in names:
-            if name.endswith(".part.json"):
-                part = read_document(self._place, name, Receipt)
-                self._files.append(part.file)
-                self._read |= part.read
-                self._pages.is_degraded |= part.degraded
-                self._keys += sum(part.file.keys.values())
-        known = {file.name for file in self._files}
-        for name in names:  # A file of records without its part was not complete.
-            if name.endswith(".zst") and name not in known:
-                self._place.remove(name)
-        return begun
+            await trio.to_thread.run_sync(backup.finish, manifest)
+            return manifest
 
-    def _finish(
-        self, begun: Unfinished, settings: SavedSettings, token_bound: int | None
-    ) -> Manifest:
-        content = document(settings)
-        write(self._place, SETTINGS, content)
-        manifest = Manifest(
-            FORMAT,
-            self._release,
-            begun.cluster,
-            begun.cluster_id,
-            begun.began,
-            self._now(),
-            begun.scope,
-            BackupFile(SETTINGS, len(content), hashlib.sha256(content).hexdigest()),
-            self._files,
-            self._pages.is_degraded,
-            token_bound,
-        )
-        write(self._place, MANIFEST, document(manifest))
-        self._remove_state()
-        return manifest
-
-    def _remove_state(self) -> None:
-        for name in self._place.names():
-            if name.endswith(".part.json"):
-                self._place.remove(name)
-        self._place.remove(UNFINISHED)
+    def _count(self, receipt: Receipt) -> None:
+        self._read |= receipt.read
+        self._keys += sum(receipt.file.keys.values())
 
     # --- reading ----------------------------------------------------------------------------------
 
@@ -211,35 +165,31 @@ class Backup:
 
     # --- writing ----------------------------------------------------------------------------------
 
-    async def _write_all(self, pages: trio.MemoryReceiveChannel[_Page]) -> None:
+    async def _write_all(
+        self, pages: trio.MemoryReceiveChannel[_Page], backup: UnfinishedBackup
+    ) -> None:
         made: _RecordFile | None = None
         try:
             async for page in pages:
                 if made is None:
-                    made = _RecordFile(self._place.new_file(), self._requests.monotonic())
+                    made = _RecordFile(backup.new_file(), self._requests.monotonic())
                 await trio.to_thread.run_sync(made.add, page, self._scope)
                 is_old = self._requests.monotonic() >= made.began_s + FILE_S
                 if made.size_bytes >= FILE_BYTES or (is_old and made.size_bytes):
-                    await trio.to_thread.run_sync(self._complete, made)
+                    await trio.to_thread.run_sync(self._complete, made, backup)
                     made = None
-            if made is not None and (made.size_bytes or not self._files):
-                await trio.to_thread.run_sync(self._complete, made)
+            if made is not None and (made.size_bytes or not backup.files):
+                await trio.to_thread.run_sync(self._complete, made, backup)
         finally:
             if made is not None:
                 with suppress(OSError):  # A disk that is full refuses what was not written yet.
                     made.file.close()
 
-    def _complete(self, made: _RecordFile) -> None:
-        number = 1 + max((int(file.name[8:14]) for file in self._files), default=0)
-        name = f"records-{number:06}.jsonl.zst"
+    def _complete(self, made: _RecordFile, backup: UnfinishedBackup) -> None:
         with made.file:
-            file = made.end(name)
-            self._place.store(made.file, name)
-        part = Receipt(file, made.read, self._pages.is_degraded)
-        write(self._place, f"records-{number:06}.part.json", document(part))
-        self._files.append(file)
-        self._read |= made.read
-        self._keys += sum(file.keys.values())
+            receipt = Receipt(made.end(backup.next_name), made.read, self._pages.is_degraded)
+            backup.add(made.file, receipt)
+        self._count(receipt)
         done = sum(last is None for last in self._read.values()) // len(self._prefixes)
         self._on_progress(Taken(self._requests.partitions, done, self._keys))
 

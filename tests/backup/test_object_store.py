@@ -10,19 +10,35 @@ import sys
 
 PROGRAM = """
 import os
+import threading
+import traceback
 
-from moto.server import ThreadedMotoServer
+import boto3
+from moto.moto_server.werkzeug_app import DomainDispatcherApplication, create_backend_app
+from pytest import raises
+from werkzeug.serving import make_server
 
-from dynamo_py.backup import object_store
 from dynamo_py.backup.places import place_of, read, write
 from dynamo_py.errors import WrongState
 
-server = ThreadedMotoServer("127.0.0.1", port=0, verbose=False)
-server.start()
-host, port = server.get_host_and_port()
-os.environ["AWS_ENDPOINT_URL"] = f"http://{host}:{port}"
-store = place_of("s3://backups/monday")
-object_store.BEAT_S = 0.05
+moto = DomainDispatcherApplication(create_backend_app)
+refusal = lambda request: None  # Returns the status and the code of an error, or None.
+
+
+def guarded(request, respond):
+    if found := refusal(request):
+        request["wsgi.input"].read(int(request.get("CONTENT_LENGTH") or 0))
+        respond(f"{found[0]} Error", [("Content-Type", "application/xml")])
+        return [f"<Error><Code>{found[1]}</Code><Message>no</Message></Error>".encode()]
+    return moto(request, respond)
+
+
+server = make_server("127.0.0.1", 0, guarded, threaded=True)
+threading.Thread(target=server.serve_forever, daemon=True).start()
+os.environ["AWS_ENDPOINT_URL"] = endpoint = f"http://127.0.0.1:{server.server_port}"
+s3 = boto3.client("s3", endpoint_url=endpoint)
+s3.create_bucket(Bucket="backups")
+store = place_of("s3://backups/shop/monday")
 """
 SETTINGS = {
     "AWS_ACCESS_KEY_ID": "a",
@@ -40,51 +56,63 @@ def run(body: str) -> None:
     assert done.returncode == 0, done.stderr
 
 
-def test_files_are_kept_whole_and_removed():
+def test_rights_to_one_prefix_suffice_and_no_bucket_is_created():
     run("""
+with raises(WrongState, match="bucket of s3://bakups/monday does not exist"):
+    with (mistyped := place_of("s3://bakups/monday")).writing():
+        mistyped.names()
+assert len(s3.list_buckets()["Buckets"]) == 1
+
+def refusal(request):
+    path, query = request["PATH_INFO"], request["QUERY_STRING"]
+    is_inside = path.startswith("/backups/shop/") or "prefix=shop%2F" in query
+    return (403, "AccessDenied") if not is_inside or path.endswith("missing") else None
+
+parent = place_of("s3://backups/shop")
+assert parent.folders() == []
+s3.put_object(Bucket="backups", Key="shop/monday/", Body=b"")  # A folder made in the console.
 assert store.names() == []
 with store.writing():
     write(store, "one", b"1" * 1000)
     write(store, "two", b"2")
-    assert store.names() == ["one", "two"]
-    assert read(store, "one") == b"1" * 1000
+    assert store.sizes() == {"one": 1000, "two": 1}
     store.remove("two")
     store.remove("two")
-assert store.names() == ["one"]
-try:
-    store.open("two")
-except FileNotFoundError:
-    pass
-else:
-    raise AssertionError
+assert parent.folders() == ["monday"]
+assert read(parent.child("monday"), "one") == b"1" * 1000
+for name in ("two", "missing"):
+    with raises(FileNotFoundError):
+        store.open(name)
 """)
 
 
-def test_one_command_writes_at_once_and_a_killed_one_keeps_nobody_out():
+def test_writes_are_conditional_if_the_store_supports_that():
     run("""
-with store.writing():
-    try:
-        with store.writing():
-            raise AssertionError("two at once")
-    except WrongState as error:
-        assert "another command" in str(error)
-object_store.DEAD_S = 0.2
-store._files.pipe_file(f"{store._path}/{object_store.MARKER}", b"killed")
-with store.writing():
-    assert store.names() == []
+write(store, "one", b"1")
+write(store, "one", b"1")  # As when the reply was lost.
+with raises(FileExistsError):
+    write(store, "one", b"2")
+assert read(store, "one") == b"1"
+
+conflicts = [(409, "ConditionalRequestConflict")]
+refusal = lambda request: conflicts and conflicts.pop()
+write(store, "two", b"2")
+refusal = lambda request: "HTTP_IF_NONE_MATCH" in request and (501, "NotImplemented")
+write(store, "three", b"3")
+assert store.names() == ["one", "three", "two"]
 """)
 
 
-def test_what_the_store_refuses_is_an_error_of_reading_or_writing():
+def test_errors_of_the_library_are_os_errors_without_secrets():
     run("""
 for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
     del os.environ[name]
+url = "s3://ann:dummy-secret@backups/monday"
+with raises(OSError) as caught:
+    place_of(url).names()
+assert "dummy-secret" not in "".join(traceback.format_exception(caught.value))
 for call in (store.names, lambda: read(store, "manifest.json"), lambda: write(store, "a", b"")):
-    try:
+    with raises(OSError, match="credentials") as caught:
         call()
-    except OSError as error:
-        assert "credentials" in error.strerror, error
-        assert error.filename.startswith("s3://backups/monday"), error
-    else:
-        raise AssertionError
+    assert caught.value.filename.startswith("s3://backups/shop/monday")
 """)

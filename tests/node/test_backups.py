@@ -242,7 +242,7 @@ async def test_a_backup_that_was_interrupted_after_its_manifest_is_completed(
 
     def remove_one(name: str) -> None:
         if removed:
-            raise InterruptedError
+            raise ZeroDivisionError
         removed.append(Folder.remove(place, name))
 
     await cluster.start("n1")
@@ -250,7 +250,7 @@ async def test_a_backup_that_was_interrupted_after_its_manifest_is_completed(
         await store.bucket("plain").put("key", b"value")
         with monkeypatch.context() as patch:
             patch.setattr(place, "remove", remove_one)
-            with pytest.raises(InterruptedError):
+            with pytest.raises(ZeroDivisionError):
                 await back_up(place, store)
         manifest = await back_up(place, store)
         assert manifest.keys == {"plain": 1}

@@ -6,6 +6,7 @@ error classes are imported only once an error has happened: `dyn-cli --help` sta
 
 from __future__ import annotations
 
+import re
 from enum import IntEnum
 
 import click
@@ -141,11 +142,14 @@ def document_of(error: BaseException) -> dict[str, object]:
 
 def message_of(error: BaseException) -> str:
     """The error in one line of text."""
+    from dynamo_py.backup.urls import without_secrets
     from dynamo_py.errors import DynamoError
 
     match error:
         case click.UsageError():
             text = _usage_text(error)
+            for url in re.findall(r"\w+://[^\s)]+", error.format_message()):
+                text = without_secrets(text, url)
         case click.ClickException():
             text = error.format_message()
         case KeyboardInterrupt() | click.Abort():
