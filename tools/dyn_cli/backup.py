@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from contextlib import suppress
+from typing import TYPE_CHECKING
 
 import click
 
@@ -32,49 +34,107 @@ if TYPE_CHECKING:
 @buckets_option
 @prefix_option
 @click.option("--check", "is_check", is_flag=True, help="Read the backup, and name what is wrong.")
+@click.option(
+    "--keep",
+    type=click.IntRange(min=1),
+    metavar="N",
+    help="Back up into a new dated folder in DIR, and keep the newest N backups there.",
+)
 def backup(
-    settings: Settings, directory: str, buckets: tuple[str, ...], prefix: str, is_check: bool
+    settings: Settings,
+    directory: str,
+    buckets: tuple[str, ...],
+    prefix: str,
+    is_check: bool,
+    keep: int | None,
 ) -> Answer:
     """Save all keys of a running cluster in DIR.
 
     DIR is a new folder, or a URL such as s3://backups/monday. It gets all keys with all their
     values, properties of buckets, users and rights. Each key is as it was at some moment of the
-    backup. After an interruption give the same command again: it goes on.
+    backup. To resume after an interruption, run the same command again.
+
+    With --keep, each run creates a new folder in DIR. Old backups are deleted only after the new
+    one has passed its check.
 
     With --check it needs no cluster: it reads every byte of a backup, names what is damaged or
     missing, and counts the keys of each bucket.
     """
     from dynamo_py.backup.format import Scope
     from dynamo_py.backup.places import place_of
-    from dynamo_py.errors import DynamoError
 
-    place = place_of(directory)
+    if is_check and (buckets or prefix):
+        raise usage_error("--check reads all of a backup: leave out --bucket and --prefix")
+    if is_check and keep:
+        raise usage_error("--keep takes a new backup and checks it: leave out --check")
+    place, scope = place_of(directory), Scope(buckets, prefix)
     if is_check:
-        if buckets or prefix:
-            raise usage_error("--check reads all of a backup: leave out --bucket and --prefix")
         return _check(place)
-    scope = Scope(buckets, prefix)
-    with progress_line("reading keys") as show:
+    if keep:
+        return _save_in_series(settings, place, scope, keep)
+    manifest = with_store_in_trio(
+        settings, lambda store: _save(store, place, scope, settings), timeout_s=None
+    )
+    return _saved_answer(manifest)
 
-        def on_progress(taken: Taken) -> None:
-            share = taken.partitions_done / taken.partitions
-            show(f"{counted(taken.keys, 'key')} saved, {share:.0%} of the ring")
 
+def _save_in_series(settings: Settings, parent: BackupPlace, scope: Scope, keep: int) -> Answer:
+    """Take a backup in a new folder and check it. Only if both succeed, delete old backups."""
+    from datetime import UTC, datetime
+
+    import trio
+
+    from dynamo_py.backup.format import MANIFEST
+    from dynamo_py.backup.reading import read_manifest
+    from dynamo_py.backup.retention import RECENT_UNFINISHED, Series
+
+    def prepare(cluster_id: str) -> Series:
+        series = Series(parent, cluster_id, scope, datetime.now(UTC), note)
+        series.delete_unfinished(spared=RECENT_UNFINISHED)
+        return series
+
+    async def save(store: Store) -> Series:
+        series = await trio.to_thread.run_sync(prepare, store.low_level.requests.cluster_id)
         try:
-            manifest = with_store_in_trio(
-                settings,
-                lambda store: _take(store, place, scope, settings, on_progress),
-                timeout_s=None,
-            )
-        except DynamoError:
-            raise  # Some are an OSError, too, such as `PermissionDenied`.
-        except OSError as error:
-            raise OutputFailed(
-                f"{directory} cannot be written: {(error.strerror or str(error)).lower()}; give"
-                " the command again once it can, and it goes on"
-            ) from None
-    answer = _answer(manifest, "saved")
-    missing = [bucket for bucket in buckets if bucket not in manifest.keys]
+            await _save(store, series.new, scope, settings, resumes=False)
+        except Exception as error:
+            with suppress(OSError):
+                if MANIFEST not in series.new.names():
+                    series.discard_new()
+            if isinstance(error, OutputFailed):  # The leftovers may be what fills the disk.
+                series.delete_unfinished()
+            raise
+        return series
+
+    series = with_store_in_trio(settings, save, timeout_s=None)
+    manifest = read_manifest(series.new)
+    if faults := find_faults(series.new, manifest):
+        series.discard_new()
+        raise OutputFailed(
+            f"the new backup in {parent} failed its check, so the old ones are kept:"
+            f" {describe_faults(faults)}"
+        )
+    answer = _saved_answer(manifest)
+    series.delete_unfinished()
+    if answer.status is ExitStatus.DONE:
+        with progress_line("checking and deleting old backups"):
+            series.delete_old(manifest, keep)
+    assert isinstance(answer.document, dict)
+    return Answer(
+        answer.document
+        | {"folder": str(series.new), "deleted": series.deleted, "not_deleted": series.not_deleted},
+        (
+            *answer.text,
+            f"{series.new} is checked; {counted(len(series.deleted), 'old backup')} deleted",
+        ),
+        ExitStatus.ANSWER_IS_NO if series.not_deleted else answer.status,
+    )
+
+
+def _saved_answer(manifest: Manifest) -> Answer:
+    """The summary. Its status is 1 if a bucket or a prefix that the user named has no keys."""
+    answer, prefix = _answer(manifest, "saved"), manifest.scope.prefix
+    missing = [bucket for bucket in manifest.scope.buckets if bucket not in manifest.keys]
     if missing or (prefix and not manifest.keys):
         has = f"bucket {missing[0]} has" if missing else "there are"
         begin = f" that begin with {prefix}" if prefix else ""
@@ -83,8 +143,37 @@ def backup(
     return answer
 
 
+async def _save(
+    store: Store, place: BackupPlace, scope: Scope, settings: Settings, *, resumes: bool = True
+) -> Manifest:
+    """Take the backup with a progress line. ``resumes``: whether the same command resumes it."""
+    from dynamo_py.errors import DynamoError
+
+    and_resume = ", and it goes on" if resumes else ""
+    with progress_line("reading keys") as show:
+
+        def on_progress(taken: Taken) -> None:
+            share = taken.partitions_done / taken.partitions
+            show(f"{counted(taken.keys, 'key')} saved, {share:.0%} of the ring")
+
+        try:
+            return await _take(store, place, scope, settings, on_progress, and_resume)
+        except DynamoError:
+            raise  # Some are an OSError, too, such as `PermissionDenied`.
+        except OSError as error:
+            raise OutputFailed(
+                f"{place} cannot be written: {(error.strerror or str(error)).lower()}; give the"
+                f" command again once it can{and_resume}"
+            ) from None
+
+
 async def _take(
-    store: Store, place: BackupPlace, scope: Scope, settings: Settings, on_progress: Any
+    store: Store,
+    place: BackupPlace,
+    scope: Scope,
+    settings: Settings,
+    on_progress: Callable[[Taken], None],
+    and_resume: str,
 ) -> Manifest:
     from datetime import UTC, datetime
 
@@ -109,8 +198,7 @@ async def _take(
         is_all = len(run.unread) == requests.partitions
         left = "no partition could" if is_all else f"partitions {numbers} could not"
         raise TimedOut(
-            f"{left} be read: {next(iter(run.unread.values()))}; give the command again, and it"
-            " goes on"
+            f"{left} be read: {next(iter(run.unread.values()))}; give the command again{and_resume}"
         )
     if lacks_users:
         note("users and rights are not in it: only an admin of everything may read them")

@@ -1,0 +1,205 @@
+"""Keeps a series of dated backups in one parent folder, and deletes the old ones.
+
+A backup's folder has a name such as ``2027-01-31T020000Z-000042-9f3c``: the time in UTC, a serial
+number, and random digits that separate concurrent runs. The serial number defines the order,
+because clocks can go back.
+
+Retention deletes only the files that a backup writes, and only in folders that have such a name
+and belong to the same cluster and scope. It spares a folder that has changed since this run
+started, because another run is using it.
+"""
+
+from __future__ import annotations
+
+import re
+import secrets
+from collections.abc import Callable
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from functools import cached_property
+
+import msgspec
+
+from dynamo_py.backup.format import MANIFEST, UNFINISHED, BackupError, Manifest, Scope, Unfinished
+from dynamo_py.backup.places import BackupPlace, is_intact, read_document
+from dynamo_py.backup.reading import read_manifest, settings_of
+from dynamo_py.backup.unfinished import DATA, FINISHED, STATE
+
+NAME = re.compile(r"\d{4}-\d\d-\d\dT\d{6}Z-(\d{6,})-[0-9a-f]{4}")
+OLD_RESTORE_NOTE = re.compile(r"restoring-\w+\.json")
+"""Release 0.3 kept the progress of a restore in the backup's folder."""
+RECENT_UNFINISHED = 2
+"""Number of unfinished backups that are spared before a run starts, as they may be in progress."""
+
+_UNREADABLE = (BackupError, OSError, msgspec.MsgspecError)
+
+
+@dataclass
+class _Finished:
+    """A backup that has a manifest."""
+
+    place: BackupPlace
+    manifest: Manifest
+    warn: Callable[[str], object]
+
+    @cached_property
+    def gaps(self) -> set[str]:
+        """What the backup lacks. It cannot replace a backup that has one of these things."""
+        keys = self.manifest.keys
+        gaps = {f"bucket {name}" for name in self.manifest.scope.buckets if name not in keys}
+        try:
+            has_users = bool(settings_of(self.place, self.manifest).access)
+        except (BackupError, FileNotFoundError, msgspec.MsgspecError):
+            has_users = False
+        except OSError:  # The error may pass, so assume that there is something to lose.
+            has_users = True
+        has = {"keys": bool(keys), "users": has_users, "all writes": not self.manifest.degraded}
+        return gaps | {name for name, is_there in has.items() if not is_there}
+
+    @cached_property
+    def is_sound(self) -> bool:
+        """Whether every file has its checksum. Reads the whole backup."""
+        try:
+            for file in (self.manifest.settings, *self.manifest.records):
+                if not is_intact(self.place, file):
+                    raise BackupError(f"{file.name} is damaged or missing")
+        except _UNREADABLE as error:
+            self.warn(f"{self.place} does not count as a backup: {_reason(error)}")
+            return False
+        return True
+
+
+class Series:
+    """One run's view of the backups of one cluster and scope in a parent folder."""
+
+    def __init__(
+        self,
+        parent: BackupPlace,
+        cluster_id: str,
+        scope: Scope,
+        now: datetime,
+        warn: Callable[[str], object],
+    ) -> None:
+        """List the parent, and choose the new folder. Raises `BackupError` if it is a backup."""
+        if {MANIFEST, UNFINISHED} & set(parent.names()):
+            raise BackupError(f"{parent} is a backup itself: --keep needs a folder for backups")
+        self._parent = parent
+        self._identity = _identity(cluster_id, scope)
+        self._warn = warn
+        serials = {each[0]: int(each[1]) for each in map(NAME.fullmatch, parent.folders()) if each}
+        self._found: dict[str, dict[str, int]] = {}
+        """The files of each folder when this run started, newest folder first."""
+        for name in sorted(serials, key=lambda name: (serials[name], name), reverse=True):
+            try:
+                self._found[name] = parent.child(name).sizes()
+            except OSError as error:
+                warn(f"{parent.child(name)} is left alone: {_reason(error)}")
+        serial = 1 + max(serials.values(), default=0)
+        time = f"{now.astimezone(UTC):%Y-%m-%dT%H%M%SZ}"
+        self.new = parent.child(f"{time}-{serial:06}-{secrets.token_hex(2)}")
+        self.deleted: list[str] = []
+        """The names of the finished backups that this run has deleted."""
+        self.not_deleted: list[str] = []
+        """The names of the finished backups that it has failed to delete."""
+
+    def delete_unfinished(self, *, spared: int = 0) -> None:
+        """Delete what killed runs have left, except for the newest ``spared`` folders."""
+        names = [name for name, files in self._found.items() if MANIFEST not in files]
+        for name in list(filter(self._is_own_unfinished, names))[spared:]:
+            self._delete(name)
+
+    def _is_own_unfinished(self, name: str) -> bool:
+        files = self._found[name]
+        if UNFINISHED not in files:
+            return all(map(_is_backup_file, files))
+        try:
+            begun = read_document(self._parent.child(name), UNFINISHED, Unfinished)
+        except _UNREADABLE:
+            return False
+        return _identity(begun.cluster_id, begun.scope) == self._identity
+
+    def delete_old(self, checked: Manifest, keep: int) -> None:
+        """Delete each backup that has ``keep`` sound and newer replacements.
+
+        ``checked`` is the manifest of the new backup, which has passed its check.
+        """
+        newest = _Finished(self.new, checked, self._warn)
+        newest.is_sound = True
+        kept = [newest]
+        for name in [name for name, files in self._found.items() if MANIFEST in files]:
+            if (old := self._finished(name)) is None:
+                continue
+            newer = [each for each in kept if each.gaps <= old.gaps]
+            # The first test avoids reading any backup while the series is still short.
+            if len(newer) >= keep and sum(each.is_sound for each in newer) >= keep:
+                if self._delete(name):
+                    self.deleted.append(name)
+                continue
+            if len(kept) >= keep and (lacking := newest.gaps - old.gaps):
+                self._warn(
+                    f"{old.place} is kept: the new backup lacks {', '.join(sorted(lacking))}"
+                )
+            kept.append(old)
+
+    def _finished(self, name: str) -> _Finished | None:
+        place = self._parent.child(name)
+        try:
+            manifest = read_manifest(place)
+        except _UNREADABLE as error:
+            self._warn(f"{place} is left alone: {_reason(error)}")
+            return None
+        if _identity(manifest.cluster_id, manifest.scope) != self._identity:
+            self._warn(f"{place} is left alone: it is of another cluster, bucket or prefix")
+            return None
+        return _Finished(place, manifest, self._warn)
+
+    def discard_new(self) -> None:
+        """Delete this run's own folder after a failure, because no later run will resume it."""
+        try:
+            _delete_files(self.new)
+        except OSError as error:
+            self._warn(f"{self.new} cannot be deleted: {_reason(error)}")
+
+    def _delete(self, name: str) -> bool:
+        place = self._parent.child(name)
+        try:
+            if place.sizes() != self._found[name]:
+                return False
+            with place.writing():
+                _delete_files(place)
+        except BackupError:  # Another command on this machine is writing to it.
+            return False
+        except OSError as error:
+            self._warn(f"{place} cannot be deleted: {_reason(error)}")
+            if MANIFEST in self._found.pop(name):
+                self.not_deleted.append(name)
+            return False
+        del self._found[name]
+        return True
+
+
+def _identity(cluster_id: str, scope: Scope) -> tuple[str, frozenset[str], str]:
+    return cluster_id, frozenset(scope.buckets), scope.prefix
+
+
+def _is_backup_file(name: str) -> bool:
+    patterns = (DATA, STATE, OLD_RESTORE_NOTE)
+    return name in (MANIFEST, UNFINISHED, FINISHED) or any(p.fullmatch(name) for p in patterns)
+
+
+def _delete_files(place: BackupPlace) -> None:
+    """Delete a backup in an order that is safe to interrupt.
+
+    Claims go first, which stops a paused writer. The files that identify the backup go last, so
+    that the next run recognizes the remains and deletes them.
+    """
+    names = filter(_is_backup_file, place.names())
+    for name in sorted(
+        names, key=lambda name: (name == MANIFEST, name == UNFINISHED, not STATE.fullmatch(name))
+    ):
+        place.remove(name)
+    place.remove_if_empty()
+
+
+def _reason(error: Exception) -> str:
+    return getattr(error, "strerror", None) or str(error)
