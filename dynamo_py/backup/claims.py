@@ -1,7 +1,7 @@
 """Decides which of several runs may write a backup, without locks, clocks or deletes.
 
 A run cannot tell whether an earlier run is dead, paused or slow, so the later run always takes
-over. Each run stores an empty *claim* file with a number above all that it has seen, and then
+over. Each run stores a *claim* file with a number above all that it has seen, and then
 lists the folder. Of two runs, at least one sees the other's claim. A run stops when it finds a
 higher claim, a manifest, or that its own claim is gone.
 
@@ -22,6 +22,8 @@ from dynamo_py.backup.format import MANIFEST, BackupError
 from dynamo_py.backup.places import MADE, BackupPlace, write
 
 CLAIM = re.compile(r"run-(\d{6})[0-9a-f]{8}\.claim")
+MARK = b"\n"
+"""The content of files that matter only by name. An empty upload can stall botocore with MinIO."""
 
 
 class Claim:
@@ -35,7 +37,7 @@ class Claim:
         self._place = place
         self.run = f"{number:06}{secrets.token_hex(4)}"
         self.name = f"run-{self.run}.claim"
-        write(place, self.name, b"")
+        write(place, self.name, MARK)
         try:
             self.names = set(self.check())
             """The files that existed just after the claim."""

@@ -41,6 +41,7 @@ class ObjectStore(BackupPlace):
         self._scheme = ["", *re.findall(r"(?:^|::)(\w+)://", url)][-1]
         put_file = getattr(files, "_put_file", files.put_file)
         self._is_conditional = "mode" in inspect.signature(put_file).parameters
+        self._can_rename = True
 
     @classmethod
     def at(cls, url: str) -> ObjectStore:
@@ -137,12 +138,21 @@ class ObjectStore(BackupPlace):
                     raise
 
     def _upload_and_rename(self, source: str, path: str) -> None:
-        temporary = f"{self._path}/{MADE}{secrets.token_hex(8)}"
-        self._files.put_file(source, temporary)
+        self._files.invalidate_cache()
         if self._files.exists(path):
-            self._files.rm_file(temporary)
             raise FileExistsError
-        self._files.mv(temporary, path)
+        if self._can_rename:
+            temporary = f"{self._path}/{MADE}{secrets.token_hex(8)}"
+            self._files.put_file(source, temporary)
+            try:
+                self._files.mv(temporary, path)
+            except FileNotFoundError:
+                raise
+            except Exception:  # A server that forbids deleting often forbids renaming too.
+                self._can_rename = False
+            else:
+                return
+        self._files.put_file(source, path)
 
     def _put(self, source: str, path: str) -> None:
         """Upload with ``If-None-Match: *``, unless the store or its library rejects that."""

@@ -26,7 +26,7 @@ from typing import IO
 
 import msgspec
 
-from dynamo_py.backup.claims import CLAIM, Claim
+from dynamo_py.backup.claims import CLAIM, MARK, Claim
 from dynamo_py.backup.format import (
     FORMAT,
     MANIFEST,
@@ -44,7 +44,7 @@ from dynamo_py.backup.places import MADE, BackupPlace, is_intact, read_document,
 from dynamo_py.backup.reading import read_manifest
 
 FINISHED = "finished"
-"""An empty file that cancels `unfinished.json` if that cannot be removed."""
+"""A file that cancels `unfinished.json` if that cannot be removed."""
 DATA = re.compile(r"records-\d+(-\w+)?\.jsonl\.zst|settings(-\w+)?\.json")
 """The files that a manifest can list."""
 RECEIPT = re.compile(r"records-(\d+)(-\w+)?\.part\.json")
@@ -144,7 +144,7 @@ class UnfinishedBackup:
         marker = f"run-{self._claim.run}.commit"
         listed = {file.name: file.bytes for file in (manifest.settings, *manifest.records)}
         with self._writing():
-            write(self._place, marker, b"")
+            write(self._place, marker, MARK)
             sizes = self._claim.check()
             if changed := [name for name, size in listed.items() if sizes.get(name) != size]:
                 raise BackupError(
@@ -227,7 +227,7 @@ def _clean_up(place: BackupPlace, names: Iterable[str]) -> bool:
 
 def _mark_finished(place: BackupPlace) -> None:
     with suppress(OSError):
-        write(place, FINISHED, b"")
+        write(place, FINISHED, MARK)
 
 
 def _remove(place: BackupPlace, names: Iterable[str]) -> bool:

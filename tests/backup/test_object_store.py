@@ -8,6 +8,12 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
+from fsspec.implementations.local import LocalFileSystem
+
+from dynamo_py.backup.object_store import ObjectStore
+from dynamo_py.backup.places import read, write
+
 PROGRAM = """
 import os
 import threading
@@ -116,3 +122,28 @@ for call in (store.names, lambda: read(store, "manifest.json"), lambda: write(st
         call()
     assert caught.value.filename.startswith("s3://backups/shop/monday")
 """)
+
+
+@pytest.mark.parametrize("may_rename", [True, False])
+def test_a_file_server_gets_directories_and_no_file_is_overwritten(may_rename, tmp_path):
+    uploads = []
+
+    class Server(LocalFileSystem):
+        def put_file(self, source, path):
+            uploads.append(path.rpartition("/")[2])
+            super().put_file(source, path)
+
+        def mv(self, source, path):
+            if not may_rename:
+                raise PermissionError
+            super().mv(source, path)
+
+    store = ObjectStore(
+        Server(), f"{tmp_path}/shop/monday", "ftp://127.0.0.1/shop/monday", "monday"
+    )
+    with store.writing():
+        write(store, "one", b"1")
+        with pytest.raises(FileExistsError):
+            write(store, "one", b"2")
+    assert read(store, "one") == b"1"
+    assert ("one" in uploads) != may_rename, "a partial upload must not have its final name"
