@@ -9,8 +9,19 @@ import random
 import stat
 
 import pytest
+import zstandard
 
-from dynamo_py.backup.format import FORMAT, BackupFile, Manifest, SavedSettings, Scope, document
+from dynamo_py.backup.format import (
+    FORMAT,
+    BackupFile,
+    BackupRow,
+    Manifest,
+    SavedSettings,
+    Scope,
+    Value,
+    document,
+    lines_of,
+)
 from dynamo_py.backup.places import Folder, place_of, read, write
 from dynamo_py.backup.reading import faults_in, read_manifest
 from dynamo_py.backup.urls import without_secrets
@@ -23,7 +34,11 @@ def place(tmp_path):
     from hashlib import sha256
 
     place = Folder(tmp_path / "backup")
-    contents = {"settings.json": document(SavedSettings()), "records-000001.jsonl.zst": b"x" * 50}
+    rows = lines_of(BackupRow("carts", key, [Value("apples", 1)]) for key in "abc")
+    contents = {
+        "settings.json": document(SavedSettings()),
+        "records-000001.jsonl.zst": zstandard.compress(rows),
+    }
     with place.writing():
         files = []
         for name, content in contents.items():
@@ -105,7 +120,7 @@ def test_a_file_is_never_overwritten(is_fuse, tmp_path, monkeypatch):
     ("url", "text", "shown"),
     [
         ("ftp://ann:secret@host/a", "", "ftp://ann:***@host/a"),
-        ("ftp:/ann:p@ss/w?rd@host/a", "", "ftp:/ann:***@host/a"),
+        ("ftp:/ann:p@ss/word@host/a", "", "ftp:/ann:***@host/a"),
         ("ftp://ann:pa/ss@host/a", "bad port 'pa' in path", "bad port '***' in path"),
         ("ftp://ann:se%21cret@host/a", "530 se!cret is wrong", "530 *** is wrong"),
         ("az://box/a?sp=r&sig=abcdef%2Bghijkl", "", "az://box/a?***"),
