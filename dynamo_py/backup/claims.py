@@ -14,7 +14,6 @@ run adds its own suffix.
 from __future__ import annotations
 
 import re
-import secrets
 from collections.abc import Collection
 from contextlib import suppress
 
@@ -26,16 +25,16 @@ MARK = b"\n"
 """The content of files that matter only by name. An empty upload can stall botocore with MinIO."""
 
 
-class Claim:
+class RunClaim:
     """The right of one run to write to a folder."""
 
-    def __init__(self, place: BackupPlace, names: Collection[str]) -> None:
-        """Take over from the runs in the listing ``names``; raises `BackupError` if it loses."""
+    def __init__(self, place: BackupPlace, names: Collection[str], run_id: bytes) -> None:
+        """Take over from the runs in ``names``, or raise `BackupError`. ``run_id`` is random."""
         number = 1 + max(
             (int(found[1]) for found in map(CLAIM.fullmatch, names) if found), default=0
         )
         self._place = place
-        self.run = f"{number:06}{secrets.token_hex(4)}"
+        self.run = f"{number:06}{run_id[:4].hex()}"
         self.name = f"run-{self.run}.claim"
         write(place, self.name, MARK)
         try:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import errno
 import filecmp
 import inspect
+import os
 import re
-import secrets
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -142,7 +142,7 @@ class ObjectStore(BackupPlace):
         if self._files.exists(path):
             raise FileExistsError
         if self._can_rename:
-            temporary = f"{self._path}/{MADE}{secrets.token_hex(8)}"
+            temporary = f"{self._path}/{MADE}{os.path.basename(source)}"  # A random name.
             self._files.put_file(source, temporary)
             try:
                 self._files.mv(temporary, path)

@@ -6,7 +6,6 @@ import errno
 import fcntl
 import os
 import re
-import secrets
 import tempfile
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
@@ -132,8 +131,8 @@ class Folder(BackupPlace):
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._made = f"{MADE}{secrets.token_hex(4)}-"
-        """Tells this object's temporary files from those of other commands."""
+        self._incomplete: set[str] = set()
+        """The paths of this object's temporary files. Other commands may have their own."""
 
     def __str__(self) -> str:
         return str(self._path)
@@ -166,7 +165,9 @@ class Folder(BackupPlace):
 
     def new_file(self) -> IO[bytes]:
         """As `BackupPlace.new_file`."""
-        return tempfile.NamedTemporaryFile(dir=self._path, prefix=self._made, delete=False)
+        made = tempfile.NamedTemporaryFile(dir=self._path, prefix=MADE, delete=False)  # noqa: SIM115
+        self._incomplete.add(made.name)
+        return made
 
     def store(self, made: IO[bytes], name: str) -> None:
         """As `BackupPlace.store`."""
@@ -183,6 +184,7 @@ class Folder(BackupPlace):
         else:
             with suppress(OSError):
                 os.unlink(made.name)
+        self._incomplete.discard(made.name)
         _sync(self._path)
 
     def remove(self, name: str) -> None:
@@ -213,9 +215,9 @@ class Folder(BackupPlace):
             yield
         finally:
             os.close(folder)
-            for left in self._path.glob(f"{self._made}*"):
+            while self._incomplete:
                 with suppress(OSError):
-                    left.unlink()
+                    os.unlink(self._incomplete.pop())
 
 
 def _sync(path: Path) -> None:

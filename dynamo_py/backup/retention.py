@@ -12,7 +12,6 @@ started, because another run is using it.
 from __future__ import annotations
 
 import re
-import secrets
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -78,6 +77,7 @@ class Series:
         cluster_id: str,
         scope: Scope,
         now: datetime,
+        run_id: bytes,
         warn: Callable[[str], object],
     ) -> None:
         """List the parent, and choose the new folder. Raises `BackupError` if it is a backup."""
@@ -96,7 +96,7 @@ class Series:
                 warn(f"{parent.child(name)} is left alone: {_reason(error)}")
         serial = 1 + max(serials.values(), default=0)
         time = f"{now.astimezone(UTC):%Y-%m-%dT%H%M%SZ}"
-        self.new = parent.child(f"{time}-{serial:06}-{secrets.token_hex(2)}")
+        self.new = parent.child(f"{time}-{serial:06}-{run_id[:2].hex()}")
         self.deleted: list[str] = []
         """The names of the finished backups that this run has deleted."""
         self.not_deleted: list[str] = []

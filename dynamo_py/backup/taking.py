@@ -114,7 +114,9 @@ class Backup:
         with self._place.writing():
             if finished := await trio.to_thread.run_sync(recover_finished, self._place, wanted):
                 return finished
-            backup = await trio.to_thread.run_sync(UnfinishedBackup, self._place, wanted, settings)
+            backup = await trio.to_thread.run_sync(
+                UnfinishedBackup, self._place, wanted, settings, requests.write_id()
+            )
             while receipt := await trio.to_thread.run_sync(backup.adopt_next):
                 self._count(receipt)
                 self._pages.is_degraded |= receipt.degraded

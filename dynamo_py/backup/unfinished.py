@@ -26,7 +26,7 @@ from typing import IO
 
 import msgspec
 
-from dynamo_py.backup.claims import CLAIM, MARK, Claim
+from dynamo_py.backup.claims import CLAIM, MARK, RunClaim
 from dynamo_py.backup.format import (
     FORMAT,
     MANIFEST,
@@ -77,7 +77,9 @@ def recover_finished(place: BackupPlace, wanted: Unfinished) -> Manifest | None:
 class UnfinishedBackup:
     """A backup that this run has claimed. Methods raise `BackupError` if another run takes over."""
 
-    def __init__(self, place: BackupPlace, wanted: Unfinished, settings: SavedSettings) -> None:
+    def __init__(
+        self, place: BackupPlace, wanted: Unfinished, settings: SavedSettings, run_id: bytes
+    ) -> None:
         """Start in an empty folder, or take over a backup of the same cluster and scope."""
         self._place = place
         names = place.names()
@@ -86,7 +88,7 @@ class UnfinishedBackup:
             _read_begun(place, wanted)
         elif others := [name for name in names if not SCRATCH.fullmatch(name)]:
             raise BackupError(f"the folder has other files, such as {others[0]}: name a new one")
-        self._claim = Claim(place, names)
+        self._claim = RunClaim(place, names, run_id)
         _remove(place, (name for name in names if name.startswith(MADE)))
         with self._writing():
             if UNFINISHED not in self._claim.names:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING
@@ -89,7 +90,7 @@ def _save_in_series(settings: Settings, parent: BackupPlace, scope: Scope, keep:
     from dynamo_py.backup.retention import RECENT_UNFINISHED, Series
 
     def prepare(cluster_id: str) -> Series:
-        series = Series(parent, cluster_id, scope, datetime.now(UTC), note)
+        series = Series(parent, cluster_id, scope, datetime.now(UTC), os.urandom(2), note)
         series.delete_unfinished(spared=RECENT_UNFINISHED)
         return series
 
