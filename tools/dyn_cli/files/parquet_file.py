@@ -1,28 +1,55 @@
-"""Reads and writes Parquet, by pyarrow."""
+"""Reads and writes Parquet with pyarrow.
+
+A file consists of row groups, which are read independently. If a group is damaged, its remaining
+rows are rejected one by one, and reading continues with the next group.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from contextlib import ExitStack
 from itertools import islice
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from dyn_cli.failures import Refused
 from dyn_cli.files.rows import Fields, SourceRow
 from dyn_cli.files.saved import COLUMNS, UNREADABLE_ROW, Saved, from_cells, to_cells
+from dyn_cli.files.stream import ROW_BYTES_MAX
 
-_ROWS_AT_ONCE = 256
-_BYTES_AT_ONCE = 4 * 1024 * 1024
-"""So many rows are read at once, or so many bytes, or one row."""
+if TYPE_CHECKING:
+    from dyn_cli.files.parquet_cells import Column, Schema
+
+_BATCH_ROWS_MAX = 32
+"""Maximum number of rows in a batch. It is low because their size is known only afterwards."""
+_DICTIONARY_BATCH_ROWS_MAX = 4096
+"""The same for files with a categorical column: pyarrow copies its dictionary into each batch."""
+_BATCH_BYTES = 4 * 1024 * 1024
+"""Target size of a batch. A larger batch is converted row by row."""
+_BUFFER_BYTES = 64 * 1024
+"""Read buffer of each column. Without one, pyarrow loads a whole row group."""
 _GROUP_BYTES = 16 * 1024 * 1024
-"""Rows are written in groups of so many bytes, and one more value: a reader needs one at a time."""
-_encode = msgspec.json.Encoder(decimal_format="number").encode
+"""A row group is written as soon as it has this size."""
+_TEXT_BYTES_MAX = 64 * 1024
+"""Maximum length of a row in the file of rejected rows."""
+_NAMES_MAX = 5
+"""Maximum number of columns that a note names."""
+_TOO_LARGE = f"the row is too large: it needs more than {ROW_BYTES_MAX // 2**20} MiB"
+_encode = msgspec.json.Encoder().encode
+
+
+class ParquetLayout(msgspec.Struct):
+    """The options of the command that affect how a Parquet file is read."""
+
+    key: str | None = None
+    value: str | None = None
+    is_text: bool = False
 
 
 def _pyarrow() -> Any:
-    """The modules for Parquet; raises `Refused` with what to install."""
+    """Return the pyarrow module; raises `Refused` if it is not installed."""
     try:
         import pyarrow
         import pyarrow.parquet
@@ -31,54 +58,234 @@ def _pyarrow() -> Any:
     return pyarrow
 
 
-def columns_of(path: Path) -> list[str]:
-    """The columns of a file; raises `Refused` where it is none."""
-    pyarrow = _pyarrow()
+def _damage() -> tuple[type[Exception], ...]:
+    """Return the exceptions that pyarrow raises for a damaged file."""
+    return (
+        _pyarrow().ArrowException,
+        OSError,
+        ValueError,
+        ArithmeticError,
+        IndexError,
+        RecursionError,
+    )
+
+
+def _open(path: Path, int96_unit: str = "ns") -> Any:
+    return _pyarrow().parquet.ParquetFile(
+        path,
+        pre_buffer=False,
+        buffer_size=_BUFFER_BYTES,
+        page_checksum_verification=True,
+        coerce_int96_timestamp_unit=int96_unit,
+    )
+
+
+def _schema(file: Any, layout: ParquetLayout) -> Schema:
+    from dyn_cli.files.parquet_cells import Schema
+
+    return Schema(file, is_text=layout.is_text)
+
+
+def columns_of(path: Path, layout: ParquetLayout) -> tuple[list[str], list[str]]:
+    """Return the column names, and notes about how they are read.
+
+    Raises `Refused` if the file's footer cannot be read.
+    """
     try:
-        return list(pyarrow.parquet.read_schema(path).names)
-    except pyarrow.ArrowInvalid as error:
-        raise Refused(f"{path} is no whole Parquet file: {error}") from None
+        with _open(path) as file:
+            schema = _schema(file, layout)
+    except _damage() as error:
+        raise Refused(f"{path} is no whole Parquet file: {str(error).strip()}") from None
+    names, notes = [column.name for column in schema.columns], []
+    if schema.renamed:
+        notes.append(f"duplicate column names renamed to {_listed(schema.renamed)}")
+    key = layout.key or "key"
+    value = layout.value or ("value" if {key, "value"} == set(names) else None)
+    nested = "" if value is None else (f"{value}.", f"{value}[")
+    in_json = [each for each in schema.binary if each.startswith(nested)]
+    if in_json:
+        notes.append(
+            f"the bytes of {_listed(in_json)} as base64 in JSON (--text reads them as UTF-8,"
+            " --value stores one column unchanged)"
+        )
+    return names, notes
+
+
+def _listed(names: list[str]) -> str:
+    return ", ".join(names[:_NAMES_MAX]) + (", …" if len(names) > _NAMES_MAX else "")
 
 
 def buckets_of(path: Path) -> set[str]:
-    """The buckets of an exported table."""
-    with _pyarrow().parquet.ParquetFile(path) as file:
-        batches = file.iter_batches(columns=["bucket"])
-        return {name for batch in batches for name in batch.column(0).unique().to_pylist() if name}
+    """Return the buckets of an exported table, skipping damaged rows."""
+    buckets = set()
+    with ExitStack() as files:
+        reader = _Reader(files, path, ParquetLayout(), {"bucket"})
+        for _, cells in reader.cells(0):
+            if isinstance(cells, dict) and isinstance(cells["bucket"], str):
+                buckets.add(cells["bucket"])
+    return buckets - {""}
 
 
-def read_rows(path: Path, begin: int, *, is_exported: bool) -> Iterator[SourceRow]:
-    """The rows after the first ``begin``."""
-    pyarrow = _pyarrow()
-    with pyarrow.parquet.ParquetFile(path, pre_buffer=False) as file:
-        number = 0
-        for group in range(file.num_row_groups):
-            found = file.metadata.row_group(group)
-            if number + found.num_rows <= begin:
-                number += found.num_rows
+def read_rows(
+    path: Path, layout: ParquetLayout, begin: int, *, is_exported: bool
+) -> Iterator[SourceRow]:
+    """Yield the rows after the first ``begin``."""
+    wanted = None if is_exported or layout.value is None else {layout.key or "key", layout.value}
+    with ExitStack() as files:
+        reader = _Reader(files, path, layout, wanted)
+        timestamp_key = layout.key or "key"
+        if timestamp_key not in reader.schema.timestamps:
+            timestamp_key = ""
+        for number, cells in reader.cells(begin):
+            if isinstance(cells, str):
+                yield SourceRow(number, number, b"", cells)
+            elif is_exported:
+                yield _exported_row(number, cells)
+            else:
+                yield _row(number, cells, timestamp_key)
+            del cells  # It may be large.
+
+
+class _Reader:
+    """Reads the cells of an open file, in batches of bounded size."""
+
+    def __init__(
+        self, files: ExitStack, path: Path, layout: ParquetLayout, wanted: set[str] | None
+    ) -> None:
+        """``wanted`` has the names or dotted paths of the columns to read; None reads all."""
+        self._files = [files.enter_context(_open(path))]
+        self.schema = _schema(self._files[0], layout)
+        if self.schema.has_int96:
+            self._files.append(files.enter_context(_open(path, "ms")))
+        self._columns: list[Column] = [
+            column
+            for column in self.schema.columns
+            if wanted is None or any(f"{each}.".startswith(f"{column.name}.") for each in wanted)
+        ]
+
+    def cells(self, begin: int) -> Iterator[tuple[int, dict[str, Any] | str]]:
+        """Yield the number of each row after ``begin``, with its cells or a reason to reject it."""
+        metadata, number = self._files[0].metadata, 0
+        for index in range(metadata.num_row_groups):
+            group = metadata.row_group(index)
+            row_count = max(0, group.num_rows)
+            if metadata.num_rows > 0:  # Some writers leave it at 0.
+                row_count = min(row_count, metadata.num_rows)
+            if number + row_count > begin:
+                skipped = max(0, begin - number)
+                rows = self._group_or_reasons(index, row_count, group.total_byte_size, skipped)
+                yield from enumerate(rows, number + skipped + 1)
+                _pyarrow().default_memory_pool().release_unused()
+            number += row_count
+        in_groups = sum(metadata.row_group(at).num_rows for at in range(metadata.num_row_groups))
+        if metadata.num_rows not in (0, in_groups) and number >= begin:
+            yield (
+                number + 1,
+                f"the file is damaged: it claims {metadata.num_rows} rows, and its row groups"
+                f" claim {in_groups}",
+            )
+
+    def _group_or_reasons(
+        self, index: int, row_count: int, size_bytes: int, skipped: int
+    ) -> Iterator[dict[str, Any] | str]:
+        """Yield exactly one item for each row of a group after the first ``skipped``."""
+        left, reason = row_count - skipped, f"row group {index + 1} is damaged: it ends early"
+        if row_count == 1 and size_bytes > 2 * ROW_BYTES_MAX and self._reads_all_columns:
+            reason = _TOO_LARGE
+        else:
+            try:
+                for cells in islice(self._group(index, skipped), left):
+                    left -= 1
+                    yield cells
+            except _damage() as error:
+                detail = " ".join(str(error).split())[:200]
+                reason = f"the rest of row group {index + 1} cannot be read: {detail}"
+        for _ in range(left):
+            yield reason
+
+    @property
+    def _reads_all_columns(self) -> bool:
+        return len(self._columns) == len(self.schema.columns)
+
+    def _group(self, index: int, skipped: int) -> Iterator[dict[str, Any] | str]:
+        from dyn_cli.files.parquet_cells import memory_bytes
+
+        # Columns are selected by index, because names may be duplicates or contain dots.
+        leaves = [leaf for column in self._columns for leaf in column.leaves]
+        readers = [file.reader for file in self._files]
+        streams = [each.iter_batches(1, [index], leaves, use_threads=False) for each in readers]
+        rows_max = _DICTIONARY_BATCH_ROWS_MAX if self.schema.has_dictionary else _BATCH_ROWS_MAX
+        for batches in zip(*streams, strict=True):
+            batch, coarse = batches[0], batches[-1]
+            size_bytes = sum(map(memory_bytes, batch.columns))
+            # The size of the next rows is unknown, so batches start small and grow.
+            fitting = _BATCH_BYTES * len(batch) // max(1, size_bytes)
+            for reader in readers:
+                reader.set_batch_size(max(1, min(4 * len(batch), fitting, rows_max)))
+            first, skipped = min(skipped, len(batch)), max(0, skipped - len(batch))
+            if size_bytes <= _BATCH_BYTES:
+                if first < len(batch):
+                    yield from self._converted(batch, coarse)[first:]
                 continue
-            at_once = _BYTES_AT_ONCE * found.num_rows // max(1, found.total_byte_size)
-            at_once = max(1, min(_ROWS_AT_ONCE, at_once))
-            for batch in file.iter_batches(at_once, row_groups=[group], use_threads=False):
-                rows = batch.to_pylist()[::-1]
-                del batch  # Nothing of a row is kept while others work with it: it may be large.
-                while rows:
-                    number += 1
-                    if number <= begin:
-                        rows.pop()
-                    else:
-                        yield _row(number, rows.pop(), is_exported=is_exported)
-            pyarrow.default_memory_pool().release_unused()
+            for at in range(first, len(batch)):
+                row = batch.slice(at, 1)
+                if sum(map(memory_bytes, row.columns)) > ROW_BYTES_MAX:
+                    yield _TOO_LARGE
+                else:
+                    yield self._converted(row, coarse.slice(at, 1))[0]
+
+    def _converted(self, batch: Any, coarse: Any) -> list[dict[str, Any]]:
+        names = [column.name for column in self._columns]
+        arrays = zip(self._columns, batch.columns, coarse.columns, strict=True)
+        cells = [column.convert(*both) for column, *both in arrays]
+        return [dict(zip(names, row, strict=True)) for row in zip(*cells, strict=True)]
 
 
-def _row(number: int, values: dict[str, Any], *, is_exported: bool) -> SourceRow:
+def _exported_row(number: int, cells: dict[str, Any]) -> SourceRow:
+    odd = [name for name, cell in cells.items() if not isinstance(cell, str | None)]
     try:
-        if is_exported:
-            return SourceRow(number, number, b"", from_cells(values))
-        document = _encode(values)
-        return SourceRow(number, number, document, Fields(values, document))
-    except (*UNREADABLE_ROW, TypeError) as error:
-        return SourceRow(number, number, repr(values)[:1000].encode(), str(error))
+        if (odd and odd != ["key"]) or not isinstance(cells["key"], str | int | None):
+            content: Saved | str = f"column {odd[0]} of an export must have UTF-8 text"
+        else:
+            return SourceRow(number, number, b"", from_cells(cells))
+    except UNREADABLE_ROW as error:
+        content = str(error)
+    shown = {name: cell[:1000] for name, cell in cells.items() if isinstance(cell, str)}
+    return SourceRow(number, number, _encode(shown), content)
+
+
+def _row(number: int, cells: dict[str, Any], timestamp_key: str) -> SourceRow:
+    """``timestamp_key`` is the name of the key column if it has timestamps."""
+    flaws: list[Any] = []
+    try:
+        document = _encode(cells)
+    except TypeError:
+        cells = _without_flaws(cells, flaws)
+        document = _encode(cells)
+    text = document[:_TEXT_BYTES_MAX]
+    for flaw in flaws:
+        if flaw.substitute is None:
+            return SourceRow(number, number, text, flaw.reason)
+    if timestamp_key and (moment := cells.get(timestamp_key)):
+        # Keys keep the form that earlier releases gave them, so that a new import replaces them.
+        cells[timestamp_key] = moment.replace("T", " ").replace("Z", "+00:00")
+    loss = "; ".join(dict.fromkeys(flaw.reason for flaw in flaws))
+    return SourceRow(number, number, text, Fields(cells, document), loss)
+
+
+def _without_flaws(cell: Any, flaws: list[Any]) -> Any:
+    """Return ``cell`` with each `Flaw` replaced by its substitute and appended to ``flaws``."""
+    from dyn_cli.files.parquet_cells import Flaw
+
+    def replaced(part: Any) -> Any:
+        if isinstance(part, Flaw):
+            flaws.append(part)
+            return part.substitute
+        if isinstance(part, dict):
+            return {name: replaced(inner) for name, inner in part.items()}
+        return [replaced(inner) for inner in part] if isinstance(part, list) else part
+
+    return replaced(cell)
 
 
 def write_rows(path: Path, rows: Iterable[Saved]) -> None:
@@ -86,7 +293,9 @@ def write_rows(path: Path, rows: Iterable[Saved]) -> None:
     pyarrow = _pyarrow()
     schema = pyarrow.schema([(name, pyarrow.string()) for name in COLUMNS])
     cells = map(to_cells, rows)
-    with pyarrow.parquet.ParquetWriter(path, schema, compression="zstd") as writer:
+    with pyarrow.parquet.ParquetWriter(
+        path, schema, compression="zstd", write_page_checksum=True
+    ) as writer:
         while group := list(_group(cells)):
             columns = [
                 pyarrow.array(column, pyarrow.string()) for column in zip(*group, strict=True)

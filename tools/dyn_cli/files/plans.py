@@ -67,6 +67,7 @@ class ReadingPlan(msgspec.Struct):
     encoding: Encoding = msgspec.field(default_factory=lambda: Encoding("utf-8"))
     layout: CsvLayout | None = None
     json: JsonLayout | None = None
+    parquet: parquet_file.ParquetLayout = msgspec.field(default_factory=parquet_file.ParquetLayout)
 
 
 def format_of(path: Path) -> Format | None:
@@ -87,8 +88,9 @@ def find_plan(path: Path, wishes: Wishes) -> tuple[ReadingPlan, list[str]]:
     if name == "parquet":
         if not is_parquet:
             raise Refused(f"{path} is no Parquet file: say what it is by --format jsonl or csv")
-        columns = parquet_file.columns_of(path)
-        return ReadingPlan("parquet", columns, are_exported(columns)), []
+        options = parquet_file.ParquetLayout(wishes.key, wishes.value, wishes.is_text)
+        columns, notes = parquet_file.columns_of(path, options)
+        return ReadingPlan("parquet", columns, are_exported(columns), parquet=options), notes
     guesses = []
     encoding = find_encoding(path, sample, wishes.encoding)
     if encoding.name != "utf-8" and not wishes.encoding:
@@ -132,7 +134,7 @@ def _plan_csv(path: Path, encoding: Encoding, wishes: Wishes, guesses: list[str]
 def read_plan(path: Path, plan: ReadingPlan, end: int, line: int) -> Iterator[SourceRow]:
     """Yield the rows of a file after the offset ``end``, which is in this ``line``."""
     if plan.format == "parquet":
-        yield from parquet_file.read_rows(path, end, is_exported=plan.is_exported)
+        yield from parquet_file.read_rows(path, plan.parquet, end, is_exported=plan.is_exported)
         return
     try:
         for row in _text_rows(path, plan, end, line):
