@@ -1,150 +1,178 @@
-"""Reads the keys of Redis or Valkey, by redis-py."""
+"""Lists the keys of a Redis or Valkey database, or of every shard of a cluster.
+
+SCAN returns each key that stays on one server during the whole scan. That promise ends when the
+server restarts or when slots move between shards. So a run resumes only if neither has happened
+since the earlier run, and an import from a cluster ends by checking that no slot has moved.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from time import time
-from typing import Any
-from urllib.parse import urlsplit
+from secrets import token_hex
+from typing import Any, NamedTuple
 
-import msgspec
-
-from dyn_cli.failures import Refused, no_answer
-from dyn_cli.files.rows import ImportedKey, SourceRow
-from dyn_cli.files.saved import UNREADABLE_ROW, made_by
-from dynamo_py.causality.data_types import WITHIN, Operation
-from dynamo_py.errors import InvalidRequest
-from dynamo_py.wire.client.backups import SavedValue
+from dyn_cli.failures import Refused
+from dyn_cli.files.paging import Found, Page, rows_of
+from dyn_cli.files.redis_link import ErrorReply, RedisLink, connection_options
+from dyn_cli.files.redis_values import ValueReader
+from dyn_cli.files.rows import SourceRow
 
 PAGE_KEYS = 500
-BATCH_BYTES = 8 * 1024 * 1024
-"""Keys are read at once whose values add up to so much, and one more."""
-SIZE_MAX = 64 * 1024 * 1024
-"""A larger set or hash is not read, since it could not be stored."""
-NO_COUNTERPART = "there is no such type here"
-_END = "end"
-_GONE = -2
-"""What PTTL answers for a key that is not there."""
-_encode = msgspec.msgpack.Encoder().encode
-_COMMANDS = {b"string": "GET", b"set": "SMEMBERS", b"hash": "HGETALL"}
-_NAMES = {b"zset": "sorted set"}
+SLOTS = 16_384
+
+
+class _Node(NamedTuple):
+    """A line of CLUSTER NODES."""
+
+    id: str
+    ip: str
+    hostname: str
+    port: int
+    is_myself: bool
+    slots: tuple[str, ...]
+    """Numbers and ranges. A slot that is migrating has a further entry in brackets."""
+
+    @property
+    def slot_count(self) -> int:
+        ranges = (each.split("-") for each in self.slots if not each.startswith("["))
+        return sum(int(ends[-1]) - int(ends[0]) + 1 for ends in ranges)
+
+    @property
+    def is_migrating(self) -> bool:
+        return any(each.startswith("[") for each in self.slots)
+
+
+class _Shard(NamedTuple):
+    """A server to scan."""
+
+    link: RedisLink
+    node: _Node | None
+    """The server's own line of CLUSTER NODES when the import started, if it has one."""
 
 
 class RedisServer:
     """The keys of one database."""
 
     def __init__(self, url: str) -> None:
-        """Raises `Refused` where no server answers, or it lets nobody in by this URL."""
+        """Raises `Refused` if the server does not answer or rejects the credentials."""
+        options = connection_options(url)
+        self.name = f"redis-{options['host']}-{options['port']}-{options['db']}"
+        """Without the password, for messages and files."""
+        self._seed = RedisLink(options)
+        self._shards: list[_Shard] = []
+        self._gaps: list[Found] = []
+        """The parts of a cluster that cannot be read."""
         try:
-            import redis
-        except ImportError:
-            raise Refused('this needs redis-py: pip install "dynamo-py[redis]"') from None
-        self._error = redis.RedisError
-        try:
-            parts = urlsplit(url)
-            database = int(parts.path.strip("/") or 0)
-            self._server = f"{parts.hostname}:{parts.port or 6379}"
-            self.name = f"redis-{parts.hostname}-{parts.port or 6379}-{database}"
-            """Without the password, for messages and files."""
-            self._redis = redis.Redis.from_url(url)
-        except ValueError:
-            raise Refused(
-                "not a URL of Redis: write redis://HOST:PORT/DB, or redis://USER:PASSWORD@HOST:PORT/DB"
-                " with %23 for # and %2F for / in a password"
-            ) from None
-        self.id: str = self._ask(("INFO", "server"))[0]["run_id"]
-        """Another one after each start of the server. Its cursors are of no use then."""
+            if self._seed.is_in_cluster():
+                self._connect_to_shards(options)
+            else:
+                self._shards.append(_Shard(self._seed, None))
+        except Refused:
+            self.close()
+            raise
+        # Without a run id, a restart cannot be detected, so no later run may resume this one.
+        self.id = [
+            (link.run_id or token_hex(8), node and node.slots) for link, node in self._shards
+        ]
+        """Equal in two runs only if the cursors of the first are valid in the second."""
 
     def close(self) -> None:
-        """Close the connection."""
-        self._redis.close()
+        """Close all connections."""
+        for link in (self._seed, *(shard.link for shard in self._shards)):
+            link.close()
 
     def buckets(self) -> set[str]:
         """None: Redis has no buckets."""
         return set()
 
     def rows(self, end: int | str, line: int) -> Iterator[SourceRow]:
-        """The keys from a cursor on; 0 is the begin."""
-        cursor = int(end) if end != _END else None
-        while cursor is not None:
-            ((cursor, keys),) = self._ask(("SCAN", cursor, "COUNT", PAGE_KEYS))
-            cursor = cursor or None
-            rows = self._read(keys, line)
-            line += len(keys)
-            if (row := next(rows, None)) is None:
-                continue
-            for following in rows:
-                yield row
-                row = following
-            yield row._replace(end=_END if cursor is None else str(cursor))
+        """Yield the keys after the position ``end``; 0 is the start."""
+        first, cursor = map(int, end.split(":")) if isinstance(end, str) else (0, 0)
+        return rows_of(self._pages(first, cursor), line)
 
-    def _read(self, keys: list[bytes], line: int) -> Iterator[SourceRow]:
-        """These keys, some at a time, without those that have gone."""
-        looked_at = self._ask(
-            *(
-                command
-                for key in keys
-                for command in (("TYPE", key), ("MEMORY USAGE", key), ("PTTL", key))
+    def _pages(self, first: int, cursor: int) -> Iterator[Page]:
+        """A position is the index of a shard and a cursor. The final check has the next index."""
+        for index, (link, _) in enumerate(self._shards[first:], first):
+            reader = ValueReader(link)
+            while True:
+                (reply,) = link.ask(("SCAN", cursor, "COUNT", PAGE_KEYS))
+                if isinstance(reply, ErrorReply):
+                    raise Refused(f"{link.address} cannot list its keys: {reply.text}")
+                cursor, names = int(reply[0]), list(dict.fromkeys(reply[1]))
+                yield reader.read(names), f"{index if cursor else index + 1}:{cursor}"
+                if not cursor:
+                    break
+        if first <= len(self._shards):
+            yield [*self._gaps, *self._moved_slots()], f"{len(self._shards) + 1}:0"
+
+    # --- clusters ---------------------------------------------------------------------------------
+
+    def _connect_to_shards(self, options: dict[str, Any]) -> None:
+        nodes = _nodes_of(self._seed)
+        if nodes is None:
+            self._shards.append(_Shard(self._seed, None))
+            reason = (
+                "only this shard of the cluster was read, because the user of Redis may not list"
+                " the others: grant +cluster|nodes"
             )
-        )
-        waiting: list[tuple[bytes, bytes, int]] = []
-        size_bytes = 0
-        for number, key in enumerate(keys):
-            kind, size, left_ms = looked_at[3 * number : 3 * number + 3]
-            if size is None or left_ms == _GONE:  # It has expired between these commands.
-                kind = b"none"
-            if kind in _COMMANDS and size <= SIZE_MAX:
-                expires_ms = int(time() * 1000) + left_ms if left_ms >= 0 else 0
-                waiting.append((key, kind, expires_ms))
-                size_bytes += size
-            elif kind != b"none":
-                name = _NAMES.get(kind, kind.decode())
-                why = f"{size} bytes are too much" if kind in _COMMANDS else NO_COUNTERPART
-                yield SourceRow(None, line + number, key, f"a {name}: {why}")
-            if waiting and (size_bytes >= BATCH_BYTES or number == len(keys) - 1):
-                yield from self._values(waiting, line)
-                waiting, size_bytes = [], 0
-
-    def _values(self, keys: list[tuple[bytes, bytes, int]], line: int) -> Iterator[SourceRow]:
-        found = self._ask(*((_COMMANDS[kind], key) for key, kind, _ in keys))
-        for (key, kind, expires_ms), value in zip(keys, found, strict=True):
-            if not value and (value is None or kind != b"string"):
-                continue  # It has gone.
+            self._gaps.append(Found(self._seed.address.encode(), reason))
+            return
+        slot_count = 0
+        for node in sorted(each for each in nodes if each.slots):
+            # A certificate names the host, not its address.
+            is_tls = "connection_class" in options
+            host = (node.hostname if is_tls else "") or node.ip or options["host"]
             try:
-                made = _saved(kind, value)._replace(expires_ms=expires_ms)
-                yield SourceRow(None, line, key, ImportedKey("", key, [made]))
-            except UNREADABLE_ROW as error:
-                yield SourceRow(None, line, key, str(error))
+                shard = self._shard(node, options | {"host": host, "port": node.port})
+            except Refused as error:
+                reason = f"a shard of the cluster cannot be read: {str(error).partition(';')[0]}"
+                self._gaps.append(Found(f"{host}:{node.port}".encode(), reason))
+                slot_count += node.slot_count
+            else:
+                self._shards.append(shard)
+                slot_count += (shard.node or node).slot_count
+        if slot_count != SLOTS:
+            reason = f"the shards of the cluster have {slot_count} of {SLOTS} slots"
+            self._gaps.append(Found(self._seed.address.encode(), reason))
 
-    def _ask(self, *commands: tuple[Any, ...]) -> list[Any]:
-        """The answers to several commands."""
-        pipeline: Any = self._redis.pipeline(transaction=False)
-        for command in commands:
-            pipeline.execute_command(*command)
-        try:
-            answers: list[Any] = pipeline.execute()
-        except self._error as error:
-            if isinstance(error.__cause__, OSError):
-                raise no_answer(self._server, error.__cause__) from None
-            raise Refused(f"{self.name}: {error}") from None
-        return answers
+    def _shard(self, node: _Node, options: dict[str, Any]) -> _Shard:
+        if node.is_myself:  # The URL works even if the address that it announces does not.
+            return _Shard(self._seed, node)
+        link = RedisLink(options)
+        own = _own_node(link)
+        if own is None or own.id != node.id:  # Behind NAT, the address may be another server's.
+            link.close()
+            raise Refused(f"{link.address} does not identify itself as node {node.id}")
+        return _Shard(link, own)
+
+    def _moved_slots(self) -> Iterator[Found]:
+        for link, before in self._shards:
+            if before is None:
+                continue
+            after = _own_node(link)
+            if before.is_migrating or after is None or after.slots != before.slots:
+                yield Found(
+                    link.address.encode(),
+                    "slots of the cluster moved during the import, so keys may be missing: import"
+                    " again after the resharding or failover",
+                )
+                return
 
 
-def _saved(kind: bytes, value: Any) -> SavedValue:
-    """A string as it is, a set as a set, a hash as a map of registers."""
-    if kind == b"string":
-        return SavedValue(value, 0, {})
-    if kind == b"set":
-        return made_by(Operation(added={"": tuple(map(_member, sorted(value)))}), "set")
-    names = {name.decode(errors="backslashreplace"): data for name, data in value.items()}
-    if any(not name or WITHIN in name for name in names):
-        raise InvalidRequest("a field of a map has a name, without NUL")
-    return made_by(Operation(values={name: _member(data) for name, data in names.items()}), "map")
+def _nodes_of(link: RedisLink) -> list[_Node] | None:
+    """Return the nodes of a server's cluster, or None if the server does not list them."""
+    (reply,) = link.ask(("CLUSTER", "NODES"))
+    if not isinstance(reply, bytes):
+        return None
+    nodes = []
+    for line in reply.decode(errors="replace").splitlines():
+        node_id, addresses, flags, *rest = line.split()
+        address, _, names = addresses.partition(",")
+        ip, _, port = address.partition("@")[0].rpartition(":")
+        hostname, is_myself = names.partition(",")[0], "myself" in flags.split(",")
+        nodes.append(_Node(node_id, ip, hostname, int(port), is_myself, tuple(rest[5:])))
+    return nodes
 
 
-def _member(data: bytes) -> bytes:
-    """A text as one, so that programs in Python find it as such."""
-    try:
-        return _encode(data.decode())
-    except UnicodeDecodeError:
-        return _encode(data)
+def _own_node(link: RedisLink) -> _Node | None:
+    return next((node for node in _nodes_of(link) or () if node.is_myself), None)
