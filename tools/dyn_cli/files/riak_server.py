@@ -1,35 +1,56 @@
-"""Reads the keys of Riak KV over its HTTP API."""
+"""Reads the keys of Riak KV over its HTTP API.
+
+The keys of a bucket come page by page from the index ``$bucket``. Bitcask, the default backend,
+has no indexes, so its keys come from one streamed listing, which can take many minutes.
+"""
 
 from __future__ import annotations
 
 import json
-from base64 import b64encode
-from collections.abc import Iterable, Iterator, Mapping
+import re
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from email import message_from_bytes
-from functools import partial
-from http.client import HTTPConnection, HTTPException
-from itertools import islice
-from typing import Any, NamedTuple
+from functools import cached_property, partial
+from typing import Any, NamedTuple, TypeVar
 from urllib.parse import quote, unquote, urlencode, urlsplit
 
-from dyn_cli.failures import Refused, no_answer
-from dyn_cli.files.json_file import Shape, Splitter
+import msgspec
+
+from dyn_cli.failures import Refused
+from dyn_cli.files.paging import Found, rows_of
+from dyn_cli.files.riak_answers import COUNTER, HEAD_BYTES_MAX, BadAnswer, Head, TooLarge, values_in
+from dyn_cli.files.riak_link import LISTING_S, RiakLink
+from dyn_cli.files.riak_listings import SavedListings
 from dyn_cli.files.rows import ImportedKey, SourceRow
 from dyn_cli.files.saved import UNREADABLE_ROW, Saved, values_of
-from dynamo_py.errors import InvalidRequest
-from dynamo_py.http.exchange import HttpError, HttpRequest
+from dyn_cli.output import note
+from dynamo_py.causality.data_types import decode_state
+from dynamo_py.config import SIBLINGS_BYTES_MAX, SIBLINGS_MAX
+from dynamo_py.errors import UNREADABLE
+from dynamo_py.http.riak import fields
 from dynamo_py.http.riak.names import DATA_TYPES, DEFAULT_TYPE, bucket_of, path_of
-from dynamo_py.http.riak.written import fields_of
+from dynamo_py.http.riak.operations import document_of
+from dynamo_py.replica.data_types import STATE_BYTES_MAX
 from dynamo_py.wire.client.backups import SavedValue
 
 PAGE_KEYS = 1000
-AT_ONCE = 4
-"""Keys that are read at a time. Each may have 16 MiB."""
-REQUEST_S = 60.0
-COUNTER = "application/riak_counter"
-"""The content type of a counter outside of bucket types, as Riak 1.4 had them."""
+THREADS = 4
+"""Number of keys that are read concurrently."""
+CONCURRENT_BYTES_MAX = 2 * 1024 * 1024
+"""A larger object is requested again, alone, so that only one is in memory at a time."""
+ANSWER_BYTES_MAX = SIBLINGS_BYTES_MAX + HEAD_BYTES_MAX
+_DATA_TYPE_BYTES_MAX = 2 * STATE_BYTES_MAX
+"""Maximum size of a set or a map as JSON. Decoding takes many times that in memory."""
+LISTING_TIMEOUT_MS = 24 * 3600 * 1000
+"""Replaces Riak's time limit for a whole listing, which is 8 minutes by default."""
+_ANY_REPLICA = {"r": 1, "notfound_ok": "false", "basic_quorum": "false"}
+"""Makes Riak report a key as missing only if no replica has it."""
+_ESCAPED_BYTE = re.compile(rb"\\x([89a-f][0-9a-f])")
+"""Our own nodes list a key that is not UTF-8 with such escapes."""
+_INDEX, _LISTING, _DONE = "index", "listing", "done"
+
+T = TypeVar("T")
 
 
 class _Bucket(NamedTuple):
@@ -43,229 +64,264 @@ class _Bucket(NamedTuple):
         """Its name here."""
         return bucket_of(self.name, self.type)
 
-    def path(self, what: str, key: str = "") -> str:
-        """The path of ``what`` in it, and of one key there."""
-        below = f"/{quote(key, safe='')}" if key else ""
-        return f"{path_of(self.name, bucket_type=self.type)}/{what}{below}"
+    def path(self, resource: str, key: bytes = b"") -> str:
+        """Return the path of a resource of the bucket, or of one key in that resource."""
+        # Proxies resolve the segments "." and "..".
+        below = f"/{quote(key, safe='').replace('.', '%2E')}" if key else ""
+        return f"{path_of(self.name, bucket_type=self.type)}/{resource}{below}"
+
+    def position(self, stage: str, after: str = "") -> str:
+        """``after`` is a continuation of the index, or the last key read from the listing."""
+        return json.dumps([*self, stage, after])
 
 
-class _Answer(NamedTuple):
-    """The answer to a request."""
+class _IndexPage(msgspec.Struct):
+    keys: list[str]
+    continuation: str = ""
 
-    status: int
-    reason: str
-    headers: Mapping[str, str]
-    """By name in lower case."""
-    body: bytes
+
+class _Buckets(msgspec.Struct):
+    buckets: list[str]
+
+
+class _Properties(msgspec.Struct):
+    props: dict[str, Any]
+
+
+class _DataType(msgspec.Struct):
+    value: int | list[str] | dict[str, Any]
 
 
 class RiakServer:
     """The keys of all buckets, or of one."""
 
     def __init__(self, url: str, bucket: str | None) -> None:
-        """``riak://HOST:PORT``, then perhaps ``/BUCKET`` or ``/TYPE/BUCKET``.
+        """``url`` is ``riak://HOST:PORT``, optionally followed by ``/BUCKET`` or ``/TYPE/BUCKET``.
 
-        With ``bucket`` the one of this name is read, or else the only one that there is.
+        If the URL names no bucket, ``bucket`` selects the one of that name, or the only one.
         """
         try:
             parts = urlsplit(url)
-            self._host, self._port = parts.hostname or "127.0.0.1", parts.port or 8098
+            if "@" in parts.query + parts.fragment:  # A part of the password would be the port.
+                raise ValueError
+            self._link = RiakLink(parts)
         except ValueError:
             raise Refused("not a URL of Riak: write riak://HOST:PORT") from None
-        self.name = f"riak-{self._host}-{self._port}"
+        self.name = f"riak-{self._link.host}-{self._link.port}"
         """Without the password, for messages and files."""
-        self._headers = {"Accept": "multipart/mixed, */*;q=0.5"}
-        if parts.username is not None:
-            login = f"{unquote(parts.username)}:{unquote(parts.password or '')}".encode()
-            self._headers["Authorization"] = f"Basic {b64encode(login).decode()}"
         self._named = [unquote(each) for each in parts.path.split("/") if each]
         self._bucket = bucket
-        self.id = self._named
-        """What another run of the same command has in common with this one."""
-        self._idle: list[HTTPConnection] = []
-        self._data_types: dict[str, str] = dict(DATA_TYPES)
+        self.id = ["sorted listings", *self._named]
+        """Equal in two runs if the positions of the first are valid in the second."""
+        self._data_types: dict[str, str] = {DEFAULT_TYPE: "", **DATA_TYPES}
 
     def close(self) -> None:
         """Close all connections."""
-        while self._idle:
-            self._idle.pop().close()
-
-    # --- rows -------------------------------------------------------------------------------------
+        self._link.close()
 
     def buckets(self) -> set[str]:
-        """All that are read."""
-        return {bucket.native for bucket in self._buckets()}
+        """Return the names that the buckets get here."""
+        return {bucket.native for bucket in self._buckets}
 
     def rows(self, end: int | str, line: int) -> Iterator[SourceRow]:
-        """The keys from a place on; 0 is the begin. Raises `Refused` where nobody answers."""
-        *begin, continuation = json.loads(end) if isinstance(end, str) else ("", "", "")
-        with ThreadPoolExecutor(AT_ONCE) as threads:
-            for bucket in self._buckets():
-                if list(bucket) < begin:
-                    continue
-                for keys, following in self._pages(bucket, continuation):
-                    rows = self._read(threads, bucket, keys, line)
-                    line += len(keys)
-                    if (row := next(rows, None)) is not None:
-                        for later in rows:
-                            yield row
-                            row = later
-                        # After the last page, or without an index, a run begins with its bucket.
-                        place = json.dumps([*bucket, following]) if following else None
-                        yield row._replace(end=place)
-                continuation = ""
+        """Yield the keys after the position ``end``; 0 is the start.
 
+        Raises `Refused` if the server does not answer.
+        """
+        *first, stage, after = json.loads(end) if isinstance(end, str) else ("", "", _DONE, "")
+        left = [(bucket, _INDEX, "") for bucket in self._buckets if list(bucket) > first]
+        if stage != _DONE:
+            left.insert(0, (_Bucket(*first), stage, after))
+        with ThreadPoolExecutor(THREADS) as threads, closing(SavedListings()) as saved:
+            # Listings come first, because writes in flight would time out during a later one.
+            for bucket, stage, _ in left:
+                if stage == _LISTING or not self._has_index(bucket):
+                    self._list(bucket, saved)
+            pages = (
+                (self._read(threads, bucket, keys) if isinstance(keys, list) else [keys], position)
+                for bucket, stage, after in left
+                for keys, position in self._pages(bucket, saved, stage, after)
+            )
+            yield from rows_of(pages, line)
+
+    # --- buckets ----------------------------------------------------------------------------------
+
+    @cached_property
     def _buckets(self) -> list[_Bucket]:
-        """Those to read, in order; raises `Refused` where that is not clear."""
-        if self._named:
-            return [_Bucket(*([DEFAULT_TYPE, *self._named][-2:]))]
-        found = [
-            _Bucket(each, name)
-            for each in sorted((DEFAULT_TYPE, *DATA_TYPES))
-            for name in sorted(self._names(each))
-        ]
+        """The buckets to read, in order; raises `Refused` if they cannot be determined."""
+        try:
+            if not self._named:
+                return self._all_buckets()
+            bucket = _Bucket(*([DEFAULT_TYPE, *self._named][-2:]))
+            if bucket.type not in self._data_types:
+                answer = self._link.get(f"{_type_path(bucket.type)}/props", ANSWER_BYTES_MAX)
+                properties = self._decoded(answer, _Properties).props
+                self._data_types[bucket.type] = str(properties.get("datatype", ""))
+        except BadAnswer as error:
+            raise Refused(f"{self.name}: cannot find the buckets: {error}") from None
+        return [bucket]
+
+    def _all_buckets(self) -> list[_Bucket]:
+        types = sorted((DEFAULT_TYPE, *DATA_TYPES))
+        found = [_Bucket(each, name) for each in types for name in sorted(self._names(each))]
+        if self._bucket is None:
+            note(
+                f"Riak does not list its bucket types, so only {', '.join(types)} are read; import"
+                f" a bucket of another type from riak://{self._link.address}/TYPE/BUCKET"
+            )
         wanted = [each for each in found if self._bucket in (None, each.native)]
         if wanted or len(found) < 2:
             return wanted or found
         names = ", ".join(each.native for each in found[:10])
         raise Refused(
             f"{self.name} has no bucket {self._bucket}, but {names}: to store one of them under"
-            f" another name write riak://{self._host}:{self._port}/BUCKET --bucket {self._bucket}"
+            f" another name write riak://{self._link.address}/BUCKET --bucket {self._bucket}"
         )
 
-    def _names(self, bucket_type: str) -> list[str]:
-        begin = "" if bucket_type == DEFAULT_TYPE else f"/types/{quote(bucket_type, safe='')}"
-        answer = self._get(f"{begin}/buckets?buckets=true")
-        if answer.status == 404 and begin:
-            return []  # There is no such type.
-        return list(json.loads(self._checked(answer))["buckets"])
+    def _names(self, bucket_type: str) -> set[str]:
+        path = f"{_type_path(bucket_type)}/buckets?buckets=true&timeout={LISTING_TIMEOUT_MS}"
+        answer = self._link.get(path, ANSWER_BYTES_MAX, LISTING_S)
+        if answer[0].status == 404 and bucket_type != DEFAULT_TYPE:
+            return set()  # There is no such type.
+        return set(self._decoded(answer, _Buckets).buckets)
 
-    def _pages(self, bucket: _Bucket, continuation: str) -> Iterator[tuple[list[str], str | None]]:
-        """The keys of a bucket, and how to go on after them: ``""`` after the last ones."""
-        while True:
-            query = {"max_results": PAGE_KEYS} | (
-                {"continuation": continuation} if continuation else {}
-            )
-            answer = self._get(f"{bucket.path('index')}/$bucket/_?{urlencode(query)}")
-            if answer.status != 200:
-                break
-            page = json.loads(answer.body)
-            continuation = page.get("continuation", "")
-            yield page["keys"], continuation
-            if not continuation:
+    def _decoded(self, answer: tuple[Head, bytes], kind: type[T]) -> T:
+        try:
+            return msgspec.json.decode(self._link.body_of(*answer), type=kind)
+        except UNREADABLE as error:
+            raise BadAnswer(f"unexpected answer: {error}") from None
+
+    # --- keys -------------------------------------------------------------------------------------
+
+    def _has_index(self, bucket: _Bucket) -> bool:
+        """Return whether the backend has indexes, and the user may query them."""
+        try:
+            return self._index(bucket, {"max_results": 1})[0].status == 200
+        except BadAnswer:
+            return False
+
+    def _index(self, bucket: _Bucket, query: dict[str, Any]) -> tuple[Head, bytes]:
+        path = f"{bucket.path('index')}/$bucket/_?{urlencode(query)}"
+        return self._link.get(path, ANSWER_BYTES_MAX, LISTING_S)
+
+    def _list(self, bucket: _Bucket, saved: SavedListings) -> None:
+        path = f"{bucket.path('keys')}?keys=stream&timeout={LISTING_TIMEOUT_MS}"
+        saved.save(bucket.path("keys"), self._link.keys(path))
+
+    def _pages(
+        self, bucket: _Bucket, saved: SavedListings, stage: str, after: str
+    ) -> Iterator[tuple[list[str] | Found, str]]:
+        """Yield lists of keys, or a report of missing keys, each with the position after it."""
+        listing = bucket.path("keys")
+        if listing not in saved:
+            try:
+                yield from self._index_pages(bucket, after)
+            except BadAnswer:  # For example, a page has a key that is not UTF-8.
+                self._list(bucket, saved)
+            else:
                 return
-        # The backend has no indexes.
-        with closing(self._connection()) as connection:
-            connection.request("GET", f"{bucket.path('keys')}?keys=stream", headers=self._headers)
-            with connection.getresponse() as response:
-                for row in Splitter(response, Shape()).elements():
-                    if row.fault or "keys" not in json.loads(row.text):
-                        text = row.text[:200].decode(errors="replace")
-                        raise Refused(f"{self.name}: {text}")
-                    yield json.loads(row.text)["keys"], ""
+        after = after if stage == _LISTING else ""
+        if listing in saved.errors:
+            # This row comes first, so that a run that resumes after any of the keys includes it.
+            reason = f"the list of the bucket's keys is incomplete: {saved.errors[listing]}"
+            yield Found(bucket.native.encode(), reason), bucket.position(_LISTING, after)
+        for keys in saved.pages(listing, after):
+            yield keys, bucket.position(_LISTING, keys[-1])
+
+    def _index_pages(self, bucket: _Bucket, after: str) -> Iterator[tuple[list[str], str]]:
+        while True:
+            query = {"max_results": PAGE_KEYS} | ({"continuation": after} if after else {})
+            page = self._decoded(self._index(bucket, query), _IndexPage)
+            if after and page.continuation == after:
+                raise BadAnswer("the index repeats a page")
+            after = page.continuation
+            yield page.keys, bucket.position(_INDEX if after else _DONE, after)
+            if not after:
+                return
+
+    # --- values -----------------------------------------------------------------------------------
 
     def _read(
-        self, threads: ThreadPoolExecutor, bucket: _Bucket, keys: list[str], line: int
-    ) -> Iterator[SourceRow]:
-        """These keys, without those that have gone."""
-        waiting = iter(enumerate(keys, line))
-        while some := list(islice(waiting, AT_ONCE)):
-            contents = threads.map(partial(self._content, bucket), [key for _, key in some])
-            for (number, key), content in zip(some, contents, strict=True):
-                if content is not None:
-                    yield SourceRow(None, number, key.encode(), content)
+        self, threads: ThreadPoolExecutor, bucket: _Bucket, keys: list[str]
+    ) -> Iterator[Found]:
+        """Yield each of the keys that still exists."""
+        for start in range(0, len(keys), THREADS):
+            some = [key.encode() for key in keys[start : start + THREADS]]
+            read = partial(self._found, bucket, bytes_max=CONCURRENT_BYTES_MAX)
+            for key, future in [(key, threads.submit(read, key)) for key in some]:
+                try:
+                    yield from future.result()
+                except TooLarge:
+                    yield from self._found(bucket, key, bytes_max=ANSWER_BYTES_MAX)
 
-    def _content(self, bucket: _Bucket, key: str) -> ImportedKey | str | None:
-        """What is stored of a key; None: it has gone. A text says why it cannot be read."""
+    def _found(self, bucket: _Bucket, key: bytes, *, bytes_max: int) -> list[Found]:
+        """Return the key, or nothing if it is gone; raises `TooLarge` if a retry may help."""
+        kind = self._data_types[bucket.type]
+        if not key:
+            return [Found(key, "an empty key cannot be read over HTTP")]
         try:
-            if bucket.type != DEFAULT_TYPE and (kind := self._data_type(bucket.type)):
-                values = self._with_data_type(bucket, key, kind)
+            if kind:
+                values, loss = self._with_data_type(bucket, key, kind, bytes_max)
             else:
-                values = self._siblings(bucket, key)
-        except (HttpError, *UNREADABLE_ROW) as error:
-            return str(error)
-        return ImportedKey(bucket.native, key.encode(), values) if values else None
+                values, loss = self._siblings(bucket, key, bytes_max)
+        except (BadAnswer, *UNREADABLE_ROW) as error:
+            if isinstance(error, TooLarge) and bytes_max < ANSWER_BYTES_MAX:
+                raise
+            return [Found(key, str(error))]
+        if values:
+            return [Found(key, ImportedKey(bucket.native, key, values), loss)]
+        unescaped = _ESCAPED_BYTE.sub(lambda match: bytes([int(match[1], 16)]), key)
+        return [] if unescaped == key else self._found(bucket, unescaped, bytes_max=bytes_max)
 
-    def _data_type(self, bucket_type: str) -> str:
-        """The data type of a bucket type; empty: it has plain values."""
-        if bucket_type not in self._data_types:
-            answer = self._get(f"/types/{quote(bucket_type, safe='')}/props")
-            properties = json.loads(self._checked(answer))["props"]
-            self._data_types[bucket_type] = properties.get("datatype", "")
-        return self._data_types[bucket_type]
+    def _fetch(self, path: str, query: dict[str, Any], bytes_max: int) -> tuple[Head, bytes]:
+        answer = self._link.get(f"{path}?{urlencode(query)}".rstrip("?"), bytes_max)
+        if answer[0].status == 404 and not answer[0].get("x-riak-deleted"):
+            # The key was listed, but a quorum of replicas may lack it, as during a handoff.
+            return self._link.get(f"{path}?{urlencode(query | _ANY_REPLICA)}", bytes_max)
+        return answer
 
-    def _with_data_type(self, bucket: _Bucket, key: str, kind: str) -> list[SavedValue]:
-        answer = self._get(f"{bucket.path('datatypes', key)}?include_context=false")
-        if answer.status == 404:
-            return []
+    def _with_data_type(
+        self, bucket: _Bucket, key: bytes, kind: str, bytes_max: int
+    ) -> tuple[list[SavedValue], str]:
+        answer = self._fetch(bucket.path("datatypes", key), {"include_context": "false"}, bytes_max)
+        if answer[0].status == 404:
+            return [], ""
         name = {"gset": "set"}.get(kind, kind)
         if name not in ("counter", "set", "map"):
-            raise InvalidRequest(f"a {kind}: there is no such type here")
-        found: dict[str, Any] = {name: json.loads(self._checked(answer))["value"]}
-        return values_of(Saved(**found), None)
+            raise BadAnswer(f"a {kind}: there is no such type here")
+        if len(answer[1]) > _DATA_TYPE_BYTES_MAX:
+            raise BadAnswer(f"a {name} of more than {_DATA_TYPE_BYTES_MAX} bytes")
+        value = self._decoded(answer, _DataType).value
+        values = values_of(msgspec.convert({name: value}, Saved), None)
+        stored = document_of(decode_state(values[0].value), name, has_context=False)["value"]
+        if name == "map" and _field_count(stored) < _field_count(value):
+            return values, "empty sets and maps inside of a map are left out"
+        return values, ""
 
-    def _siblings(self, bucket: _Bucket, key: str) -> list[SavedValue]:
-        answer = self._get(bucket.path("keys", key))
-        if answer.status == 404:
-            return []
-        if answer.status != 300:
-            return self._value(bucket, key, answer.headers, self._checked(answer))
-        head = f"Content-Type: {answer.headers['content-type']}\r\n\r\n".encode()
-        parts: Any = message_from_bytes(head + answer.body).get_payload()
-        return [
-            value
-            for part in parts
-            for value in self._value(
-                bucket, key, _by_small_names(part.items()), part.get_payload(decode=True)
-            )
+    def _siblings(
+        self, bucket: _Bucket, key: bytes, bytes_max: int
+    ) -> tuple[list[SavedValue], str]:
+        head, body = self._fetch(bucket.path("keys", key), {}, bytes_max)
+        if head.status == 404:
+            return [], ""
+        found, loss = values_in(
+            head, body if head.status == 300 else self._link.body_of(head, body)
+        )
+        values = [
+            each for each in found if each.fields.get(fields.CONTENT_TYPE) != COUNTER.encode()
         ]
-
-    def _value(
-        self, bucket: _Bucket, key: str, headers: Mapping[str, str], body: bytes
-    ) -> list[SavedValue]:
-        """One value with what its headers say; none for a delete beside others."""
-        if "x-riak-deleted" in headers:
-            return []
-        if headers.get("content-type") == COUNTER:
-            amount = int(self._checked(self._get(bucket.path("counters", key))))
-            return values_of(Saved(counter=amount), None)
-        return [SavedValue(body, 0, fields_of(HttpRequest("PUT", (), headers=headers)))]
-
-    # --- requests ---------------------------------------------------------------------------------
-
-    def _checked(self, answer: _Answer) -> bytes:
-        """The body; raises `InvalidRequest` for an error about one key, `Refused` for others."""
-        if answer.status != 200:
-            text = answer.body[:200].decode(errors="replace").strip()
-            error = f"{answer.status} {answer.reason}: {text}"
-            if answer.status in (401, 403, 503):
-                raise Refused(f"{self.name}: {error}")
-            raise InvalidRequest(error)
-        return answer.body
-
-    def _connection(self) -> HTTPConnection:
-        return HTTPConnection(self._host, self._port, timeout=REQUEST_S)
-
-    def _get(self, path: str) -> _Answer:
-        """The answer to a request, on a connection that no other thread uses meanwhile."""
-        while True:
-            try:
-                connection, is_new = self._idle.pop(), False
-            except IndexError:
-                connection, is_new = self._connection(), True
-            try:
-                connection.request("GET", path, headers=self._headers)
-                response = connection.getresponse()
-                headers = _by_small_names(response.getheaders())
-                answer = _Answer(response.status, response.reason, headers, response.read())
-            except (OSError, HTTPException) as error:
-                connection.close()
-                if is_new:  # Others may have been closed while nobody used them.
-                    raise no_answer(f"{self._host}:{self._port}", error) from None
-            else:
-                self._idle.append(connection)
-                return answer
+        if len(values) < len(found):  # Riak merges all counter siblings into one number.
+            answer = self._link.get(bucket.path("counters", key), bytes_max)
+            values += values_of(Saved(counter=self._decoded(answer, int)), None)
+        if len(values) > SIBLINGS_MAX:
+            raise BadAnswer(f"it has more than {SIBLINGS_MAX} siblings")
+        return values, loss
 
 
-def _by_small_names(headers: Iterable[tuple[str, str]]) -> dict[str, str]:
-    return {name.lower(): text for name, text in headers}
+def _type_path(bucket_type: str) -> str:
+    return "" if bucket_type == DEFAULT_TYPE else f"/types/{quote(bucket_type, safe='')}"
+
+
+def _field_count(value: object) -> int:
+    """Count the fields of a map, including those of nested maps."""
+    return sum(1 + _field_count(each) for each in value.values()) if isinstance(value, dict) else 0

@@ -1,0 +1,289 @@
+"""Parses Riak's HTTP responses: their framing, multipart siblings and streamed key listings.
+
+The standard library does not fit. `http.client` fails on more than 100 headers and drops those
+that follow an unusual name, and `email` takes apart values that look like mail. The functions
+here open no connections, take linear time and raise `BadAnswer` for anything malformed.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator
+from typing import BinaryIO, NamedTuple
+
+import msgspec
+
+from dynamo_py.config import KEY_BYTES_MAX
+from dynamo_py.http.exchange import HttpError, HttpRequest
+from dynamo_py.http.riak import fields
+from dynamo_py.http.riak.written import fields_of
+from dynamo_py.replica.index import header_texts
+from dynamo_py.wire.client.backups import SavedValue
+
+HEAD_BYTES_MAX = 1024 * 1024
+"""Maximum size of the headers of a response, or of all of its siblings."""
+TOKEN_BYTES_MAX = 6 * KEY_BYTES_MAX + 2
+"""Maximum length of a key in a listing: JSON may escape each byte as six."""
+COUNTER = "application/riak_counter"
+"""The content type of a counter outside of bucket types, as Riak 1.4 had them."""
+_PIECE_BYTES = 64 * 1024
+_STATUS = re.compile(rb"HTTP/1\.[01] (\d{3}) ?([^\r\n]*)\r\n")
+_CHUNK = re.compile(rb"([0-9a-fA-F]{1,15})(?:;[^\r\n]*)?\r\n")
+_BOUNDARY = re.compile(r'boundary="?([^";\s]{1,70})', re.IGNORECASE)
+_NAME = re.compile(r"[\w!#$%&'*+.^`|~-]+", re.ASCII)
+_CONTROL = re.compile(r"[\x00-\x08\x0a-\x1f\x7f]")
+_TOKEN = re.compile(rb'\s*+("(?:[^"\\]++|\\.)*+"|[^\s"])', re.DOTALL)
+_METADATA, _INDEX = "x-riak-meta-", "x-riak-index-"
+_STORED = ("content-type", "content-encoding", "link")
+_OF_RIAK = {"etag", "last-modified", "x-riak-vclock", "x-riak-deleted"}
+_OF_TRANSPORT = re.compile(
+    r"accept-ranges|access-control-.*|age|alt-svc|cache-control|connection|content-length|date"
+    r"|content-security-policy|expires|keep-alive|pragma|referrer-policy|server|set-cookie|vary|via"
+    r"|strict-transport-security|transfer-encoding|x-(cache|content-type-options|envoy-.*"
+    r"|frame-options|request-id|xss-protection)"
+)
+"""Headers that a server or a proxy adds to a response."""
+_LISTING = {
+    ("start", b"{"): "name",
+    ("name", b'"keys"'): "colon",
+    ("colon", b":"): "array",
+    ("array", b"["): "first",
+    ("first", b"]"): "end",
+    ("next", b"]"): "end",
+    ("next", b","): "key",
+    ("end", b"}"): "start",
+}
+"""The grammar of a streamed listing: the next state by state and token, except for the keys."""
+_decode_key = msgspec.json.Decoder(str).decode
+
+Headers = list[tuple[str, str]]
+"""Names in lower case and values in Latin-1, in order. A line without a colon has no name."""
+
+
+class BadAnswer(Exception):
+    """A response is malformed, is cut off, or reports an error."""
+
+
+class TooLarge(BadAnswer):
+    """A response is larger than the caller allows."""
+
+
+class Head(NamedTuple):
+    """The start of a response."""
+
+    status: int
+    reason: str
+    headers: Headers
+
+    def get(self, name: str) -> str:
+        """Return the first value of a header, or an empty string."""
+        return next((text for each, text in self.headers if each == name), "")
+
+    @property
+    def is_framed(self) -> bool:
+        """Whether the end of the body can be told from a broken connection."""
+        return bool(self.get("transfer-encoding") or self.get("content-length"))
+
+
+class Sibling(NamedTuple):
+    """One value of an object."""
+
+    headers: Headers
+    body: bytes
+
+
+# --- framing --------------------------------------------------------------------------------------
+
+
+def read_head(stream: BinaryIO) -> Head:
+    """Read a status line and headers; raises `ConnectionError` if nothing arrives."""
+    line = stream.readline(_PIECE_BYTES)
+    if not line:
+        raise ConnectionError("it closed the connection")
+    if (status := _STATUS.fullmatch(line)) is None:
+        raise BadAnswer("the answer is not HTTP")
+    lines = bytearray(b"\r\n")
+    while not lines.endswith(b"\r\n\r\n"):
+        if len(lines) > HEAD_BYTES_MAX:
+            raise BadAnswer(f"the headers have more than {HEAD_BYTES_MAX} bytes")
+        if not (line := stream.readline(_PIECE_BYTES)):
+            raise BadAnswer("the answer is cut off")
+        lines += line
+    return Head(int(status[1]), status[2].decode("latin-1"), _headers(bytes(lines[2:-4])))
+
+
+def _headers(block: bytes) -> Headers:
+    headers = []
+    for line in block.decode("latin-1").split("\r\n") if block else ():
+        name, colon, text = line.partition(":")
+        headers.append((name.lower(), text.strip(" \t")) if colon else ("", line))
+    return headers
+
+
+def body_pieces(stream: BinaryIO, head: Head) -> Iterator[bytes]:
+    """Yield the body in pieces of bounded size."""
+    if head.get("transfer-encoding"):
+        while True:
+            if (chunk := _CHUNK.fullmatch(stream.readline(_PIECE_BYTES))) is None:
+                raise BadAnswer("the answer is cut off")
+            size_bytes = int(chunk[1], 16)
+            yield from _exactly(stream, size_bytes)
+            if stream.read(2) != b"\r\n":
+                raise BadAnswer("the answer is cut off")
+            if not size_bytes:
+                return
+    elif length := head.get("content-length"):
+        if re.fullmatch(r"[0-9]{1,18}", length) is None:
+            raise BadAnswer("the answer has an invalid Content-Length")
+        yield from _exactly(stream, int(length))
+    else:
+        while piece := stream.read(_PIECE_BYTES):
+            yield piece
+
+
+def _exactly(stream: BinaryIO, left_bytes: int) -> Iterator[bytes]:
+    while left_bytes:
+        if not (piece := stream.read(min(left_bytes, _PIECE_BYTES))):
+            raise BadAnswer("the answer is cut off")
+        left_bytes -= len(piece)
+        yield piece
+
+
+def read_body(stream: BinaryIO, head: Head, bytes_max: int) -> bytes:
+    """Read a whole body; raises `TooLarge` as soon as it exceeds ``bytes_max``."""
+    body = bytearray()
+    for piece in body_pieces(stream, head):
+        body += piece
+        if len(body) > bytes_max:
+            raise TooLarge(f"it has more than {bytes_max} bytes")
+    return bytes(body)
+
+
+# --- key listings ---------------------------------------------------------------------------------
+
+
+def listed_keys(pieces: Iterable[bytes], *, is_framed: bool) -> Iterator[str]:
+    """Yield the keys of a listing, which is a sequence of objects such as ``{"keys":["a"]}``.
+
+    Riak reports a timeout as a last object ``{"error":…}``, although the status is 200. A complete
+    listing ends with an empty object, which is required here unless the body ``is_framed``.
+    """
+    state, has_ended = "start", False
+    tokens = _tokens(pieces)
+    for token in tokens:
+        if state in ("first", "key") and token.startswith(b'"'):
+            try:
+                key = _decode_key(token)
+            except (msgspec.DecodeError, UnicodeDecodeError):
+                raise BadAnswer("it has a key that is not UTF-8") from None
+            yield key
+            state = "next"
+        elif (state, token) in _LISTING:
+            if token == b"]":
+                has_ended = state == "first"
+            state = _LISTING[state, token]
+        elif token == b'"error"' and next(tokens, b"") == b":":
+            error = next(tokens, b"")[:200].decode(errors="replace")
+            raise BadAnswer(f"it ends with the error {error}")
+        else:
+            raise BadAnswer("it is not a list of keys")
+    if state != "start" or not (is_framed or has_ended):
+        raise BadAnswer("the answer is cut off")
+
+
+def _tokens(pieces: Iterable[bytes]) -> Iterator[bytes]:
+    """Yield JSON strings whole, and any other character except white space by itself."""
+    pending, scanned_bytes = bytearray(), 0
+    stream = iter(pieces)
+    has_more = True
+    while has_more:
+        # Waiting until the buffer has doubled keeps the time linear if a string comes in crumbs.
+        while has_more and len(pending) <= 2 * scanned_bytes:
+            piece = next(stream, None)
+            has_more = piece is not None
+            pending += piece or b""
+        data, at = bytes(pending), 0
+        while (match := _TOKEN.match(data, at)) is not None:
+            at = match.end()
+            yield match[1]
+        pending = bytearray(data[at:].lstrip())
+        scanned_bytes = len(pending)
+        if scanned_bytes > TOKEN_BYTES_MAX:
+            raise BadAnswer(f"it has a key of more than {KEY_BYTES_MAX} bytes")
+    if pending:
+        raise BadAnswer("the answer is cut off")
+
+
+# --- objects --------------------------------------------------------------------------------------
+
+
+def siblings_in(head: Head, body: bytes) -> list[Sibling]:
+    """Return the values in a response with the status 200 or 300, including tombstones."""
+    if head.status != 300:
+        own = [(name, text) for name, text in head.headers if not _OF_TRANSPORT.fullmatch(name)]
+        return [Sibling(own, body)]
+    if (boundary := _BOUNDARY.search(head.get("content-type"))) is None:
+        raise BadAnswer("its siblings did not come as multipart/mixed")
+    dashes = b"--" + boundary[1].encode("latin-1")
+    closing = body.rfind(b"\r\n" + dashes + b"--")
+    if closing < 0 or body[closing + len(dashes) + 4 :].strip():
+        raise BadAnswer("its siblings are cut off")
+    delimiter = b"\r\n" + dashes + b"\r\n"
+    opening = delimiter if body.startswith(delimiter) else delimiter[2:]
+    start = len(opening)
+    if not body.startswith(opening) or start > closing:
+        raise BadAnswer("its siblings do not start with their boundary")
+    siblings, head_bytes = [], 0
+    while start <= closing:
+        stop = body.find(delimiter, start, closing)
+        stop = closing if stop < 0 else stop
+        blank = body.find(b"\r\n\r\n", start - 2, stop)
+        if blank < 0:
+            raise BadAnswer("the headers of a sibling do not end")
+        head_bytes += blank - start + len(delimiter) + 4
+        if head_bytes > HEAD_BYTES_MAX:
+            raise BadAnswer(f"the headers have more than {HEAD_BYTES_MAX} bytes")
+        siblings.append(Sibling(_headers(body[start:blank]), body[blank + 4 : stop]))
+        start = stop + len(delimiter)
+    return siblings
+
+
+def values_in(head: Head, body: bytes) -> tuple[list[SavedValue], str]:
+    """Return the values of an object without its tombstones, and a description of any loss."""
+    # In a sibling, Riak writes one line per index term. Our own nodes join them, as in a 200.
+    has_line_per_term = head.status == 300 and "boundary=sibling-" not in head.get("content-type")
+    values, losses = [], []
+    for sibling in siblings_in(head, body):
+        if ("x-riak-deleted", "true") not in sibling.headers:
+            found, lost = _fields(sibling.headers, has_line_per_term=has_line_per_term)
+            values.append(SavedValue(sibling.body, 0, found))
+            losses += lost
+    return values, "; ".join(list(dict.fromkeys(losses))[:3])
+
+
+def _fields(headers: Headers, *, has_line_per_term: bool) -> tuple[dict[str, bytes], list[str]]:
+    """Return the fields to store with a value, and the reasons why others are missing."""
+    lines: dict[str, list[str]] = {}
+    losses = []
+    for name, text in headers:
+        if not _NAME.fullmatch(name) or _CONTROL.search(text):
+            losses.append("metadata that is not a valid HTTP header is left out")
+        elif name in _STORED or name.startswith((_METADATA, _INDEX)):
+            lines.setdefault(name, []).append(text)
+        elif name not in _OF_RIAK:  # Metadata that was written over Protocol Buffers has no prefix.
+            lines.setdefault(_METADATA + name, []).append(text)
+    found: dict[str, bytes] = {}
+    for name, texts in lines.items():
+        joined = ", ".join(texts)
+        try:
+            one = fields_of(HttpRequest("PUT", (), headers={"content-type": "a/b", name: joined}))
+        except HttpError:
+            losses.append(f"the header {name[:80]} is not valid here and is left out")
+            continue
+        if name != "content-type":
+            del one[fields.CONTENT_TYPE]
+        found |= one
+        is_index = has_line_per_term and name.startswith(_INDEX)
+        if is_index and len(header_texts(name, joined.encode("latin-1"))) != len(texts):
+            losses.append(f"a term of {name[:80]} is empty, or is split at a comma")
+    return found, losses
