@@ -147,7 +147,12 @@ def export(
     help="How CSV protects cells: in double quotes, not at all, or with psql's backslashes.",
 )
 @click.option("--decimal", type=click.Choice((".", ",")), help="The decimal mark of CSV.")
-@click.option("--text", "is_text", is_flag=True, help="Keep the numbers of CSV as text.")
+@click.option(
+    "--text",
+    "is_text",
+    is_flag=True,
+    help="Keep the numbers of CSV as text. In Parquet, read binary columns and NaN as text.",
+)
 @click.option(
     "--unwrap",
     type=click.Choice(("mongodb", "dynamodb", "none")),

@@ -24,6 +24,8 @@ _UNIT_NS = {"s": 10**9, "ms": 10**6, "us": 10**3, "ns": 1}
 _WRAP = 2**64
 _OBJECT_BYTES = 60
 """Approximate memory of one Python object and its reference."""
+COPIES = 3
+"""Number of copies that converting makes of a cell: as bytes, as text and as JSON."""
 _INT96_FIXED_VERSION = 23
 """Arrow's writer gave INT96 times before 1970 a negative time of day until this version."""
 
@@ -293,10 +295,10 @@ def memory_bytes(array: Any) -> int:
         return memory_bytes(array.storage)
     own_bytes = len(array) * _OBJECT_BYTES
     if types.is_dictionary(kind):
-        return own_bytes + int(array.dictionary.take(array.indices.unique()).nbytes)
+        return own_bytes + COPIES * int(array.dictionary.take(array.indices.unique()).nbytes)
     if types.is_struct(kind):
         fields = (array.field(at) for at in range(kind.num_fields))
         return 3 * own_bytes + sum(map(memory_bytes, fields))
     if kind.num_fields:
         return own_bytes + memory_bytes(_items(array, _spans(array)))
-    return own_bytes + int(array.nbytes)
+    return own_bytes + COPIES * int(array.nbytes)

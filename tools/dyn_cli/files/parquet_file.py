@@ -15,9 +15,11 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from dyn_cli.failures import Refused
+from dyn_cli.files.json_layout import WHOLE_ROW
 from dyn_cli.files.rows import Fields, SourceRow
-from dyn_cli.files.saved import COLUMNS, UNREADABLE_ROW, Saved, from_cells, to_cells
+from dyn_cli.files.saved import COLUMNS, UNREADABLE_ROW, Saved, are_exported, from_cells, to_cells
 from dyn_cli.files.stream import ROW_BYTES_MAX
+from dynamo_py.config import VALUE_BYTES_MAX
 
 if TYPE_CHECKING:
     from dyn_cli.files.parquet_cells import Column, Schema
@@ -28,6 +30,8 @@ _DICTIONARY_BATCH_ROWS_MAX = 4096
 """The same for files with a categorical column: pyarrow copies its dictionary into each batch."""
 _BATCH_BYTES = 4 * 1024 * 1024
 """Target size of a batch. A larger batch is converted row by row."""
+_PLAIN_ROW_BYTES_MAX = VALUE_BYTES_MAX + 1024 * 1024
+"""Maximum size of a row that `export` did not write: one value, and a margin for its key."""
 _BUFFER_BYTES = 64 * 1024
 """Read buffer of each column. Without one, pyarrow loads a whole row group."""
 _GROUP_BYTES = 16 * 1024 * 1024
@@ -36,7 +40,7 @@ _TEXT_BYTES_MAX = 64 * 1024
 """Maximum length of a row in the file of rejected rows."""
 _NAMES_MAX = 5
 """Maximum number of columns that a note names."""
-_TOO_LARGE = f"the row is too large: it needs more than {ROW_BYTES_MAX // 2**20} MiB"
+_TOO_LARGE = "the row is too large to be stored"
 _encode = msgspec.json.Encoder().encode
 
 
@@ -101,7 +105,7 @@ def columns_of(path: Path, layout: ParquetLayout) -> tuple[list[str], list[str]]
         notes.append(f"duplicate column names renamed to {_listed(schema.renamed)}")
     key = layout.key or "key"
     value = layout.value or ("value" if {key, "value"} == set(names) else None)
-    nested = "" if value is None else (f"{value}.", f"{value}[")
+    nested = "" if value in (None, WHOLE_ROW) else (f"{value}.", f"{value}[")
     in_json = [each for each in schema.binary if each.startswith(nested)]
     if in_json:
         notes.append(
@@ -130,12 +134,12 @@ def read_rows(
     path: Path, layout: ParquetLayout, begin: int, *, is_exported: bool
 ) -> Iterator[SourceRow]:
     """Yield the rows after the first ``begin``."""
-    wanted = None if is_exported or layout.value is None else {layout.key or "key", layout.value}
+    key, wanted = layout.key or "key", None
+    if not is_exported and layout.value not in (None, WHOLE_ROW):
+        wanted = {key, *key.split(","), str(layout.value)}
     with ExitStack() as files:
         reader = _Reader(files, path, layout, wanted)
-        timestamp_key = layout.key or "key"
-        if timestamp_key not in reader.schema.timestamps:
-            timestamp_key = ""
+        timestamp_key = key if key in reader.schema.timestamps else ""
         for number, cells in reader.cells(begin):
             if isinstance(cells, str):
                 yield SourceRow(number, number, b"", cells)
@@ -157,11 +161,16 @@ class _Reader:
         self.schema = _schema(self._files[0], layout)
         if self.schema.has_int96:
             self._files.append(files.enter_context(_open(path, "ms")))
+        # An exported row has all siblings of a key. Any other row becomes one value.
+        is_export = are_exported([column.name for column in self.schema.columns])
+        self._row_bytes_max = ROW_BYTES_MAX if is_export else _PLAIN_ROW_BYTES_MAX
         self._columns: list[Column] = [
             column
             for column in self.schema.columns
             if wanted is None or any(f"{each}.".startswith(f"{column.name}.") for each in wanted)
         ]
+        # Columns are selected by index, because names may be duplicates or contain dots.
+        self._leaves = [leaf for column in self._columns for leaf in column.leaves]
 
     def cells(self, begin: int) -> Iterator[tuple[int, dict[str, Any] | str]]:
         """Yield the number of each row after ``begin``, with its cells or a reason to reject it."""
@@ -173,7 +182,7 @@ class _Reader:
                 row_count = min(row_count, metadata.num_rows)
             if number + row_count > begin:
                 skipped = max(0, begin - number)
-                rows = self._group_or_reasons(index, row_count, group.total_byte_size, skipped)
+                rows = self._group_or_reasons(index, row_count, skipped)
                 yield from enumerate(rows, number + skipped + 1)
                 _pyarrow().default_memory_pool().release_unused()
             number += row_count
@@ -186,11 +195,11 @@ class _Reader:
             )
 
     def _group_or_reasons(
-        self, index: int, row_count: int, size_bytes: int, skipped: int
+        self, index: int, row_count: int, skipped: int
     ) -> Iterator[dict[str, Any] | str]:
         """Yield exactly one item for each row of a group after the first ``skipped``."""
         left, reason = row_count - skipped, f"row group {index + 1} is damaged: it ends early"
-        if row_count == 1 and size_bytes > 2 * ROW_BYTES_MAX and self._reads_all_columns:
+        if row_count == 1 and self._is_huge(index):
             reason = _TOO_LARGE
         else:
             try:
@@ -203,19 +212,23 @@ class _Reader:
         for _ in range(left):
             yield reason
 
-    @property
-    def _reads_all_columns(self) -> bool:
-        return len(self._columns) == len(self.schema.columns)
+    def _is_huge(self, index: int) -> bool:
+        """Return whether the wanted columns of a group are far larger than any row may be."""
+        group, bytes_max = self._files[0].metadata.row_group(index), 2 * self._row_bytes_max
+        if group.total_byte_size <= bytes_max or group.num_columns != len(self._files[0].schema):
+            return False
+        sizes = (group.column(leaf).total_uncompressed_size for leaf in self._leaves)
+        return bool(sum(sizes) > bytes_max)
 
     def _group(self, index: int, skipped: int) -> Iterator[dict[str, Any] | str]:
-        from dyn_cli.files.parquet_cells import memory_bytes
+        from dyn_cli.files.parquet_cells import COPIES, memory_bytes
 
-        # Columns are selected by index, because names may be duplicates or contain dots.
-        leaves = [leaf for column in self._columns for leaf in column.leaves]
         readers = [file.reader for file in self._files]
-        streams = [each.iter_batches(1, [index], leaves, use_threads=False) for each in readers]
+        streams = [
+            each.iter_batches(1, [index], self._leaves, use_threads=False) for each in readers
+        ]
         rows_max = _DICTIONARY_BATCH_ROWS_MAX if self.schema.has_dictionary else _BATCH_ROWS_MAX
-        for batches in zip(*streams, strict=True):
+        while batches := [each for stream in streams for each in islice(stream, 1)]:
             batch, coarse = batches[0], batches[-1]
             size_bytes = sum(map(memory_bytes, batch.columns))
             # The size of the next rows is unknown, so batches start small and grow.
@@ -229,10 +242,13 @@ class _Reader:
                 continue
             for at in range(first, len(batch)):
                 row = batch.slice(at, 1)
-                if sum(map(memory_bytes, row.columns)) > ROW_BYTES_MAX:
+                if sum(map(memory_bytes, row.columns)) > COPIES * self._row_bytes_max:
                     yield _TOO_LARGE
                 else:
                     yield self._converted(row, coarse.slice(at, 1))[0]
+                del row
+            del batches, batch, coarse  # Free them before the next batch is read.
+            _pyarrow().default_memory_pool().release_unused()
 
     def _converted(self, batch: Any, coarse: Any) -> list[dict[str, Any]]:
         names = [column.name for column in self._columns]

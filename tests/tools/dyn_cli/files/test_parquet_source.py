@@ -17,7 +17,8 @@ import pytest
 
 from dyn_cli.failures import Refused
 from dyn_cli.files import parquet_cells, parquet_file
-from dyn_cli.files.columns import Columns, key_and_value
+from dyn_cli.files.columns import Columns, choose_columns, key_and_value
+from dyn_cli.files.json_layout import WHOLE_ROW
 from dyn_cli.files.plans import FileSource, Wishes, find_plan
 from dyn_cli.files.saved import Saved
 
@@ -220,6 +221,22 @@ def test_binary_cells_are_unchanged_as_key_or_value_and_announced_in_json(path):
     assert "column id has bytes that are not UTF-8" in row.loss
 
 
+def test_paths_and_combined_keys_find_their_columns(path):
+    pq.write_table(pa.table({"a": [b"x"], "s": [{"n": 1, "v": "y"}]}), path)
+
+    def stored(key, value):
+        wishes = Wishes(key=key, value=value)
+        plan, _ = find_plan(path, wishes)
+        columns = choose_columns(path, plan, wishes)
+        (row,) = FileSource(path, plan).rows(0, 1)
+        return key_and_value(row.content, columns, None)
+
+    assert stored("a,s.n", "s.v") == (b"x/1", b"y")
+    assert stored("s.n", WHOLE_ROW) == (b"1", b'{"a":"eA==","s":{"n":1,"v":"y"}}')
+    with pytest.raises(Refused, match="has no column"):
+        stored("missing", "absent")
+
+
 def test_uuids_are_text_and_fixed_size_lists_are_arrays(path):
     pairs = pa.array([[1, 2], [3, 4]], pa.list_(pa.int8(), 2))
     pq.write_table(pa.table({"id": pa.array([bytes(16)] * 2, pa.uuid()), "pair": pairs}), path)
@@ -253,13 +270,20 @@ def test_text_that_is_not_utf8_rejects_only_its_row(path):
 
 
 def test_a_row_that_is_too_large_is_rejected_before_it_is_converted(path, monkeypatch):
-    monkeypatch.setattr(parquet_file, "ROW_BYTES_MAX", 100_000)
+    monkeypatch.setattr(parquet_file, "_PLAIN_ROW_BYTES_MAX", 100_000)
     monkeypatch.setattr(parquet_file, "_BATCH_BYTES", 10_000)
     lists = [[1], [2], [0] * 10_000, [3]]
     pq.write_table(pa.table({"a": pa.array(lists, pa.list_(pa.int8()))}), path)
     rows, _ = read(path)
     assert "too large" in rows.pop(2).content
     assert [document(row)["a"] for row in rows] == [[1], [2], [3]]
+
+
+def test_a_huge_row_in_a_group_of_its_own_is_not_read(path, monkeypatch):
+    monkeypatch.setattr(parquet_file, "_PLAIN_ROW_BYTES_MAX", 1000)
+    monkeypatch.setattr(parquet_file._Reader, "_group", lambda *_: pytest.fail("it was read"))
+    pq.write_table(pa.table({"a": ["x" * 3000]}), path)
+    assert "too large" in read(path)[0][0].content
 
 
 def test_int96_times_before_1970_from_an_older_arrow_are_recognised():
