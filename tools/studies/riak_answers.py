@@ -51,7 +51,7 @@ _CONTENT_TYPES = (b"text/plain; charset=utf-8", b"message/rfc822", b"multipart/m
 T = TypeVar("T")
 
 
-class Value(NamedTuple):
+class SentValue(NamedTuple):
     """A sibling as Riak sends it, and the fields that an import must store with it."""
 
     headers: list[tuple[bytes, bytes]]
@@ -60,7 +60,7 @@ class Value(NamedTuple):
     """None for a tombstone."""
 
 
-def random_value(random: Random) -> Value:
+def random_value(random: Random) -> SentValue:
     """Return a sibling with random metadata, index terms and content."""
     kind = random.choice(_CONTENT_TYPES)
     headers = [(b"Content-Type", kind), (b"Link", b'</buckets/b>; rel="up"'), (b"Etag", b"1")]
@@ -78,9 +78,9 @@ def random_value(random: Random) -> Value:
             headers += [(b"x-riak-index-" + index.encode(), term) for term in terms]
             fields[f"i:{index}"] = b", ".join(terms)
     if random.random() < 0.1:
-        return Value([*headers, (b"X-Riak-Deleted", b"true")], b"", None)
+        return SentValue([*headers, (b"X-Riak-Deleted", b"true")], b"", None)
     body = b"".join(random.choices(_CRUMBS, k=random.randrange(12)))
-    return Value(headers, body, fields)
+    return SentValue(headers, body, fields)
 
 
 def header_lines(headers: list[tuple[bytes, bytes]]) -> bytes:
@@ -88,7 +88,7 @@ def header_lines(headers: list[tuple[bytes, bytes]]) -> bytes:
     return b"".join(b"%s: %s\r\n" % header for header in headers)
 
 
-def multipart(values: list[Value]) -> bytes:
+def multipart(values: list[SentValue]) -> bytes:
     """Return the body of a response with siblings."""
     parts = (_DELIMITERS[0] + header_lines(each.headers) + b"\r\n" + each.body for each in values)
     return b"".join(parts) + _DELIMITERS[1] + b"\r\n"

@@ -11,7 +11,7 @@ _TEXT_BYTES_MAX = 64 * 1024
 """Maximum length of a key in the file of rejected rows."""
 
 
-class Found(NamedTuple):
+class SourceKey(NamedTuple):
     """A key of another store, or a part of that store that cannot be read."""
 
     name: bytes
@@ -20,7 +20,7 @@ class Found(NamedTuple):
     loss: str = ""
 
 
-Page = tuple[Iterable[Found], str]
+Page = tuple[Iterable[SourceKey], str]
 """Some keys, and the position at which a later run resumes after all of them."""
 
 

@@ -12,7 +12,7 @@ from secrets import token_hex
 from typing import Any, NamedTuple
 
 from dyn_cli.failures import Refused
-from dyn_cli.files.paging import Found, Page, rows_of
+from dyn_cli.files.paging import Page, SourceKey, rows_of
 from dyn_cli.files.redis_link import ErrorReply, RedisLink, connection_options
 from dyn_cli.files.redis_values import ValueReader
 from dyn_cli.files.rows import SourceRow
@@ -60,7 +60,7 @@ class RedisServer:
         """Without the password, for messages and files."""
         self._seed = RedisLink(options)
         self._shards: list[_Shard] = []
-        self._gaps: list[Found] = []
+        self._gaps: list[SourceKey] = []
         """The parts of a cluster that cannot be read."""
         try:
             if self._seed.is_in_cluster():
@@ -115,7 +115,7 @@ class RedisServer:
                 "only this shard of the cluster was read, because the user of Redis may not list"
                 " the others: grant +cluster|nodes"
             )
-            self._gaps.append(Found(self._seed.address.encode(), reason))
+            self._gaps.append(SourceKey(self._seed.address.encode(), reason))
             return
         slot_count = 0
         for node in sorted(each for each in nodes if each.slots):
@@ -126,14 +126,14 @@ class RedisServer:
                 shard = self._shard(node, options | {"host": host, "port": node.port})
             except Refused as error:
                 reason = f"a shard of the cluster cannot be read: {str(error).partition(';')[0]}"
-                self._gaps.append(Found(f"{host}:{node.port}".encode(), reason))
+                self._gaps.append(SourceKey(f"{host}:{node.port}".encode(), reason))
                 slot_count += node.slot_count
             else:
                 self._shards.append(shard)
                 slot_count += (shard.node or node).slot_count
         if slot_count != SLOTS:
             reason = f"the shards of the cluster have {slot_count} of {SLOTS} slots"
-            self._gaps.append(Found(self._seed.address.encode(), reason))
+            self._gaps.append(SourceKey(self._seed.address.encode(), reason))
 
     def _shard(self, node: _Node, options: dict[str, Any]) -> _Shard:
         if node.is_myself:  # The URL works even if the address that it announces does not.
@@ -145,13 +145,13 @@ class RedisServer:
             raise Refused(f"{link.address} does not identify itself as node {node.id}")
         return _Shard(link, own)
 
-    def _moved_slots(self) -> Iterator[Found]:
+    def _moved_slots(self) -> Iterator[SourceKey]:
         for link, before in self._shards:
             if before is None:
                 continue
             after = _own_node(link)
             if before.is_migrating or after is None or after.slots != before.slots:
-                yield Found(
+                yield SourceKey(
                     link.address.encode(),
                     "slots of the cluster moved during the import, so keys may be missing: import"
                     " again after the resharding or failover",

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from dyn_cli.failures import Refused
-from dyn_cli.files.paging import Found
+from dyn_cli.files.paging import SourceKey
 from dyn_cli.files.redis_link import Command, ErrorReply, RedisLink
 from dyn_cli.files.rows import ImportedKey
 from dyn_cli.files.saved import UNREADABLE_ROW, made_by
@@ -69,7 +69,7 @@ class ValueReader:
         self._changed: list[bytes] = []
         """The keys whose type has changed during the current attempt."""
 
-    def read(self, names: list[bytes]) -> Iterator[Found]:
+    def read(self, names: list[bytes]) -> Iterator[SourceKey]:
         """Yield each key that still exists; raises `Refused` if the server fails."""
         for _ in range(ATTEMPTS_MAX):
             keys, self._changed = [], []
@@ -81,31 +81,31 @@ class ValueReader:
                     keys.append(_Key(name, kind))
                 elif kind != b"none":
                     shown = _NAMES.get(kind, kind.decode(errors="replace"))
-                    yield Found(name, f"a {shown}: there is no such type here")
+                    yield SourceKey(name, f"a {shown}: there is no such type here")
             yield from self._in_batches(keys)
             names = self._changed
         for name in names:
-            yield Found(name, "its type kept changing while it was read")
+            yield SourceKey(name, "its type kept changing while it was read")
 
-    def _failed(self, name: bytes, error: ErrorReply) -> Iterator[Found]:
+    def _failed(self, name: bytes, error: ErrorReply) -> Iterator[SourceKey]:
         if error.code in _SERVER_ERRORS:
             raise Refused(f"{self._link.address}: {error.text}; run the command again later")
         if error.code == "WRONGTYPE":
             self._changed.append(name)
         elif error.code in ("MOVED", "ASK"):
-            yield Found(name, "it has moved to another shard of the cluster")
+            yield SourceKey(name, "it has moved to another shard of the cluster")
         elif error.code == "NOPERM" and "command" not in error.text:
-            yield Found(name, "the user of Redis may not read this key")
+            yield SourceKey(name, "the user of Redis may not read this key")
         else:
-            yield Found(name, error.text[:200])
+            yield SourceKey(name, error.text[:200])
 
-    def _in_batches(self, keys: list[_Key]) -> Iterator[Found]:
+    def _in_batches(self, keys: list[_Key]) -> Iterator[SourceKey]:
         batch: list[_Key] = []
         batch_bytes = 0
         for key, size_bytes in zip(keys, self._sizes(keys), strict=True):
             if size_bytes is None:
                 limit = VALUE_BYTES_MAX if key.kind == b"string" else STATE_BYTES_MAX
-                yield Found(key.name, f"a {key.kind.decode()} of more than {limit} bytes")
+                yield SourceKey(key.name, f"a {key.kind.decode()} of more than {limit} bytes")
                 continue
             if batch_bytes + size_bytes > BATCH_BYTES:
                 yield from self._values(batch)
@@ -141,7 +141,7 @@ class ValueReader:
             else:
                 yield BATCH_BYTES
 
-    def _values(self, keys: list[_Key]) -> Iterator[Found]:
+    def _values(self, keys: list[_Key]) -> Iterator[SourceKey]:
         commands: list[Command] = []
         for name, kind in keys:
             commands += (_COMMANDS[kind][1], name), ("PTTL", name)
@@ -185,7 +185,7 @@ def _ttl_ms(key_ttl_ms: int, field_ttls_ms: list[int] | ErrorReply) -> tuple[int
     return key_ttl_ms, ""
 
 
-def _found(key: _Key, value: Any, expires_ms: int, loss: str) -> Found:
+def _found(key: _Key, value: Any, expires_ms: int, loss: str) -> SourceKey:
     """Convert a string to bytes, a set to a set, and a hash to a map of registers."""
     try:
         if key.kind == b"string":
@@ -203,8 +203,10 @@ def _found(key: _Key, value: Any, expires_ms: int, loss: str) -> Found:
             registers = dict(zip(names, map(_member, value[1::2]), strict=True))
             saved = made_by(Operation(values=registers), "map")
     except UNREADABLE_ROW as error:
-        return Found(key.name, str(error))
-    return Found(key.name, ImportedKey("", key.name, [saved._replace(expires_ms=expires_ms)]), loss)
+        return SourceKey(key.name, str(error))
+    return SourceKey(
+        key.name, ImportedKey("", key.name, [saved._replace(expires_ms=expires_ms)]), loss
+    )
 
 
 def _member(data: bytes) -> bytes:

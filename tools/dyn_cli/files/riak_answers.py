@@ -85,7 +85,7 @@ class Head(NamedTuple):
         return bool(self.get("transfer-encoding") or self.get("content-length"))
 
 
-class Sibling(NamedTuple):
+class RiakSibling(NamedTuple):
     """One value of an object."""
 
     headers: Headers
@@ -217,11 +217,11 @@ def _tokens(pieces: Iterable[bytes]) -> Iterator[bytes]:
 # --- objects --------------------------------------------------------------------------------------
 
 
-def siblings_in(head: Head, body: bytes) -> list[Sibling]:
+def siblings_in(head: Head, body: bytes) -> list[RiakSibling]:
     """Return the values in a response with the status 200 or 300, including tombstones."""
     if head.status != 300:
         own = [(name, text) for name, text in head.headers if not _OF_TRANSPORT.fullmatch(name)]
-        return [Sibling(own, body)]
+        return [RiakSibling(own, body)]
     if (boundary := _BOUNDARY.search(head.get("content-type"))) is None:
         raise BadAnswer("its siblings did not come as multipart/mixed")
     dashes = b"--" + boundary[1].encode("latin-1")
@@ -243,7 +243,7 @@ def siblings_in(head: Head, body: bytes) -> list[Sibling]:
         head_bytes += blank - start + len(delimiter) + 4
         if head_bytes > HEAD_BYTES_MAX:
             raise BadAnswer(f"the headers have more than {HEAD_BYTES_MAX} bytes")
-        siblings.append(Sibling(_headers(body[start:blank]), body[blank + 4 : stop]))
+        siblings.append(RiakSibling(_headers(body[start:blank]), body[blank + 4 : stop]))
         start = stop + len(delimiter)
     return siblings
 

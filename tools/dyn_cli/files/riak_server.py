@@ -18,7 +18,7 @@ from urllib.parse import quote, unquote, urlencode, urlsplit
 import msgspec
 
 from dyn_cli.failures import Refused
-from dyn_cli.files.paging import Found, rows_of
+from dyn_cli.files.paging import SourceKey, rows_of
 from dyn_cli.files.riak_answers import COUNTER, HEAD_BYTES_MAX, BadAnswer, Head, TooLarge, values_in
 from dyn_cli.files.riak_link import LISTING_S, RiakLink
 from dyn_cli.files.riak_listings import SavedListings
@@ -210,7 +210,7 @@ class RiakServer:
 
     def _pages(
         self, bucket: _Bucket, saved: SavedListings, stage: str, after: str
-    ) -> Iterator[tuple[list[str] | Found, str]]:
+    ) -> Iterator[tuple[list[str] | SourceKey, str]]:
         """Yield lists of keys, or a report of missing keys, each with the position after it."""
         listing = bucket.path("keys")
         if listing not in saved:
@@ -224,7 +224,7 @@ class RiakServer:
         if listing in saved.errors:
             # This row comes first, so that a run that resumes after any of the keys includes it.
             reason = f"the list of the bucket's keys is incomplete: {saved.errors[listing]}"
-            yield Found(bucket.native.encode(), reason), bucket.position(_LISTING, after)
+            yield SourceKey(bucket.native.encode(), reason), bucket.position(_LISTING, after)
         for keys in saved.pages(listing, after):
             yield keys, bucket.position(_LISTING, keys[-1])
 
@@ -243,7 +243,7 @@ class RiakServer:
 
     def _read(
         self, threads: ThreadPoolExecutor, bucket: _Bucket, keys: list[str]
-    ) -> Iterator[Found]:
+    ) -> Iterator[SourceKey]:
         """Yield each of the keys that still exists."""
         for start in range(0, len(keys), THREADS):
             some = [key.encode() for key in keys[start : start + THREADS]]
@@ -254,11 +254,11 @@ class RiakServer:
                 except TooLarge:
                     yield from self._found(bucket, key, bytes_max=ANSWER_BYTES_MAX)
 
-    def _found(self, bucket: _Bucket, key: bytes, *, bytes_max: int) -> list[Found]:
+    def _found(self, bucket: _Bucket, key: bytes, *, bytes_max: int) -> list[SourceKey]:
         """Return the key, or nothing if it is gone; raises `TooLarge` if a retry may help."""
         kind = self._data_types[bucket.type]
         if not key:
-            return [Found(key, "an empty key cannot be read over HTTP")]
+            return [SourceKey(key, "an empty key cannot be read over HTTP")]
         try:
             if kind:
                 values, loss = self._with_data_type(bucket, key, kind, bytes_max)
@@ -267,9 +267,9 @@ class RiakServer:
         except (BadAnswer, *UNREADABLE_ROW) as error:
             if isinstance(error, TooLarge) and bytes_max < ANSWER_BYTES_MAX:
                 raise
-            return [Found(key, str(error))]
+            return [SourceKey(key, str(error))]
         if values:
-            return [Found(key, ImportedKey(bucket.native, key, values), loss)]
+            return [SourceKey(key, ImportedKey(bucket.native, key, values), loss)]
         unescaped = _ESCAPED_BYTE.sub(lambda match: bytes([int(match[1], 16)]), key)
         return [] if unescaped == key else self._found(bucket, unescaped, bytes_max=bytes_max)
 

@@ -15,7 +15,7 @@ from dyn_cli.failures import Refused
 from dyn_cli.files import riak_listings, riak_server
 from dyn_cli.files.riak_answers import BadAnswer, Head, listed_keys, siblings_in
 from dyn_cli.files.riak_server import RiakServer
-from studies.riak_answers import BOUNDARY, Value, check, header_lines, multipart
+from studies.riak_answers import BOUNDARY, SentValue, check, header_lines, multipart
 
 PLAIN = [(b"Content-Type", b"text/plain")]
 
@@ -27,7 +27,7 @@ def response(status, body=b"", headers=()):
 
 def siblings(*pairs):
     kind = [(b"Content-Type", b"multipart/mixed; boundary=" + BOUNDARY)]
-    return response(300, multipart([Value(headers, body, {}) for headers, body in pairs]), kind)
+    return response(300, multipart([SentValue(headers, body, {}) for headers, body in pairs]), kind)
 
 
 def chunked(body):
