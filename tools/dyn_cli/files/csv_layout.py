@@ -149,7 +149,7 @@ def _find_header(rows: list[Record], key: str, guesses: list[str]) -> Record:
         )
     above = [row for row in rows if row.line < header.line]
     for row in above:
-        if len(row.cells) >= len(header.cells) and not _is_title(row, len(header.cells)):
+        if _is_row_above(row, header, rows):
             raise Refused(
                 f"line {header.line} has the column {key}, but line {row.line} above it looks like"
                 f" a row. To skip the lines above, add --header-line {header.line}."
@@ -168,6 +168,16 @@ def _is_title(row: Record, width: int) -> bool:
     if row.fault or width < 2:
         return False
     return len(row.cells) <= width / 2 or not any(map(bytes.strip, row.cells[1:]))
+
+
+def _is_row_above(row: Record, header: Record, rows: list[Record]) -> bool:
+    """Whether ``row`` looks like a row of the table and not like a title or a group of names."""
+    width = len(header.cells)
+    if len(row.cells) < width or _is_title(row, width):
+        return False
+    if _is_like_next(header, rows):  # Nothing but the key's name suggests that it is a header.
+        return 2 * sum(map(bool, row.cells)) > width
+    return _is_like_next(row, [each for each in rows if each.line > header.line]) and all(row.cells)
 
 
 def _is_like_next(header: Record, rows: list[Record]) -> bool:

@@ -14,7 +14,6 @@ What has no such form without a loss is in ``base64``.
 from __future__ import annotations
 
 import binascii
-import codecs
 import json
 import re
 from base64 import b64decode, b64encode
@@ -24,10 +23,13 @@ from typing import Any, Literal
 import cbor2
 import msgspec
 from msgspec import UNSET, Raw, UnsetType
+from msgspec.structs import astuple
 
-from dyn_cli.files.json_values import cbor_of
+from dyn_cli.files.json_values import cbor_of, check_decodable, check_width
+from dyn_cli.files.readable import is_readable, is_utf_8
+from dyn_cli.files.stream import ROW_BYTES_MAX
 from dynamo_py.backup.format import Base64, Data, bytes_of, data_of
-from dynamo_py.causality import SiblingWithFields, decode_record
+from dynamo_py.causality import Sibling, SiblingWithFields, decode_record
 from dynamo_py.causality.data_types import (
     DATA_TYPES,
     TYPE_FIELD,
@@ -48,8 +50,10 @@ COLUMNS = ("bucket", "key", "type", "value", "more")
 KINDS = ("value", "cbor", "text", "base64", *DATA_TYPES)
 EXPIRES_MS_MAX = 2**62
 """The latest expiry time. Nodes can add any clock difference to it without an overflow."""
-_LARGE_BYTES = 512 * 1024
-"""Smaller values take little space and memory in any form."""
+_LARGE_BYTES = 256 * 1024
+"""Smaller values are within the limits of an import in any form."""
+_MERGED_STATE_BYTES_MAX = 2 * STATE_BYTES_MAX
+"""Concurrent changes can make a set or a map larger than any single change may."""
 _FORMULA = re.compile(r"[\t\r\n]|[\s\0-\x1f\ufeff]*+[-=+@\uff0d\uff1d\uff0b\uff20]")
 """The start of a cell that a spreadsheet may compute, also after trimming or in full width."""
 _WHITESPACE = b" \t\r\n"
@@ -111,31 +115,44 @@ def to_line(saved: Saved) -> bytes:
 
 
 def saved_key(routing_key: bytes, record: bytes, codec: str | None) -> Saved:
-    """The form of an encoded record that has a value, in a bucket with this codec."""
+    """Return the form of an encoded record that has a value, in a bucket with this codec."""
     bucket, _, key = routing_key.partition(SEPARATOR)
-    first, *others = (
-        _saved_value(
-            sibling.value or b"",
-            sibling.expires_ms,
-            dict(sibling.fields) if isinstance(sibling, SiblingWithFields) else {},
-            codec,
-        )
-        for sibling in decode_record(record).values(0)
-    )
-    first.bucket, first.key, first.siblings = bucket.decode(), data_of(key), others
-    return first
+    siblings = decode_record(record).values(0)
+
+    def form(*, is_base64: bool) -> Saved:
+        first, *others = (_saved_value(each, codec, is_base64=is_base64) for each in siblings)
+        first.bucket, first.key, first.siblings = bucket.decode(), data_of(key), others
+        return first
+
+    saved = form(is_base64=False)
+    if len(record) > _LARGE_BYTES and not _fits_the_import_limits(saved):
+        return form(is_base64=True)
+    return saved
 
 
-def _saved_value(
-    data: bytes, expires_ms: int, fields: dict[str, bytes], codec: str | None
-) -> Saved:
+def _fits_the_import_limits(saved: Saved) -> bool:
+    """Escapes make text up to six times as large, but base64 adds only a third."""
+    line = to_line(saved)
+    if len(line) + line.count(b'"') > ROW_BYTES_MAX - KEY_BYTES_MAX:  # CSV doubles each quote.
+        return False
+    try:
+        if saved.value is UNSET or saved.siblings:
+            check_decodable(line)
+    except InvalidRequest:
+        return False
+    return True
+
+
+def _saved_value(sibling: Sibling, codec: str | None, *, is_base64: bool) -> Saved:
+    data = sibling.value or b""
+    fields = dict(sibling.fields) if isinstance(sibling, SiblingWithFields) else {}
     kind = fields.get(TYPE_FIELD, b"").decode(errors="replace")
-    found = _with_data_type(kind, data) if kind in DATA_TYPES else None
+    found = _with_data_type(kind, data) if kind in DATA_TYPES and not is_base64 else None
     if found is None:
-        found = _plain(data, codec)
+        found = Saved(base64=data) if is_base64 else _plain(data, codec)
     else:
         fields = {name: each for name, each in fields.items() if name != TYPE_FIELD}
-    found.expires_ms = expires_ms
+    found.expires_ms = sibling.expires_ms
     found.fields = {name: data_of(each) for name, each in fields.items()}
     return found
 
@@ -235,6 +252,8 @@ def _data_in(saved: Saved, codec: str | None) -> bytes:
 
 
 def _check_state(data: bytes) -> None:
+    if len(data) > _MERGED_STATE_BYTES_MAX:
+        raise InvalidRequest(f"a counter, set or map has at most {_MERGED_STATE_BYTES_MAX} bytes")
     try:
         decode_state(data)
     except ProtocolError as error:
@@ -243,12 +262,8 @@ def _check_state(data: bytes) -> None:
 
 def check_readable(data: bytes, codec: str | None) -> None:
     """Raise `InvalidRequest` for what programs that use the bucket's codec could not read."""
-    if codec is not None:
-        try:
-            codec_named(codec).decode(data)
-        except InvalidRequest:
-            text = f"the bucket holds {codec.upper()}, which this value is not"
-            raise InvalidRequest(text) from None
+    if codec is not None and not is_readable(data, codec):
+        raise InvalidRequest(f"the bucket holds {codec.upper()}, which this value is not")
 
 
 def made_by(change: Operation, kind: str) -> SavedValue:
@@ -264,8 +279,12 @@ def _state_of(kind: str, value: Any) -> bytes:
     from dynamo_py.http.exchange import HttpError
     from dynamo_py.http.riak.operations import change_in
 
+    operation = _encode(_operation(kind, value))
+    # Building the state takes much memory, and each member needs several bytes of it.
+    if operation.count(b'","') + operation.count(b'":') > STATE_BYTES_MAX // 4:
+        raise InvalidRequest(f"a {kind} has at most {STATE_BYTES_MAX} bytes")
     try:
-        change = change_in(_encode(_operation(kind, value)), kind)
+        change = change_in(operation, kind)
     except HttpError as error:
         raise InvalidRequest(str(error)) from None
     return made_by(change, kind).value
@@ -311,6 +330,24 @@ class _More(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):
     """
 
 
+class _Outline(msgspec.Struct):
+    """The members of `_More` or of a sibling that can be large, still as JSON."""
+
+    value: Raw = Raw()
+    bucket: Raw = Raw()
+    key: Raw = Raw()
+    cbor: Raw = Raw()
+    text: Raw = Raw()
+    base64: Raw = Raw()
+    set: Raw = Raw()
+    map: Raw = Raw()
+    fields: Raw = Raw()
+    siblings: Raw = Raw()
+    escaped: Raw = Raw()
+
+
+_decode_outline = msgspec.json.Decoder(_Outline).decode
+_decode_outlines = msgspec.json.Decoder(list[_Outline]).decode
 _decode_more = msgspec.json.Decoder(_More).decode
 
 
@@ -385,14 +422,29 @@ def _bytes_in(name: str, cell: object) -> bytes:
 
 
 def _more_in(cell: bytes) -> _More:
+    if len(cell) > _LARGE_BYTES:
+        _check_memory(cell)
     return _decode_more(cell)
+
+
+def _check_memory(more: bytes) -> None:
+    """Reject a cell that takes too much memory when decoded. JSON values are never decoded."""
+    outline = _decode_outline(more)
+    siblings, outline.siblings = outline.siblings, Raw()
+    check_width(bytes(siblings))
+    values = [outline, *_decode_outlines(siblings or b"[]")]
+    parts = [part for each in values for part in astuple(each)[1:] if part]
+    # A repeated name hides its earlier values from the outline, but they are decoded too.
+    outlined_bytes = sum(map(len, parts)) + sum(len(each.value) for each in values)
+    is_complete = len(more) - outlined_bytes <= _LARGE_BYTES
+    check_decodable(b"{".join(parts) if is_complete else more)
 
 
 def _value_in(kind: str, cell: bytes) -> Saved:
     try:
         if kind == "base64":
             return Saved(base64=b64decode(cell, validate=True))
-        if not _is_utf_8(cell):
+        if not is_utf_8(cell):
             raise InvalidRequest("it has bytes that are no text in UTF-8")
         if kind == "text":
             # Both forms store the same bytes, and a `str` may take four times the memory.
@@ -400,19 +452,10 @@ def _value_in(kind: str, cell: bytes) -> Saved:
         document = _check_json(cell)
         if kind == "value":
             return Saved(value=document)
+        check_decodable(cell)
         return _decode(_encode({kind: document}))
     except (binascii.Error, msgspec.DecodeError) as error:
         raise InvalidRequest(f"value: {error}") from None
-
-
-def _is_utf_8(data: bytes) -> bool:
-    pieces = (data[at : at + _LARGE_BYTES] for at in range(0, len(data), _LARGE_BYTES))
-    try:
-        for _ in codecs.iterdecode(pieces, "utf-8"):
-            pass
-    except UnicodeDecodeError:
-        return False
-    return True
 
 
 UNREADABLE_ROW = (InvalidRequest, WrongState, msgspec.MsgspecError, *UNREADABLE)

@@ -258,5 +258,11 @@ def test_the_header_line_can_be_named(read):
     assert read('from,"2024\nid,n\n1,2\n', header_line=2).rows == [{"id": 1, "n": 2}]
 
 
+def test_names_of_groups_above_the_header_are_reported_as_a_title(read):
+    found = read("Order,Order,Amounts\nid,name,price\nA,x,1.5\n")
+    assert found.rows == [{"id": "A", "name": "x", "price": 1.5}]
+    assert found.said == "the header in line 2, below 1 title (--header-line)"
+
+
 def test_years_may_be_the_names_of_columns(read):
     assert read("id,2023,2024\nPE,1,2\n").rows == [{"id": "PE", "2023": 1, "2024": 2}]

@@ -10,8 +10,12 @@ from pathlib import Path
 import pytest
 from msgspec import Raw
 
+from dyn_cli.files import readable
+from dyn_cli.files import saved as saved_module
 from dyn_cli.files.plans import Wishes, find_plan, read_plan
-from dyn_cli.files.saved import UNREADABLE_ROW, Saved, from_cells, from_line, values_of
+from dyn_cli.files.saved import UNREADABLE_ROW, Saved, from_cells, from_line, saved_key, values_of
+from dynamo_py.causality import Dot, Record, Sibling, encode_record, vector_of
+from dynamo_py.client.values import codec_named
 from studies.csv_files.checks import exported
 
 
@@ -43,7 +47,8 @@ def test_an_export_is_recognized_whatever_its_values(text: str, tmp_path: Path) 
     path, saved = tmp_path / "a.csv", Saved("b", "k", text=text)
     path.write_bytes(exported([saved]))
     plan, guesses = find_plan(path, Wishes())
-    assert ([row.content for row in read_plan(path, plan, 0, 1)], guesses) == ([saved], [])
+    (row,) = read_plan(path, plan, 0, 1)
+    assert (values_of(row.content, None), guesses) == (values_of(saved, None), [])
 
 
 def test_a_value_of_a_truncated_export_cannot_inject_rows(tmp_path: Path) -> None:
@@ -72,3 +77,41 @@ def test_a_value_of_a_truncated_export_cannot_inject_rows(tmp_path: Path) -> Non
 def test_a_row_that_cannot_be_stored_as_it_is_gets_a_reason(members: str, why: str) -> None:
     with pytest.raises(UNREADABLE_ROW, match=why):
         values_of(from_line(f'{{"key":"k",{members}}}'.encode()), None)
+
+
+@pytest.mark.parametrize("codec", ["json", "cbor"])
+def test_the_syntax_check_of_large_values_agrees_with_the_codec(codec: str, monkeypatch) -> None:
+    document = {"a": [1, -300, 2.5, float("nan"), None, {}, []], "é" * 30: {"b": [[2**70]]}}
+    whole = codec_named(codec).encode(document)
+    samples = [whole, whole + whole, b"\x9f\x01\x9f\xff\xff", b"\x81\xff", b"\xff", b'"\xff"']
+    samples += [whole[:size] for size in range(1, len(whole))]
+    expected = [readable.is_readable(each, codec) for each in samples]
+    expected[3] = False  # cbor2 may accept a break outside a container of indefinite length.
+    monkeypatch.setattr(readable, "DECODED_BYTES_MAX", 1)
+    assert [readable.is_readable(each, codec) for each in samples] == expected
+
+
+@pytest.mark.parametrize(("byte", "kind"), [(b"x", "text"), (b"\0", "base64"), (b'"', "base64")])
+def test_a_value_whose_escapes_would_exceed_the_row_limit_is_exported_as_base64(
+    byte: bytes, kind: str, monkeypatch
+) -> None:
+    monkeypatch.setattr(saved_module, "ROW_BYTES_MAX", 1_000_000)
+    dot, value = Dot(1, 1, 1), byte * 400_000
+    record = Record(vector_of([dot]), (Sibling(dot, value, 0, bytes(16)),))
+    saved = saved_key(b"b\0k", encode_record(record), None)
+    assert saved_module.kind_of(saved) == kind
+    assert [each.value for each in values_of(saved, None)] == [value]
+
+
+@pytest.mark.parametrize(
+    "cells",
+    [
+        {"type": "cbor", "value": "[" + "{}," * 600_000 + "1]"},
+        {"more": '{"siblings":[{"cbor":[' + "{}," * 600_000 + "1]}]}"},
+        {"more": '{"siblings":[{"cbor":[' + "{}," * 600_000 + '1]}],"siblings":[]}'},
+    ],
+    ids=["value", "sibling", "repeated name"],
+)
+def test_a_cell_that_would_take_too_much_memory_is_not_decoded(cells: dict[str, str]) -> None:
+    with pytest.raises(UNREADABLE_ROW, match="too many values"):
+        from_cells({"bucket": "b", "key": "k", "type": "text", "value": "x"} | cells)

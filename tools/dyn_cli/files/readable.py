@@ -1,0 +1,87 @@
+"""Checks that a value is valid in a bucket's codec, without decoding a large value.
+
+A decoded value can take a hundred times the memory of its bytes.
+"""
+
+from __future__ import annotations
+
+import codecs
+
+import msgspec
+from msgspec import Raw
+
+from dynamo_py.client.values import codec_named
+from dynamo_py.config import CBOR_DEPTH_MAX, VALUE_BYTES_MAX
+from dynamo_py.errors import UNREADABLE, InvalidRequest
+
+DECODED_BYTES_MAX = 512 * 1024
+"""Maximum size of a value that is checked by decoding it. Larger ones get a syntax check."""
+_BYTES, _TEXT, _ARRAY, _MAP, _TAG = range(2, 7)
+"""The major types of CBOR (RFC 8949) whose head is followed by content."""
+_INDEFINITE, _BREAK = 31, 0xFF
+_check_json = msgspec.json.Decoder(Raw).decode
+
+
+def is_readable(data: bytes, codec: str) -> bool:
+    """Return whether programs that use ``codec`` can read ``data``."""
+    if len(data) > DECODED_BYTES_MAX and codec in ("json", "cbor"):
+        # A larger value is rejected for its size, which is the more useful reason.
+        return len(data) > VALUE_BYTES_MAX or (_is_json if codec == "json" else _is_cbor)(data)
+    try:
+        codec_named(codec).decode(data)
+    except InvalidRequest:
+        return False
+    return True
+
+
+def is_utf_8(data: bytes) -> bool:
+    """Return whether ``data`` is valid UTF-8, without building one large `str`."""
+    if data.isascii():
+        return True
+    step = DECODED_BYTES_MAX
+    try:
+        for _ in codecs.iterdecode(
+            (data[n : n + step] for n in range(0, len(data), step)), "utf-8"
+        ):
+            pass
+    except UnicodeDecodeError:
+        return False
+    return True
+
+
+def _is_json(data: bytes) -> bool:
+    try:
+        # The JSON codec writes and reads NaN and Infinity, which msgspec does not accept.
+        _check_json(data.replace(b"NaN", b"0.0").replace(b"Infinity", b"0.000000"))
+    except UNREADABLE:
+        return False
+    return is_utf_8(data)
+
+
+def _is_cbor(data: bytes) -> bool:
+    """Return whether ``data`` is exactly one CBOR item whose lengths and nesting are consistent."""
+    at, left = 0, [1]  # The items left in each open container; negative if a break ends it.
+    while left and at < len(data) and len(left) <= CBOR_DEPTH_MAX + 1:
+        head, at = data[at], at + 1
+        major, info = head >> 5, head & 31
+        left[-1] -= 1
+        if head == _BREAK:
+            if left.pop() >= -1:
+                return False
+        elif info == _INDEFINITE and _BYTES <= major <= _MAP:
+            left.append(-1)
+        elif info > 27:
+            return False
+        else:
+            size = 1 << info - 24 if info >= 24 else 0
+            count = int.from_bytes(data[at : at + size]) if size else info
+            at += size
+            if major in (_BYTES, _TEXT):
+                if major == _TEXT and not is_utf_8(data[at : at + count]):
+                    return False
+                at += count
+            elif _ARRAY <= major <= _TAG:
+                left.append(1 if major == _TAG else 2 * count if major == _MAP else count)
+        while left and not left[-1]:
+            left.pop()
+    return not left and at == len(data)
