@@ -17,6 +17,7 @@ import msgspec
 from msgspec import UNSET, Raw
 
 from dyn_cli.failures import Refused
+from dyn_cli.files.csv_layout import NO_HEADER_ADVICE
 from dyn_cli.files.json_annotations import DYNAMODB_TYPES, ITEM
 from dyn_cli.files.json_layout import SAMPLED_BYTES_MAX, SAMPLED_ROWS_MAX, WHOLE_ROW
 from dyn_cli.files.json_values import REPEATED, cbor_of, members_of, repeated_name, text_of
@@ -79,7 +80,8 @@ def choose_columns(path: Path, plan: ReadingPlan, wishes: Wishes) -> Columns:
 def _known(plan: ReadingPlan) -> str:
     names = ", ".join(name[:_NAME_CHARACTERS_MAX] for name in plan.columns[:_SHOWN_MAX])
     more = ", …" if len(plan.columns) > _SHOWN_MAX else ""
-    return f"{names}{more}{plan.json.advice if plan.json else ''}"
+    advice = plan.json.advice if plan.json else f". {NO_HEADER_ADVICE}" if plan.layout else ""
+    return f"{names}{more}{advice}"
 
 
 def _first_rows(path: Path, plan: ReadingPlan) -> list[Fields]:

@@ -77,7 +77,7 @@ def test_a_column_that_is_not_there_is_refused_with_the_nearest_one(tmp_path):
     for wishes in (Wishes(key="customr"), Wishes(key="id", value="Customer")):
         with pytest.raises(Refused, match="did you mean customer"):
             choose_columns(path, plan, wishes)
-    with pytest.raises(Refused, match=r"--key: .* has id, customer, price"):
+    with pytest.raises(Refused, match=r"--key: .* has id, customer, price.* --columns"):
         choose_columns(path, plan, Wishes())
 
 
