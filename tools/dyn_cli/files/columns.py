@@ -20,7 +20,14 @@ from dyn_cli.failures import Refused
 from dyn_cli.files.csv_layout import NO_HEADER_ADVICE
 from dyn_cli.files.json_annotations import DYNAMODB_TYPES, ITEM
 from dyn_cli.files.json_layout import SAMPLED_BYTES_MAX, SAMPLED_ROWS_MAX, WHOLE_ROW
-from dyn_cli.files.json_values import REPEATED, cbor_of, members_of, repeated_name, text_of
+from dyn_cli.files.json_values import (
+    REPEATED,
+    cbor_of,
+    first_byte,
+    members_of,
+    repeated_name,
+    text_of,
+)
 from dyn_cli.files.plans import ReadingPlan, Wishes, read_plan
 from dyn_cli.files.rows import Fields
 from dyn_cli.files.saved import check_readable
@@ -164,9 +171,9 @@ def key_and_value(row: Fields, columns: Columns, codec: str | None) -> tuple[byt
             return key, cell
         if codec is None and isinstance(cell, str):
             return key, cell.encode()
+        if codec is None and isinstance(cell, Raw) and first_byte(cell) == b'"':
+            return key, text_of(cell)
         document = bytes(cell) if isinstance(cell, Raw) else _encode(cell)
-        if codec is None and isinstance(cell, Raw) and document.startswith(b'"'):
-            return key, text_of(document)
     return key, cbor_of(document) if codec == "cbor" else document
 
 
@@ -186,9 +193,8 @@ def _key_part(row: Fields, name: str) -> bytes:
     cell = _cell(row.values, name)
     key = b""
     if isinstance(cell, Raw):
-        text = bytes(cell)
-        if text[:1] not in b"{[tfn":
-            key = text_of(text) if text.startswith(b'"') else text
+        if first_byte(cell) not in b"{[tfn":
+            key = text_of(cell) if first_byte(cell) == b'"' else bytes(cell)
     elif not (cell is None or cell is UNSET or isinstance(cell, bool | dict | list)):
         key = cell if isinstance(cell, bytes) else str(cell).encode()
     if key:
@@ -216,6 +222,6 @@ def _cell(values: Mapping[str, Any], name: str) -> Any:
 
 def _inner(cell: Any) -> Mapping[str, Any]:
     """Return the members of a cell, which has none unless it is an object."""
-    if isinstance(cell, Raw) and bytes(memoryview(cell)[:1]) == b"{":
-        return members_of(bytes(cell))
+    if isinstance(cell, Raw) and first_byte(cell) == b"{":
+        return members_of(cell)
     return cell if isinstance(cell, dict) else {}

@@ -17,6 +17,7 @@ import msgspec
 from msgspec import Raw
 
 from dyn_cli.files.json_values import TOO_DEEP, decoded
+from dynamo_py.config import VALUE_BYTES_MAX
 from dynamo_py.errors import InvalidRequest
 
 _NUMBER = re.compile(r"([-+]?)(?=\.?\d)0*+(\d*+)(?:\.(\d*+))?([eE][-+]?\d++)?", re.A)
@@ -39,6 +40,8 @@ _ANNOTATION = re.compile(
     re.S,
 )
 """Cannot match inside a string, because the first quote would end that string."""
+_ANNOTATION_BYTES_MAX = VALUE_BYTES_MAX
+"""A larger value cannot be stored in any form, so it is not decoded."""
 _OBJECT_ID = re.compile(r"[0-9a-fA-F]{24}")
 _EPOCH = datetime(1970, 1, 1)
 _GENERIC_BINARY, _UUID_BINARY = 0, 4
@@ -48,6 +51,8 @@ def unwrap_mongodb(document: bytes) -> bytes:
     """Return a valid document without its annotations. All other bytes stay as they are."""
     plain, start, view = bytearray(), 0, memoryview(document)
     for annotation in _ANNOTATION.finditer(document):
+        if annotation.end() - annotation.start() > _ANNOTATION_BYTES_MAX:
+            continue
         try:
             value = _encode(_mongodb_value(decoded(annotation[0])))
         except (ValueError, OverflowError, InvalidRequest):

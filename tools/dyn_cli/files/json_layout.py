@@ -26,6 +26,7 @@ from dyn_cli.files.json_values import (
     check_decodable,
     check_width,
     decoded,
+    first_byte,
     members_of,
     repeated_name,
 )
@@ -41,6 +42,8 @@ COLUMNS_MAX = 10_000
 """Maximum number of columns to which rows after the first one add their own."""
 WHOLE_ROW = "."
 """The argument of ``--value`` that stores whole rows."""
+_KEPT_TEXT_BYTES_MAX = 4 * 1024 * 1024
+"""A larger row appears only as an excerpt in the file of rejected rows."""
 _SAMPLED_LINES_MAX = 20
 _ADVICE_DEPTH_MAX = 3
 _ADVICE_MEMBERS_MAX = 50
@@ -75,7 +78,7 @@ def read_json_rows(
     for element in _elements(stream, layout.shape, start):
         end, line, text, _ = element
         content = _content_of(element, layout.unwrap, is_exported=is_exported)
-        if isinstance(content, str) and len(text) > SAMPLED_BYTES_MAX:
+        if len(text) > _KEPT_TEXT_BYTES_MAX:
             text = text[:EXCERPT_BYTES]
         yield SourceRow(end, line, text, content)
         del element, text, content  # They may be large.
@@ -111,15 +114,12 @@ def _saved_in(document: bytes, members: Mapping[str, Raw]) -> Saved:
             f" --value {WHOLE_ROW} stores whole rows"
         )
     values = [members]
-    if "siblings" in members:
-        siblings = bytes(members["siblings"])
-        check_width(siblings)
-        values += (members_of(bytes(each)) for each in _decode_list(siblings))
-    if any(
-        not _has_exported_names({"key", *each}) or each.keys() & {"bucket", "key", "siblings"}
-        for each in values[1:]
-    ):
-        raise InvalidRequest("a sibling has one value, and no bucket, key or siblings of its own")
+    if members.get("siblings", REPEATED) is not REPEATED:
+        check_width(members["siblings"])
+        for sibling in _decode_list(members["siblings"]):
+            values.append(members_of(sibling))
+            if not _has_exported_names({"key": REPEATED, **values[-1]}):
+                raise InvalidRequest("a sibling has exactly one value, and no unknown members")
     parts = [(name, part) for each in values for name, part in each.items()]
     for name, part in parts:
         if part is REPEATED:
@@ -131,7 +131,7 @@ def _saved_in(document: bytes, members: Mapping[str, Raw]) -> Saved:
     return from_line(document)
 
 
-def _has_exported_names(names: Mapping[str, Raw] | set[str]) -> bool:
+def _has_exported_names(names: Mapping[str, Raw]) -> bool:
     kinds = sum(kind in names for kind in KINDS)
     return "key" in names and kinds == 1 and _EXPORTED_NAMES.issuperset(names)
 
@@ -249,7 +249,7 @@ def _are_dynamodb_items(objects: list[Element]) -> bool:
     for element in objects:
         with suppress(InvalidRequest):
             values = members_of(unwrap_dynamodb(element.text)).values()
-            items += any(bytes(each)[:1] not in b"{[tfn" for each in values)
+            items += any(first_byte(each) not in b"{[tfn" for each in values)
     return 2 * items > len(objects)
 
 
@@ -292,4 +292,4 @@ def _collections(members: Mapping[str, Raw], at: str, depth: int) -> Iterator[tu
             # A list inside another member more often describes the rows, as a schema does.
             yield (2 if at == "." else 1, len(members[name])), f"{inner}[]"
         elif start.startswith(b"{") and depth > 1:
-            yield from _collections(members_of(bytes(members[name])), inner, depth - 1)
+            yield from _collections(members_of(members[name]), inner, depth - 1)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import codecs
 import json
 import re
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Iterator
 from decimal import Decimal, InvalidOperation
 from typing import Any
@@ -22,8 +22,8 @@ from dynamo_py.client.values import codec_named
 from dynamo_py.config import KEY_BYTES_MAX
 from dynamo_py.errors import InvalidRequest
 
-MEMBERS_MAX = 250_000
-"""Maximum number of columns in a row, and of siblings of an exported key."""
+MEMBERS_MAX = 100_000
+"""Maximum number of members in a row, and of siblings of an exported key."""
 DECODED_BYTES_MAX = 112 * 1024 * 1024
 """Maximum estimated memory for a document that has to be decoded."""
 DIGITS_MAX = 4000
@@ -41,6 +41,8 @@ _DECODED_BYTES = {b",": 40, b":": 100, b"[": 90, b"{": 190, b"e": 70, b"E": 70, 
 """Memory that each of these characters stands for. An exponent may need a `Decimal`."""
 _WIDE = re.compile(rb"[\xf0-\xf4]|\\u[dD]")
 """A character that makes Python use four bytes for each character of its string."""
+_WIDE_BYTES_MAX = 20 * 1024 * 1024
+"""Python's decoder holds the text twice, and so needs eight times this for such a document."""
 _ESCAPES = re.compile(rb"(?:\\u[dD][89abAB]..\\u....|\\u....|\\.){1,4096}")
 _NOT_FINITE = re.compile(rb"[:,\[]\s*+[-+]?(?:NaN|Infinity)\s*+[,\]}]")
 _SURROGATES = re.compile(rb"\\\\|\\u[dD][89abAB]..\\u[dD][c-fC-F]|\\u([dD][89a-fA-F])")
@@ -50,48 +52,52 @@ _decode_string = msgspec.json.Decoder(str).decode
 _decode_raw = msgspec.json.Decoder(Raw).decode
 
 
-def members_of(document: bytes) -> dict[str, Raw]:
+def members_of(text: bytes | Raw) -> dict[str, Raw]:
     """Validate a JSON object and return its members as written, or as `REPEATED`."""
+    is_small = len(text) <= _SMALL_BYTES
+    document = bytes(text) if is_small else memoryview(text)  # A large one is never copied.
     _check_utf8(document)
     try:
-        if len(document) > _SMALL_BYTES:
-            _decode_raw(document)
-            check_width(document)
+        if not is_small:
+            check_width(_decode_raw(document))
         members = _decode_object(document)
     except RecursionError:
         raise InvalidRequest(TOO_DEEP) from None
     except msgspec.MsgspecError as error:
         raise InvalidRequest(f"it is no object of JSON: {_explained(document, error)}") from None
     # Each name has two quotes. Any further quote is escaped, or belongs to a repeated name.
-    quotes = document.count(b'"') - b"".join(members.values()).count(b'"')
+    quotes = _count(document, b'"')
+    if is_small:
+        quotes -= b"".join(members.values()).count(b'"')
+    else:
+        quotes -= sum(_count(memoryview(each), b'"') for each in members.values())
     if quotes != 2 * len(members):
         names = Counter(_decode_string(name) for name in _names(document))
         members.update((name, REPEATED) for name, count in names.items() if count > 1)
     return members
 
 
-def _check_utf8(document: bytes) -> None:
-    if document.isascii():
-        return
+def _pieces(document: memoryview) -> Iterator[bytes]:
+    return (bytes(document[at : at + _SMALL_BYTES]) for at in range(0, len(document), _SMALL_BYTES))
+
+
+def _count(document: bytes | memoryview, byte: bytes) -> int:
+    if isinstance(document, bytes):
+        return document.count(byte)
+    return sum(each.count(byte) for each in _pieces(document))
+
+
+def _check_utf8(document: bytes | memoryview) -> None:
     try:
-        for piece in _cuts(document):
-            codecs.utf_8_decode(document[piece], "strict", True)
+        if isinstance(document, bytes):
+            document.decode()
+        else:
+            deque(codecs.iterdecode(_pieces(document), "utf-8"), maxlen=0)
     except UnicodeDecodeError:
         raise InvalidRequest("it has bytes that are no text in UTF-8") from None
 
 
-def _cuts(document: bytes) -> Iterator[slice]:
-    """Yield slices of moderate size that do not split a valid UTF-8 sequence."""
-    start = 0
-    while start < len(document):
-        end = start + _SMALL_BYTES
-        for _ in range(3):
-            end += end < len(document) and 0x80 <= document[end] < 0xC0
-        yield slice(start, end)
-        start = end
-
-
-def _explained(document: bytes, error: msgspec.MsgspecError) -> str:
+def _explained(document: bytes | memoryview, error: msgspec.MsgspecError) -> str:
     """Return a reason without a byte offset, so that the summary can group equal reasons."""
     if _NOT_FINITE.search(document):
         return "JSON has neither NaN nor Infinity"
@@ -100,7 +106,7 @@ def _explained(document: bytes, error: msgspec.MsgspecError) -> str:
     return str(error).partition(" (byte ")[0]
 
 
-def _outer_tokens(document: bytes) -> Iterator[re.Match[bytes]]:
+def _outer_tokens(document: bytes | memoryview) -> Iterator[re.Match[bytes]]:
     """Yield the opening bracket, the commas and the strings of the outermost list or object."""
     depth = 0
     for token in _TOKENS.finditer(document):
@@ -110,7 +116,7 @@ def _outer_tokens(document: bytes) -> Iterator[re.Match[bytes]]:
             yield token
 
 
-def _names(document: bytes) -> Iterator[memoryview]:
+def _names(document: bytes | memoryview) -> Iterator[memoryview]:
     """Yield the member names of a valid object as written."""
     is_name, view = False, memoryview(document)
     for token in _outer_tokens(document):
@@ -119,24 +125,30 @@ def _names(document: bytes) -> Iterator[memoryview]:
         is_name = document[token.start()] != ord('"')
 
 
-def check_width(document: bytes) -> None:
+def check_width(text: Raw) -> None:
     """Reject a valid list or object that has too many members, or whose names are too long."""
-    if document.count(b",") >= MEMBERS_MAX:
+    document = memoryview(text)
+    if _count(document, b",") >= MEMBERS_MAX:
         commas = (each for each in _outer_tokens(document) if document[each.start()] == ord(","))
         if any(count >= MEMBERS_MAX for count, _ in enumerate(commas, 1)):
             raise InvalidRequest(f"it has more than {MEMBERS_MAX} members")
-    if len(document) * 8 > DECODED_BYTES_MAX and document.startswith(b"{"):
+    if len(document) * 8 > DECODED_BYTES_MAX and document[0] == ord("{"):
         names_bytes_max = DECODED_BYTES_MAX // 8
         if sum(map(len, _names(document))) > names_bytes_max:
             raise InvalidRequest(f"the names of its members exceed {names_bytes_max} bytes")
 
 
-def text_of(string: bytes) -> bytes:
+def first_byte(value: Raw) -> bytes:
+    """Return the first byte of a value, which tells its type."""
+    return bytes(memoryview(value)[:1])
+
+
+def text_of(string: Raw) -> bytes:
     """Return the content of a valid JSON string in UTF-8."""
     if len(string) <= KEY_BYTES_MAX:
         return _decode_string(string).encode()
     text, start, view = bytearray(), 1, memoryview(string)
-    for escapes in _ESCAPES.finditer(string):
+    for escapes in _ESCAPES.finditer(view):
         text += view[start : escapes.start()]
         text += _decode_string(b'"%s"' % escapes[0]).encode()
         start = escapes.end()
@@ -152,7 +164,7 @@ def check_decodable(document: bytes) -> None:
     def cost(start: int, end: int) -> int:
         return sum(document.count(mark, start, end) * each for mark, each in _DECODED_BYTES.items())
 
-    characters = len(document) - 5 * document.count(b"\\u00")
+    characters = len(document) - document.count(b"\\") // 2 - 4 * document.count(b"\\u00")
     left = DECODED_BYTES_MAX - characters * (4 if _WIDE.search(document) else 2)
     if cost(0, len(document)) <= left:
         return
@@ -169,6 +181,8 @@ def check_decodable(document: bytes) -> None:
 def decoded(document: bytes) -> Any:
     """Return a valid document as Python objects, with exact numbers and no member lost."""
     check_decodable(document)
+    if len(document) > _WIDE_BYTES_MAX and _WIDE.search(document):
+        raise InvalidRequest("it is too large to be converted")
     try:
         return _decode_exactly(document.decode())
     except RecursionError:
