@@ -21,15 +21,12 @@ from dyn_cli.files.rows import Fields, SourceRow
 from dyn_cli.files.saved import UNREADABLE_ROW, Saved, values_of
 from dyn_cli.files.stream import open_text
 from studies.csv_files.tables import Cell, Table
+from studies.file_checks import Violation
 
 _RESUMES_MAX = 4
 """Maximum number of rows of a file after which reading is resumed."""
 _FORMULA = re.compile(r"[\t\r]|[\s\0]*[-=+@\uff1d]")
 _NEGATIVE = re.compile(r"-[\d.]+")
-
-
-class Violation(Exception):
-    """A row is lost, changed or read differently after resuming."""
 
 
 class Reading(NamedTuple):

@@ -8,9 +8,10 @@ from random import Random
 
 import pytest
 
-from studies.csv_files.checks import Violation, check_export, check_table
+from studies.csv_files.checks import check_export, check_table
 from studies.csv_files.fuzzing import check_input, mutated, seed_input
 from studies.csv_files.tables import generate_keys, generate_table
+from studies.file_checks import Violation
 
 FOUND_BY_THE_STUDY = (1267, 1378)
 

@@ -1,0 +1,163 @@
+"""Runs generated files and a fuzzer against a reader of `dyn-cli import`, without a cluster."""
+
+from __future__ import annotations
+
+import importlib
+import importlib.util
+import os
+import resource
+import shutil
+import sys
+import tempfile
+import time
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from random import Random
+from typing import NamedTuple
+
+import click
+
+REPORT_S = 60
+MEMORY_MB_MAX = 300
+SAVED_MAX = 20
+"""Maximum number of failing inputs that are printed and saved."""
+CORPUS_FILES = 200
+
+
+class Violation(Exception):
+    """A row is lost, changed or read differently after resuming."""
+
+
+class Checks(NamedTuple):
+    """The generators and checks of one format. The checks raise `Violation`."""
+
+    suffix: str
+    check_generated: Callable[[Path, int], None]
+    """Writes the file of a seed, and compares its rows with those that it was made from."""
+    fuzz_input: Callable[[Random], bytes]
+    check_input: Callable[[Path, bytes], None]
+    """Writes an input of the fuzzer, and checks the rules that hold for every file."""
+    input_bytes_max: int
+
+
+class Tally:
+    """Counts inputs and failures, and saves the failing inputs."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._inputs = self._unaccounted = self._crashes = 0
+        self._report_at_s = time.monotonic() + REPORT_S
+
+    def run(self, name: str, data: Callable[[], bytes], check: Callable[[], None]) -> None:
+        """Run one check. If it fails, save ``data`` under ``name``."""
+        self._inputs += 1
+        try:
+            check()
+        except Exception as error:  # A crash is a result of the study.
+            self._unaccounted += isinstance(error, Violation)
+            self._crashes += not isinstance(error, Violation)
+            if self._unaccounted + self._crashes <= SAVED_MAX:
+                self._folder.mkdir(parents=True, exist_ok=True)
+                path = self._folder / f"{name}-{self._inputs}"
+                path.write_bytes(data())
+                click.echo(f"{path}: {error!r:.300}")
+        if time.monotonic() >= self._report_at_s:
+            self._report_at_s += REPORT_S
+            self.report()
+
+    def report(self) -> int:
+        """Print the totals so far, and return the exit status."""
+        peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+        peak_mb = peak * (1 if sys.platform == "darwin" else 1024) // 10**6
+        click.echo(
+            f"{self._inputs} inputs: {self._unaccounted} with unaccounted rows,"
+            f" {self._crashes} crashes, peak memory {peak_mb} MB"
+        )
+        return int(bool(self._unaccounted or self._crashes or peak_mb > MEMORY_MB_MAX))
+
+
+def _fuzz_at_random(
+    checks: Checks, path: Path, tally: Tally, random: Random, until_s: float
+) -> None:
+    while time.monotonic() < until_s:
+        data = checks.fuzz_input(random)
+        tally.run("fuzz", partial(bytes, data), partial(checks.check_input, path, data))
+
+
+def _fuzz_with_coverage(
+    checks: Checks, path: Path, tally: Tally, random: Random, until_s: float
+) -> None:
+    """Fuzz with atheris. This ends the process, because libFuzzer never returns."""
+    atheris = importlib.import_module("atheris")
+    corpus = path.with_name("corpus")
+    corpus.mkdir()
+    for number in range(CORPUS_FILES):
+        (corpus / str(number)).write_bytes(checks.fuzz_input(random))
+    for name, module in list(sys.modules.items()):
+        if name.startswith("dyn_cli.files."):
+            members = [each for each in vars(module).values() if callable(each)]
+            own = [each for each in members if getattr(each, "__module__", "") == name]
+            methods = [m for each in own if isinstance(each, type) for m in vars(each).values()]
+            for function in (*own, *methods):
+                if hasattr(function, "__code__"):
+                    atheris.instrument_func(function)
+
+    def test_one(data: bytes) -> None:
+        tally.run("fuzz", partial(bytes, data), partial(checks.check_input, path, data))
+        if time.monotonic() >= until_s:
+            status = tally.report()
+            shutil.rmtree(path.parent)
+            os._exit(status)
+
+    flags = [
+        f"-max_len={checks.input_bytes_max}",
+        f"-seed={random.randrange(1, 2**31)}",
+        "-verbosity=0",
+    ]
+    atheris.Setup([sys.argv[0], str(corpus), *flags], test_one)
+    atheris.Fuzz()
+
+
+def command_for(checks: Checks) -> click.Command:
+    """Return the command that runs ``checks``."""
+
+    @click.command()
+    @click.option("--files", default=0, help="Number of generated files to check.")
+    @click.option("--fuzz-minutes", default=0.0, help="How long to fuzz.")
+    @click.option("--seed", default=0, help="The first seed. Each generated file has its own.")
+    @click.option("--replay", type=click.Path(path_type=Path), help="Check a saved fuzzer input.")
+    @click.option(
+        "--failures",
+        type=click.Path(path_type=Path),
+        default=f"build/{checks.suffix}-failures",
+        show_default=True,
+        help="The directory for failing inputs.",
+    )
+    def main(
+        files: int, fuzz_minutes: float, seed: int, replay: Path | None, failures: Path
+    ) -> None:
+        """Check that the reader accounts for every row. Exits with 1 if it does not."""
+        if not (files or fuzz_minutes or replay):
+            raise click.UsageError("give --files, --fuzz-minutes or --replay")
+        tally = Tally(failures)
+        with tempfile.TemporaryDirectory() as folder:
+            path = Path(folder) / f"input.{checks.suffix}"
+            if replay:
+                tally.run(
+                    "replay",
+                    replay.read_bytes,
+                    partial(checks.check_input, path, replay.read_bytes()),
+                )
+            for each in range(seed, seed + files):
+                tally.run(
+                    f"seed-{each}", path.read_bytes, partial(checks.check_generated, path, each)
+                )
+            if fuzz_minutes:
+                fuzz = (
+                    _fuzz_with_coverage if importlib.util.find_spec("atheris") else _fuzz_at_random
+                )
+                fuzz(checks, path, tally, Random(seed), time.monotonic() + 60 * fuzz_minutes)
+        sys.exit(tally.report())
+
+    return main
