@@ -124,8 +124,12 @@ def export(
     callback=checked_bucket_if_any,
     help="The bucket.  [default: that of each exported row, else default]",
 )
-@click.option("--key", metavar="COLUMN", help="The column that has the key.")
-@click.option("--value", metavar="COLUMN", help="The column to store.  [default: the whole row]")
+@click.option("--key", metavar="COLUMN", help="The key: a column, a path (a.b), or several (a,b).")
+@click.option(
+    "--value",
+    metavar="COLUMN",
+    help="The column or path to store.  [default: the whole row, which . also selects]",
+)
 @_format
 @click.option("--encoding", callback=_checked_encoding, help="The encoding of a text, as cp1250.")
 @click.option("--delimiter", callback=_checked_delimiter, help="What separates columns of CSV.")
