@@ -176,6 +176,10 @@ class ExpectedKeys:
         """Remember a key that is to be deleted, with the context that was found."""
         self._db.execute("INSERT INTO extra VALUES (?, ?)", (key, context))
 
+    def clear_extra(self) -> None:
+        """Forget the keys that `add_extra` was given."""
+        self._db.execute("DELETE FROM extra")
+
     def extra(self) -> Iterator[tuple[bytes, bytes]]:
         """Yield the keys and contexts that `add_extra` was given."""
         return self._db.execute("SELECT key, context FROM extra")

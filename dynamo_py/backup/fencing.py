@@ -42,6 +42,7 @@ async def raise_tokens_after(
     if manifest.cluster_id == cluster_id:
         return None
     above = (manifest.token_bound or 0) + (MARGIN_BALLOTS << COUNT_BITS)
+    above = min(max(0, above), 2**63 - 1)  # Another program may have written the manifest.
     reason = "this backup does not record them"
     try:
         # Forced, because the old cluster's tokens were that high already.

@@ -75,3 +75,9 @@ def digest_of(arguments: object) -> str:
 def open_private(path: str | Path, flags: int) -> int:
     """Open a file as `os.open` does. A new file is readable only by its owner."""
     return os.open(path, flags, 0o600)
+
+
+def state_folder() -> Path:
+    """Return the folder for state that outlasts a run, by the XDG specification."""
+    base = os.environ.get("XDG_STATE_HOME", "")
+    return Path(base if os.path.isabs(base) else os.path.expanduser("~/.local/state"), "dyn-cli")

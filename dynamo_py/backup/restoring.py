@@ -12,7 +12,9 @@ there, and they are not sent again.
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from itertools import islice
 from typing import NamedTuple
@@ -21,7 +23,7 @@ import trio
 
 from dynamo_py.backup.comparing import SCANNED_PER_GET, Comparison, Status, prefixes_for
 from dynamo_py.backup.expected import ExpectedKey, ExpectedKeys, fingerprint_of
-from dynamo_py.backup.format import BackupFile, BackupRow, Manifest, Scope, bytes_of
+from dynamo_py.backup.format import BackupFile, Manifest, SavedSettings, Scope, bytes_of
 from dynamo_py.backup.places import BackupPlace
 from dynamo_py.backup.reading import DamagedFile, FileFault, rows_of, settings_of
 from dynamo_py.backup.sending import (
@@ -32,18 +34,23 @@ from dynamo_py.backup.sending import (
     restore_keys,
     until_answered,
 )
+from dynamo_py.backup.values import ValueChooser
 from dynamo_py.causality import Record
+from dynamo_py.causality.hlc import milliseconds
 from dynamo_py.client.bulk import IN_FLIGHT_MAX
 from dynamo_py.client.requests import Requests
 from dynamo_py.client.whole_buckets import PAGE_KEYS, delete_each
 from dynamo_py.errors import DynamoError, PermissionDenied
-from dynamo_py.wire.client.backups import SavedKey, SavedValue
+from dynamo_py.wire.client.backups import SavedKey
+from dynamo_py.wire.keys import routing_key
 
 ROWS_PER_STEP = 1024
 FAILURES_MAX = 100
 """Maximum number of rejected keys that are named."""
 
 _EQUAL = (Status.SAME, Status.SAME_BUT_OLDER)
+_UNREADABLE_FILE = (errno.EIO, errno.EACCES, errno.EPERM, errno.ELOOP, errno.EISDIR)
+"""Errors of one file. Any other error, such as a lost connection, may go away by itself."""
 _AHEAD = 0x80
 """Added to a key's status if its value is dated after the start of the survey."""
 
@@ -92,7 +99,10 @@ class Restoration:
         self._statuses = bytearray()
         """By row number: the `Status` that the survey has found. 0 for a repeated key."""
         self._bounds: dict[str, tuple[bytes, bytes]] = {}
+        self._chooser = ValueChooser(SavedSettings(), 0)
         self._survey: Comparison | None = None
+        self._began = 0
+        """The hybrid time at the start of the survey."""
         self.faults: list[FileFault] = []
         self.failures: dict[bytes, str] = {}
         """Routing keys that the cluster has rejected, and why."""
@@ -124,42 +134,56 @@ class Restoration:
 
     # --- reading the backup -----------------------------------------------------------------------
 
-    async def read(self) -> int:
-        """Check every file, set `faults`, and return the number of wanted rows."""
-        try:
-            settings_of(self._place, self._manifest)
-        except DamagedFile as error:
-            self.faults.append(error.fault)
+    async def read(self, *, skips_unreadable: bool = False) -> int:
+        """Check every file, set `faults`, and return the number of wanted rows.
+
+        ``skips_unreadable`` also counts a file as damaged if the disk refuses to read it.
+        """
+        settings = SavedSettings()
+        with self._noting_faults(self._manifest.settings, skips_unreadable):
+            settings = settings_of(self._place, self._manifest)
+        self._chooser = ValueChooser(settings, milliseconds(await hybrid_time(self._requests)))
         count = 0
         for file in self._manifest.records:
-            first = count
-            keys = (self._expected_key(*each) for each in enumerate(self._rows(file), first))
-            try:
+            first = sound = count
+            keys = (self._expected_key(*each) for each in enumerate(self._keys(file), first))
+            with self._noting_faults(file, skips_unreadable):
                 while step := list(islice(keys, ROWS_PER_STEP)):
                     self._expected.add(step)
                     count += len(step)
                     self._on_progress("checked", count)
                     await trio.lowlevel.checkpoint()
-            except DamagedFile as error:
-                self.faults.append(error.fault)
-                self._expected.remove_from(count := first)
-            else:
                 self._files.append((file, range(first, count)))
+                sound = count
+            self._expected.remove_from(count := sound)
         self._statuses, self._bounds = bytearray(count), self._expected.bounds()
         return count
 
-    def _rows(self, file: BackupFile) -> Iterator[BackupRow]:
-        """Yield the wanted rows of a file, in the bucket into which they are restored."""
+    @contextmanager
+    def _noting_faults(self, file: BackupFile, skips_unreadable: bool) -> Iterator[None]:
+        try:
+            yield
+        except DamagedFile as error:
+            self.faults.append(error.fault)
+        except OSError as error:
+            if not skips_unreadable or error.errno not in _UNREADABLE_FILE:
+                raise
+            self.faults.append(FileFault(file.name, f"unreadable: {error.strerror}", file.keys))
+
+    def _keys(self, file: BackupFile) -> Iterator[SavedKey]:
+        """Yield the wanted keys of a file as they are to be restored, without write ids."""
         is_all, rename_to = self.scope == self._manifest.scope, self._wanted.rename_to
         for row in rows_of(self._place, file, self._manifest.scope):
-            if is_all or self.scope.has(row.routing_key):
-                yield BackupRow(rename_to, row.key, row.values) if rename_to else row
+            key = row.routing_key
+            if is_all or self.scope.has(key):
+                key = routing_key(rename_to, bytes_of(row.key)) if rename_to else key
+                timestamp, values = self._chooser.choose(row, key)
+                yield SavedKey(key, timestamp, b"", values)
 
-    def _expected_key(self, number: int, row: BackupRow) -> ExpectedKey:
-        key, timestamp = row.routing_key, max(value.timestamp for value in row.values)
-        values = (fingerprint_of(v.value, v.expires_ms, v.fields.items()) for v in _values(row))
-        partition = self._requests.partition_of(key)
-        return ExpectedKey(number, partition, key, timestamp, b"".join(values))
+    def _expected_key(self, number: int, saved: SavedKey) -> ExpectedKey:
+        values = [fingerprint_of(v.value, v.expires_ms, v.fields.items()) for v in saved.values]
+        partition = self._requests.partition_of(saved.key)
+        return ExpectedKey(number, partition, saved.key, saved.timestamp, b"".join(values))
 
     async def check_rights(self) -> None:
         """Raise `PermissionDenied` unless the user may write each bucket's first and last key."""
@@ -170,7 +194,8 @@ class Restoration:
 
     async def survey(self) -> Comparison:
         """Compare the cluster with the backup, and remember what `write` has to change."""
-        began = await hybrid_time(self._requests)
+        began = self._began = await hybrid_time(self._requests)
+        self._expected.clear_extra()
 
         def remember(key: ExpectedKey, status: Status, record: Record) -> None:
             is_ahead = bool(record.siblings) and record.timestamp() > began
@@ -240,10 +265,10 @@ class Restoration:
         if not self.replaces:
             await self._send({*due, *(each + _AHEAD for each in due)}, since=0)
             return
-        # Values that are written from now on stay. A value that the survey has seen must go even if
-        # a wrong clock has dated it in the future.
+        # Values that were written after the survey stay, because the user has not agreed to replace
+        # them. A value that the survey has seen must go even if a wrong clock has dated it ahead.
         due.add(Status.NEWER)
-        since = await hybrid_time(self._requests)
+        since = self._began
         await self._send({*due}, since=since)
         ahead = {each + _AHEAD for each in due}
         await self._send(ahead, since=max(since, self._survey.latest_timestamp))
@@ -271,11 +296,9 @@ class Restoration:
             found = self._statuses[numbers.start : numbers.stop]
             if statuses.isdisjoint(found):
                 continue
-            for status, row in zip(found, self._rows(file), strict=True):
+            for status, saved in zip(found, self._keys(file), strict=True):
                 if status in statuses:
-                    timestamp = max(value.timestamp for value in row.values)
-                    write_id = self._requests.write_id()
-                    yield SavedKey(row.routing_key, timestamp, write_id, _values(row))
+                    yield saved._replace(write_id=self._requests.write_id())
 
     async def _delete_extra(self) -> None:
         requests, extra = self._requests, self._expected.extra()
@@ -288,14 +311,3 @@ class Restoration:
                 self._on_progress("deleted", self.deleted)
 
         await requests.in_parallel(delete_in_turn, IN_FLIGHT_MAX)
-
-
-def _values(row: BackupRow) -> list[SavedValue]:
-    return [
-        SavedValue(
-            bytes_of(value.value),
-            value.expires_ms,
-            {name: bytes_of(content) for name, content in value.fields.items()},
-        )
-        for value in row.values
-    ]

@@ -43,7 +43,7 @@ async def restore_users(
         reason = "this cluster runs without security; turn it on, then restore again with --merge"
         return UsersReport([], [], [all_left_out(saved, reason)])
     source = manifest.cluster_id[:NAME_CHARACTERS_MAX] or None
-    message = RestoreUsers(saved, source, _taken_ms(manifest), is_dry_run)
+    message = RestoreUsers(saved, source, _ms(manifest.began), _ms(manifest.ended), is_dry_run)
     try:
         try:
             outcomes = (await ask_for(requests, message, timeout_s=TIMEOUT_S)).outcomes
@@ -93,13 +93,13 @@ async def _missing_in_older_cluster(
     ]
 
 
-def _taken_ms(manifest: Manifest) -> int:
-    """Return when the backup was started, or 0 if the manifest has no valid time."""
+def _ms(text: str) -> int:
+    """Return a time of the manifest in milliseconds since 1970, or 0 if it is not valid."""
     try:
-        began = datetime.fromisoformat(manifest.began)
+        time = datetime.fromisoformat(text)
     except ValueError:
         return 0
-    return max(0, round(began.replace(tzinfo=began.tzinfo or UTC).timestamp() * 1000))
+    return max(0, round(time.replace(tzinfo=time.tzinfo or UTC).timestamp() * 1000))
 
 
 def _subject(outcome: AccessOutcome) -> str:

@@ -107,7 +107,8 @@ class Restorer:
             wanted = _alive(each.values, self._wall_ms())
             kept = self._kept(each, wanted, record, message)
             if kept is None:
-                writes[number] = each.key, _write(each, wanted, record, message)
+                now = timestamp_at(self._wall_ms())
+                writes[number] = each.key, _write(each, wanted, record, message, now)
             else:
                 outcomes[number] = kept
         strong = {n: writes.pop(n) for n, (key, _) in list(writes.items()) if is_strong(key)}
@@ -196,9 +197,13 @@ class Restorer:
         return OLDER if message.is_trial else None
 
 
-def _write(saved: SavedKey, wanted: list[SavedValue], held: Record, message: RestoreMany) -> Write:
+def _write(
+    saved: SavedKey, wanted: list[SavedValue], held: Record, message: RestoreMany, now: int
+) -> Write:
     """The write that gives a key the ``wanted`` values in place of what was ``held``."""
-    seen, seed = _seen(held, message.since), saved.write_id
+    # Later writes must be dated after the original time, even if the old cluster's clock was ahead.
+    original = saved.timestamp if now < saved.timestamp < ORIGINAL_TIMESTAMP_END else 0
+    seen, seed = _seen(held, max(message.since, original)), saved.write_id
     if is_strong(saved.key) and not message.is_once:
         # A get does not show which writes a deleted strong key remembers.
         seed = blake2b(seed + encode_context(seen), digest_size=16).digest()
@@ -226,7 +231,7 @@ def _write(saved: SavedKey, wanted: list[SavedValue], held: Record, message: Res
 def _seen(held: Record, since: int) -> Context:
     """The context of a write that replaces ``held``, and is later than ``since`` by any clock.
 
-    What is earlier is deleted in the end, as a key that is not in the backup.
+    A client of release 0.3 deletes all earlier values in the end, as keys that its backup lacks.
     """
     seen = NOTHING_SEEN if held is EMPTY else held.context()
     return replace(seen, timestamp=since) if since > seen.timestamp else seen

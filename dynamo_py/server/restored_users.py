@@ -6,8 +6,10 @@ has never withdrawn it. It changes and removes nothing. An entry is left out in 
 1. The cluster has a tombstone for it, or another password for the user.
 2. The backup is of this cluster. All its entries were here once, so a missing one was withdrawn.
 3. The cluster has purged tombstones (`dynamo_py.cluster.versioned_map`), and cannot tell any more.
-4. A newer backup of the same cluster was restored here. An entry that only the older backup has
-   was withdrawn between the two. An entry of the kind `RESTORED` records the newest backup.
+4. Users were restored here from another backup, unless that one is of the same cluster and ended
+   before this one began. Otherwise an entry that only this backup has may have been withdrawn in
+   between, possibly in a cluster that was itself restored. An entry of the kind `RESTORED` records
+   the backup.
 5. Its user, or the role that it assigns, is a different user with the same name. Removing a user
    deletes the tombstones of the credentials and rights, so case 1 does not cover these. Only two
    kinds of users are known to be the ones in the backup: the cluster's first user (version 1), and
@@ -43,14 +45,15 @@ from dynamo_py.wire.rights import RIGHTS, ROLE
 
 RESTORED = "restored"
 """The kind of the entry that records the newest restored backup of one cluster. It has no user, so
-it gives no access. Its scope is the cluster's id, and its secret is ``taken_ms:digest``."""
+it gives no access. Its scope is the cluster's id, and its secret is ``ended_ms:digest``."""
 
 
 class Source(NamedTuple):
     """The origin of a backup. Clients of release 0.3 do not state it."""
 
     cluster_id: str = ""
-    taken_ms: int = 0
+    began_ms: int = 0
+    ended_ms: int = 0
     is_this_cluster: bool = False
 
 
@@ -93,13 +96,12 @@ class RestoredUsers:
         for entry in self._known.entries:
             if entry.kind != RESTORED:
                 continue
-            taken_ms, _, digest = entry.secret.partition(":")
+            ended_ms, _, digest = entry.secret.partition(":")
             if digest == self._digest:
                 continue
-            is_comparable = entry.scope and source.cluster_id
-            if not is_comparable or (
-                entry.scope == source.cluster_id.encode() and source.taken_ms <= int(taken_ms)
-            ):
+            if not source.cluster_id or entry.scope != source.cluster_id.encode():
+                return "users were restored here from a backup of another or an unknown cluster"
+            if source.began_ms <= int(ended_ms):
                 return "users were restored here from a backup that may be newer, and lacks it"
         return ""
 
@@ -164,10 +166,10 @@ class RestoredUsers:
         source = self._source
         if self._closed or not (source.cluster_id or self.entries):
             return
-        secret = f"{source.taken_ms}:{self._digest}"
+        secret = f"{source.ended_ms}:{self._digest}"
         new = AccessEntry("", 0, RESTORED, source.cluster_id.encode(), self._version, secret)
         here = self._known.stored(new)
-        if here is None or source.taken_ms > int(here.secret.partition(":")[0]):
+        if here is None or source.ended_ms > int(here.secret.partition(":")[0]):
             self.entries.append(new)
 
 

@@ -71,7 +71,7 @@ class UserRequests:
         missed a removal, and `StorageError`. Nothing is changed then.
         """
         is_own = message.cluster_id == self._membership.state.cluster_id.hex()
-        source = Source(message.cluster_id or "", message.taken_ms, is_own)
+        source = Source(message.cluster_id or "", message.began_ms, message.ended_ms, is_own)
         return await self._restore(message.entries, source, is_trial=message.is_trial)
 
     async def _restore(self, saved: list[AccessEntry], source: Source, *, is_trial: bool) -> Access:

@@ -51,6 +51,8 @@ LEVEL_WITH_ZONE_SPREAD = 3
 """The level since which members can spread replicas over fewer zones than replicas."""
 LEVEL_WITH_LANES = 3
 """The level since which records remember the last write of each lane."""
+LEVEL_WITH_ORIGINAL_TIMES = 3
+"""The level since which restored values keep their original time, and their exact expiry."""
 UNKNOWN_LEVEL = -1
 """The level of a member that has not been up since this node started."""
 

@@ -10,8 +10,10 @@ import pytest
 from backups import back_up, restoration, restore, survey
 from dynamo_py.backup import restoring, taking
 from dynamo_py.backup.comparing import Comparison, Status
+from dynamo_py.backup.format import BackupRow, BucketSettings, SavedSettings, Scope, Value
 from dynamo_py.backup.places import Folder
 from dynamo_py.backup.reading import rows_of
+from dynamo_py.backup.values import ValueChooser
 from dynamo_py.causality import Context, encode_context, timestamp_at
 from dynamo_py.causality.write_ids import original_timestamp_of, restored_write_id
 from dynamo_py.wire.client.backups import RestoreMany, SavedKey, SavedValue
@@ -177,3 +179,38 @@ async def test_an_interrupted_restore_ends_right_whatever_happens_in_between(
         await bucket.overwrite_many(dict.fromkeys([*chance.sample(keys, 10), "extra"], b"bad"))
         await restore(place, store, replaces=True)
         assert await contents(store, name) == dict.fromkeys(keys, (b"good",))
+
+
+async def test_replace_keeps_a_write_that_follows_the_survey(store, tmp_path):
+    place, bucket = Folder(tmp_path / "backup"), store.bucket("plain")
+    await bucket.put("key", b"saved")
+    await back_up(place, store)
+    await bucket.delete("key")
+    async with restoration(place, store, replaces=True) as run:
+        await run.survey()
+        await bucket.overwrite("key", b"meanwhile")
+        await run.write()
+        assert run.differences(await run.verify()) == {Status.NEWER: 1}
+
+
+@pytest.mark.parametrize("name", BUCKETS)
+async def test_a_write_after_a_restore_is_newer_although_the_old_clock_was_ahead(
+    store, tmp_path, name
+):
+    place, key = Folder(tmp_path / "backup"), routing_key(name, "key")
+    ahead = Context(timestamp=timestamp_at((await store.low_level.get(key)).now_ms + YEAR_MS))
+    await store.low_level.put(routing_key("old", "key"), b"saved", encode_context(ahead))
+    await back_up(place, store)
+    await restore(place, store, Scope(("old",)), rename_to=name)
+    await store.bucket(name).overwrite("key", b"later")
+    assert await restore(place, store, Scope(("old",)), rename_to=name) == 0
+
+
+def test_expired_siblings_count_as_readers_of_the_old_cluster_would_count_them():
+    old, expired = Value("old", 1), Value("expired", 9, expires_ms=50)
+    settings = SavedSettings([BucketSettings("lww/", {"resolver": "last_write_wins"})])
+    chooser = ValueChooser(settings, now_ms=100)
+    assert chooser.choose(BackupRow("plain", "k", [old, expired]), b"") == (1, [(b"old", 0, {})])
+    for bucket in ("lww/carts", "no_siblings/carts"):
+        _, values = chooser.choose(BackupRow(bucket, "k", [old, expired]), b"")
+        assert [value.expires_ms for value in values] == [50]

@@ -20,7 +20,7 @@ from dynamo_py.wire.peer.membership import AccessEntry
 from dynamo_py.wire.rights import ROLE, WRITE
 
 NEW = AccessMap(first_admin("root"))
-OTHER = Source("0a", 1000)
+OTHER = Source("0a", 1000, 1100)
 CARTS = b"carts\0"
 
 
@@ -64,10 +64,19 @@ def test_a_new_cluster_gets_everything_and_a_second_restore_changes_nothing(sour
 def test_a_newer_backup_adds_to_an_older_one_but_an_older_one_adds_nothing():
     monday = with_user(with_user(NEW, "ann"), "mallory")
     tuesday = monday.merged([monday.removed("mallory"), monday.given_to("ann", WRITE, b"b\0")])
-    later = Source("0a", 2000)
+    later = Source("0a", 2000, 2100)
     assert b"b\0" in restore(restore(NEW, monday), tuesday, later).rights("ann").write
     for first, second in [(later, OTHER), (OTHER, OTHER), (later, Source()), (Source(), OTHER)]:
         assert not restore(restore(NEW, tuesday, first), monday, second).is_user("mallory")
+
+
+def test_a_backup_that_overlaps_a_restored_one_or_is_of_another_cluster_adds_nothing():
+    """The restored backup may have been resumed, or be of a cluster that was itself restored."""
+    with_mallory = with_user(with_user(NEW, "ann"), "mallory")
+    with_mallory = with_mallory.merged([with_mallory.given_to("ann", TOKEN, bytes(32))])
+    new = restore(NEW, with_user(NEW, "ann"), Source("0a", 1000, 5000))
+    for source in (Source("0a", 2000, 3000), Source("0a", 2000, 6000), Source("0b", 7000, 8000)):
+        assert access_in(restore(new, with_mallory, source)) == access_in(new)
 
 
 def test_a_role_of_this_cluster_is_not_given_to_a_restored_user():
@@ -139,7 +148,7 @@ def test_no_history_lets_a_restore_bring_back_what_was_withdrawn(monkeypatch):
                 backups.append((clusters[here], here, now_ms))
                 continue
             saved, origin, taken_ms = random.choice(backups)
-            source = random.choice([Source(origin, taken_ms, origin == here), Source()])
+            source = random.choice([Source(origin, taken_ms, taken_ms, origin == here), Source()])
             clusters[here] = restore(before, saved, source)
             new = access_in(clusters[here]) - access_in(before)
             assert access_in(before) <= access_in(clusters[here]), seed

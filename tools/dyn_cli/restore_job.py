@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import os
 import sys
 from collections.abc import Awaitable, Callable
 from contextlib import closing, suppress
-from pathlib import Path
+from functools import partial
 from typing import NamedTuple, TypeVar
 
 import click
@@ -22,13 +21,17 @@ from dynamo_py.backup.comparing import Comparison, Status
 from dynamo_py.backup.expected import ExpectedKeys, as_os_errors
 from dynamo_py.backup.fencing import raise_tokens_after
 from dynamo_py.backup.format import Manifest, Scope
-from dynamo_py.backup.jobs import ResumableJob, digest_of
+from dynamo_py.backup.jobs import ResumableJob, digest_of, state_folder
 from dynamo_py.backup.places import BackupPlace, place_of
 from dynamo_py.backup.reading import read_manifest, settings_of
 from dynamo_py.backup.restoring import Restoration, Wanted
 from dynamo_py.backup.settings import Selection, SettingsReport, apply_settings
 from dynamo_py.client.bucket import Store
-from dynamo_py.client.requests import Requests
+from dynamo_py.client.requests import TIMEOUT_S, Requests, ask_for
+from dynamo_py.errors import DynamoError
+from dynamo_py.wire.client.buckets import GetBuckets
+from dynamo_py.wire.client.cluster import GetStatus
+from dynamo_py.wire.levels import LEVEL_WITH_ORIGINAL_TIMES, RELEASES
 
 T = TypeVar("T")
 NAMED_BUCKETS_MAX = 20
@@ -97,7 +100,7 @@ class _Run:
             on_progress=lambda step, keys: self._show(f"{counted(keys, 'key')} {step}"),
         )
         arguments = (requests.cluster_id, manifest.cluster_id, manifest.began, wanted)
-        self._note_path = _state_folder() / f"restoring-{digest_of(arguments)}.json"
+        self._note_path = state_folder() / f"restoring-{digest_of(arguments)}.json"
         self._job = ResumableJob(self._note_path, arguments, bool)
         """Says only that a run was interrupted, so that its keys need no --merge."""
 
@@ -105,6 +108,7 @@ class _Run:
         """Carry out the steps that the flags ask for."""
         restoration, flags = self._restoration, self._flags
         await self._read()
+        await self._warn_of_older_nodes()
         if not flags.verify:
             await restoration.check_rights()
         survey = await self._step("comparing the cluster with the backup", restoration.survey)
@@ -123,14 +127,30 @@ class _Run:
         with suppress(OSError):
             self._note_path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._job.save(True)
+        resolvers = await self._resolvers()
         settings = await self._apply_settings(is_dry_run=False)
         for line in settings.changes:  # Now, because an interrupted run would never show them.
             note(line)
+        if await self._resolvers() != resolvers:  # They decide which values a delete hides.
+            await self._step("comparing the cluster with the backup", restoration.survey)
         await self._step("restoring", restoration.write)
         result = await self._step("verifying", restoration.verify)
         if not restoration.differences(result):
             self._job.finish()
         return restore_report.of_restore(restoration, result, settings)
+
+    async def _resolvers(self) -> dict[str, str]:
+        known = await ask_for(self._requests, GetBuckets(), timeout_s=self._wait_s)
+        return {each.bucket: name for each in known.entries if (name := each.properties.resolver)}
+
+    async def _warn_of_older_nodes(self) -> None:
+        with suppress(DynamoError):  # It needs the right to read everything.
+            status = await ask_for(self._requests, GetStatus(), timeout_s=TIMEOUT_S)
+            if status.release in RELEASES[:LEVEL_WITH_ORIGINAL_TIMES]:
+                note(
+                    "a node runs a release before 0.4: values that it restores count as newer than"
+                    " any backup in a later --merge, and strong keys may get their bucket's ttl"
+                )
 
     async def _step(self, text: str, step: Callable[[], Awaitable[T]]) -> T:
         with progress_line(text) as self._show:
@@ -138,7 +158,8 @@ class _Run:
 
     async def _read(self) -> None:
         """Check the backup, and raise unless it has something to restore."""
-        rows = await self._step("checking the backup", self._restoration.read)
+        read = partial(self._restoration.read, skips_unreadable=self._flags.skip_damaged)
+        rows = await self._step("checking the backup", read)
         faults, prefix = self._restoration.faults, self._wanted.scope.prefix
         if faults and not self._flags.skip_damaged:
             raise Refused(
@@ -189,9 +210,3 @@ class _Run:
                     "this replaces or deletes keys: add --force, since there is no terminal to ask"
                 )
             click.confirm("Replace and delete these keys?", abort=True, err=True)
-
-
-def _state_folder() -> Path:
-    """Return the folder for state that outlasts a run, by the XDG specification."""
-    base = os.environ.get("XDG_STATE_HOME", "")
-    return Path(base if os.path.isabs(base) else os.path.expanduser("~/.local/state"), "dyn-cli")

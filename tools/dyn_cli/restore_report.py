@@ -60,6 +60,8 @@ def of_verification(
     problems = list(_described(differences, result))
     if restoration.replaces:
         problems += settings.differences
+    if restoration.faults:
+        problems.append("the damaged files of the backup could not be compared")
     document = _counts(result, 0)
     text = f"{counted(result.same, 'key')} as in the backup{_listed(document, ['expired'])}"
     if differences:
@@ -121,7 +123,9 @@ def _answer(
     elif comparison.is_degraded and restoration.replaces:
         status = ExitStatus.NO_QUORUM_OR_TIMED_OUT  # An overlooked write would be a difference.
     lines = {"settings": settings.changes, "notes": notes, "problems": problems}
-    return Answer({**counts, **lines, "degraded": comparison.is_degraded}, text, status)
+    faults = [fault._asdict() for fault in restoration.faults]
+    document = {**counts, **lines, "faults": faults, "degraded": comparison.is_degraded}
+    return Answer(document, text, status)
 
 
 def _listed(counts: Mapping[str, int], names: Iterable[str]) -> str:

@@ -69,8 +69,10 @@ class RestoreUsers(Request[Access], frozen=True):
     entries: list[AccessEntry]
     cluster_id: Name | None
     """The id of the cluster that was backed up, in hexadecimal; None if it is unknown."""
-    taken_ms: Span
+    began_ms: Span
     """When the backup was started, in milliseconds since 1970."""
+    ended_ms: Span
+    """When it was finished. Its users were read at some time in between."""
     is_trial: bool = False
     """Whether to return the outcomes without changing anything."""
 

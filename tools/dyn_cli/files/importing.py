@@ -6,11 +6,12 @@ position, so a window bounds both the memory and the work that an interruption l
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Protocol
 
 from dyn_cli.files.columns import Columns, key_and_value
-from dyn_cli.files.ledger import Ledger, ReadRow
+from dyn_cli.files.ledger import ImportProgress, Ledger, ReadRow
 from dyn_cli.files.rows import ImportedKey, SourceRow
 from dyn_cli.files.saved import UNREADABLE_ROW, Saved, check_readable, values_of
 from dyn_cli.files.storing import expected_key, store_entries
@@ -18,6 +19,7 @@ from dyn_cli.key_options import DEFAULT_BUCKET
 from dynamo_py.backup.comparing import Comparison, Status, prefixes_for
 from dynamo_py.backup.expected import ExpectedKeys
 from dynamo_py.backup.sending import check_may_write, hybrid_time
+from dynamo_py.backup.values import with_merged_states
 from dynamo_py.causality.data_types import TYPE_FIELD
 from dynamo_py.causality.hlc import milliseconds
 from dynamo_py.client.bucket import Store
@@ -35,6 +37,11 @@ WINDOW_S = 1.0
 after which its reader can resume."""
 LOOKED_UP_MAX = 2000
 """Up to this number of stored keys are checked one by one, because a scan would cost more."""
+
+UNMERGED = (
+    "release 0.3 has exported the concurrent changes of this counter, set or map separately, so its"
+    " value may be wrong: export it again with this release"
+)
 
 _Pending = tuple[ReadRow, ImportedKey]
 
@@ -75,8 +82,11 @@ class Importer:
         self._offset_ms = 0.0
         """The cluster's time minus the monotonic time."""
 
-    async def is_in_cluster(self, keys: ExpectedKeys) -> bool:
-        """Return whether the cluster still has every key that an earlier run has stored."""
+    async def is_in_cluster(self, earlier: ImportProgress, keys: ExpectedKeys) -> bool:
+        """Return whether the cluster still has every key as an earlier run has stored it."""
+        properties_of = self._requests.properties_of
+        if any(properties_of(bucket).codec != codec for bucket, codec in earlier.codecs.items()):
+            return False
         comparison = Comparison(self._requests, keys, wait_s=self._wait_s)
         is_scanned = keys.rows() > LOOKED_UP_MAX
         if is_scanned:
@@ -129,18 +139,21 @@ class Importer:
         """Read and store the next rows, and return them. Returns none at the end of the source."""
         window: list[ReadRow] = []
         seen: set[bytes] = set()
-        repeated: dict[bytes, _Pending] = {}
+        repeated: defaultdict[bytes, list[_Pending]] = defaultdict(list)
 
         def first_of_each_key() -> Iterator[_Pending]:
             for read, entry in self._read_window(rows, window):
                 if (key := entry.routing_key) in seen:
-                    repeated[key] = read, entry  # The last row wins, so it has to be sent last.
+                    repeated[key].append((read, entry))  # It has to be sent after the first.
                 else:
                     seen.add(key)
                     yield read, entry
 
         await self._store_all(first_of_each_key())
-        await self._store_all(repeated.values())
+        left = list(repeated.values())
+        while left:  # Only the last row of a key is stored, or the last that the nodes accept.
+            await self._store_all([each[-1] for each in left])
+            left = [each for each in left if not each.pop()[0].stored and each]
         return window
 
     def _read_window(self, rows: Iterator[SourceRow], window: list[ReadRow]) -> Iterator[_Pending]:
@@ -156,6 +169,8 @@ class Importer:
                 read.reason = str(error) or "the row cannot be read"
             else:
                 size_bytes += entry.size_bytes
+                if isinstance(row.content, Saved) and _are_unmerged_states(entry.values):
+                    read.row = read.row._replace(loss=UNMERGED)
                 now_ms = now_s * 1000 + self._offset_ms
                 read.has_expired = all(0 < value.expires_ms <= now_ms for value in entry.values)
                 if not read.has_expired:
@@ -200,6 +215,7 @@ class Importer:
         """What is to be stored; raises one of `UNREADABLE_ROW`."""
         content, bucket = row.content, self._bucket_of(row)
         codec = self._requests.properties_of(bucket).codec or None
+        self._ledger.done.codecs.setdefault(bucket, codec or "")
         if isinstance(content, str):
             raise InvalidRequest(content)
         if isinstance(content, ImportedKey):
@@ -214,6 +230,10 @@ class Importer:
             entry = ImportedKey(bucket, key, [SavedValue(data, 0, {})])
         entry.check()
         return entry
+
+
+def _are_unmerged_states(values: list[SavedValue]) -> bool:
+    return len(values) > 1 and len(with_merged_states(values)) == 1
 
 
 def _common_prefix(low: bytes, high: bytes) -> bytes:

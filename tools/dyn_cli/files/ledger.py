@@ -3,7 +3,8 @@
 The ledger keeps three files beside the source. ``SOURCE.rejected`` lists the rows that were not
 stored, or not completely. The other two only let an interrupted import resume, and are removed at
 its end: ``SOURCE.importing`` has the position and the counts, and ``SOURCE.importing.keys`` has a
-fingerprint of each row that was stored.
+fingerprint of each row that was stored. If the folder is read-only, or another import is using
+these files, the import keeps no progress, and lists rejected rows in the user's state folder.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from dyn_cli.files.plans import ReadingPlan
 from dyn_cli.files.rows import SourceRow
 from dynamo_py import __version__
 from dynamo_py.backup.expected import ExpectedKey, ExpectedKeys
-from dynamo_py.backup.jobs import ResumableJob
+from dynamo_py.backup.jobs import ResumableJob, state_folder
 
 REASONS_MAX = 20
 OTHERS = "other reasons"
@@ -45,6 +46,8 @@ class ImportProgress(msgspec.Struct):
     """The length of the file of rejected rows."""
     reasons: dict[str, tuple[int, str]] = {}
     """For each reason of a rejection or a loss: the number of rows, and the first of them."""
+    codecs: dict[str, str] = {}
+    """The codec for which the rows of each bucket were encoded."""
     plan: ReadingPlan | None = None
 
     @property
@@ -83,10 +86,14 @@ class Ledger:
         """Whether an earlier run's progress had to be discarded."""
 
     async def open(
-        self, cluster: str, is_in_cluster: Callable[[ExpectedKeys], Awaitable[bool]]
+        self, cluster: str, is_in_cluster: Callable[[ImportProgress, ExpectedKeys], Awaitable[bool]]
     ) -> None:
         """Resume an earlier run if everything that it has stored ``is_in_cluster``, or start."""
         keys = self._keys = self._open_keys()
+        if self._keys_path is None:
+            with suppress(OSError):
+                state_folder().mkdir(mode=0o700, parents=True, exist_ok=True)
+            self.rejected_path = state_folder() / f"{self.path.name}.{os.getpid()}.rejected"
 
         async def still_holds(earlier: ImportProgress) -> bool:
             keys.remove_from(earlier.stored)
@@ -94,7 +101,7 @@ class Ledger:
                 earlier.cluster == cluster
                 and _size_of(self.rejected_path) >= earlier.rejected_bytes
                 and keys.rows() == earlier.stored
-                and await is_in_cluster(keys)
+                and await is_in_cluster(earlier, keys)
             )
             self.was_outdated = not holds
             return holds

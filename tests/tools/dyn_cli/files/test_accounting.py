@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import random
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -12,6 +13,7 @@ import pytest
 from dyn_cli.failures import ExitStatus
 from dyn_cli.files import exporting, importing
 from dyn_cli.files.ledger import Ledger
+from dynamo_py.backup.expected import ExpectedKeys
 
 ROWS = 60
 
@@ -146,3 +148,27 @@ def test_an_export_starts_again_if_its_partial_file_has_changed(
         len({json.loads(line)["key"] for line in Path("out.jsonl").read_text().splitlines()})
         == ROWS
     )
+
+
+def test_an_import_starts_again_if_the_codec_has_changed(bucket, dyn_cli, store, monkeypatch):
+    write_rows({"bucket": bucket.name, "key": f"k{n}", "value": [1]} for n in range(ROWS))
+    interrupt_import(dyn_cli, monkeypatch, "import", "rows.jsonl", windows=3)
+    store.admin.set_bucket(bucket.name, codec="cbor")
+    assert dyn_cli("import", "rows.jsonl").status == 0
+    assert list(contents(bucket).values()) == [[1]] * ROWS
+
+
+def test_the_last_row_that_the_nodes_accept_is_stored(dyn_cli, store):
+    write_rows({"key": "k", "text": text} for text in ("1", "2", "3", "x" * 2**21))
+    counts = dyn_cli("import", "rows.jsonl", "--bucket", "strong/last", "--json").document
+    assert [counts[name] for name in ("stored", "replaced", "rejected")] == [1, 2, 1]
+    assert store.bucket("strong/last").get("k").one() == b"3"
+
+
+def test_an_import_that_cannot_use_its_folder_lists_rejected_rows_elsewhere(bucket, dyn_cli):
+    write_rows([{"id": 1}, {"id": ""}, *({"id": n} for n in range(2, ROWS))])
+    with closing(ExpectedKeys(Path("rows.jsonl.importing.keys"))):  # As another import does.
+        ran = dyn_cli("import", "rows.jsonl", "--key", "id", "--bucket", bucket.name, "--json")
+    assert ran.document["stored"] == ROWS - 1
+    assert json.loads(Path(ran.document["rejected_file"]).read_text())["line"] == 2
+    assert not Path("rows.jsonl.rejected").exists()

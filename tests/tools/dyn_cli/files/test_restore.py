@@ -163,3 +163,24 @@ def test_a_prefix_without_keys_deletes_nothing(bucket, dyn_cli):
     changed = change(bucket)
     ran = dyn_cli("restore", "monday", "--prefix", "extra", "--replace", "--force")
     assert (ran.status, contents(bucket)) == (ExitStatus.ANSWER_IS_NO, changed)
+
+
+def test_an_unreadable_file_can_be_skipped_but_not_verified(bucket, dyn_cli):
+    manifest = read_manifest(Folder(Path("monday")))
+    file = Path("monday", manifest.records[0].name)
+    file.unlink()
+    file.symlink_to(file.name)
+    assert dyn_cli("restore", "monday", "--merge").status == ExitStatus.INPUT_OUTPUT
+    ran = dyn_cli("restore", "monday", "--merge", "--skip-damaged", "--json")
+    assert (ran.status, ran.document["faults"][0]["file"]) == (0, file.name)
+    ran = dyn_cli("restore", "monday", "--verify", "--skip-damaged")
+    assert ran.status == ExitStatus.ANSWER_IS_NO
+
+
+def test_replace_deletes_values_that_appear_when_it_removes_a_resolver(bucket, dyn_cli, store):
+    seen = bucket.put("hidden", b"first")
+    bucket.put("hidden", b"sibling")
+    bucket.delete("hidden", context=seen)
+    store.admin.set_bucket(bucket.name, resolver="last_write_wins")
+    assert dyn_cli("restore", "monday", "--replace", "--force").status == 0
+    assert contents(bucket) == KEYS
