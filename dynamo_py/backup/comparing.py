@@ -22,7 +22,7 @@ from dynamo_py.backup.expected import (
 from dynamo_py.backup.sending import MESSAGE_S, until_answered
 from dynamo_py.causality import EMPTY, Record, SiblingWithFields, decode_record, encode_context
 from dynamo_py.causality.write_ids import original_timestamp_of
-from dynamo_py.client.partition_walk import PartitionWalk, Range
+from dynamo_py.client.partition_walk import PartitionWalk, WalkedRange
 from dynamo_py.client.requests import Requests, ask_for
 from dynamo_py.client.whole_buckets import MAJORITY, RecordPages
 from dynamo_py.config import LAST_WRITE_WINS
@@ -43,7 +43,7 @@ STRONG_EXPIRY_ERROR_MS = 10_000
 """Nodes of release 0.3 restore the expiry time of a strong key only approximately."""
 
 
-class Status(IntEnum):
+class KeyStatus(IntEnum):
     """How a key in the cluster compares with the source."""
 
     SAME = 1
@@ -66,7 +66,9 @@ class Comparison:
         self,
         requests: Requests,
         expected: ExpectedKeys,
-        on_key: Callable[[ExpectedKey, Status, Record], object] = lambda key, status, record: None,
+        on_key: Callable[[ExpectedKey, KeyStatus, Record], object] = lambda key, status, record: (
+            None
+        ),
         on_progress: Callable[[int], object] = lambda keys: None,
         *,
         wait_s: float,
@@ -77,8 +79,8 @@ class Comparison:
         self._wait_s = wait_s
         self._on_key = on_key
         self._on_progress = on_progress
-        self.counts: Counter[Status] = Counter()
-        self.examples: defaultdict[Status, list[bytes]] = defaultdict(list)
+        self.counts: Counter[KeyStatus] = Counter()
+        self.examples: defaultdict[KeyStatus, list[bytes]] = defaultdict(list)
         """Up to `EXAMPLES_MAX` routing keys for each status."""
         self.same_by_restore = 0
         """Number of equal keys that a restore has written."""
@@ -90,7 +92,7 @@ class Comparison:
     @property
     def same(self) -> int:
         """The number of keys that have the source's values."""
-        return self.counts[Status.SAME] + self.counts[Status.SAME_BUT_OLDER]
+        return self.counts[KeyStatus.SAME] + self.counts[KeyStatus.SAME_BUT_OLDER]
 
     async def scan(
         self,
@@ -105,15 +107,15 @@ class Comparison:
         """
         pages = RecordPages(self._requests, wait_s=self._wait_s, is_background=False)
 
-        async def compare_page(part: Range, start: bytes) -> bytes | None:
+        async def compare_page(part: WalkedRange, start: bytes) -> bytes | None:
             page = await pages.read(part.partition, part.prefix, start)
             found = dict(zip(page.keys, page.records, strict=True))
             for each in self._expected.between(part.partition, part.prefix, start, page.next_start):
                 record = decode_record(found[each.key]) if each.key in found else EMPTY
-                if self._compare(each, record, page.now_ms) is not Status.EXPIRED:
+                if self._compare(each, record, page.now_ms) is not KeyStatus.EXPIRED:
                     found.pop(each.key, None)
             for key in filter(is_wanted, found):
-                self._count(key, Status.EXTRA)
+                self._count(key, KeyStatus.EXTRA)
                 if saves_extra:
                     context = decode_record(found[key]).context()
                     self._expected.add_extra(key, encode_context(context))
@@ -154,9 +156,9 @@ class Comparison:
         is_hidden = resolver == LAST_WRITE_WINS and record.winner(fetched.now_ms) is None
         return EMPTY if is_hidden else record
 
-    def _compare(self, expected: ExpectedKey, record: Record, now_ms: int) -> Status:
+    def _compare(self, expected: ExpectedKey, record: Record, now_ms: int) -> KeyStatus:
         status = status_of(expected, record, now_ms)
-        if status is Status.SAME:
+        if status is KeyStatus.SAME:
             self.same_by_restore += original_timestamp_of(record.siblings[0].write_id) > 0
         elif record.siblings:
             self.latest_timestamp = max(self.latest_timestamp, record.timestamp())
@@ -164,7 +166,7 @@ class Comparison:
         self._on_key(expected, status, record)
         return status
 
-    def _count(self, key: bytes, status: Status) -> None:
+    def _count(self, key: bytes, status: KeyStatus) -> None:
         self.counts[status] += 1
         if self.counts[status] <= EXAMPLES_MAX:
             self.examples[status].append(key)
@@ -175,7 +177,7 @@ def prefixes_for(of_buckets: Sequence[bytes]) -> Sequence[bytes]:
     return of_buckets if len(of_buckets) <= BUCKETS_MAX else [b""]
 
 
-def status_of(expected: ExpectedKey, record: Record, now_ms: int) -> Status:
+def status_of(expected: ExpectedKey, record: Record, now_ms: int) -> KeyStatus:
     """Return how ``record`` compares with the expected values that are alive at ``now_ms``."""
     wanted = [
         (digest, expires_ms)
@@ -184,9 +186,9 @@ def status_of(expected: ExpectedKey, record: Record, now_ms: int) -> Status:
     ]
     values = record.values(now_ms)
     if not wanted:
-        return Status.EXPIRED
+        return KeyStatus.EXPIRED
     if not values:
-        return Status.MISSING
+        return KeyStatus.MISSING
     found = [
         FINGERPRINT.unpack(
             fingerprint_of(
@@ -199,8 +201,8 @@ def status_of(expected: ExpectedKey, record: Record, now_ms: int) -> Status:
     ]
     written = max(each.original_timestamp for each in values)
     if found == wanted or _differ_only_in_inexact_expiry(expected.key, found, wanted):
-        return Status.SAME_BUT_OLDER if written < expected.timestamp else Status.SAME
-    return Status.NEWER if written > expected.timestamp else Status.OLDER
+        return KeyStatus.SAME_BUT_OLDER if written < expected.timestamp else KeyStatus.SAME
+    return KeyStatus.NEWER if written > expected.timestamp else KeyStatus.OLDER
 
 
 def _differ_only_in_inexact_expiry(

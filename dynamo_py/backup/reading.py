@@ -72,7 +72,7 @@ def read_manifest(place: BackupPlace) -> Manifest:
         raise BackupError(f"manifest.json is damaged: {error}") from None
 
 
-class DamagedFile(BackupError):
+class DamagedBackupFile(BackupError):
     """A file of a backup cannot be restored."""
 
     def __init__(self, file: BackupFile, what: str) -> None:
@@ -88,7 +88,7 @@ def faults_in(place: BackupPlace, manifest: Manifest) -> Iterator[FileFault | No
                 settings_of(place, manifest)
             else:
                 deque(rows_of(place, file, manifest.scope), maxlen=0)
-        except DamagedFile as error:
+        except DamagedBackupFile as error:
             yield error.fault
         else:
             yield None
@@ -96,19 +96,19 @@ def faults_in(place: BackupPlace, manifest: Manifest) -> Iterator[FileFault | No
 
 @contextmanager
 def _checked(place: BackupPlace, file: BackupFile) -> Iterator[IO[bytes]]:
-    """Open a file whose checksum is right; otherwise raise `DamagedFile`."""
+    """Open a file whose checksum is right; otherwise raise `DamagedBackupFile`."""
     if "/" in file.name or "\0" in file.name or file.name in ("", ".", ".."):
-        raise DamagedFile(file, "not a name of a file in the backup")
+        raise DamagedBackupFile(file, "not a name of a file in the backup")
     try:
         opened = place.open(file.name)
     except FileNotFoundError:
-        raise DamagedFile(file, "missing") from None
+        raise DamagedBackupFile(file, "missing") from None
     with opened:
         digest = hashlib.sha256()
         while data := opened.read(CHUNK_BYTES):
             digest.update(data)
         if digest.hexdigest() != file.sha256:
-            raise DamagedFile(file, "damaged")
+            raise DamagedBackupFile(file, "damaged")
         opened.seek(0)
         yield opened
 
@@ -118,8 +118,8 @@ def rows_of(
 ) -> Iterator[BackupRow]:
     """Yield the keys in a file of records, which must lie in ``scope`` if one is given.
 
-    Raises `DamagedFile`, possibly after some rows: another program may have written the file with a
-    right checksum and wrong content.
+    Raises `DamagedBackupFile`, possibly after some rows, because another program may have written a
+    file with a right checksum and wrong content.
     """
     counts: Counter[str] = Counter()
     with _checked(place, file) as opened:
@@ -133,9 +133,9 @@ def rows_of(
                 yield row
                 number += 1
         except (DynamoError, zstandard.ZstdError) as error:
-            raise DamagedFile(file, f"damaged in line {number}: {error}") from None
+            raise DamagedBackupFile(file, f"damaged in line {number}: {error}") from None
     if counts != Counter(file.keys):
-        raise DamagedFile(file, "damaged: it does not have the keys that the manifest counts")
+        raise DamagedBackupFile(file, "damaged: its keys are not the ones that the manifest counts")
 
 
 def _check_row(row: BackupRow, scope: Scope | None) -> None:
@@ -152,10 +152,10 @@ def _check_row(row: BackupRow, scope: Scope | None) -> None:
 
 
 def settings_of(place: BackupPlace, manifest: Manifest) -> SavedSettings:
-    """Return the properties of buckets, users and rights; raises `DamagedFile`."""
+    """Return the properties of buckets, users and rights; raises `DamagedBackupFile`."""
     file = manifest.settings
     with _checked(place, file):
         try:
             return read_document(place, file.name, SavedSettings)
         except (BackupError, *UNREADABLE) as error:
-            raise DamagedFile(file, f"damaged: {error}") from None
+            raise DamagedBackupFile(file, f"damaged: {error}") from None

@@ -21,11 +21,11 @@ from typing import NamedTuple
 
 import trio
 
-from dynamo_py.backup.comparing import SCANNED_PER_GET, Comparison, Status, prefixes_for
+from dynamo_py.backup.comparing import SCANNED_PER_GET, Comparison, KeyStatus, prefixes_for
 from dynamo_py.backup.expected import ExpectedKey, ExpectedKeys, fingerprint_of
 from dynamo_py.backup.format import BackupFile, Manifest, SavedSettings, Scope, bytes_of
 from dynamo_py.backup.places import BackupPlace
-from dynamo_py.backup.reading import DamagedFile, FileFault, rows_of, settings_of
+from dynamo_py.backup.reading import DamagedBackupFile, FileFault, rows_of, settings_of
 from dynamo_py.backup.sending import (
     MESSAGE_S,
     check_may_write,
@@ -48,7 +48,7 @@ ROWS_PER_STEP = 1024
 FAILURES_MAX = 100
 """Maximum number of rejected keys that are named."""
 
-_EQUAL = (Status.SAME, Status.SAME_BUT_OLDER)
+_EQUAL = (KeyStatus.SAME, KeyStatus.SAME_BUT_OLDER)
 _UNREADABLE_FILE = (errno.EIO, errno.EACCES, errno.EPERM, errno.ELOOP, errno.EISDIR)
 """Errors of one file. Any other error, such as a lost connection, may go away by itself."""
 _AHEAD = 0x80
@@ -97,7 +97,7 @@ class Restoration:
         self._files: list[tuple[BackupFile, range]] = []
         """The sound files, each with the numbers of its wanted rows."""
         self._statuses = bytearray()
-        """By row number: the `Status` that the survey has found. 0 for a repeated key."""
+        """By row number: the `KeyStatus` that the survey has found. 0 for a repeated key."""
         self._bounds: dict[str, tuple[bytes, bytes]] = {}
         self._chooser = ValueChooser(SavedSettings(), 0)
         self._survey: Comparison | None = None
@@ -125,11 +125,11 @@ class Restoration:
         """Whether the cluster should have no keys other than those that were read."""
         return self.replaces and self.has_all_keys
 
-    def differences(self, comparison: Comparison) -> dict[Status, int]:
+    def differences(self, comparison: Comparison) -> dict[KeyStatus, int]:
         """Return the numbers of keys that are not as this restore should leave them."""
-        wrong = [Status.MISSING, Status.OLDER]
-        wrong += [Status.NEWER] if self.replaces else []
-        wrong += [Status.EXTRA] if self.is_exact else []
+        wrong = [KeyStatus.MISSING, KeyStatus.OLDER]
+        wrong += [KeyStatus.NEWER] if self.replaces else []
+        wrong += [KeyStatus.EXTRA] if self.is_exact else []
         return {status: count for status in wrong if (count := comparison.counts[status])}
 
     # --- reading the backup -----------------------------------------------------------------------
@@ -163,7 +163,7 @@ class Restoration:
     def _noting_faults(self, file: BackupFile, skips_unreadable: bool) -> Iterator[None]:
         try:
             yield
-        except DamagedFile as error:
+        except DamagedBackupFile as error:
             self.faults.append(error.fault)
         except OSError as error:
             if not skips_unreadable or error.errno not in _UNREADABLE_FILE:
@@ -197,7 +197,7 @@ class Restoration:
         began = self._began = await hybrid_time(self._requests)
         self._expected.clear_extra()
 
-        def remember(key: ExpectedKey, status: Status, record: Record) -> None:
+        def remember(key: ExpectedKey, status: KeyStatus, record: Record) -> None:
             is_ahead = bool(record.siblings) and record.timestamp() > began
             self._statuses[key.number] = status + _AHEAD * is_ahead
 
@@ -209,11 +209,11 @@ class Restoration:
         assert self._survey is not None, "the survey comes first"
         restored = bytearray(len(self._statuses))
 
-        def mark(key: ExpectedKey, status: Status, record: Record) -> None:
+        def mark(key: ExpectedKey, status: KeyStatus, record: Record) -> None:
             before = self._statuses[key.number] & ~_AHEAD
             restored[key.number] = status in _EQUAL and before not in _EQUAL
 
-        is_sparse = self._survey.counts[Status.EXTRA] > SCANNED_PER_GET * len(self._statuses)
+        is_sparse = self._survey.counts[KeyStatus.EXTRA] > SCANNED_PER_GET * len(self._statuses)
         result = await self._compare("verified", mark, scans=self.is_exact or not is_sparse)
         self.restored = restored.count(1)
         return result
@@ -221,7 +221,7 @@ class Restoration:
     async def _compare(
         self,
         step: str,
-        on_key: Callable[[ExpectedKey, Status, Record], object],
+        on_key: Callable[[ExpectedKey, KeyStatus, Record], object],
         *,
         scans: bool = True,
         saves_extra: bool = False,
@@ -261,13 +261,13 @@ class Restoration:
     async def write(self) -> None:
         """Write the keys that the survey has found to differ, and delete the extra ones."""
         assert self._survey is not None, "the survey comes first"
-        due = {Status.MISSING, Status.OLDER, Status.SAME_BUT_OLDER}
+        due = {KeyStatus.MISSING, KeyStatus.OLDER, KeyStatus.SAME_BUT_OLDER}
         if not self.replaces:
             await self._send({*due, *(each + _AHEAD for each in due)}, since=0)
             return
         # Values that were written after the survey stay, because the user has not agreed to replace
         # them. A value that the survey has seen must go even if a wrong clock has dated it ahead.
-        due.add(Status.NEWER)
+        due.add(KeyStatus.NEWER)
         since = self._began
         await self._send({*due}, since=since)
         ahead = {each + _AHEAD for each in due}

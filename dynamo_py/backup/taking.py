@@ -31,7 +31,7 @@ from dynamo_py.backup.format import (
 )
 from dynamo_py.backup.places import BackupPlace
 from dynamo_py.backup.unfinished import UnfinishedBackup, recover_finished
-from dynamo_py.client.partition_walk import PartitionWalk, Range
+from dynamo_py.client.partition_walk import PartitionWalk, WalkedRange
 from dynamo_py.client.requests import Requests, ask_for
 from dynamo_py.client.whole_buckets import RecordPages
 from dynamo_py.errors import DynamoError
@@ -150,7 +150,7 @@ class Backup:
     # --- reading ----------------------------------------------------------------------------------
 
     async def _read_all(self, pages: trio.MemorySendChannel[_Page]) -> None:
-        async def read(part: Range, start: bytes) -> bytes | None:
+        async def read(part: WalkedRange, start: bytes) -> bytes | None:
             try:
                 page = await self._pages.read(part.partition, part.prefix, start)
             except DynamoError as error:

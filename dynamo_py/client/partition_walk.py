@@ -18,7 +18,7 @@ from dynamo_py.client.requests import Asking
 CONCURRENT_PARTITIONS = 8
 
 
-class Range(NamedTuple):
+class WalkedRange(NamedTuple):
     """The keys of one partition that begin with one prefix."""
 
     number: int
@@ -39,7 +39,7 @@ class WorkProgress(msgspec.Struct):
 OnProgress = Callable[[WorkProgress], object]
 Positions = Mapping[int, bytes | None]
 """By range number: the key after which the walk resumes, or None if the range is complete."""
-Step = Callable[[Range, bytes], Awaitable[bytes | None]]
+Step = Callable[[WalkedRange, bytes], Awaitable[bytes | None]]
 """Handles the page after a key. Returns the start of the next page, or None to end the range."""
 
 
@@ -70,7 +70,7 @@ class PartitionWalk:
         async def walk_in_turn() -> None:
             for partition in waiting:
                 for number, prefix in enumerate(self._prefixes, partition * len(self._prefixes)):
-                    keys, start = Range(number, partition, prefix), positions.get(number, b"")
+                    keys, start = WalkedRange(number, partition, prefix), positions.get(number, b"")
                     while start is not None:
                         start = await step(keys, start)
                 self.progress.partitions_done += 1

@@ -11,7 +11,7 @@ from contextlib import suppress
 
 import msgspec
 
-from dynamo_py.client.partition_walk import OnProgress, PartitionWalk, Range
+from dynamo_py.client.partition_walk import OnProgress, PartitionWalk, WalkedRange
 from dynamo_py.client.requests import Requests, ask_for
 from dynamo_py.errors import ConditionFailed, DynamoError, QuorumNotMet, WrongState
 from dynamo_py.wire.client import values as wire
@@ -52,7 +52,7 @@ async def count_buckets(
     """Count the keys of all buckets; ``timeout_s`` is for each request."""
     found, walk = BucketSizes(), PartitionWalk(requests, [b""], on_progress=on_progress)
 
-    async def count(part: Range, start: bytes) -> bytes | None:
+    async def count(part: WalkedRange, start: bytes) -> bytes | None:
         message = CountKeys(part.partition, start, names_only)
         page = await ask_for(requests, message, timeout_s=timeout_s)
         for bucket, keys, size_bytes in page.counts:
@@ -133,7 +133,7 @@ async def delete_keys(
     doubtful: set[int] = set()
     waits_until_s: dict[int, float] = {}
 
-    async def delete(part: Range, start: bytes) -> bytes | None:
+    async def delete(part: WalkedRange, start: bytes) -> bytes | None:
         partition = part.partition
         waits_until_s.setdefault(partition, requests.monotonic() + timeout_s)
         message = wire.Scan(

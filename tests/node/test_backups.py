@@ -10,7 +10,7 @@ import pytest
 
 from backups import back_up, backup_to, restore, survey
 from dynamo_py.backup import restoring, taking
-from dynamo_py.backup.comparing import Status
+from dynamo_py.backup.comparing import KeyStatus
 from dynamo_py.backup.format import Scope
 from dynamo_py.backup.places import Folder
 from dynamo_py.backup.reading import faults_in, read_manifest, rows_of
@@ -132,7 +132,7 @@ async def test_what_is_there_decides_what_a_restoration_does(
             return {key: (await bucket.get(key)).one() for key in [k async for k in bucket.scan()]}
 
         await change()
-        statuses = (Status.SAME, Status.NEWER, Status.MISSING, Status.EXTRA)
+        statuses = (KeyStatus.SAME, KeyStatus.NEWER, KeyStatus.MISSING, KeyStatus.EXTRA)
         assert await survey(place, store) == dict.fromkeys(statuses, 1)
         await restore(place, store)
         assert await found() == {
@@ -282,7 +282,7 @@ async def test_older_values_are_replaced(make_cluster, tmp_path):
         await other.bucket("plain").put("key", b"old")
         await store.bucket("plain").put("key", b"new")
         await back_up(place, store)
-        assert await survey(place, other) == {Status.OLDER: 1}
+        assert await survey(place, other) == {KeyStatus.OLDER: 1}
         assert await restore(place, other) == 1
         assert (await other.bucket("plain").get("key")).one() == b"new"
 

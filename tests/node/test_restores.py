@@ -9,7 +9,7 @@ import pytest
 
 from backups import back_up, restoration, restore, survey
 from dynamo_py.backup import restoring, taking
-from dynamo_py.backup.comparing import Comparison, Status
+from dynamo_py.backup.comparing import Comparison, KeyStatus
 from dynamo_py.backup.format import BackupRow, BucketSettings, SavedSettings, Scope, Value
 from dynamo_py.backup.places import Folder
 from dynamo_py.backup.reading import rows_of
@@ -115,7 +115,7 @@ async def test_a_value_that_a_later_delete_hides_comes_back(store, tmp_path):
     await back_up(place, store)
     await bucket.delete("key", context=seen)
     await store.admin.set_bucket("plain", resolver="last_write_wins")
-    assert await survey(place, store) == {Status.MISSING: 1}
+    assert await survey(place, store) == {KeyStatus.MISSING: 1}
     assert await restore(place, store) == 1
     assert (await bucket.get("key")).one() == b"sibling"
 
@@ -135,8 +135,8 @@ async def test_the_comparison_finds_keys_that_were_acknowledged_but_not_written(
         await run.survey()
         await run.write()
         result = await run.verify()
-        assert (run.restored, run.differences(result)) == (2, {Status.MISSING: 1})
-        assert result.examples[Status.MISSING] == [b"plain\0b"]
+        assert (run.restored, run.differences(result)) == (2, {KeyStatus.MISSING: 1})
+        assert result.examples[KeyStatus.MISSING] == [b"plain\0b"]
 
 
 async def test_a_scan_and_single_reads_find_the_same_differences(make_cluster, tmp_path):
@@ -152,7 +152,7 @@ async def test_a_scan_and_single_reads_find_the_same_differences(make_cluster, t
         async with restoration(place, store) as run:
             by_key = Comparison(store._requests, run._expected, wait_s=5)
             await by_key.look_up()
-            counts = dict.fromkeys((Status.MISSING, Status.NEWER, Status.SAME), 300)
+            counts = dict.fromkeys((KeyStatus.MISSING, KeyStatus.NEWER, KeyStatus.SAME), 300)
             assert (await run.survey()).counts == by_key.counts == counts
 
 
@@ -190,7 +190,7 @@ async def test_replace_keeps_a_write_that_follows_the_survey(store, tmp_path):
         await run.survey()
         await bucket.overwrite("key", b"meanwhile")
         await run.write()
-        assert run.differences(await run.verify()) == {Status.NEWER: 1}
+        assert run.differences(await run.verify()) == {KeyStatus.NEWER: 1}
 
 
 @pytest.mark.parametrize("name", BUCKETS)

@@ -17,7 +17,7 @@ from dyn_cli.connection import with_store_in_trio
 from dyn_cli.failures import AnswerIsNo, Refused
 from dyn_cli.output import Answer, counted, note, table_text
 from dyn_cli.terminal import progress_line
-from dynamo_py.backup.comparing import Comparison, Status
+from dynamo_py.backup.comparing import Comparison, KeyStatus
 from dynamo_py.backup.expected import ExpectedKeys, as_os_errors
 from dynamo_py.backup.fencing import raise_tokens_after
 from dynamo_py.backup.format import Manifest, Scope
@@ -188,15 +188,15 @@ class _Run:
         """Return whether keys exist, unless they are the unchanged work of an interrupted run."""
         if self._flags.merge or self._flags.replace:
             return False
-        if survey.counts[Status.NEWER] or survey.counts[Status.OLDER]:
+        if survey.counts[KeyStatus.NEWER] or survey.counts[KeyStatus.OLDER]:
             return True
-        is_half_done = survey.same_by_restore == survey.same and survey.counts[Status.MISSING]
+        is_half_done = survey.same_by_restore == survey.same and survey.counts[KeyStatus.MISSING]
         return bool(survey.same) and not (is_half_done or self._job.unchecked())
 
     def _agree(self, survey: Comparison, needs_choice: bool) -> None:
         """Show how many keys each line of the table concerns; raise if that is not wanted."""
         flags, counts = self._flags, survey.counts
-        there = survey.same + counts[Status.NEWER] + counts[Status.OLDER]
+        there = survey.same + counts[KeyStatus.NEWER] + counts[KeyStatus.OLDER]
         if (flags.replace or (there and (flags.merge or needs_choice))) and not self._is_json:
             click.echo(table_text(*restore_report.table_of(self._restoration, survey)), err=True)
         if needs_choice:
@@ -204,7 +204,11 @@ class _Run:
                 f"{counted(there, 'key')} of the backup exist there: nothing was restored; add"
                 " --merge or --replace"
             )
-        if flags.replace and not flags.force and (counts[Status.NEWER] or counts[Status.EXTRA]):
+        if (
+            flags.replace
+            and not flags.force
+            and (counts[KeyStatus.NEWER] or counts[KeyStatus.EXTRA])
+        ):
             if not sys.stdin.isatty():
                 raise usage_error(
                     "this replaces or deletes keys: add --force, since there is no terminal to ask"

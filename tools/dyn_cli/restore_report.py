@@ -6,16 +6,16 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from dyn_cli.failures import ExitStatus
 from dyn_cli.output import Answer, TextTable, counted, note
-from dynamo_py.backup.comparing import Comparison, Status
+from dynamo_py.backup.comparing import Comparison, KeyStatus
 from dynamo_py.backup.restoring import Restoration
 from dynamo_py.backup.settings import SettingsReport
 from dynamo_py.wire.keys import split_routing_key, text_or_bytes
 
 _KINDS = {
-    Status.MISSING: "missing in the cluster",
-    Status.OLDER: "different, and not newer than the backup",
-    Status.NEWER: "newer than the backup",
-    Status.EXTRA: "not in the backup",
+    KeyStatus.MISSING: "missing in the cluster",
+    KeyStatus.OLDER: "different, and not newer than the backup",
+    KeyStatus.NEWER: "newer than the backup",
+    KeyStatus.EXTRA: "not in the backup",
 }
 _UNCERTAIN = (
     "the comparison may have overlooked writes, because too few replicas had caught up: repeat it"
@@ -27,11 +27,11 @@ def table_of(restoration: Restoration, survey: Comparison) -> TextTable:
     """Return the table of the manual, with the number of keys in each line."""
     counts, others = survey.counts, "deleted" if restoration.has_all_keys else "stays"
     rows = [
-        ("deleted, or was never there", counts[Status.MISSING], "comes back", "comes back"),
-        ("written later", counts[Status.NEWER], "stays", "as in the backup"),
-        ("written earlier", counts[Status.OLDER], "as in the backup", "as in the backup"),
+        ("deleted, or was never there", counts[KeyStatus.MISSING], "comes back", "comes back"),
+        ("written later", counts[KeyStatus.NEWER], "stays", "as in the backup"),
+        ("written earlier", counts[KeyStatus.OLDER], "as in the backup", "as in the backup"),
         ("the same", survey.same, "stays", "stays"),
-        ("not in the backup", counts[Status.EXTRA], "stays", others),
+        ("not in the backup", counts[KeyStatus.EXTRA], "stays", others),
     ]
     return TextTable(("the key is now", "keys", "--merge", "--replace"), rows)
 
@@ -76,7 +76,7 @@ def of_dry_run(
 ) -> Answer:
     """Return the summary of ``--dry-run``."""
     differences = restoration.differences(survey)
-    deleted = differences.get(Status.EXTRA, 0)
+    deleted = differences.get(KeyStatus.EXTRA, 0)
     restored = sum(differences.values()) - deleted
     document = _counts(survey, restored) | {"deleted": deleted}
     verdict = f"{counted(restored, 'key')} would be restored, and {deleted} deleted"
@@ -94,11 +94,11 @@ def _counts(comparison: Comparison, restored: int) -> dict[str, int]:
     return {
         "restored": restored,
         "same": comparison.same,
-        "newer": counts[Status.NEWER],
-        "expired": counts[Status.EXPIRED],
-        "missing": counts[Status.MISSING],
-        "older": counts[Status.OLDER],
-        "extra": counts[Status.EXTRA],
+        "newer": counts[KeyStatus.NEWER],
+        "expired": counts[KeyStatus.EXPIRED],
+        "missing": counts[KeyStatus.MISSING],
+        "older": counts[KeyStatus.OLDER],
+        "extra": counts[KeyStatus.EXTRA],
     }
 
 
@@ -133,7 +133,7 @@ def _listed(counts: Mapping[str, int], names: Iterable[str]) -> str:
     return "".join(f", {counts[name]} {texts.get(name, name)}" for name in names if counts[name])
 
 
-def _described(differences: Mapping[Status, int], comparison: Comparison) -> Iterator[str]:
+def _described(differences: Mapping[KeyStatus, int], comparison: Comparison) -> Iterator[str]:
     for status, count in differences.items():
         examples = [_name(key) for key in comparison.examples[status]]
         rest = ", …" if count > len(examples) else ""

@@ -25,7 +25,7 @@ from dyn_cli.output import counted, note
 from dynamo_py import __version__
 from dynamo_py.backup.jobs import ResumableJob
 from dynamo_py.client.bucket import Store
-from dynamo_py.client.partition_walk import PartitionWalk, Range
+from dynamo_py.client.partition_walk import PartitionWalk, WalkedRange
 from dynamo_py.client.whole_buckets import RecordPages
 from dynamo_py.wire.client.values import ScanPage
 from dynamo_py.wire.keys import bucket_prefix
@@ -106,7 +106,7 @@ class Exporter:
         pages = RecordPages(requests, wait_s=self._wait_s)
         codec = requests.properties_of(self._bucket).codec or None
 
-        async def export_page(part: Range, start: bytes) -> bytes | None:
+        async def export_page(part: WalkedRange, start: bytes) -> bytes | None:
             page = await pages.read(part.partition, part.prefix, start)
             done.degraded |= page.degraded
             self._add(part.number, page, codec)

@@ -16,7 +16,7 @@ from dyn_cli.files.rows import ImportedKey, SourceRow
 from dyn_cli.files.saved import UNREADABLE_ROW, Saved, check_readable, values_of
 from dyn_cli.files.storing import expected_key, store_entries
 from dyn_cli.key_options import DEFAULT_BUCKET
-from dynamo_py.backup.comparing import Comparison, Status, prefixes_for
+from dynamo_py.backup.comparing import Comparison, KeyStatus, prefixes_for
 from dynamo_py.backup.expected import ExpectedKeys
 from dynamo_py.backup.sending import check_may_write, hybrid_time
 from dynamo_py.backup.values import with_merged_states
@@ -98,7 +98,7 @@ class Importer:
                 is_scanned = False
         if not is_scanned:
             await comparison.look_up()
-        wrong = comparison.counts.total() - comparison.same - comparison.counts[Status.EXPIRED]
+        wrong = comparison.counts.total() - comparison.same - comparison.counts[KeyStatus.EXPIRED]
         return not (wrong or comparison.is_degraded)
 
     async def run(self, on_progress: Callable[[], object]) -> None:
