@@ -71,6 +71,13 @@ class FaultInjector:
     """Runs a task while the fault schedule runs."""
     leaving: list[str] = field(default_factory=list)
     """The hosts whose nodes leave or were declared dead, by name."""
+    unheard_until_s: dict[str, float] = field(default_factory=dict)
+    """By machine: until when it received writes, but could not report its progress to others."""
+
+    def has_reported(self, host: Host) -> bool:
+        """Whether other nodes have had `outdated_s_min` to hear how far the host's store is."""
+        unheard_s = self.unheard_until_s.get(host.machine, -math.inf)
+        return not self.outdated_s_min or unheard_s <= self.sim.now - self.outdated_s_min
 
     @property
     def hosts(self) -> list[Host]:
@@ -252,8 +259,10 @@ def one_way(injector: FaultInjector) -> Course:
     others = [name for name in injector.nodes if name != source]
     targets = sorted(injector.random.sample(others, injector.random.randint(1, len(others))))
     heal = injector.sim.network.block((source, target) for target in targets)
+    injector.unheard_until_s[source] = math.inf
     yield f"one way: {source} does not reach {' '.join(targets)}"
     heal()
+    injector.unheard_until_s[source] = injector.sim.now
 
 
 @fault("isolation", ended="healed", excludes=COPY)
@@ -443,7 +452,7 @@ def rollback(injector: FaultInjector) -> Course:
     """One node restarts on an older copy of its disk."""
     host = injector.running(injector.victims)
     copy = host.copy_outdated_since(injector.sim.now - injector.outdated_s_min)
-    if copy is None:
+    if copy is None or not injector.has_reported(host):
         return
     text = injector.crash(host)
     host.roll_back(copy)
@@ -455,6 +464,8 @@ def rollback(injector: FaultInjector) -> Course:
 def lost_batch(injector: FaultInjector) -> Course:
     """One node restarts with a damaged batch in the middle of its commit log."""
     host = injector.running(injector.victims)
+    if not injector.has_reported(host):
+        return
     since_s = injector.sim.now - injector.outdated_s_min
     text = injector.crash(host)
     number = host.lose_a_batch(injector.random, before_s=since_s)

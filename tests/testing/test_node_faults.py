@@ -456,6 +456,23 @@ def test_a_disk_is_rolled_back_only_to_a_copy_outdated_for_long_enough():
     simulate(main)
 
 
+def test_a_disk_is_not_rolled_back_before_its_node_could_report_after_a_one_way_cut():
+    async def main(sim):
+        injector = injector_of(sim, *sim.nodes, outdated_s_min=3.0)
+        cut = faults.one_way(injector)
+        (host,) = (host for host in sim.hosts if not injector.has_reported(host))
+        injector.victims = (host,)
+        host.copy_disk()
+        await put(sim)
+        await trio.sleep(5.0)
+        cut.end()
+        assert faults.rollback(injector) is faults.lost_batch(injector) is None
+        await trio.sleep(3.1)
+        assert injector.has_reported(host)
+
+    simulate(main)
+
+
 @pytest.mark.parametrize(("old_s", "is_noticed"), [(0.0, False), (OUTDATED_S_MIN, True)])
 def test_a_node_detects_the_rollbacks_of_bounded_faults(old_s, is_noticed, caplog):
     """It cannot detect that it lost a write which its peers do not know of yet: hence the bound."""
