@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
 
@@ -458,10 +459,10 @@ def test_a_disk_is_rolled_back_only_to_a_copy_outdated_for_long_enough():
 
 def test_a_disk_is_not_rolled_back_before_its_node_could_report_after_a_one_way_cut():
     async def main(sim):
-        injector = injector_of(sim, *sim.nodes, outdated_s_min=3.0)
+        injector = replace(injector_of(sim, outdated_s_min=3.0), sim=sim)
         cut = faults.one_way(injector)
         (host,) = (host for host in sim.hosts if not injector.has_reported(host))
-        injector.victims = (host,)
+        injector = replace(injector, victims=(host,))
         host.copy_disk()
         await put(sim)
         await trio.sleep(5.0)
