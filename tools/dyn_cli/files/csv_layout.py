@@ -79,7 +79,8 @@ def find_layout(stream: BinaryIO, options: CsvOptions, guesses: list[str]) -> Cs
         sample, begin, line = sample[declared.end() :], begin + declared.end(), line + 1
     dialects = [Dialect(each, options.quoting or "double") for each in delimiters]
     found = {each: _first_rows(sample, each, begin, line) for each in dialects}
-    dialect = max(dialects, key=lambda each: _fitness(found[each], options))
+    fitness = {each: _fitness(found[each], each.delimiter, options) for each in dialects}
+    dialect = max(dialects, key=fitness.__getitem__)
     rows = found[dialect]
     if not rows:
         raise Refused("there is no row in it: nothing was imported")
@@ -91,8 +92,10 @@ def find_layout(stream: BinaryIO, options: CsvOptions, guesses: list[str]) -> Cs
         if header.end == cut_at:
             raise Refused(f"the header is larger than {HEADER_BYTES_MAX} bytes. {NO_HEADER_ADVICE}")
         layout = _below_header(header, dialect)
-    if options.delimiter is None and dialect.delimiter != ",":
-        name = "tabs" if dialect.delimiter == "\t" else dialect.delimiter
+    # Without a header, nothing confirms the choice between two delimiters that both fit.
+    has_rival = options.columns and sum(bool(each[0]) for each in fitness.values()) > 1
+    if options.delimiter is None and (dialect.delimiter != "," or has_rival):
+        name = {"\t": "tabs", ",": "commas"}.get(dialect.delimiter, dialect.delimiter)
         guesses.append(f"columns separated by {name} (--delimiter)")
     return layout
 
@@ -110,10 +113,14 @@ def _first_rows(sample: bytes, dialect: Dialect, begin: int, line: int) -> list[
     return list(islice(rows(), _ROWS_COMPARED))
 
 
-def _fitness(rows: list[Record], options: CsvOptions) -> tuple[int, ...]:
+def _fitness(rows: list[Record], delimiter: str, options: CsvOptions) -> tuple[int, ...]:
     """Rank a delimiter by the rows that it yields."""
     if options.columns is not None:
-        return (sum(len(row.cells) == len(options.columns) for row in rows),)
+        widths = (len(row.cells) or row.text.count(delimiter.encode()) + 1 for row in rows)
+        count = sum(width == len(options.columns) for width in widths)
+        # In a tie, the character that is rarer in text and numbers is the likelier delimiter.
+        is_tie_broken = count and len(options.columns) > 1
+        return count, ",;|\t".find(delimiter) if is_tie_broken else 0
     width, count = _usual_width(rows)
     headers = (row for row in rows if len(row.cells) > 1 and _has_name(row, options.key))
     if header := next(headers, None):
@@ -259,7 +266,8 @@ def _without_header(
     """Return the layout for ``--columns``, with which no row is a title."""
     width, _ = _usual_width(rows)
     has_fitting_row = any(
-        len(row.cells) >= len(columns) and not any(row.cells[len(columns) :]) for row in rows
+        row.fault or (len(row.cells) >= len(columns) and not any(row.cells[len(columns) :]))
+        for row in rows
     )
     if len(rows) > 2 and width and not has_fitting_row:
         raise Refused(

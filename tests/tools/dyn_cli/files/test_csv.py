@@ -223,6 +223,12 @@ def test_with_columns_the_first_row_is_data_however_empty(read):
     assert found.rows == [{"id": 1, "name": "", "age": None}, {"id": 2, "name": "Bob", "age": 7}]
 
 
+def test_without_a_header_a_decimal_comma_is_not_taken_for_the_delimiter(read):
+    found = read("a;1,5\nb;2,25\n", columns=("id", "n"))
+    assert found.rows == [{"id": "a", "n": 1.5}, {"id": "b", "n": 2.25}]
+    assert "separated by ; (--delimiter)" in found.said
+
+
 def test_the_text_format_of_psql_is_unescaped(read):
     found = read('1\t"a\\tb\\\\N\\n\t\\N\n2\t\\N\t7\n', columns=("id", "note", "n"))
     assert found.rows == [

@@ -13,7 +13,7 @@ from studies.csv_files.fuzzing import check_input, mutated, seed_input
 from studies.csv_files.tables import generate_keys, generate_table
 from studies.file_checks import Violation
 
-FOUND_BY_THE_STUDY = (1267, 1378)
+FOUND_BY_THE_STUDY = (1267, 1378, 1996, 2316, 2488, 3692, 4181, 4782)
 
 
 @pytest.mark.parametrize("seeds", [range(100), range(100, 200), FOUND_BY_THE_STUDY])
