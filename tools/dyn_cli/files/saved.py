@@ -431,7 +431,7 @@ def _check_memory(more: bytes) -> None:
     """Reject a cell that takes too much memory when decoded. JSON values are never decoded."""
     outline = _decode_outline(more)
     siblings, outline.siblings = outline.siblings, Raw()
-    check_width(bytes(siblings))
+    check_width(siblings)
     values = [outline, *_decode_outlines(siblings or b"[]")]
     parts = [part for each in values for part in astuple(each)[1:] if part]
     # A repeated name hides its earlier values from the outline, but they are decoded too.
