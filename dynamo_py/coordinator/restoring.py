@@ -23,8 +23,6 @@ from dynamo_py.causality import (
     NOTHING_SEEN,
     Context,
     Record,
-    Sibling,
-    SiblingWithFields,
     decode_record,
     encode_context,
     timestamp_at,
@@ -54,6 +52,7 @@ from dynamo_py.wire.client.backups import (
     RestoreMany,
     SavedKey,
     SavedValue,
+    saved_value,
 )
 from dynamo_py.wire.client.buckets import is_strong
 from dynamo_py.wire.client.values import VALUES_MAX, Get, Put, Quorum
@@ -186,7 +185,7 @@ class Restorer:
             return ABSENT if message.is_trial else None
         written = max(sibling.timestamp for sibling in values)
         original = max(sibling.original_timestamp for sibling in values)
-        if written > since and [_saved(sibling) for sibling in values] == wanted:
+        if written > since and [saved_value(sibling) for sibling in values] == wanted:
             # Otherwise a backup from between the two times would win a later merge.
             needs_its_time = original < saved.timestamp < ORIGINAL_TIMESTAMP_END
             return None if needs_its_time and not message.is_trial else SAME
@@ -247,8 +246,3 @@ def _write_id(seed: bytes, timestamp: int, number: int) -> bytes:
         return restored_write_id(timestamp, int.from_bytes(seed[-4:], "big") + number)
     salt = number.to_bytes(4, "big")
     return blake2b(seed, digest_size=16, salt=salt).digest() if number else seed
-
-
-def _saved(sibling: Sibling) -> SavedValue:
-    fields = dict(sibling.fields) if isinstance(sibling, SiblingWithFields) else {}
-    return SavedValue(sibling.value or b"", sibling.expires_ms, fields)

@@ -41,7 +41,7 @@ class Checks(NamedTuple):
     input_bytes_max: int
 
 
-class Tally:
+class FileTally:
     """Counts inputs and failures, and saves the failing inputs."""
 
     def __init__(self, folder: Path) -> None:
@@ -78,7 +78,7 @@ class Tally:
 
 
 def _fuzz_at_random(
-    checks: Checks, path: Path, tally: Tally, random: Random, until_s: float
+    checks: Checks, path: Path, tally: FileTally, random: Random, until_s: float
 ) -> None:
     while time.monotonic() < until_s:
         data = checks.fuzz_input(random)
@@ -86,7 +86,7 @@ def _fuzz_at_random(
 
 
 def _fuzz_with_coverage(
-    checks: Checks, path: Path, tally: Tally, random: Random, until_s: float
+    checks: Checks, path: Path, tally: FileTally, random: Random, until_s: float
 ) -> None:
     """Fuzz with atheris. This ends the process, because libFuzzer never returns."""
     atheris = importlib.import_module("atheris")
@@ -140,7 +140,7 @@ def command_for(checks: Checks) -> click.Command:
         """Check that the reader accounts for every row. Exits with 1 if it does not."""
         if not (files or fuzz_minutes or replay):
             raise click.UsageError("give --files, --fuzz-minutes or --replay")
-        tally = Tally(failures)
+        tally = FileTally(failures)
         with tempfile.TemporaryDirectory() as folder:
             path = Path(folder) / f"input.{checks.suffix}"
             if replay:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from dynamo_py.causality import Sibling, SiblingWithFields
 from dynamo_py.wire.messages import (
     Counter,
     Failure,
@@ -85,6 +86,12 @@ class SavedValue(NamedTuple):
     """When it expires, in milliseconds since 1970; 0: never."""
     fields: dict[str, bytes]
     """Its named fields."""
+
+
+def saved_value(sibling: Sibling) -> SavedValue:
+    """Return the value of a sibling, without the details of its write."""
+    fields = dict(sibling.fields) if isinstance(sibling, SiblingWithFields) else {}
+    return SavedValue(sibling.value or b"", sibling.expires_ms, fields)
 
 
 class SavedKey(NamedTuple):

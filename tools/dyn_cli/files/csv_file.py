@@ -14,7 +14,7 @@ from msgspec import Raw
 
 from dyn_cli.files.csv_layout import CsvLayout
 from dyn_cli.files.csv_numbers import as_json
-from dyn_cli.files.csv_records import Record, RecordReader
+from dyn_cli.files.csv_records import CsvRecord, RecordReader
 from dyn_cli.files.rows import Fields, SourceRow
 from dyn_cli.files.saved import UNREADABLE_ROW, Saved, from_cells
 from dyn_cli.files.stream import ROW_BYTES_MAX
@@ -37,7 +37,7 @@ def read_rows(
 ) -> Iterator[SourceRow]:
     """Yield the rows of ``stream``, which is at the offset ``begin`` and in this ``line``."""
 
-    def row_of(record: Record) -> SourceRow:
+    def row_of(record: CsvRecord) -> SourceRow:
         content = record.fault or _content(record.cells, layout, is_exported=is_exported)
         return SourceRow(record.end, record.line, record.text, content)
 
@@ -47,13 +47,13 @@ def read_rows(
 
 def complete_records(
     stream: BinaryIO, layout: CsvLayout, begin: int, line: int, *, is_exported: bool
-) -> Iterator[Record]:
+) -> Iterator[CsvRecord]:
     """Yield the records that are not blank. Each has one cell per column, or a fault."""
     width = len(layout.columns)
     widths = range(layout.cells_min, width + 1)
     keeps_nul = layout.is_exported
 
-    def completed(record: Record) -> Record | None:
+    def completed(record: CsvRecord) -> CsvRecord | None:
         cells = record.cells
         if record.fault:
             return record

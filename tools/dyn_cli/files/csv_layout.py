@@ -12,7 +12,7 @@ from typing import BinaryIO, NamedTuple
 import msgspec
 
 from dyn_cli.failures import Refused
-from dyn_cli.files.csv_records import Dialect, Quoting, Record, RecordReader
+from dyn_cli.files.csv_records import CsvRecord, Dialect, Quoting, RecordReader
 from dyn_cli.files.saved import are_exported
 from dyn_cli.files.stream import SAMPLE_BYTES, read_line
 from dyn_cli.output import counted
@@ -100,8 +100,8 @@ def find_layout(stream: BinaryIO, options: CsvOptions, guesses: list[str]) -> Cs
     return layout
 
 
-def _first_rows(sample: bytes, dialect: Dialect, begin: int, line: int) -> list[Record]:
-    def rows() -> Iterator[Record]:
+def _first_rows(sample: bytes, dialect: Dialect, begin: int, line: int) -> list[CsvRecord]:
+    def rows() -> Iterator[CsvRecord]:
         for count, row in enumerate(
             RecordReader(io.BytesIO(sample), dialect, begin, line, widths=None)
         ):
@@ -113,7 +113,7 @@ def _first_rows(sample: bytes, dialect: Dialect, begin: int, line: int) -> list[
     return list(islice(rows(), _ROWS_COMPARED))
 
 
-def _fitness(rows: list[Record], delimiter: str, options: CsvOptions) -> tuple[int, ...]:
+def _fitness(rows: list[CsvRecord], delimiter: str, options: CsvOptions) -> tuple[int, ...]:
     """Rank a delimiter by the rows that it yields."""
     if options.columns is not None:
         widths = (len(row.cells) or row.text.count(delimiter.encode()) + 1 for row in rows)
@@ -130,7 +130,7 @@ def _fitness(rows: list[Record], delimiter: str, options: CsvOptions) -> tuple[i
     return 1, count, -next(at for at, row in enumerate(rows) if len(row.cells) == width)
 
 
-def _usual_width(rows: list[Record]) -> tuple[int, int]:
+def _usual_width(rows: list[CsvRecord]) -> tuple[int, int]:
     """Return the most common number of cells, and how many rows have it."""
     widths = Counter(len(row.cells) for row in rows if row.cells)
     return max(widths.items(), key=lambda each: each[::-1], default=(0, 0))
@@ -139,7 +139,7 @@ def _usual_width(rows: list[Record]) -> tuple[int, int]:
 # --- the header -----------------------------------------------------------------------------------
 
 
-def _find_header(rows: list[Record], key: str, guesses: list[str]) -> Record:
+def _find_header(rows: list[CsvRecord], key: str, guesses: list[str]) -> CsvRecord:
     """Return the first row that names the column ``key``, or else the first that is no title."""
     width, _ = _usual_width(rows)
     tabular = [row for row in rows if len(row.cells) >= min(width, 2)]
@@ -170,14 +170,14 @@ def _find_header(rows: list[Record], key: str, guesses: list[str]) -> Record:
     return header
 
 
-def _is_title(row: Record, width: int) -> bool:
+def _is_title(row: CsvRecord, width: int) -> bool:
     """Whether a row is too short for a table of this width, or has only its first cell."""
     if row.fault or width < 2:
         return False
     return len(row.cells) <= width / 2 or not any(map(bytes.strip, row.cells[1:]))
 
 
-def _is_row_above(row: Record, header: Record, rows: list[Record]) -> bool:
+def _is_row_above(row: CsvRecord, header: CsvRecord, rows: list[CsvRecord]) -> bool:
     """Whether ``row`` looks like a row of the table and not like a title or a group of names."""
     width = len(header.cells)
     if len(row.cells) < width or _is_title(row, width):
@@ -187,7 +187,7 @@ def _is_row_above(row: Record, header: Record, rows: list[Record]) -> bool:
     return _is_like_next(row, [each for each in rows if each.line > header.line]) and all(row.cells)
 
 
-def _is_like_next(header: Record, rows: list[Record]) -> bool:
+def _is_like_next(header: CsvRecord, rows: list[CsvRecord]) -> bool:
     """Whether ``header`` has data in each column in which the next row has data."""
     following = next((row.cells for row in rows if row.line > header.line), [])
     return all(
@@ -201,14 +201,14 @@ def _name(cell: bytes) -> str:
     return cell.decode(errors="replace").strip().strip("\ufeff")
 
 
-def _has_name(row: Record, name: str) -> bool:
+def _has_name(row: CsvRecord, name: str) -> bool:
     """Whether ``row`` names the key column, or one of the columns of a combined key."""
     names = {name, *name.split(",")} - {""}
     # A quote after a space is still a part of the cell here.
     return any(_name(cell) in names or _name(cell).strip('"') in names for cell in row.cells)
 
 
-def _below_header(header: Record, dialect: Dialect) -> CsvLayout:
+def _below_header(header: CsvRecord, dialect: Dialect) -> CsvLayout:
     if len(header.cells) > 1 and all(cell[:1] == b" " for cell in header.cells[1:]):
         dialect = msgspec.structs.replace(dialect, has_spaces=True)
         again = next(iter(RecordReader(io.BytesIO(header.text), dialect, 0, 0, widths=None)))
@@ -256,7 +256,7 @@ def _unique(names: list[str]) -> list[str]:
 
 
 def _without_header(
-    rows: list[Record],
+    rows: list[CsvRecord],
     dialect: Dialect,
     columns: Sequence[str],
     begin: int,

@@ -57,7 +57,7 @@ class Dialect(msgspec.Struct, frozen=True):
     """Whether a space follows each delimiter."""
 
 
-class Record(NamedTuple):
+class CsvRecord(NamedTuple):
     """A row whose cells have no names or types yet."""
 
     end: int
@@ -115,7 +115,7 @@ class RecordReader:
         self._reread_bytes = 2 * offset
         """Starts at the allowance for earlier input, which this reader has not earned."""
 
-    def __iter__(self) -> Iterator[Record]:
+    def __iter__(self) -> Iterator[CsvRecord]:
         buffer = self._buffer
         while buffer or self._fill():
             if blank := _BLANK_LINES.match(buffer):
@@ -127,7 +127,7 @@ class RecordReader:
                 del buffer[:size]
                 self._offset += size
                 self._line += 1
-                yield Record(self._offset, self._line - 1, text, cells)
+                yield CsvRecord(self._offset, self._line - 1, text, cells)
             else:
                 yield self._read_record()
 
@@ -153,7 +153,7 @@ class RecordReader:
 
     # --- the general case -------------------------------------------------------------------------
 
-    def _read_record(self) -> Record:
+    def _read_record(self) -> CsvRecord:
         try:
             end, spans, fault = self._scan()
             if end > ROW_BYTES_MAX:
@@ -181,7 +181,7 @@ class RecordReader:
         )
         line = self._line
         self._drop(end)
-        return Record(self._offset, line, text, cells, fault, hides_rows)
+        return CsvRecord(self._offset, line, text, cells, fault, hides_rows)
 
     def _hides_rows(self, start: int, stop: int, end: int) -> bool:
         """Whether the lines that the cell in this span touches look like rows of their own."""
@@ -193,7 +193,7 @@ class RecordReader:
         has_third_line = buffer.find(b"\n", second_line, stop) >= 0
         return has_third_line or self._are_rows(buffer.rfind(b"\n", 0, start) + 1, second_line)
 
-    def _skip_record(self) -> Record:
+    def _skip_record(self) -> CsvRecord:
         """Consume a record that is too large, or its first line if that has a stray quote."""
         offset, line, text = self._offset, self._line, bytes(self._buffer[:EXCERPT_BYTES])
         self._count_reread(len(self._buffer))
@@ -206,7 +206,7 @@ class RecordReader:
             fault = f"{fault}; the row extends to the end of the file"
         elif size_bytes > ROW_BYTES_MAX:
             fault = ROW_TOO_LARGE
-        return Record(self._offset, line, text[:size_bytes], [], fault)
+        return CsvRecord(self._offset, line, text[:size_bytes], [], fault)
 
     def _scan(self) -> tuple[int, list[tuple[int, int, bool]], str]:
         """Return the end of the next record, the span of each cell, and any syntax error.

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from dyn_cli.files.csv_file import NULL, complete_records
 from dyn_cli.files.csv_layout import CsvLayout, CsvOptions
 from dyn_cli.files.csv_numbers import NumberFinder
-from dyn_cli.files.csv_records import Quoting, Record
+from dyn_cli.files.csv_records import CsvRecord, Quoting
 
 _BLOCK_ROWS = 512
 _BLOCK_BYTES = 256 * 1024
@@ -151,7 +151,7 @@ def _read(stream: BinaryIO, layout: CsvLayout, options: CsvOptions) -> _Survey:
     return found
 
 
-def _add_backslashes(found: _Survey, record: Record) -> None:
+def _add_backslashes(found: _Survey, record: CsvRecord) -> None:
     found.backslash_line = found.backslash_line or record.line
     found.has_null = found.has_null or NULL in record.cells
     if not all(map(_ESCAPED_TEXT.fullmatch, record.cells or [record.text])):

@@ -18,13 +18,14 @@ from typing import Any
 import msgspec
 from msgspec import Raw
 
+from dyn_cli.files.limits import ADVICE, limits_factor
 from dynamo_py.client.values import codec_named
 from dynamo_py.config import KEY_BYTES_MAX
 from dynamo_py.errors import InvalidRequest
 
 MEMBERS_MAX = 100_000
 """Maximum number of members in a row, and of siblings of an exported key."""
-DECODED_BYTES_MAX = 112 * 1024 * 1024
+DECODED_BYTES_MAX = 112 * 1024 * 1024 * limits_factor()
 """Maximum estimated memory for a document that has to be decoded."""
 DIGITS_MAX = 4000
 """Maximum length of a number that is converted, because conversion takes quadratic time."""
@@ -175,7 +176,7 @@ def check_decodable(document: bytes) -> None:
         if left < 0:
             break
     if left < 0 or cost(start, len(document)) > left:
-        raise InvalidRequest("it has too many values to be converted")
+        raise InvalidRequest(f"it has too many values to be converted ({ADVICE})")
 
 
 def decoded(document: bytes) -> Any:

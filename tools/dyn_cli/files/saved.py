@@ -29,7 +29,8 @@ from dyn_cli.files.json_values import cbor_of, check_decodable, check_width
 from dyn_cli.files.readable import is_readable, is_utf_8
 from dyn_cli.files.stream import ROW_BYTES_MAX
 from dynamo_py.backup.format import Base64, Data, bytes_of, data_of
-from dynamo_py.causality import Sibling, SiblingWithFields, decode_record
+from dynamo_py.backup.values import with_merged_states
+from dynamo_py.causality import decode_record
 from dynamo_py.causality.data_types import (
     DATA_TYPES,
     TYPE_FIELD,
@@ -42,7 +43,7 @@ from dynamo_py.client.values import codec_named, value_of
 from dynamo_py.config import KEY_BYTES_MAX
 from dynamo_py.errors import UNREADABLE, InvalidRequest, ProtocolError, WrongState
 from dynamo_py.replica.data_types import STATE_BYTES_MAX
-from dynamo_py.wire.client.backups import SavedValue
+from dynamo_py.wire.client.backups import SavedValue, saved_value
 from dynamo_py.wire.keys import SEPARATOR, bucket_prefix
 
 COLUMNS = ("bucket", "key", "type", "value", "more")
@@ -117,7 +118,8 @@ def to_line(saved: Saved) -> bytes:
 def saved_key(routing_key: bytes, record: bytes, codec: str | None) -> Saved:
     """Return the form of an encoded record that has a value, in a bucket with this codec."""
     bucket, _, key = routing_key.partition(SEPARATOR)
-    siblings = decode_record(record).values(0)
+    # Concurrent states of a counter, set or map cannot be merged from their exported form.
+    siblings = with_merged_states([saved_value(each) for each in decode_record(record).values(0)])
 
     def form(*, is_base64: bool) -> Saved:
         first, *others = (_saved_value(each, codec, is_base64=is_base64) for each in siblings)
@@ -143,9 +145,8 @@ def _fits_the_import_limits(saved: Saved) -> bool:
     return True
 
 
-def _saved_value(sibling: Sibling, codec: str | None, *, is_base64: bool) -> Saved:
-    data = sibling.value or b""
-    fields = dict(sibling.fields) if isinstance(sibling, SiblingWithFields) else {}
+def _saved_value(sibling: SavedValue, codec: str | None, *, is_base64: bool) -> Saved:
+    data, fields = sibling.value, sibling.fields
     kind = fields.get(TYPE_FIELD, b"").decode(errors="replace")
     found = _with_data_type(kind, data) if kind in DATA_TYPES and not is_base64 else None
     if found is None:

@@ -19,16 +19,17 @@ from typing import Any, BinaryIO
 import msgspec
 
 from dyn_cli.failures import Refused
+from dyn_cli.files.limits import ADVICE, limits_factor
 from dyn_cli.output import PROGRAM
 
-ROW_BYTES_MAX = 48 * 1024 * 1024
+ROW_BYTES_MAX = 48 * 1024 * 1024 * limits_factor()
 """Maximum size of a row in UTF-8, including its line break.
 
 A key holds up to 20 MiB of siblings, which take 27 MiB as base64, or up to 40 MiB as JSON whose
 quotes are doubled in a CSV cell. A reader must not decode a row of this size into one `str`,
 because a single emoji makes that four times as large.
 """
-ROW_TOO_LARGE = f"the row is larger than the limit of {ROW_BYTES_MAX // 1024**2} MiB"
+ROW_TOO_LARGE = f"the row is larger than the limit of {ROW_BYTES_MAX // 1024**2} MiB ({ADVICE})"
 """The reason for rejecting a row that exceeds `ROW_BYTES_MAX`."""
 EXCERPT_BYTES = 1024
 """Length of the prefix that stands in for a row that is too large to keep."""

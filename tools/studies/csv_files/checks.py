@@ -20,7 +20,7 @@ from dyn_cli.files.plans import ReadingPlan, Wishes, find_plan, read_plan
 from dyn_cli.files.rows import Fields, SourceRow
 from dyn_cli.files.saved import UNREADABLE_ROW, Saved, values_of
 from dyn_cli.files.stream import open_text
-from studies.csv_files.tables import Cell, Table
+from studies.csv_files.tables import Cell, GeneratedTable
 from studies.file_checks import Violation
 
 _RESUMES_MAX = 4
@@ -120,7 +120,7 @@ def _check_cells(text: bytes, fields: Fields, layout: CsvLayout) -> None:
     _require(found == expected, f"{text!r} is stored as {fields.document!r}")
 
 
-def check_table(path: Path, table: Table, random: Random) -> None:
+def check_table(path: Path, table: GeneratedTable, random: Random) -> None:
     """Check a generated table, both with explicit options and with detection."""
     path.write_bytes(table.data)
     for wishes in (table.explicit, table.needed):
@@ -135,7 +135,7 @@ def check_table(path: Path, table: Table, random: Random) -> None:
         _check_rows(table, reading, is_explicit=wishes is table.explicit)
 
 
-def _check_rows(table: Table, reading: Reading, *, is_explicit: bool) -> None:
+def _check_rows(table: GeneratedTable, reading: Reading, *, is_explicit: bool) -> None:
     """Each intact row is stored as written, is rejected, or is affected by a reported guess."""
     documents, said = reading.documents, " ".join(reading.guesses)
     if is_explicit and table.damage is None:
@@ -166,7 +166,7 @@ def _check_rows(table: Table, reading: Reading, *, is_explicit: bool) -> None:
             _require(found == cell or is_as_written or is_reported, f"{cell!r} became {found!r}")
 
 
-def _has_reported_other_style(table: Table, reading: Reading) -> bool:
+def _has_reported_other_style(table: GeneratedTable, reading: Reading) -> bool:
     """Whether detection chose another style than the writer, and named the option for it."""
     said, dialect = " ".join(reading.guesses), reading.layout.dialect
     encoding = reading.plan.encoding.name

@@ -48,7 +48,7 @@ class Style:
 
 
 @dataclass(frozen=True)
-class Table:
+class GeneratedTable:
     """A file, and the rows that it is meant to hold."""
 
     data: bytes
@@ -63,7 +63,7 @@ class Table:
     """The options that leave nothing to guess."""
 
 
-def generate_table(random: Random) -> Table:
+def generate_table(random: Random) -> GeneratedTable:
     """Return a random table in a random style. About half of the tables are damaged."""
     style = _style(random)
     kinds = random.choices(("text", "text", "int", "float"), k=random.randint(1, 5))
@@ -98,7 +98,7 @@ def generate_table(random: Random) -> Table:
         decimal=style.decimal,
         header_line=style.titles + 1 if style.has_header else None,
     )
-    return Table(data, rows, damaged, damage, style, needed, explicit)
+    return GeneratedTable(data, rows, damaged, damage, style, needed, explicit)
 
 
 def _style(random: Random) -> Style:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import os
 import random
+import subprocess
+import sys
 from contextlib import closing
 from pathlib import Path
 
@@ -14,6 +16,11 @@ from dyn_cli.failures import ExitStatus
 from dyn_cli.files import exporting, importing
 from dyn_cli.files.ledger import Ledger
 from dynamo_py.backup.expected import ExpectedKeys
+from dynamo_py.backup.sending import restore_keys
+from dynamo_py.causality.data_types import TypeState, encode_state
+from dynamo_py.http.riak.operations import change_in
+from dynamo_py.wire.client.backups import SavedKey, SavedValue
+from dynamo_py.wire.keys import routing_key
 
 ROWS = 60
 
@@ -172,3 +179,35 @@ def test_an_import_that_cannot_use_its_folder_lists_rejected_rows_elsewhere(buck
     assert ran.document["stored"] == ROWS - 1
     assert json.loads(Path(ran.document["rejected_file"]).read_text())["line"] == 2
     assert not Path("rows.jsonl.rejected").exists()
+
+
+def test_concurrent_states_of_a_counter_are_exported_as_their_sum(bucket, dyn_cli, store):
+    def state(actor: int, amount: int) -> SavedValue:
+        change = change_in(b"%d" % amount, "counter")
+        made = encode_state(TypeState().changed(change, actor, 1))
+        return SavedValue(made, 0, {"type": b"counter"})
+
+    key = SavedKey(routing_key(bucket.name, "k"), 0, bytes(16), [state(7, 10), state(8, 1)])
+    store._runner.run(restore_keys(store.low_level.requests, [key], wait_s=5))
+    assert dyn_cli("export", "out.jsonl", "--bucket", bucket.name).status == 0
+    assert json.loads(Path("out.jsonl").read_text())["counter"] == 11
+    assert dyn_cli("backup", "monday", "--bucket", bucket.name).status == 0
+    assert dyn_cli("restore", "monday", "--bucket", bucket.name, "--as", "strong/sum").status == 0
+    assert store.bucket("strong/sum").counter("k").value() == 11
+
+
+def test_unmerged_states_in_an_export_of_release_03_are_reported(bucket, dyn_cli):
+    write_rows([{"bucket": bucket.name, "key": "k", "counter": 10, "siblings": [{"counter": 1}]}])
+    ran = dyn_cli("import", "rows.jsonl", "--json")
+    assert (ran.status, ran.document["incomplete"]) == (ExitStatus.ANSWER_IS_NO, 1)
+
+
+@pytest.mark.long
+def test_a_huge_row_of_release_03_is_imported_with_higher_limits(bucket, dyn_cli):
+    text = "\0" * 9_000_000
+    write_rows([{"bucket": bucket.name, "key": "k", "text": text}])
+    command = [sys.executable, "-m", "dyn_cli", "import", "rows.jsonl"]
+    refused = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert (refused.returncode > 0, "DYN_IMPORT_LIMITS" in refused.stderr) == (True, True)
+    subprocess.run(command, env=os.environ | {"DYN_IMPORT_LIMITS": "2"}, check=True)
+    assert bucket.get("k").one() == text.encode()

@@ -1,0 +1,22 @@
+"""The factor by which a user has raised the limits that bound the memory of an import.
+
+Release 0.3 could export rows that exceed these limits, and such files have to stay importable.
+"""
+
+from __future__ import annotations
+
+import os
+
+from dyn_cli.failures import Refused
+
+VARIABLE = "DYN_IMPORT_LIMITS"
+FACTOR_MAX = 100
+ADVICE = f"{VARIABLE}=4 allows four times as much, and needs more memory"
+
+
+def limits_factor() -> int:
+    """Return the factor in the environment, or 1."""
+    given = os.environ.get(VARIABLE) or "1"
+    if not (given.isdecimal() and len(given) <= 3 and 1 <= int(given) <= FACTOR_MAX):
+        raise Refused(f"{VARIABLE}: a whole number from 1 to {FACTOR_MAX}, not {given!r}")
+    return int(given)
