@@ -99,11 +99,12 @@ class Comparison:
         prefixes: Sequence[bytes],
         is_wanted: Callable[[bytes], bool],
         *,
-        saves_extra: bool = False,
+        saves_extra_until: float = -1,
     ) -> None:
         """Compare by scanning ``prefixes``, which must cover all expected keys.
 
-        Other keys are extra if they are ``is_wanted``. ``saves_extra`` adds them to the table.
+        Other keys are extra if they are ``is_wanted``. They are added to the table unless they were
+        written after the hybrid time ``saves_extra_until``.
         """
         pages = RecordPages(self._requests, wait_s=self._wait_s, is_background=False)
 
@@ -116,9 +117,10 @@ class Comparison:
                     found.pop(each.key, None)
             for key in filter(is_wanted, found):
                 self._count(key, KeyStatus.EXTRA)
-                if saves_extra:
+                if saves_extra_until >= 0:
                     context = decode_record(found[key]).context()
-                    self._expected.add_extra(key, encode_context(context))
+                    if context.timestamp <= saves_extra_until:
+                        self._expected.add_extra(key, encode_context(context))
             self._on_progress(self.counts.total())
             return page.next_start
 

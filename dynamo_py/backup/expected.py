@@ -36,7 +36,7 @@ BEGIN EXCLUSIVE;
 CREATE TABLE IF NOT EXISTS expected (
     number INTEGER PRIMARY KEY, partition INTEGER, key BLOB, timestamp INTEGER, fingerprint BLOB
 );
-CREATE TEMP TABLE extra (key BLOB, context BLOB);
+CREATE TEMP TABLE extra (key BLOB PRIMARY KEY, context BLOB);
 COMMIT;
 """
 _SORT = """
@@ -174,11 +174,7 @@ class ExpectedKeys:
 
     def add_extra(self, key: bytes, context: bytes) -> None:
         """Remember a key that is to be deleted, with the context that was found."""
-        self._db.execute("INSERT INTO extra VALUES (?, ?)", (key, context))
-
-    def clear_extra(self) -> None:
-        """Forget the keys that `add_extra` was given."""
-        self._db.execute("DELETE FROM extra")
+        self._db.execute("INSERT OR REPLACE INTO extra VALUES (?, ?)", (key, context))
 
     def extra(self) -> Iterator[tuple[bytes, bytes]]:
         """Yield the keys and contexts that `add_extra` was given."""

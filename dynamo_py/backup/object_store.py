@@ -60,6 +60,10 @@ class ObjectStore(BackupPlace):
                 raise BackupError(f"{shown}: {without_secrets(str(error), url)}") from None
         if not path.strip("/"):
             raise BackupError(f"{shown} names no place: write it as s3://BUCKET/NAME")
+        if "memory" in re.findall(r"(?:^|::)(\w+)://", url):
+            raise BackupError(f"{shown} would not outlast this command: name a folder or a store")
+        if "?" in path or "//" in path.strip("/"):
+            raise BackupError(f"{shown}: the path of a backup cannot contain ? or //")
         return cls(files, path, url, shown.partition("?")[0].rstrip("/"))
 
     def __str__(self) -> str:
@@ -214,7 +218,11 @@ def _as_os_errors(shown: str, url: str) -> Iterator[None]:
         kinds = (FileNotFoundError, FileExistsError, PermissionError)
         kind = next((each for each in kinds if isinstance(error, each)), OSError)
         reason = getattr(error, "strerror", None) or str(error) or type(error).__name__
-        raise kind(None, without_secrets(str(reason), url), shown) from None
+        # An object that is archived or forbidden is unreadable, whereas other errors may pass.
+        is_refused = _s3_code(error) in ("InvalidObjectState", "AccessDenied")
+        raise kind(
+            errno.EACCES if is_refused else None, without_secrets(str(reason), url), shown
+        ) from None
 
 
 def _s3_code(error: BaseException) -> str | None:

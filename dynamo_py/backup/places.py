@@ -110,8 +110,12 @@ def is_intact(place: BackupPlace, file: BackupFile) -> bool:
 
 def place_of(where: str) -> BackupPlace:
     """The place that a user has named."""
+    if not where:  # Probably an unset variable in a script.
+        raise BackupError("the name of the backup is empty: write . for the current folder")
     if local := re.fullmatch(r"(?:\w+::)*(?:file|local)://(?:localhost(?=/))?(.+)", where, re.I):
         path = Path(os.path.expanduser(local[1]))
+        if len(path.parts) > 1 and not os.path.isdir(path.parts[0]):
+            raise BackupError("a file:// URL cannot name a host or a user: write file:///PATH")
     elif "://" in where:
         from dynamo_py.backup.object_store import ObjectStore
 

@@ -13,6 +13,7 @@ there, and they are not sent again.
 from __future__ import annotations
 
 import errno
+import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -195,14 +196,27 @@ class Restoration:
     async def survey(self) -> Comparison:
         """Compare the cluster with the backup, and remember what `write` has to change."""
         began = self._began = await hybrid_time(self._requests)
-        self._expected.clear_extra()
 
         def remember(key: ExpectedKey, status: KeyStatus, record: Record) -> None:
             is_ahead = bool(record.siblings) and record.timestamp() > began
             self._statuses[key.number] = status + _AHEAD * is_ahead
 
-        self._survey = await self._compare("compared", remember, saves_extra=self.is_exact)
+        until = math.inf if self.is_exact else -1
+        self._survey = await self._compare("compared", remember, saves_extra_until=until)
         return self._survey
+
+    async def survey_again(self) -> None:
+        """Update the survey after a resolver has changed, which can reveal or hide old values.
+
+        Values that were written after the first survey are left as that survey has planned.
+        """
+
+        def remember(key: ExpectedKey, status: KeyStatus, record: Record) -> None:
+            if not record.siblings or record.timestamp() <= self._began:
+                self._statuses[key.number] = status
+
+        until = self._began if self.is_exact else -1
+        await self._compare("compared", remember, saves_extra_until=until)
 
     async def verify(self) -> Comparison:
         """Compare the cluster with the backup again, and set `restored`."""
@@ -224,7 +238,7 @@ class Restoration:
         on_key: Callable[[ExpectedKey, KeyStatus, Record], object],
         *,
         scans: bool = True,
-        saves_extra: bool = False,
+        saves_extra_until: float = -1,
     ) -> Comparison:
         """Compare by the widest scan that is needed and permitted; otherwise key by key."""
 
@@ -237,7 +251,8 @@ class Restoration:
         denied = None
         for prefixes in self._scans() if scans else ():
             try:
-                await (result := new()).scan(prefixes, self._target.has, saves_extra=saves_extra)
+                result = new()
+                await result.scan(prefixes, self._target.has, saves_extra_until=saves_extra_until)
             except PermissionDenied as error:
                 denied, self.has_seen_all_buckets = error, bool(self._target.buckets)
             else:

@@ -19,10 +19,11 @@ from functools import cached_property
 
 import msgspec
 
+from dynamo_py.backup.claims import CLAIM
 from dynamo_py.backup.format import MANIFEST, UNFINISHED, BackupError, Manifest, Scope, Unfinished
 from dynamo_py.backup.places import BackupPlace, is_intact, read_document
 from dynamo_py.backup.reading import read_manifest, settings_of
-from dynamo_py.backup.unfinished import DATA, FINISHED, STATE
+from dynamo_py.backup.unfinished import COMMIT_MARKER, DATA, FINISHED, STATE
 
 NAME = re.compile(r"\d{4}-\d\d-\d\dT\d{6}Z-(\d{6,})-[0-9a-f]{4}")
 OLD_RESTORE_NOTE = re.compile(r"restoring-\w+\.json")
@@ -50,8 +51,9 @@ class _Finished:
             has_users = bool(settings_of(self.place, self.manifest).access)
         except (BackupError, FileNotFoundError, msgspec.MsgspecError):
             has_users = False
-        except OSError:  # The error may pass, so assume that there is something to lose.
+        except OSError:  # The error may pass. With a gap of its own, the backup replaces no other.
             has_users = True
+            gaps.add(f"readable settings in {self.place}")
         has = {"keys": bool(keys), "users": has_users, "all writes": not self.manifest.degraded}
         return gaps | {name for name, is_there in has.items() if not is_there}
 
@@ -94,6 +96,7 @@ class Series:
                 self._found[name] = parent.child(name).sizes()
             except OSError as error:
                 warn(f"{parent.child(name)} is left alone: {_reason(error)}")
+        self._recent = list(self._found)[:RECENT_UNFINISHED]
         serial = 1 + max(serials.values(), default=0)
         time = f"{now.astimezone(UTC):%Y-%m-%dT%H%M%SZ}"
         self.new = parent.child(f"{time}-{serial:06}-{run_id[:2].hex()}")
@@ -111,7 +114,8 @@ class Series:
     def _is_own_unfinished(self, name: str) -> bool:
         files = self._found[name]
         if UNFINISHED not in files:
-            return all(map(_is_backup_file, files))
+            # Data without either file may be a backup that is being copied here.
+            return all(_is_backup_file(each) and not DATA.fullmatch(each) for each in files)
         try:
             begun = read_document(self._parent.child(name), UNFINISHED, Unfinished)
         except _UNREADABLE:
@@ -166,6 +170,9 @@ class Series:
             if place.sizes() != self._found[name]:
                 return False
             with place.writing():
+                is_unfinished = MANIFEST not in self._found[name]
+                if is_unfinished and not _stop_writers(place, is_recent=name in self._recent):
+                    return False
                 _delete_files(place)
         except BackupError:  # Another command on this machine is writing to it.
             return False
@@ -185,6 +192,19 @@ def _identity(cluster_id: str, scope: Scope) -> tuple[str, frozenset[str], str]:
 def _is_backup_file(name: str) -> bool:
     patterns = (DATA, STATE, OLD_RESTORE_NOTE)
     return name in (MANIFEST, UNFINISHED, FINISHED) or any(p.fullmatch(name) for p in patterns)
+
+
+def _stop_writers(place: BackupPlace, *, is_recent: bool) -> bool:
+    """Remove the claims of an unfinished backup, and return whether no run can finish it any more.
+
+    A run stores its commit marker before it checks its claim for the last time. So it either finds
+    the claim gone, or its marker is in the second listing. A marker in a folder that is not recent
+    is from a run that was killed.
+    """
+    for name in filter(CLAIM.fullmatch, place.names()):
+        place.remove(name)
+    names = place.names()
+    return MANIFEST not in names and not (is_recent and any(map(COMMIT_MARKER.fullmatch, names)))
 
 
 def _delete_files(place: BackupPlace) -> None:

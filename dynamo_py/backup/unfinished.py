@@ -45,10 +45,11 @@ from dynamo_py.backup.reading import read_manifest
 
 FINISHED = "finished"
 """A file that cancels `unfinished.json` if that cannot be removed."""
-DATA = re.compile(r"records-\d+(-\w+)?\.jsonl\.zst|settings(-\w+)?\.json")
+_SUFFIX = r"(-\d{6}[0-9a-f]{8})?"
+DATA = re.compile(rf"records-\d{{6,}}{_SUFFIX}\.jsonl\.zst|settings{_SUFFIX}\.json")
 """The files that a manifest can list."""
-RECEIPT = re.compile(r"records-(\d+)(-\w+)?\.part\.json")
-COMMIT_MARKER = re.compile(r"run-\w+\.commit")
+RECEIPT = re.compile(rf"records-(\d+){_SUFFIX}\.part\.json")
+COMMIT_MARKER = re.compile(r"run-\d{6}[0-9a-f]{8}\.commit")
 SCRATCH = re.compile(rf"{CLAIM.pattern}|{re.escape(MADE)}.*|writing\.json")
 """The files that can precede `unfinished.json`. Release 0.3 used `writing.json` as a lock."""
 STATE = re.compile("|".join(each.pattern for each in (RECEIPT, COMMIT_MARKER, SCRATCH)))

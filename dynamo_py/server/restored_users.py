@@ -164,7 +164,7 @@ class RestoredUsers:
     def _record_source(self) -> None:
         """Record the backup even if it adds nothing, because an older one may have more."""
         source = self._source
-        if self._closed or not (source.cluster_id or self.entries):
+        if self._closed:
             return
         secret = f"{source.ended_ms}:{self._digest}"
         new = AccessEntry("", 0, RESTORED, source.cluster_id.encode(), self._version, secret)

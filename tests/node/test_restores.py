@@ -188,9 +188,10 @@ async def test_replace_keeps_a_write_that_follows_the_survey(store, tmp_path):
     await bucket.delete("key")
     async with restoration(place, store, replaces=True) as run:
         await run.survey()
-        await bucket.overwrite("key", b"meanwhile")
+        await bucket.overwrite_many({"key": b"meanwhile", "extra": b"meanwhile"})
+        await run.survey_again()
         await run.write()
-        assert run.differences(await run.verify()) == {KeyStatus.NEWER: 1}
+        assert run.differences(await run.verify()) == {KeyStatus.NEWER: 1, KeyStatus.EXTRA: 1}
 
 
 @pytest.mark.parametrize("name", BUCKETS)

@@ -70,6 +70,11 @@ def test_a_newer_backup_adds_to_an_older_one_but_an_older_one_adds_nothing():
         assert not restore(restore(NEW, tuesday, first), monday, second).is_user("mallory")
 
 
+def test_a_restore_by_an_older_client_counts_even_if_it_adds_nothing():
+    new = restore(NEW, NEW, Source())
+    assert not restore(new, with_user(NEW, "mallory")).is_user("mallory")
+
+
 def test_a_backup_that_overlaps_a_restored_one_or_is_of_another_cluster_adds_nothing():
     """The restored backup may have been resumed, or be of a cluster that was itself restored."""
     with_mallory = with_user(with_user(NEW, "ann"), "mallory")

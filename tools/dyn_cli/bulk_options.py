@@ -26,7 +26,7 @@ DEGRADED = (
 def _checked_buckets(
     context: click.Context, option: click.Parameter, values: tuple[str, ...]
 ) -> tuple[str, ...]:
-    return tuple(checked_bucket(context, option, value) for value in values)
+    return tuple(dict.fromkeys(checked_bucket(context, option, value) for value in values))
 
 
 buckets_option = click.option(

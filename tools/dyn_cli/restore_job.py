@@ -132,7 +132,7 @@ class _Run:
         for line in settings.changes:  # Now, because an interrupted run would never show them.
             note(line)
         if await self._resolvers() != resolvers:  # They decide which values a delete hides.
-            await self._step("comparing the cluster with the backup", restoration.survey)
+            await self._step("comparing the cluster with the backup", restoration.survey_again)
         await self._step("restoring", restoration.write)
         result = await self._step("verifying", restoration.verify)
         if not restoration.differences(result):

@@ -11,6 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from dyn_cli.failures import ExitStatus
+from dynamo_py.backup import retention
 from dynamo_py.backup.format import MANIFEST, document
 from dynamo_py.backup.places import Folder
 from dynamo_py.backup.reading import read_manifest
@@ -84,7 +85,7 @@ def test_a_backup_that_fails_its_check_replaces_nothing(night, run, monkeypatch)
 def test_killed_nights_do_not_pile_up_and_a_running_one_is_spared(night, run, monkeypatch):
     good = night()
     with monkeypatch.context() as patch:
-        fail(patch, "store", MANIFEST, KeyboardInterrupt())
+        fail(patch, "store", ".commit", KeyboardInterrupt())
         for _ in range(4):
             assert run(1).status == ExitStatus.INTERRUPTED
     assert len(folders() - {good}) == 3
@@ -151,3 +152,52 @@ def test_a_usage_error_does_not_show_a_password(dyn_cli):
     ran = dyn_cli("backup", "monday", "ftp://ann:dummy-secret@127.0.0.1:1/monday")
     assert ran.status == ExitStatus.USAGE
     assert "ftp://ann:***@127.0.0.1:1/monday" in ran.err
+
+
+def test_a_run_that_is_about_to_write_its_manifest_is_spared_while_it_is_recent(
+    night, run, monkeypatch
+):
+    with monkeypatch.context() as patch:
+        fail(patch, "store", MANIFEST, KeyboardInterrupt())
+        run(1)
+    (finishing,) = folders()
+    night(9)
+    assert (finishing / RECORDS).exists()
+    night(9)
+    assert night(9).exists()
+    assert not finishing.exists()
+
+
+def test_data_that_no_run_has_claimed_is_left_alone(night):
+    copied, old = night(), night()
+    (copied / MANIFEST).unlink()
+    mine = [old / "settings-mine.json", old / "records-2026-notes.jsonl.zst"]
+    for file in mine:
+        file.touch()
+    night(1)
+    assert not (old / MANIFEST).exists()
+    assert all(file.exists() for file in (*mine, copied / RECORDS))
+
+
+def test_a_backup_whose_settings_cannot_be_read_replaces_none(night, run, monkeypatch):
+    def settings_of(place, manifest, real=retention.settings_of):
+        if str(place) != str(good):
+            raise OSError(errno.EIO, "Input/output error")
+        return real(place, manifest)
+
+    good = night()
+    monkeypatch.setattr(retention, "settings_of", settings_of)
+    assert run(1).document["deleted"] == []
+
+
+@pytest.mark.parametrize(
+    "where", ["", "memory://night", "file://nas/backups", "file://bob:secret@nas/backups"]
+)
+def test_a_location_that_would_not_hold_the_backup_is_refused(dyn_cli, where):
+    ran = dyn_cli("backup", where, "--keep", "1")
+    assert (ran.status, "secret" in ran.err, os.listdir()) == (ExitStatus.REFUSED, False, [])
+
+
+def test_a_bucket_that_is_named_twice_is_saved_once(run, dyn_cli):
+    ran = dyn_cli("backup", "monday", "--bucket=carts", "--bucket=carts", "--json")
+    assert ran.document["buckets"] == {"carts": 1}
