@@ -7,7 +7,7 @@ case writes a random object or key listing as Riak does, and checks three things
 2. The response is refused if it is cut off anywhere.
 3. After random damage, it is refused or gives the same result as a naive parser.
 
-A finding is printed with its seed, which ``--seed S --cases 1`` repeats.
+A finding is printed immediately with its seed, which ``--seed S --cases 1`` repeats.
 """
 
 from __future__ import annotations
@@ -179,6 +179,13 @@ def _naive_keys(body: bytes) -> list[str]:
     return keys
 
 
+def _unless_invalid(body: bytes) -> list[str] | None:
+    try:
+        return _naive_keys(body)
+    except ValueError:
+        return None
+
+
 def check_listing(random: Random) -> None:
     """Check a random key listing; raises as `check_object`."""
     pages = [
@@ -196,7 +203,7 @@ def check_listing(random: Random) -> None:
     _unless_refused(_read_listing, _damaged(random, response))
     body = _damaged(random, body)
     found = _unless_refused(_read_listing, _response(random, 200, b"", body))
-    assert found is None or found == _naive_keys(body)
+    assert found is None or found == _unless_invalid(body), f"{body[:500]!r} is read as {found[:9]}"
 
 
 def check(seed: int) -> None:

@@ -32,7 +32,7 @@ _CHUNK = re.compile(rb"([0-9a-fA-F]{1,15})(?:;[^\r\n]*)?\r\n")
 _BOUNDARY = re.compile(r'boundary="?([^";\s]{1,70})', re.IGNORECASE)
 _NAME = re.compile(r"[\w!#$%&'*+.^`|~-]+", re.ASCII)
 _CONTROL = re.compile(r"[\x00-\x08\x0a-\x1f\x7f]")
-_TOKEN = re.compile(rb'\s*+("(?:[^"\\]++|\\.)*+"|[^\s"])', re.DOTALL)
+_TOKEN = re.compile(rb'[ \t\r\n]*+("(?:[^"\\]++|\\.)*+"|[^"])', re.DOTALL)
 _METADATA, _INDEX = "x-riak-meta-", "x-riak-index-"
 _STORED = ("content-type", "content-encoding", "link")
 _OF_RIAK = {"etag", "last-modified", "x-riak-vclock", "x-riak-deleted"}
@@ -206,7 +206,7 @@ def _tokens(pieces: Iterable[bytes]) -> Iterator[bytes]:
         while (match := _TOKEN.match(data, at)) is not None:
             at = match.end()
             yield match[1]
-        pending = bytearray(data[at:].lstrip())
+        pending = bytearray(data[at:].lstrip(b" \t\r\n"))
         scanned_bytes = len(pending)
         if scanned_bytes > TOKEN_BYTES_MAX:
             raise BadAnswer(f"it has a key of more than {KEY_BYTES_MAX} bytes")

@@ -105,6 +105,15 @@ def test_a_long_key_that_arrives_byte_by_byte_is_read_in_linear_time():
     assert list(listed_keys(pieces, is_framed=True)) == ["\0" * 60_000]
 
 
+@pytest.mark.parametrize("body", [b'{"keys":[\v]}', b'{"keys"\f:[]}', b'{"keys":[]}\v'])
+def test_a_listing_with_a_control_character_between_its_tokens_is_refused(body):
+    with pytest.raises(BadAnswer, match="not a list of keys"):
+        list(listed_keys([body], is_framed=True))
+    assert not list(
+        listed_keys([body.translate(bytes.maketrans(b"\v\f", b"\t\n"))], is_framed=True)
+    )
+
+
 def test_a_listing_without_framing_must_end_with_an_empty_object():
     assert list(listed_keys([b'{"keys":["a"]}{"keys":[]}'], is_framed=False)) == ["a"]
     with pytest.raises(BadAnswer, match="cut off"):
