@@ -28,13 +28,16 @@ def zone_named(name: str) -> tzinfo:
     return timezone(timedelta(0))
 
 
+def year_text(year: int) -> str:
+    """Format a year. Years outside 0 to 9999 have a sign."""
+    return f"{year:04}" if 0 <= year <= 9999 else f"{year:+05}"
+
+
 def date_text(days: int) -> str:
-    """Format a number of days since 1970. Years outside 0 to 9999 have a sign."""
+    """Format a number of days since 1970."""
     cycles, day_in_cycle = divmod(days + _EPOCH_DAY - 1, _CYCLE_DAYS)
     day = date.fromordinal(day_in_cycle + 1)
-    year = day.year + cycles * _CYCLE_YEARS
-    digits = f"{year:04}" if 0 <= year <= 9999 else f"{year:+05}"
-    return f"{digits}-{day.month:02}-{day.day:02}"
+    return f"{year_text(day.year + cycles * _CYCLE_YEARS)}-{day.month:02}-{day.day:02}"
 
 
 def time_text(time_ns: int) -> str:

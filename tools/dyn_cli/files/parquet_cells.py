@@ -19,6 +19,7 @@ from msgspec import Raw
 from pyarrow import types
 
 from dyn_cli.files import iso_times
+from dyn_cli.files.parquet_pandas import period_format, range_index
 
 _UNIT_NS = {"s": 10**9, "ms": 10**6, "us": 10**3, "ns": 1}
 _WRAP = 2**64
@@ -28,6 +29,8 @@ COPIES = 3
 """Number of copies that converting makes of a cell: as bytes, as text and as JSON."""
 _INT96_FIXED_VERSION = 23
 """Arrow's writer gave INT96 times before 1970 a negative time of day until this version."""
+_PLAIN_EXTENSIONS = ("arrow.json", "arrow.uuid")
+"""Extension types whose stored cells need no interpretation."""
 
 
 class Flaw:
@@ -70,7 +73,26 @@ class Schema:
         """The new paths of the columns and fields that had a duplicate name."""
         self.timestamps: list[str] = []
         """The paths of the columns and fields whose cells are timestamps."""
+        self.unknown_types: list[str] = []
+        """The paths and names of the extension types whose cells are read as they are stored."""
         self.columns = self._fields(list(file.schema_arrow), "")
+        self.names = [column.name for column in self.columns]
+        """The names of the columns, including that of the index."""
+        self.index = range_index((file.metadata.metadata or {}).get(b"pandas", b""))
+        self.index_name = self._add_index(file.metadata)
+        """None if there is no index, or if it cannot be a column."""
+
+    def _add_index(self, metadata: Any) -> str | None:
+        if self.index is None or self.index.name is None:
+            return None
+        groups = (metadata.row_group(at) for at in range(metadata.num_row_groups))
+        if not self.index.fits(sum(max(0, group.num_rows) for group in groups)):
+            return None
+        *_, name = _unique([*self.names, str(self.index.name)])
+        if name != str(self.index.name):
+            self.renamed.append(name)
+        self.names.insert(0, name)
+        return name
 
     def _fields(self, fields: list[Any], prefix: str) -> list[Column]:
         columns = []
@@ -78,9 +100,25 @@ class Schema:
             if name != field.name:
                 self.renamed.append(prefix + name)
             first = self._leaf_count
-            convert = self._converter(field.type, prefix + name)
+            convert = self._field(field, prefix + name)
             columns.append(Column(name, list(range(first, self._leaf_count)), convert))
         return columns
+
+    def _field(self, field: Any, path: str) -> Callable[[Any, Any], list[Any]]:
+        """Return the converter of a field, which may have an extension type."""
+        convert = self._converter(field.type, path)
+        name, metadata = _extension_of(field)
+        if not name or name in _PLAIN_EXTENSIONS:
+            return convert
+        meanings: dict[str, Callable[[int], object] | None] = {
+            "pandas.period": period_format(metadata),
+            "arrow.bool8": bool,
+        }
+        is_integer = types.is_integer(getattr(field.type, "storage_type", field.type))
+        if (meaning := meanings.get(name)) is None or not is_integer:
+            self.unknown_types.append(f"{path} ({name[:80]})")
+            return convert
+        return lambda *both: [None if cell is None else meaning(cell) for cell in convert(*both)]
 
     def _converter(self, kind: Any, path: str) -> Callable[[Any, Any], list[Any]]:
         if isinstance(kind, pyarrow.BaseExtensionType):
@@ -95,10 +133,10 @@ class Schema:
             return lambda array, coarse: _structs(fields, array, coarse)
         if types.is_map(kind):
             # A list of pairs keeps keys that are not text, and repeated keys.
-            pair = [self._converter(each, f"{path}[]") for each in (kind.key_type, kind.item_type)]
+            pair = [self._field(each, f"{path}[]") for each in (kind.key_field, kind.item_field)]
             return lambda array, coarse: _lists(lambda *both: _pairs(pair, *both), array, coarse)
         if kind.num_fields:
-            inner = self._converter(kind.value_type, f"{path}[]")
+            inner = self._field(kind.value_field, f"{path}[]")
             return lambda array, coarse: _lists(inner, array, coarse)
         leaf = self._leaves[self._leaf_count]
         self._leaf_count += 1
@@ -178,6 +216,20 @@ class Schema:
         if self._has_negative_int96 and wraps == 1 and wrapped_ns < 0:
             return wrapped_ns  # The milliseconds are the wrong reading here.
         return wrapped_ns + wraps * _WRAP
+
+
+def _extension_of(field: Any) -> tuple[str, bytes]:
+    """Return the name and the parameters of a field's extension type. Both are empty without one.
+
+    pyarrow leaves them in the field's metadata unless a library has registered the type.
+    """
+    kind, metadata = field.type, field.metadata or {}
+    if isinstance(kind, pyarrow.ExtensionType):
+        return kind.extension_name, kind.__arrow_ext_serialize__()
+    if isinstance(kind, pyarrow.BaseExtensionType):
+        return kind.extension_name, b""
+    name = metadata.get(b"ARROW:extension:name", b"").decode(errors="replace")
+    return name, metadata.get(b"ARROW:extension:metadata", b"")
 
 
 def _has_negative_int96(created_by: str) -> bool:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack
-from itertools import islice
+from itertools import count, islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -100,9 +100,14 @@ def columns_of(path: Path, layout: ParquetLayout) -> tuple[list[str], list[str]]
             schema = _schema(file, layout)
     except _damage() as error:
         raise Refused(f"{path} is no whole Parquet file: {str(error).strip()}") from None
-    names, notes = [column.name for column in schema.columns], []
+    names, notes = schema.names, []
     if schema.renamed:
         notes.append(f"duplicate column names renamed to {_listed(schema.renamed)}")
+    if schema.index is not None and schema.index_name is None:
+        why = "has no name" if schema.index.name is None else "does not match the number of rows"
+        notes.append(f"rows without their pandas index, which {why}")
+    if schema.unknown_types:
+        notes.append(f"the underlying values of the unknown types {_listed(schema.unknown_types)}")
     key = layout.key or "key"
     value = layout.value or ("value" if {key, "value"} == set(names) else None)
     nested = "" if value in (None, WHOLE_ROW) else (f"{value}.", f"{value}[")
@@ -162,7 +167,7 @@ class _Reader:
         if self.schema.has_int96:
             self._files.append(files.enter_context(_open(path, "ms")))
         # An exported row has all siblings of a key. Any other row becomes one value.
-        is_export = are_exported([column.name for column in self.schema.columns])
+        is_export = are_exported(self.schema.names)
         self._row_bytes_max = ROW_BYTES_MAX if is_export else _PLAIN_ROW_BYTES_MAX
         self._columns: list[Column] = [
             column
@@ -183,7 +188,7 @@ class _Reader:
             if number + row_count > begin:
                 skipped = max(0, begin - number)
                 rows = self._group_or_reasons(index, row_count, skipped)
-                yield from enumerate(rows, number + skipped + 1)
+                yield from map(self._indexed, count(number + skipped), rows)
                 _pyarrow().default_memory_pool().release_unused()
             number += row_count
         in_groups = sum(metadata.row_group(at).num_rows for at in range(metadata.num_row_groups))
@@ -193,6 +198,15 @@ class _Reader:
                 f"the file is damaged: it claims {metadata.num_rows} rows, and its row groups"
                 f" claim {in_groups}",
             )
+
+    def _indexed(
+        self, position: int, cells: dict[str, Any] | str
+    ) -> tuple[int, dict[str, Any] | str]:
+        """Return the number of a row, and its cells together with its pandas index."""
+        index, name = self.schema.index, self.schema.index_name
+        if index is not None and name is not None and isinstance(cells, dict):
+            cells = {name: index.at(position), **cells}
+        return position + 1, cells
 
     def _group_or_reasons(
         self, index: int, row_count: int, skipped: int
@@ -251,6 +265,8 @@ class _Reader:
             _pyarrow().default_memory_pool().release_unused()
 
     def _converted(self, batch: Any, coarse: Any) -> list[dict[str, Any]]:
+        if not self._columns:  # Only the pandas index is wanted.
+            return [{} for _ in range(len(batch))]
         names = [column.name for column in self._columns]
         arrays = zip(self._columns, batch.columns, coarse.columns, strict=True)
         cells = [column.convert(*both) for column, *both in arrays]
