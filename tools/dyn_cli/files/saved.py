@@ -171,7 +171,8 @@ def _plain(data: bytes, codec: str | None) -> Saved:
         text = data.decode()
     except UnicodeDecodeError:
         return Saved(base64=data)
-    if data and data[0] not in _WHITESPACE and data[-1] not in _WHITESPACE and b"\n" not in data:
+    is_one_line = b"\n" not in data and b"\r" not in data
+    if is_one_line and data and data[0] not in _WHITESPACE and data[-1] not in _WHITESPACE:
         try:
             return Saved(value=_check_json(data))
         except (msgspec.DecodeError, RecursionError):
@@ -287,7 +288,7 @@ def _state_of(kind: str, value: Any) -> bytes:
     try:
         change = change_in(operation, kind)
     except HttpError as error:
-        raise InvalidRequest(str(error)) from None
+        raise InvalidRequest(error.text) from None
     return made_by(change, kind).value
 
 

@@ -103,6 +103,19 @@ def test_a_value_whose_escapes_would_exceed_the_row_limit_is_exported_as_base64(
     assert [each.value for each in values_of(saved, None)] == [value]
 
 
+@pytest.mark.parametrize("space", [b"\r", b"\n", b"\r\n", b"\t"])
+def test_white_space_in_a_value_never_breaks_its_exported_line(space: bytes) -> None:
+    dot, value = Dot(1, 1, 1), b'{"a":%s1}' % space
+    record = Record(vector_of([dot]), (Sibling(dot, value, 0, bytes(16)),))
+    (line,) = saved_module.to_line(saved_key(b"b\0k", encode_record(record), None)).splitlines()
+    assert [each.value for each in values_of(from_line(line), None)] == [value]
+
+
+def test_an_oversized_counter_is_rejected_in_plain_words() -> None:
+    with pytest.raises(UNREADABLE_ROW, match=r"^\w.*counter"):
+        values_of(Saved("b", "k", counter=10**30), None)
+
+
 @pytest.mark.parametrize(
     "cells",
     [
