@@ -105,6 +105,11 @@ def find_plan(path: Path, wishes: Wishes) -> tuple[ReadingPlan, list[str]]:
     if name == "csv":
         plan = _plan_csv(path, encoding, wishes, guesses)
     else:
+        if encoding.has_old_breaks and b"\n" in first_bytes(path):
+            # In JSON, a carriage return before the first line feed may be white space in a value.
+            encoding = msgspec.structs.replace(encoding, has_old_breaks=False)
+            with open_text(path, encoding) as stream:
+                sample = stream.read(SAMPLE_BYTES)
         layout = find_json_layout(path, sample, encoding, wishes.unwrap, guesses)
         plan = ReadingPlan("jsonl", layout.columns, layout.is_exported, encoding, json=layout)
     return plan, guesses
