@@ -51,19 +51,24 @@ class Columns(NamedTuple):
     """The other parts of a key that combines several columns."""
     is_value_guessed: bool = False
     """Whether ``value`` was chosen because the first rows have no other column besides the key."""
+    unique_key_advice: str = ""
+    """Set if rows with the same key are different records: says how to choose a unique key."""
 
 
 def choose_columns(path: Path, plan: ReadingPlan, wishes: Wishes) -> Columns:
     """Return the columns of the key and of the value; both are None for exported rows.
 
-    Raises `Refused` if a column does not exist, or if the key does not identify DynamoDB's items.
+    Raises `Refused` if a column does not exist, or if the first rows show that the key does not
+    identify DynamoDB's items or MongoDB's documents.
     """
     key, value, columns = wishes.key, wishes.value, plan.columns
     if plan.is_exported and key in (None, "key") and value in (None, "value"):
+        if plan.json:
+            plan.json.drops_other_members = value is not None
         return Columns(None, None)
     plan.is_exported = False
-    unwrap = plan.json.unwrap if plan.json else "none"
-    if key is None and "key" not in columns and not (unwrap == "mongodb" and "_id" in columns):
+    has_id = plan.json is not None and "_id" in columns
+    if key is None and "key" not in columns and not has_id:
         raise Refused(f"which column has the key? Say it by --key: {path} has {_known(plan)}")
     key = key or ("key" if "key" in columns else "_id")
     is_value_guessed = value is None and {key, "value"} == set(columns)
@@ -71,15 +76,20 @@ def choose_columns(path: Path, plan: ReadingPlan, wishes: Wishes) -> Columns:
         value = "value"
     elif value == WHOLE_ROW and value not in columns:
         value = None
-    if key in columns and value in (None, *columns) and unwrap != "dynamodb":
+    advice = ""
+    if plan.json and plan.json.unwrap == "dynamodb":
+        advice = f"If the table has a sort key, name it too: --key {key.split(',')[0]},SORT_KEY"
+    elif has_id and key == "key" and wishes.key is None:
+        advice = "Give --key _id to keep all documents, or --key key to keep the last of each key"
+    if key in columns and value in (None, *columns) and not advice:
         return Columns(key, value, (), is_value_guessed)
     rows = _first_rows(path, plan)
     parts = [key] if _existing(key, plan, rows) else key.split(",")
     first, *further = (_checked("--key", each, path, plan, rows) for each in parts)
     if value is not None:
         value = _checked("--value", value, path, plan, rows)
-    chosen = Columns(first, value, tuple(further), is_value_guessed)
-    if unwrap == "dynamodb":
+    chosen = Columns(first, value, tuple(further), is_value_guessed, advice)
+    if advice:
         _check_unique(path, rows, chosen)
     return chosen
 
@@ -88,7 +98,7 @@ def _known(plan: ReadingPlan) -> str:
     names = ", ".join(name[:_NAME_CHARACTERS_MAX] for name in plan.columns[:_SHOWN_MAX])
     more = ", …" if len(plan.columns) > _SHOWN_MAX else ""
     advice = plan.json.advice if plan.json else f". {NO_HEADER_ADVICE}" if plan.layout else ""
-    return f"{names}{more}{advice}"
+    return f"{names or 'no columns'}{more}{advice}"
 
 
 def _first_rows(path: Path, plan: ReadingPlan) -> list[Fields]:
@@ -139,17 +149,16 @@ def _checked(option: str, name: str, path: Path, plan: ReadingPlan, rows: list[F
 
 
 def _check_unique(path: Path, rows: list[Fields], columns: Columns) -> None:
-    """Refuse a partition key alone, under which the items of a partition replace each other."""
+    """Refuse a key under which different rows would replace each other."""
     documents: dict[bytes, bytes] = {}
     for row in rows:
         with suppress(InvalidRequest):
             key = _key_of(row, columns)
             if documents.setdefault(key, row.document) != row.document:
-                names = ",".join((columns.key or "", *columns.further_keys))
                 raise Refused(
-                    f"--key: several items of {path} have the key"
+                    f"--key: several rows of {path} have the key"
                     f" {key[:_NAME_CHARACTERS_MAX].decode(errors='replace')}, and would replace"
-                    f" each other. If the table has a sort key, name it too: --key {names},SORT_KEY"
+                    f" each other. {columns.unique_key_advice}"
                 )
 
 

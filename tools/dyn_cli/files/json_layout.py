@@ -48,6 +48,11 @@ _SAMPLED_LINES_MAX = 20
 _ADVICE_DEPTH_MAX = 3
 _ADVICE_MEMBERS_MAX = 50
 _EXPORTED_NAMES = {*Saved.__struct_fields__}
+_NAMES_WITH_VALUE = _EXPORTED_NAMES - {*KINDS} | {"value"}
+_LATE_ANNOTATIONS = (
+    "it has MongoDB's type annotations, and the first rows have none: --unwrap mongodb removes"
+    " them, --unwrap none keeps them"
+)
 _PRODUCTS = {"mongodb": "MongoDB", "dynamodb": "DynamoDB"}
 _decode_list = msgspec.json.Decoder(list[Raw]).decode
 
@@ -61,8 +66,15 @@ class JsonLayout(msgspec.Struct):
     shape: Shape = Shape()
     unwrap: str = "none"
     """The product whose type annotations are removed."""
+    rejects_annotations: bool = False
+    """Whether ``unwrap`` is "none" only because the sampled rows have no annotations."""
+    drops_other_members: bool = False
+    """Whether ``--value value`` allows a row to have members that `export` does not write."""
     advice: str = ""
     """How to extract the rows if the file is one object that contains them."""
+
+
+_AS_WRITTEN = JsonLayout()
 
 
 # --- reading --------------------------------------------------------------------------------------
@@ -77,7 +89,7 @@ def read_json_rows(
     """
     for element in _elements(stream, layout.shape, start):
         end, line, text, _ = element
-        content = _content_of(element, layout.unwrap, is_exported=is_exported)
+        content = _content_of(element, layout, is_exported=is_exported)
         if len(text) > _KEPT_TEXT_BYTES_MAX:
             text = text[:EXCERPT_BYTES]
         yield SourceRow(end, line, text, content)
@@ -91,14 +103,20 @@ def _elements(stream: BinaryIO, shape: Shape, start: int = 0) -> Iterator[Elemen
     return filter(lambda each: each.end is None or each.end > start, splitter.elements())
 
 
-def _content_of(element: Element, unwrap: str, *, is_exported: bool) -> Saved | Fields | str:
+def _content_of(
+    element: Element, layout: JsonLayout, *, is_exported: bool = False
+) -> Saved | Fields | str:
     if element.fault:
         return element.fault
-    document = element.text
+    document, unwrap = element.text, layout.unwrap
     try:
         members = members_of(document)
         if is_exported:
+            if layout.drops_other_members and "value" in members:
+                document, members = _without_other_members(document, members)
             return _saved_in(document, members)
+        if layout.rejects_annotations and "_id" in members and _has_annotations(document):
+            return _LATE_ANNOTATIONS
         if unwrap in UNWRAPPERS and (plain := UNWRAPPERS[unwrap](document)) is not document:
             return Fields(members_of(plain), plain)
         return Fields(members, document)
@@ -106,12 +124,25 @@ def _content_of(element: Element, unwrap: str, *, is_exported: bool) -> Saved | 
         return str(error)
 
 
+def _has_annotations(document: bytes) -> bool:
+    return unwrap_mongodb(document) is not document
+
+
+def _without_other_members(
+    document: bytes, members: dict[str, Raw]
+) -> tuple[bytes, dict[str, Raw]]:
+    """Return a row with only the members that `export` writes next to a ``value``."""
+    kept = {name: each for name, each in members.items() if name in _NAMES_WITH_VALUE}
+    return (document, members) if len(kept) == len(members) else (msgspec.json.encode(kept), kept)
+
+
 def _saved_in(document: bytes, members: Mapping[str, Raw]) -> Saved:
     """Return an exported row; raises one of `UNREADABLE_ROW` if a part of it would be lost."""
     if not _has_exported_names(members):
+        column = ", --value value only that column" if members.keys() >= {"key", "value"} else ""
         raise InvalidRequest(
             "earlier rows have the form that `export` writes, and this one does not:"
-            f" --value {WHOLE_ROW} stores whole rows"
+            f" --value {WHOLE_ROW} stores whole rows{column}"
         )
     values = [members]
     if members.get("siblings", REPEATED) is not REPEATED:
@@ -159,15 +190,17 @@ def find_json_layout(
         shape = _with_indent(shape, sample, elements)
     objects = _objects_in(elements)
     if not objects:
-        raise Refused(f"{path} has no object of JSON{_first_fault(elements)}")
+        raise Refused(f"{path} has no object of JSON{_first_fault(elements, _AS_WRITTEN)}")
     layout = JsonLayout(shape=shape, unwrap=unwrap or _detect_annotations(objects, guesses))
     columns: dict[str, None] = {}
     for element in objects:
-        content = _content_of(element, layout.unwrap, is_exported=False)
+        content = _content_of(element, layout)
         if isinstance(content, Fields) and len(columns) < COLUMNS_MAX:
             columns.update(dict.fromkeys(content.values))
     if not columns and layout.unwrap != "none":
-        raise Refused(f"{path}{_first_fault(elements, layout.unwrap)}")
+        raise Refused(f"{path}{_first_fault(elements, layout) or ' has only empty objects'}")
+    if unwrap is None and layout.unwrap == "none":
+        layout.rejects_annotations = not any(_has_annotations(each.text) for each in objects)
     layout.columns = list(columns)
     layout.is_exported = layout.unwrap == "none" and _are_exported(objects)
     if len(elements) == 1 and not shape.has_pages:
@@ -190,7 +223,7 @@ def _sampled(path: Path, encoding: Encoding, shape: Shape) -> list[Element]:
     size_bytes = 0
     with open_text(path, encoding) as stream:
         for element in islice(_elements(stream, shape), SAMPLED_ROWS_MAX):
-            if isinstance(fault := _content_of(element, "none", is_exported=False), str):
+            if isinstance(fault := _content_of(element, _AS_WRITTEN), str):
                 element = element._replace(text=b"", fault=fault)
             if size_bytes > SAMPLED_BYTES_MAX:
                 # This one only shows that a large first object is not the whole file.
@@ -204,13 +237,13 @@ def _objects_in(elements: list[Element]) -> list[Element]:
     return [each for each in elements if not each.fault]
 
 
-def _first_fault(elements: list[Element], unwrap: str = "none") -> str:
-    if not elements:
-        return ""
-    fault = _content_of(elements[0], unwrap, is_exported=False)
-    if len(elements) == 1 and fault == ROW_TOO_LARGE:
-        fault = f"{fault}. If this one object contains the rows, write them one per line with jq"
-    return f": line {elements[0].line}: {fault}"
+def _first_fault(elements: list[Element], layout: JsonLayout) -> str:
+    for element in elements:
+        if isinstance(fault := _content_of(element, layout), str):
+            if len(elements) == 1 and fault == ROW_TOO_LARGE:
+                fault += ". If this one object contains the rows, write them one per line with jq"
+            return f": line {element.line}: {fault}"
+    return ""
 
 
 def _with_indent(shape: Shape, sample: bytes, elements: list[Element]) -> Shape:
@@ -232,7 +265,7 @@ def _detect_annotations(objects: list[Element], guesses: list[str]) -> str:
     product = "none"
     if _are_dynamodb_items(objects):
         product = "dynamodb"
-    elif any(unwrap_mongodb(each.text) is not each.text for each in objects):
+    elif any(_has_annotations(each.text) for each in objects):
         # mongoexport writes `_id` in every document, even if it is told to select fields.
         if 2 * sum("_id" in members_of(each.text) for each in objects) > len(objects):
             product = "mongodb"
@@ -259,7 +292,7 @@ def _are_exported(objects: list[Element]) -> bool:
     if not _has_exported_names(first):
         return False
     if not first.keys() & {"bucket", "expires_ms"}:
-        saved = _content_of(objects[0], "none", is_exported=True)
+        saved = _content_of(objects[0], _AS_WRITTEN, is_exported=True)
         if not (isinstance(saved, Saved) and saved.key):
             return False
     fitting = sum(_has_exported_names(members_of(each.text)) for each in objects)

@@ -104,6 +104,41 @@ def test_a_late_row_with_more_fields_is_rejected_with_the_option_that_stores_it(
     assert imported(text, key=key, value=".")[0]["last"] == last
 
 
+@pytest.mark.parametrize("count", [2, 1000])
+@pytest.mark.parametrize("other", ['"note":"x"', '"text":"x"', '"note":1,"note":2'])
+def test_naming_the_value_drops_the_other_fields_of_any_row(imported, count, other):
+    text = '{"key":"a","value":"x"}\n' * count + f'{{"key":"c","value":[3, 4],{other}}}'
+    assert "--value value only that column" in imported(text)[1][0]
+    assert imported(text, value="value") == ({"a": '"x"', "c": "[3, 4]"}, [])
+
+
+def test_naming_the_value_still_reads_all_kinds_of_exported_rows(imported):
+    text = '{"key":"a","value":1}\n{"key":"b","text":"x"}\n{"key":"c","value":1,"value":2,"n":1}'
+    stored, (reason,) = imported(text + '\n{"key":"d","value":4}', value="value")
+    assert stored == {"a": "1", "b": "x", "d": "4"}
+    assert "more than once" in reason
+
+
+def test_a_carriage_return_in_the_first_row_is_not_a_line_break(imported):
+    assert imported('{"key":"a","value":{"a":\r1}}\n') == ({"a": '{"a":\r1}'}, [])
+    stored, reasons = imported('{"id":1}\r{"id":"2}\r{"id":3}\r', key="id")
+    assert (list(stored), len(reasons)) == (["1", "3"], 1)
+
+
+@pytest.mark.parametrize(
+    ("text", "unwrap", "message"),
+    [
+        ("[{}]", "dynamodb", "has only empty objects$"),
+        ("[{}]", "mongodb", "has only empty objects$"),
+        ("[{}]", None, "has no columns$"),
+        ('{}\n{"id":1}', "dynamodb", "line 2: it is not a DynamoDB item"),
+    ],
+)
+def test_a_file_without_columns_is_refused_in_plain_words(imported, text, unwrap, message):
+    with pytest.raises(Refused, match=message):
+        imported(text, unwrap=unwrap)
+
+
 @pytest.mark.parametrize(
     "row",
     [
@@ -228,6 +263,30 @@ def test_the_option_settles_whether_annotations_are_removed(imported):
     assert imported(row, key="id")[0] == {"1": row}
     assert imported.guesses == ["MongoDB's type annotations as written (--unwrap)"]
     assert imported(row, key="id", unwrap="mongodb")[0] == {"1": '{"id":1,"at":"today"}'}
+
+
+def test_the_default_key_is_key_and_otherwise_id(imported):
+    assert list(imported('{"_id":"ann","n":1}')[0]) == ["ann"]
+    assert list(imported('{"_id":"ann","key":"k"}')[0]) == ["k"]
+
+
+@pytest.mark.parametrize("form", ['"%024d"', '{"$oid":"%024d"}'])
+def test_documents_do_not_replace_each_other_under_a_default_key(imported, form):
+    text = "".join(f'{{"_id":{form % n},"key":"k"}}\n' for n in range(2))
+    with pytest.raises(Refused, match="--key _id"):
+        imported(text)
+    assert len(imported(text, key="_id")[0]) == 2
+    assert list(imported(text, key="key")[0]) == ["k"]
+
+
+def test_a_document_with_the_first_annotation_after_the_sample_is_rejected(imported):
+    last = '{"_id":"last","n":{"$numberLong":"7"}}'
+    text = "".join(f'{{"_id":{n}}}\n' for n in range(1000)) + last
+    stored, (reason,) = imported(text)
+    assert len(stored) == 1000
+    assert "--unwrap mongodb" in reason
+    assert imported(text, unwrap="mongodb")[0]["last"] == '{"_id":"last","n":7}'
+    assert imported(text, unwrap="none")[0]["last"] == last
 
 
 # --- DynamoDB -------------------------------------------------------------------------------------
