@@ -39,7 +39,13 @@ def import_file(settings: Settings, path: Path, bucket: str | None, wishes: Wish
     answer, after = _summary(ledger), path.stat() if path.exists() else before
     if (after.st_size, after.st_mtime_ns) != (before.st_size, before.st_mtime_ns):
         note(f"{path} has changed while it was read, so rows may be missing: import it again")
-        return answer._replace(status=ExitStatus.ANSWER_IS_NO)
+        answer = answer._replace(status=ExitStatus.ANSWER_IS_NO)
+    if ledger.done.replaced and columns.unique_key_advice:
+        note(
+            f"the key is not unique, so {counted(ledger.done.replaced, 'row')} of {path} may be"
+            f" missing. {columns.unique_key_advice}"
+        )
+        answer = answer._replace(status=ExitStatus.ANSWER_IS_NO)
     return answer
 
 
