@@ -59,6 +59,7 @@ _OTHER_KINDS = {
 }
 _BREAK = re.compile(rb"\r(?!\n)|\n")
 _QUOTED = re.compile(rb'"[^"]*"')
+_BREAK_BETWEEN_OBJECTS = re.compile(rb"\}[ \t]*+\r\s*+\{")
 _TEXT_LINE = re.compile(rb"[^\0\n]{3,}\n[^\0]")
 """A first line that can be neither UTF-16 nor UTF-32."""
 _NON_ASCII_LINE = re.compile(r"[^\0-\x7f][^\r\n]*")
@@ -68,6 +69,15 @@ _KEEP_INVALID = "dyn-cli-keep-invalid"
 _SYMBOLS = "\u0192\u2020-\u2022\u02c6\u2030\u2039\u203a\u2122\xa1-\xb6\xb8-\xbf"
 _NOT_WESTERN = re.compile(rf"[\xc0-\xff]{{4}}|[^\W\d_][{_SYMBOLS}][^\W\d_]|\xa3[^\W\d_]")
 """What texts in other code pages look like when they are read as Windows-1252: symbols in words."""
+_AFTER_WORD = rb"[\x85\x8b\x91-\x94\x96\x97\x99\x9b\xa0\xab\xae\xb0\xb2-\xb4\xb9\xbb]"
+"""In Windows-1252: quotes, dashes, the ellipsis, the no-break space, trademarks and exponents."""
+_ACCIDENTAL_UTF_8 = re.compile(
+    rb"\xdf[\x80-\xbf]"  # ß and any symbol, which would be a letter of N'Ko.
+    rb"|(?:(?<![a-z])[\xc8\xc9]|(?<=[A-Z\xc0-\xde])[\xc6-\xcd\xd1-\xde]|(?<=[\xc0-\xde])\xc3)%b"
+    rb"|(?<=[A-Z\xc0-\xde]{2})[\xc4\xc5][\x85\x94]"  # Ä and Å also start common letters of UTF-8.
+    rb"|(?:\xe0|(?<=[A-Za-z\xc0-\xff])[\xe1\xe3-\xef])%b{2}" % (_AFTER_WORD, _AFTER_WORD)
+)
+"""The end of a word in Windows-1252 that is also a rare character in UTF-8, as in ``Spaß…``."""
 
 
 class Encoding(msgspec.Struct):
@@ -138,10 +148,15 @@ def find_encoding(path: Path, sample: bytes, named: str | None = None) -> Encodi
         start = codecs.getincrementaldecoder(name)(_KEEP_INVALID).decode(sample[begin:])
     except UnicodeError as error:
         raise Refused(f"{path} is not in {name} (--encoding): {error}") from None
-    text = start.encode("ascii", "replace")
+    return Encoding(name, begin, _has_old_breaks(start.encode("ascii", "replace")))
+
+
+def _has_old_breaks(text: bytes) -> bool:
+    if text.startswith(b'{"'):  # Inside a row of JSON, a carriage return is a part of the value.
+        return bool(_BREAK_BETWEEN_OBJECTS.search(text.partition(b"\n")[0]))
     # A line break inside a quoted cell may differ from those between the rows.
     first_break = _BREAK.search(_QUOTED.sub(b"_", text)) or _BREAK.search(text)
-    return Encoding(name, begin, first_break is not None and first_break[0] == b"\r")
+    return first_break is not None and first_break[0] == b"\r"
 
 
 def _declared_encoding(path: Path, sample: bytes, named: str | None) -> tuple[str | None, int]:
@@ -191,6 +206,8 @@ def _utf_8_or_code_page(path: Path) -> str:
             invalid_lines += found
             invalid_bytes += len(text) - len(text.encode("utf-8", "ignore").decode())
             is_western = is_western and _is_western(chunk)
+    if invalid_bytes and is_western and (letters == invalid_bytes or not _has_real_utf_8(path)):
+        return "cp1252"
     valid_lines = lines - invalid_lines
     if valid_lines >= invalid_lines or letters >= 2 * invalid_bytes:
         return "utf-8"  # The readers reject the invalid rows.
@@ -200,12 +217,20 @@ def _utf_8_or_code_page(path: Path) -> str:
             " cp1250 (Central Europe), cp1251 (Cyrillic), cp1253 (Greek), cp932 (Japanese), gbk"
             " (Chinese), cp850 (DOS). --encoding utf-8 rejects only the rows that are not UTF-8"
         )
-    if letters > invalid_bytes:
-        raise Refused(
-            f"{path} mixes UTF-8 with another encoding: --encoding utf-8 rejects the rows that are"
-            " not UTF-8, and --encoding cp1252 reads all rows as Windows-1252"
-        )
-    return "cp1252"
+    raise Refused(
+        f"{path} mixes UTF-8 with another encoding: --encoding utf-8 rejects the rows that are"
+        " not UTF-8, and --encoding cp1252 reads all rows as Windows-1252"
+    )
+
+
+def _has_real_utf_8(path: Path) -> bool:
+    """Whether the file has a character of UTF-8 that is neither ASCII nor an accident."""
+    decoder = codecs.getincrementaldecoder("utf-8")("ignore")
+    with _opened(path) as stream:
+        while lines := stream.read(_CHUNK_BYTES) + stream.readline(_CHUNK_BYTES):
+            if not decoder.decode(_ACCIDENTAL_UTF_8.sub(b"?", lines)).isascii():
+                return True
+    return False
 
 
 def _is_western(chunk: bytes) -> bool:

@@ -37,6 +37,30 @@ def test_one_latin_1_line_does_not_change_the_utf_8_lines(is_late: bool, tmp_pat
     assert text_of(tmp_path / "a", data) == data
 
 
+@pytest.mark.parametrize(
+    "phrase", ["Viel Spaß…", "„Viel Spaß“", "SOCIÉTÉ\xa0: x", "«\xa0café\xa0»", "MAÇÃ”", "HYVÄ”"]
+)
+@pytest.mark.parametrize("others", [1, 500])
+def test_windows_1252_may_have_sequences_that_are_valid_utf_8(
+    phrase: str, others: int, tmp_path: Path
+) -> None:
+    text = "1,Müller\n" * others + f"2,{phrase}\n" * 2
+    assert text_of(tmp_path / "a", text.encode("cp1252")) == text.encode()
+
+
+@pytest.mark.parametrize("word", ["PÅ", "voilà", "są", "MILOŠ", "TGFβ", "Iași", "日本", "a—b"])
+def test_a_word_in_utf_8_is_not_taken_for_such_a_sequence(word: str, tmp_path: Path) -> None:
+    data = f"1,{word}\n".encode() + "2,René\n".encode("cp1252")
+    assert text_of(tmp_path / "a", data) == data
+
+
+@pytest.mark.parametrize("padding", [0, MIB])
+def test_a_carriage_return_inside_a_json_row_is_no_line_break(padding: int, tmp_path: Path) -> None:
+    data = b'{"key":"k","value":{"a":\r1,"b":"%b"}}\n{"key":"l","value":2}\n' % (b"x" * padding)
+    assert text_of(tmp_path / "a", data) == data
+    assert text_of(tmp_path / "a", b'{"a":1}\r{"a":2}\r') == b'{"a":1}\n{"a":2}\n'
+
+
 def test_a_file_that_is_mostly_not_utf_8_but_partly_is_refused(tmp_path: Path) -> None:
     with pytest.raises(Refused, match=r"mixes UTF-8 .* --encoding cp1252"):
         text_of(tmp_path / "a", "1,Zoë\n".encode() + "2,René\n".encode("latin-1") * 5)
