@@ -5,6 +5,7 @@ from __future__ import annotations
 import codecs
 import io
 import re
+from bisect import bisect_left
 from collections.abc import Iterator
 from json.encoder import encode_basestring
 from typing import BinaryIO
@@ -48,7 +49,10 @@ def read_rows(
 def complete_records(
     stream: BinaryIO, layout: CsvLayout, begin: int, line: int, *, is_exported: bool
 ) -> Iterator[CsvRecord]:
-    """Yield the records that are not blank. Each has one cell per column, or a fault."""
+    """Yield the records that are not blank.
+
+    Each has a fault, or one cell per column except for unnamed last columns that the row omits.
+    """
     width = len(layout.columns)
     widths = range(layout.cells_min, width + 1)
     keeps_nul = layout.is_exported
@@ -66,8 +70,7 @@ def complete_records(
         if len(cells) < layout.cells_min or (len(cells) > width and any(cells[width:])):
             fault = f"it has {counted(len(cells), 'cell')}, and the header has {width}"
             return record._replace(cells=[], fault=fault)
-        if len(cells) != width:
-            cells[width:] = [b""] * (width - len(cells))
+        del cells[width:]
         return record
 
     reader = RecordReader(
@@ -79,7 +82,7 @@ def complete_records(
 def _content(cells: list[bytes], layout: CsvLayout, *, is_exported: bool) -> Saved | Fields | str:
     try:
         if is_exported:
-            return from_cells(dict(zip(layout.columns, cells, strict=True)))
+            return from_cells(dict(zip(layout.columns, cells, strict=False)))
         return _fields(cells, layout)
     except UnicodeDecodeError:
         return "it has bytes that are no text in UTF-8"
@@ -92,17 +95,18 @@ def _fields(cells: list[bytes], layout: CsvLayout) -> Fields:
     if layout.dialect.quoting == "backslash":
         nulls = [at for at, cell in enumerate(cells) if cell == NULL]
         cells[:] = [_unescaped(cell) if b"\\" in cell else cell for cell in cells]
-    typed = {
-        at: Raw(as_json(cells[at], layout.decimal)) if cells[at] else None for at in layout.numbers
-    }
+    names, numbers = layout.columns, layout.numbers
+    if len(cells) < len(names):
+        names, numbers = names[: len(cells)], numbers[: bisect_left(numbers, len(cells))]
+    typed = {at: Raw(as_json(cells[at], layout.decimal)) if cells[at] else None for at in numbers}
     typed.update(dict.fromkeys(nulls))
     if sum(map(len, cells)) > _PIECE_BYTES:
-        document = _large_document(cells, typed, layout.columns)
+        document = _large_document(cells, typed, names)
         return Fields(_members(document), document)
     values: dict[str, Raw | str | None]
-    values = dict(zip(layout.columns, map(bytes.decode, cells), strict=True))
+    values = dict(zip(names, map(bytes.decode, cells), strict=True))
     for at, value in typed.items():
-        values[layout.columns[at]] = value
+        values[names[at]] = value
     return Fields(values, _encode(values))
 
 

@@ -6,7 +6,7 @@ import io
 import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from itertools import islice
+from itertools import groupby, islice, pairwise
 from typing import BinaryIO, NamedTuple
 
 import msgspec
@@ -27,6 +27,8 @@ _SEPARATOR = re.compile(rb'"?sep=([\t !#-~])"?[,;\t]*\r?\n', re.I)
 """The first line by which Excel is told the delimiter."""
 _DATA = re.compile(rb"[-+]?\d[\d.,:/ T+-]*|\S+@\S+\.\w+|\\N|[0-9a-f-]{32,36}")
 """Cells that are unlikely to be names: numbers, dates, email addresses, NULL and UUIDs."""
+_NUMBER = re.compile(rb"[-+]?\d+(?:[.,]\d+)?")
+_DELIMITER_NAMES = {"\t": "tabs", ",": "commas"}
 
 
 class CsvOptions(NamedTuple):
@@ -39,6 +41,13 @@ class CsvOptions(NamedTuple):
     is_text: bool
     columns: Sequence[str] | None
     header_line: int | None
+    suffix_delimiter: str | None
+    """The delimiter that the file's name suggests."""
+
+    def key_index(self, columns: Sequence[str]) -> int | None:
+        """Return the column of the key, or of the first part of a combined key."""
+        names = (self.key, *self.key.split(","))
+        return next((columns.index(name) for name in names if name in columns), None)
 
 
 class CsvLayout(msgspec.Struct):
@@ -81,6 +90,9 @@ def find_layout(stream: BinaryIO, options: CsvOptions, guesses: list[str]) -> Cs
     found = {each: _first_rows(sample, each, begin, line) for each in dialects}
     fitness = {each: _fitness(found[each], each.delimiter, options) for each in dialects}
     dialect = max(dialects, key=fitness.__getitem__)
+    if options.columns and len(options.columns) > 1 and fitness[dialect][0]:
+        tied = {each: found[each] for each in dialects if fitness[each] == fitness[dialect]}
+        dialect = _break_tie(tied, options.columns, options)
     rows = found[dialect]
     if not rows:
         raise Refused("there is no row in it: nothing was imported")
@@ -94,8 +106,9 @@ def find_layout(stream: BinaryIO, options: CsvOptions, guesses: list[str]) -> Cs
         layout = _below_header(header, dialect)
     # Without a header, nothing confirms the choice between two delimiters that both fit.
     has_rival = options.columns and sum(bool(each[0]) for each in fitness.values()) > 1
-    if options.delimiter is None and (dialect.delimiter != "," or has_rival):
-        name = {"\t": "tabs", ",": "commas"}.get(dialect.delimiter, dialect.delimiter)
+    is_expected = dialect.delimiter in (",", layout.is_exported and options.suffix_delimiter)
+    if options.delimiter is None and (has_rival or not is_expected):
+        name = _DELIMITER_NAMES.get(dialect.delimiter, dialect.delimiter)
         guesses.append(f"columns separated by {name} (--delimiter)")
     return layout
 
@@ -117,10 +130,7 @@ def _fitness(rows: list[CsvRecord], delimiter: str, options: CsvOptions) -> tupl
     """Rank a delimiter by the rows that it yields."""
     if options.columns is not None:
         widths = (len(row.cells) or row.text.count(delimiter.encode()) + 1 for row in rows)
-        count = sum(width == len(options.columns) for width in widths)
-        # In a tie, the character that is rarer in text and numbers is the likelier delimiter.
-        is_tie_broken = count and len(options.columns) > 1
-        return count, ",;|\t".find(delimiter) if is_tie_broken else 0
+        return (sum(width == len(options.columns) for width in widths),)
     width, count = _usual_width(rows)
     headers = (row for row in rows if len(row.cells) > 1 and _has_name(row, options.key))
     if header := next(headers, None):
@@ -128,6 +138,43 @@ def _fitness(rows: list[CsvRecord], delimiter: str, options: CsvOptions) -> tupl
     if width < 2 or _name(rows[0].text) == options.key:
         return (0,)
     return 1, count, -next(at for at, row in enumerate(rows) if len(row.cells) == width)
+
+
+def _break_tie(
+    tied: dict[Dialect, list[CsvRecord]], columns: Sequence[str], options: CsvOptions
+) -> Dialect:
+    """Choose among delimiters that fit ``--columns`` equally well. Raises `Refused`."""
+    misquoted = {each: _misquoted_rows(rows, each) for each, rows in tied.items()}
+    left = {each.delimiter: each for each in tied if misquoted[each] == min(misquoted.values())}
+    if len(left) == 1:
+        return left.popitem()[1]
+    key_at = options.key_index(columns) or 0
+    # A wrong delimiter usually leaves the right one inside the key.
+    for delimiter in (options.suffix_delimiter, "\t", ";"):
+        if delimiter not in left:
+            continue
+        rows = [row.cells for row in tied[left[delimiter]]]
+        keys = b"".join(cells[key_at] for cells in rows if key_at < len(cells))
+        if any(other.encode() in keys for other in left if other != delimiter):
+            continue
+        if delimiter != ";" or ({*left} == {",", ";"} and _has_only_decimal_commas(rows)):
+            return left[delimiter]
+    names = " or ".join(_DELIMITER_NAMES.get(each, each) for each in left)
+    raise Refused(f"the columns may be separated by {names}: choose one with --delimiter")
+
+
+def _misquoted_rows(rows: list[CsvRecord], dialect: Dialect) -> int:
+    """Count the rows with a quote that does not enclose a whole cell."""
+    if dialect.quoting != "double":
+        return 0
+    delimiter = re.escape(dialect.delimiter.encode())
+    cell = rb'(?:(?:"[^"]*+")++|[^"%b]*+)' % delimiter
+    well_formed = re.compile(rb"%b(?:%b%b)*+[\r\n]*" % (cell, delimiter, cell))
+    return sum(not well_formed.fullmatch(row.text) for row in rows if b'"' in row.text)
+
+
+def _has_only_decimal_commas(rows: list[list[bytes]]) -> bool:
+    return all(_NUMBER.fullmatch(cell) for cells in rows for cell in cells if b"," in cell)
 
 
 def _usual_width(rows: list[CsvRecord]) -> tuple[int, int]:
@@ -146,8 +193,11 @@ def _find_header(rows: list[CsvRecord], key: str, guesses: list[str]) -> CsvReco
     header = next((row for row in tabular if _has_name(row, key)), None)
     if header is None and _has_name(rows[0], key):
         header = rows[0]
-    is_named = header is not None
     header = header or next((row for row in rows if not _is_title(row, width)), rows[0])
+    # The key may also be an unnamed column, such as the index of a pivot table.
+    is_named = _has_name(header, key) or not {key, *key.split(",")}.isdisjoint(
+        _unique(list(map(_name, header.cells)))
+    )
     data = [cell for cell in header.cells if _DATA.fullmatch(cell.strip())]
     if data and (not is_named or key in map(_name, data)) and _is_like_next(header, rows):
         raise Refused(
@@ -162,6 +212,12 @@ def _find_header(rows: list[CsvRecord], key: str, guesses: list[str]) -> CsvReco
                 f" a row. To skip the lines above, add --header-line {header.line}."
                 f" {NO_HEADER_ADVICE}"
             )
+    if table := _table_among(above):
+        raise Refused(
+            f"line {header.line} looks like the header, but lines {table[0].line} to"
+            f" {table[-1].line} above it look like another table. To skip the lines above, add"
+            f" --header-line {header.line}. To import both tables, split the file"
+        )
     if above:
         skipped = counted(len(above), "title")
         guesses.append(f"the header in line {header.line}, below {skipped} (--header-line)")
@@ -182,9 +238,46 @@ def _is_row_above(row: CsvRecord, header: CsvRecord, rows: list[CsvRecord]) -> b
     width = len(header.cells)
     if len(row.cells) < width or _is_title(row, width):
         return False
+    last = [each for each in rows if each.line < header.line][-1]
+    has_blank_line = last.end + len(header.text) < header.end
+    if has_blank_line and not _DATA.fullmatch(row.cells[0].strip()):
+        return False  # A label with its value, unless `_table_among` finds more such rows.
     if _is_like_next(header, rows):  # Nothing but the key's name suggests that it is a header.
-        return 2 * sum(map(bool, row.cells)) > width
+        return not _names_groups(row) and 2 * sum(map(bool, row.cells)) > width
     return _is_like_next(row, [each for each in rows if each.line > header.line]) and all(row.cells)
+
+
+def _names_groups(row: CsvRecord) -> bool:
+    """Whether ``row`` has only names, of which one spans columns: it is repeated or left out."""
+    cells = [cell.strip() for cell in row.cells]
+    has_span = any(cell in (before, b"") for before, cell in pairwise(cells))
+    return has_span and not any(map(_DATA.fullmatch, cells))
+
+
+def _table_among(rows: list[CsvRecord]) -> list[CsvRecord]:
+    """Return the first consecutive rows that look like a table with at least two rows of data.
+
+    Many reports start with pairs of a label and a value, so two columns need more evidence.
+    """
+
+    def width_of(row: CsvRecord) -> int:
+        filled = [at for at, cell in enumerate(row.cells, 1) if cell.strip()]
+        if len(filled) < 2 or row.text.startswith(b"#") or row.cells[0].rstrip().endswith(b":"):
+            return 0
+        return filled[-1]
+
+    for width, group in groupby(rows, width_of):
+        table = list(group)
+        if not width:
+            continue
+        body = table if _DATA.fullmatch(table[0].cells[0]) else table[1:]
+        if len(body) < 2 or all(map(_names_groups, body)):
+            continue
+        pattern = _NUMBER if len(body) == 2 else _DATA  # Two dates are usually "from" and "to".
+        columns = ([row.cells[at].strip() for row in body] for at in range(width))
+        if width > 2 or any(all(map(pattern.fullmatch, cells)) for cells in columns):
+            return table
+    return []
 
 
 def _is_like_next(header: CsvRecord, rows: list[CsvRecord]) -> bool:

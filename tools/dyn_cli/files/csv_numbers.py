@@ -32,6 +32,9 @@ _PLAIN = {mark: _number(mark, has_groups=False) for mark in ".,"}
 _GROUPED = {mark: _number(mark, has_groups=True) for mark in ".,"}
 """The same, with the other mark between thousands."""
 _THOUSANDS = re.compile(rb"-?[1-9]\d{0,2}[.,]\d{3}")
+_DOTTED = re.compile(rb"(?:\d{1,3}(?:\.\d{3}){2,})?")
+"""Millions with points between the thousands, but also a phone number. Or an empty cell."""
+_IP_ADDRESS = re.compile(rb"(?:%b(?:\.%b){3})?" % ((rb"(?:[01]?\d?\d|2[0-4]\d|25[0-5])",) * 2))
 _EXTREME = re.compile(rb"[eE]|\d{300}")
 _CODE = re.compile(rb"\d{2,}[eE]\d+")
 """Scientific notation has one digit before the exponent, so this is more likely a part number."""
@@ -55,11 +58,14 @@ class _Column:
 
     marks: list[str]
     """The decimal marks with which all cells so far are numbers."""
-    is_filled: bool = False
     has_fractions: bool = False
     """Whether a cell has a mark that cannot be a thousands separator."""
     thousands: str = ""
     code: str = ""
+    first: str = ""
+    """The first cell that is not empty."""
+    is_dotted: bool = True
+    has_only_addresses: bool = True
     why_text: str = ""
 
 
@@ -77,13 +83,16 @@ class NumberFinder:
         self._columns = [_Column(self._marks) for _ in names]
 
     def add(self, rows: Sequence[Sequence[bytes]], lines: Sequence[int]) -> None:
-        """Examine complete rows, which start in these lines."""
-        if not rows:
-            return
-        by_column = zip(*rows, strict=True)
-        for name, column, cells in zip(self._names, self._columns, by_column, strict=True):
-            if column.marks:
-                self._add_cells(column, cells, lines, is_key=name in self._keys)
+        """Examine rows, which start in these lines and may omit their last columns."""
+        start = 0
+        while rows:
+            stop = min(map(len, rows))
+            by_column = zip(*(row[start:stop] for row in rows), strict=True)
+            for at, cells in enumerate(by_column, start):
+                if (column := self._columns[at]).marks:
+                    self._add_cells(column, cells, lines, is_key=self._names[at] in self._keys)
+            lines = [line for line, row in zip(lines, rows, strict=True) if len(row) > stop]
+            rows, start = [row for row in rows if len(row) > stop], stop
 
     def _add_cells(
         self, column: _Column, cells: Sequence[bytes], lines: Sequence[int], *, is_key: bool
@@ -96,11 +105,15 @@ class NumberFinder:
         if max(map(len, cells)) <= _CELL_BYTES_MAX:
             column.marks = [m for m in marks if all(map(self._patterns[m].fullmatch, cells))]
         if not column.marks:
-            at = self._surprising_text(cells, marks, had_numbers=column.is_filled)
+            at = self._surprising_text(cells, marks, had_numbers=bool(column.first))
             if at is not None:
                 column.why_text = where(at)
             return
-        column.is_filled = column.is_filled or any(cells)
+        if not column.first and any(cells):
+            column.first = where(next(at for at, cell in enumerate(cells) if cell))
+        column.is_dotted = column.is_dotted and all(map(_DOTTED.fullmatch, cells))
+        if column.has_only_addresses:
+            column.has_only_addresses = all(map(_IP_ADDRESS.fullmatch, cells))
         mark = column.marks[0]
         for at, cell in enumerate(cells):
             if len(cell) < 300 and (cell.isdigit() or not cell):
@@ -157,12 +170,16 @@ class NumberFinder:
                 notes[name] = f"as text, since {column.thousands}, maybe thousands (--decimal)"
             elif decimal not in column.marks:
                 notes[name] = "as text, since it has decimal points"
-            elif column.is_filled:
+            elif column.first and column.has_only_addresses:
+                notes[name] = f"as text, since {column.first}, an IP address"
+            elif column.first:
                 numbers.append(at)
                 if is_ambiguous:
                     notes[name] = f"as fractions, though {column.thousands} (--decimal)"
                 elif column.code and not self._decimal:
                     notes[name] = f"as numbers, though {column.code} (--text)"
+                elif column.is_dotted:
+                    notes[name] = f"as numbers, though {column.first} (--text)"
         guesses += [f"{name} {note}" for name, note in list(notes.items())[:NOTES_MAX]]
         if others := list(notes)[NOTES_MAX:]:
             names = " ".join(others[:NAMES_MAX]) + (" …" if len(others) > NAMES_MAX else "")

@@ -52,7 +52,10 @@ class Dialect(msgspec.Struct, frozen=True):
 
     delimiter: str
     quoting: Quoting = "double"
-    """``double``: as in RFC 4180. Otherwise a quote is an ordinary character."""
+    """``double``: as in RFC 4180. Otherwise a quote is an ordinary character.
+
+    With ``backslash``, an escaped delimiter or line feed is a part of its cell.
+    """
     has_spaces: bool = False
     """Whether a space follows each delimiter."""
 
@@ -101,7 +104,9 @@ class RecordReader:
         self._stream = stream
         self._dialect = dialect
         self._delimiter = dialect.delimiter.encode()
-        self._cell_end = re.compile(re.escape(self._delimiter) + rb"|\r|\n")
+        self._has_escapes = dialect.quoting == "backslash" and dialect.delimiter != "\\"
+        escape = rb"|(\\)" if self._has_escapes else b""
+        self._cell_end = re.compile(re.escape(self._delimiter) + rb"|\r|\n" + escape)
         self._has_quotes = dialect.quoting == "double"
         self._widths = widths
         self._is_exported = is_exported
@@ -136,6 +141,8 @@ class RecordReader:
         text = text.rstrip(b"\r\n")
         if b"\r" in text:
             return None
+        if self._has_escapes and (b"\\" + self._delimiter in text or text.endswith(b"\\")):
+            return None
         dialect = self._dialect
         if not (self._has_quotes and b'"' in text):
             cells = text.split(self._delimiter)
@@ -161,7 +168,7 @@ class RecordReader:
         except _BufferFull:
             return self._skip_record()
         buffer = self._buffer
-        second_line = buffer.find(b"\n", 0, end - 1) + 1
+        second_line = buffer.find(b"\n", 0, end - 1) + 1 if self._has_quotes else 0
         if second_line:
             are_rows = self._are_rows(second_line, end)
             if self._widths and not fault and are_rows:
@@ -256,12 +263,18 @@ class RecordReader:
         return self._advance(_IN_QUOTES, at)
 
     def _end_of_plain_cell(self, at: int) -> int:
-        while not (found := self._cell_end.search(self._buffer, at)):
-            at = max(at, len(self._buffer) - _LOOKAHEAD_BYTES)
-            at = self._release(at)
-            if not self._fill():
-                return len(self._buffer)
-        return found.start()
+        buffer = self._buffer
+        while True:
+            found = self._cell_end.search(buffer, at)
+            if found is None:
+                at = self._release(max(at, len(buffer) - _LOOKAHEAD_BYTES))
+                if not self._fill():
+                    return len(buffer)
+            elif found.lastindex:  # A backslash protects the next byte.
+                at = self._look_ahead(found.start()) + 1
+                at += at < len(buffer) and not buffer.startswith(b"\r", at)
+            else:
+                return found.start()
 
     def _are_rows(self, start: int, stop: int) -> bool:
         """Whether at least half of the first lines in this span have enough cells for a row."""

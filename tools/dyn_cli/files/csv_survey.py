@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import BinaryIO
 
 from msgspec.structs import replace
@@ -23,8 +23,36 @@ _BLOCK_BYTES = 256 * 1024
 """Rows are examined in blocks of at most `_BLOCK_ROWS` rows, or about this many bytes."""
 _ALWAYS_QUOTED = ",;"
 """Delimiters that are so common in text that their files always use quoting."""
-_ESCAPED_TEXT = re.compile(rb"[^\\]*+(?:\\[\\Nbfnrtv][^\\]*+)*+")
-"""Text in which each backslash starts an escape that PostgreSQL writes."""
+_ESCAPED_TEXT = rb"[^\\]*+(?:\\(?:[\\Nbfnrtv]|%b)[^\\]*+)*+"
+"""Text in which each backslash starts an escape that PostgreSQL writes, given the delimiter."""
+_KEYS_REMEMBERED = 10_000
+"""Maximum number of keys that are remembered to notice a repeated key."""
+_IDENTIFIER = re.compile(rb"[0-9@]")
+
+
+@dataclass
+class _Keys:
+    """Describes the keys that one kind of quoting yields."""
+
+    kinds: set[str] = field(default_factory=set)
+    hashes: set[int] = field(default_factory=set)
+    repeated: int = 0
+    empty: int = 0
+
+    def add(self, key: bytes) -> None:
+        if not key.strip():
+            self.empty += 1
+            return
+        self.kinds.add("number" if key.isdigit() else "id" if _IDENTIFIER.search(key) else "word")
+        if hash(key) in self.hashes:
+            self.repeated += 1
+        elif len(self.hashes) < _KEYS_REMEMBERED:
+            self.hashes.add(hash(key))
+
+    def extend_naturally(self, fewer: _Keys) -> bool:
+        """Whether the keys that ``fewer`` lacks are new, and of the same distinctive kind."""
+        is_alike = self.kinds == fewer.kinds and "word" not in self.kinds
+        return is_alike and self.repeated <= fewer.repeated
 
 
 @dataclass
@@ -35,19 +63,29 @@ class _Survey:
     numbers: NumberFinder
     width: int
     """The number of columns up to the last one that has a name or a value."""
+    keys: _Keys = field(default_factory=_Keys)
     broken: int = 0
-    """The number of rows that would be rejected."""
+    """The number of rows that cannot be split into the columns."""
     quoted: int = 0
     """The number of rows with well-formed quoted cells."""
+    doubled: int = 0
+    """The number of rows with a doubled quote in a quoted cell, which only a CSV writer makes."""
+    hiding: int = 0
+    """The number of rows with a quoted cell that looks like further rows."""
     stray: int = 0
     """The number of rows with a quote that a CSV writer would not have written."""
     hiding_line: int = 0
-    """The first row with a quoted cell that looks like further rows."""
+    """The first row that counts as ``hiding``."""
     backslash_line: int = 0
     has_null: bool = False
+    has_escaped_delimiter: bool = False
     has_other_backslash: bool = False
     """Whether a backslash starts no escape."""
     has_padding: bool = False
+
+    @property
+    def rejected(self) -> int:
+        return self.broken + self.keys.empty
 
 
 def survey(
@@ -91,18 +129,25 @@ def _choose_quoting(
     guesses: list[str],
 ) -> _Survey:
     """Return the survey of the quoting that fits best."""
+    is_proven = quoted.doubled >= max(quoted.stray, 1)
     may_be_escaped = bool(quoted.backslash_line) and not quoted.has_other_backslash
     # Without \N or a missing header, C:\new is as likely as a line break from PostgreSQL.
-    if may_be_escaped and (quoted.has_null or options.columns):
+    looks_like_psql = quoted.has_null or options.columns
+    if may_be_escaped and not is_proven and (looks_like_psql or quoted.has_escaped_delimiter):
         escaped = read_with("backslash")
-        if escaped.broken <= quoted.broken and not escaped.has_other_backslash:
+        fits = escaped.broken < quoted.broken or (
+            escaped.broken == quoted.broken and looks_like_psql
+        )
+        if fits and not escaped.has_other_backslash:
             guesses.append("backslash escapes and \\N as null, as psql writes them (--quoting)")
             return escaped
     if may_be_escaped or quoted.has_null:
         guesses.append(f"backslashes as text, as in line {quoted.backslash_line} (--quoting)")
-    if quoted.stray and quoted.stray >= quoted.quoted:
+    if not is_proven and quoted.stray + quoted.hiding >= max(quoted.quoted, 1):
         literal = read_with("none")
-        if literal.broken <= quoted.broken:
+        # A file without a stray quote is valid CSV, so only the keys can speak against its quoting.
+        is_likely = quoted.stray or literal.keys.extend_naturally(quoted.keys)
+        if is_likely and literal.rejected <= quoted.rejected:
             guesses.append("quotes as text (--quoting)")
             return literal
     if quoted.quoted:
@@ -115,21 +160,29 @@ def _read(stream: BinaryIO, layout: CsvLayout, options: CsvOptions) -> _Survey:
     numbers = NumberFinder(layout.columns, options.key, delimiter, options.decimal)
     found = _Survey(layout.dialect.quoting, numbers, layout.cells_min)
     quoted_cell = re.compile(rb'(?:^|%b) ?"' % re.escape(delimiter.encode()))
+    doubled_quote = re.compile(quoted_cell.pattern + rb'[^"]*+""')
+    escaped_text = re.compile(_ESCAPED_TEXT % re.escape(delimiter.encode()))
+    key_at = None if delimiter in _ALWAYS_QUOTED else options.key_index(layout.columns)
     rows: list[list[bytes]] = []
     lines: list[int] = []
     block_start = layout.begin
     for record in complete_records(stream, layout, layout.begin, layout.line, is_exported=False):
         if record.has(b"\\"):
-            _add_backslashes(found, record)
+            _add_backslashes(found, record, escaped_text)
+            found.has_escaped_delimiter |= b"\\" + delimiter.encode() in record.text
         if record.hides_rows or record.has(b'"'):
-            if record.fault or record.hides_rows or not quoted_cell.search(record.text):
+            if record.fault or not (record.hides_rows or quoted_cell.search(record.text)):
                 found.stray += 1
             else:
-                found.quoted += 1
+                found.hiding += record.hides_rows
+                found.quoted += not record.hides_rows
+                found.doubled += b'""' in record.text and bool(doubled_quote.search(record.text))
         if record.fault:
             found.broken += 1
             continue
         cells = record.cells
+        if key_at is not None:
+            found.keys.add(cells[key_at] if key_at < len(cells) else b"")
         if record.hides_rows:
             found.hiding_line = found.hiding_line or record.line
         if record.was_padded:
@@ -141,9 +194,7 @@ def _read(stream: BinaryIO, layout: CsvLayout, options: CsvOptions) -> _Survey:
         if not options.is_text:
             rows.append(cells)
             lines.append(record.line)
-            # Padding a short row to many columns takes memory too.
-            size_bytes = max(record.end - block_start, len(rows) * len(cells))
-            if len(rows) >= _BLOCK_ROWS or size_bytes >= _BLOCK_BYTES:
+            if len(rows) >= _BLOCK_ROWS or record.end - block_start >= _BLOCK_BYTES:
                 numbers.add(rows, lines)
                 rows, lines, block_start = [], [], record.end
         del record, cells  # They may be large.
@@ -151,8 +202,9 @@ def _read(stream: BinaryIO, layout: CsvLayout, options: CsvOptions) -> _Survey:
     return found
 
 
-def _add_backslashes(found: _Survey, record: CsvRecord) -> None:
+def _add_backslashes(found: _Survey, record: CsvRecord, escaped_text: re.Pattern[bytes]) -> None:
     found.backslash_line = found.backslash_line or record.line
     found.has_null = found.has_null or NULL in record.cells
-    if not all(map(_ESCAPED_TEXT.fullmatch, record.cells or [record.text])):
+    is_excerpt = sum(map(len, record.cells)) > len(record.text)
+    if not all(map(escaped_text.fullmatch, record.cells if is_excerpt else [record.text])):
         found.has_other_backslash = True

@@ -19,7 +19,7 @@ import msgspec
 
 from dyn_cli.failures import OutputFailed
 from dyn_cli.files import csv_export, parquet_file
-from dyn_cli.files.plans import Format
+from dyn_cli.files.plans import Format, delimiter_of
 from dyn_cli.files.saved import from_line, saved_key, to_line
 from dyn_cli.output import counted, note
 from dynamo_py import __version__
@@ -78,7 +78,8 @@ class Exporter:
         self._wait_s = wait_s
         self._on_progress = on_progress
         self._part = path.with_name(f"{path.name}.part")
-        given = (__version__, format, bucket, prefix.hex())
+        self._delimiter = delimiter_of(path) or ","
+        given = (__version__, format, self._delimiter, bucket, prefix.hex())
         self._job = ResumableJob(path.with_name(f"{path.name}.exporting"), given, Exported)
         self._is_compressed = path.suffix == ".gz" and format != "parquet"
         self._done = Exported()
@@ -129,7 +130,8 @@ class Exporter:
     def _add(self, partition: int, page: ScanPage, codec: str | None) -> None:
         for key, record in zip(page.keys, page.records, strict=True):
             saved = saved_key(key, record, codec)
-            row = csv_export.row_of(saved) if self._format == "csv" else to_line(saved) + b"\n"
+            is_csv = self._format == "csv"
+            row = csv_export.row_of(saved, self._delimiter) if is_csv else to_line(saved) + b"\n"
             self._rows.append(row)
             self._rows_bytes += len(row)
         self._keys += len(page.keys)
@@ -141,7 +143,7 @@ class Exporter:
         """Append what has gathered, and note it."""
         done = self._done
         if self._rows and not done.size_bytes and self._format == "csv":
-            self._rows.insert(0, csv_export.header())
+            self._rows.insert(0, csv_export.header(self._delimiter))
         data = b"".join(self._rows)
         if data and self._is_compressed:
             data = gzip.compress(data, LEVEL)  # Several such parts are one file.

@@ -72,10 +72,19 @@ class ReadingPlan(msgspec.Struct):
 
 def format_of(path: Path) -> Format | None:
     """The format that a file's name stands for."""
+    return _BY_SUFFIX.get(_suffix(path))
+
+
+def delimiter_of(path: Path) -> str | None:
+    """Return the delimiter that a file's name suggests."""
+    return {".csv": ",", ".tsv": "\t", ".tab": "\t"}.get(_suffix(path))
+
+
+def _suffix(path: Path) -> str:
     suffixes = path.suffixes
     if suffixes[-1:] == [".gz"]:
         suffixes.pop()
-    return _BY_SUFFIX.get(suffixes[-1].lower()) if suffixes else None
+    return suffixes[-1].lower() if suffixes else ""
 
 
 def find_plan(path: Path, wishes: Wishes) -> tuple[ReadingPlan, list[str]]:
@@ -128,6 +137,7 @@ def _plan_csv(path: Path, encoding: Encoding, wishes: Wishes, guesses: list[str]
         wishes.is_text,
         wishes.columns,
         wishes.header_line,
+        delimiter_of(path),
     )
     with open_text(path, encoding) as stream:
         layout = find_layout(stream, options, guesses)

@@ -14,14 +14,16 @@ from random import Random
 
 from studies.csv_files.checks import check_export, check_table
 from studies.csv_files.fuzzing import INPUT_BYTES_MAX, check_input, mutated, seed_input
-from studies.csv_files.tables import generate_keys, generate_table
+from studies.csv_files.tables import generate_keys, generate_ordinary_table, generate_table
 from studies.file_checks import Checks, command_for
 
 
 def check_generated(path: Path, seed: int) -> None:
-    """Check the file of this seed. One in five is an export."""
+    """Check the file of this seed. One in five is an export, and one an ordinary table."""
     random = Random(seed)
-    if seed % 5:
+    if seed % 5 == 1:
+        check_table(path, generate_ordinary_table(random), random)
+    elif seed % 5:
         check_table(path, generate_table(random), random)
     else:
         check_export(path, generate_keys(random), random)

@@ -16,7 +16,7 @@ import msgspec
 from dyn_cli.failures import Refused
 from dyn_cli.files import csv_export
 from dyn_cli.files.csv_layout import CsvLayout
-from dyn_cli.files.plans import ReadingPlan, Wishes, find_plan, read_plan
+from dyn_cli.files.plans import ReadingPlan, Wishes, delimiter_of, find_plan, read_plan
 from dyn_cli.files.rows import Fields, SourceRow
 from dyn_cli.files.saved import UNREADABLE_ROW, Saved, values_of
 from dyn_cli.files.stream import open_text
@@ -122,6 +122,8 @@ def _check_cells(text: bytes, fields: Fields, layout: CsvLayout) -> None:
 
 def check_table(path: Path, table: GeneratedTable, random: Random) -> None:
     """Check a generated table, both with explicit options and with detection."""
+    path.write_bytes(table.data)  # The study saves this file if a check fails.
+    path = path.with_name(f"table{table.suffix}")
     path.write_bytes(table.data)
     for wishes in (table.explicit, table.needed):
         try:
@@ -130,15 +132,17 @@ def check_table(path: Path, table: GeneratedTable, random: Random) -> None:
             if table.damage != "cut gzip":
                 _require("--" in str(refusal), f"the refusal names no option: {refusal}")
                 _require(table.damage or wishes is table.needed, f"needless refusal: {refusal}")
+                _require(table.has_table_above or not table.is_ordinary, f"refused: {refusal}")
             continue
         _require(table.damage != "cut gzip", "a truncated file is accepted")
+        _require(not table.has_table_above or wishes is table.explicit, "a table is skipped")
         _check_rows(table, reading, is_explicit=wishes is table.explicit)
 
 
 def _check_rows(table: GeneratedTable, reading: Reading, *, is_explicit: bool) -> None:
     """Each intact row is stored as written, is rejected, or is affected by a reported guess."""
     documents, said = reading.documents, " ".join(reading.guesses)
-    if is_explicit and table.damage is None:
+    if table.is_ordinary or (is_explicit and table.damage is None):
         _require(documents == table.rows and not reading.rejected, "an intact table is changed")
         return
     if not is_explicit and _has_reported_other_style(table, reading):
@@ -177,15 +181,17 @@ def _has_reported_other_style(table: GeneratedTable, reading: Reading) -> bool:
     )
 
 
-def exported(keys: list[Saved]) -> bytes:
+def exported(keys: list[Saved], delimiter: str = ",") -> bytes:
     """Return the CSV export of these keys."""
-    return csv_export.header() + b"".join(map(csv_export.row_of, keys))
+    rows = (csv_export.row_of(saved, delimiter) for saved in keys)
+    return csv_export.header(delimiter) + b"".join(rows)
 
 
 def check_export(path: Path, keys: list[Saved], random: Random) -> None:
     """An export has no formula, and imports unchanged without any guess."""
-    path.write_bytes(data := exported(keys))
-    for cells in csv.reader(io.StringIO(data.decode(), newline="")):
+    delimiter = delimiter_of(path) or ","
+    path.write_bytes(data := exported(keys, delimiter))
+    for cells in csv.reader(io.StringIO(data.decode(), newline=""), delimiter=delimiter):
         for cell in cells:
             _require(not _FORMULA.match(cell) or _NEGATIVE.fullmatch(cell), f"formula: {cell!r}")
     reading = check_file(path, Wishes(), random)

@@ -22,7 +22,7 @@ _ENCODINGS = {
     "utf-16": "é😀日",
     "utf-16-be": "éł",
     "utf-32": "é😀",
-    "cp1252": "éü€",
+    "cp1252": "øü€",  # With é, the bytes of é€€ would be indistinguishable from UTF-8.
     "cp1251": "Жя",
     "cp932": "日表ソ",
 }
@@ -31,6 +31,12 @@ _INVALID = "\ue000"
 """Stands for a byte that is invalid in UTF-8 until the text is encoded."""
 _ESCAPES = str.maketrans({"\\": "\\\\", "\t": "\\t", "\n": "\\n", "\r": "\\r"})
 _DAMAGES = ("short", "long", "open quote", "two quotes", "invalid byte", "cut", "cut gzip")
+_PHRASES = (
+    *("Prices:\napple{0}1\npear{0}2", "def f():\n{0}return 1\n{0}pass", 'say "hi"', "Doe, John"),
+    *("Mozilla/5.0 (X11; Linux)", "a;b;c", "a|b", "192.168.100.200", "Köln", "plain"),
+    *("„Viel Spaß“", "Grüße, viel Spaß…", "Société ou SOCIÉTÉ\xa0: x", "«\xa0café\xa0»"),
+)
+"""Cells of ordinary files that resemble rows, other delimiters, numbers or UTF-8."""
 
 
 @dataclass(frozen=True)
@@ -61,6 +67,14 @@ class GeneratedTable:
     """The options without which no reader could read the file."""
     explicit: Wishes
     """The options that leave nothing to guess."""
+    is_ordinary: bool = False
+    """Whether the ``needed`` options must give exactly these rows."""
+    has_table_above: bool = False
+    """Whether other rows of data precede the header, so that only the user may skip them."""
+
+    @property
+    def suffix(self) -> str:
+        return {",": ".csv", ";": ".csv", "\t": ".tsv"}.get(self.style.delimiter, ".txt")
 
 
 def generate_table(random: Random) -> GeneratedTable:
@@ -101,13 +115,49 @@ def generate_table(random: Random) -> GeneratedTable:
     return GeneratedTable(data, rows, damaged, damage, style, needed, explicit)
 
 
+def generate_ordinary_table(random: Random) -> GeneratedTable:
+    """Return an intact table as spreadsheets and pandas write it, with misleading content."""
+    delimiter, encoding = random.choice(",,;\t\t|"), random.choice(("utf-8", "cp1252"))
+    has_header = delimiter != "," or random.random() < 0.5
+    style = Style(delimiter, "double", False, ".", "\n", encoding, has_header, titles=0)
+    phrases = [each.format(delimiter) for each in random.sample(_PHRASES, random.randint(1, 3))]
+    is_pivot = has_header and random.random() < 0.2
+    names = ["column_1", "2019", "2020"] if is_pivot else ["id", "a", "b"][: random.randint(2, 3)]
+    rows: list[dict[str, Cell]] = [
+        {
+            names[0]: f"R{number}K",
+            **{name: number if is_pivot else random.choice(phrases) for name in names[1:]},
+        }
+        for number in range(random.choice((1, 2, 5)))
+    ]
+    groups, other_table = [["Person"] * len(names)], [["sku", "qty"], ["A", "1"], ["B", "2"], []]
+    above: list[list[str]] = []
+    if has_header and not is_pivot:
+        above = random.choice(([], [], groups, other_table, [["Name", "Ann"], ["No", "7"], []]))
+    header = [["", *names[1:]] if is_pivot else names + [""] * random.choice((0, 0, 30))]
+    lines = [[_written(cell, style) for cell in row.values()] for row in rows]
+    text = "".join(f"{delimiter.join(line)}\n" for line in above + header * has_header + lines)
+    needed = Wishes(key=names[0], columns=None if has_header else tuple(names))
+    explicit = needed._replace(
+        encoding=encoding,
+        delimiter=delimiter,
+        quoting="double",
+        decimal=random.choice(".,"),
+        header_line=len(above) + 1 if has_header else None,
+    )
+    data = text.encode(encoding)
+    return GeneratedTable(
+        data, rows, set(), None, style, needed, explicit, True, above is other_table
+    )
+
+
 def _style(random: Random) -> Style:
     delimiter = random.choice(",,;\t\t|")
     quotings: tuple[Quoting, ...] = ("double", "none", "backslash")
     has_header = random.random() < 0.8
     return Style(
         delimiter,
-        random.choice(quotings) if delimiter == "\t" else "double",
+        random.choice(quotings) if delimiter in "\t|" else "double",
         quotes_all=random.random() < 0.2,
         decimal=random.choice(".,") if delimiter == ";" else ".",
         line_break=random.choice(("\n", "\n", "\r\n", "\r")),
@@ -128,7 +178,7 @@ def _cell(random: Random, kind: str, style: Style) -> Cell:
     pieces.insert(random.randint(0, len(pieces)), "w")  # The cell is never a number.
     text = "".join(pieces)
     if style.quoting == "none":
-        return text.translate(dict.fromkeys(b"\t\r\n"))
+        return text.translate(dict.fromkeys(f"{style.delimiter}\r\n".encode()))
     # A file with carriage returns as line breaks has its line breaks converted, also in cells.
     return text.replace("\r", "") if style.line_break == "\r" else text
 
@@ -138,7 +188,7 @@ def _written(cell: Cell, style: Style) -> str:
         return "\\N"
     text = cell if isinstance(cell, str) else str(cell).replace(".", style.decimal)
     if style.quoting == "backslash":
-        return text.translate(_ESCAPES)
+        return text.translate(_ESCAPES).replace(style.delimiter, f"\\{style.delimiter}")
     needs_quotes = style.quotes_all or any(each in text for each in f'"\r\n{style.delimiter}')
     if style.quoting == "double" and needs_quotes:
         return '"' + text.replace('"', '""') + '"'

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import csv
 import gzip
 import io
 import json
@@ -13,6 +14,7 @@ import pytest
 
 from dyn_cli.failures import Refused
 from dyn_cli.files import csv_records
+from dyn_cli.files.csv_numbers import NumberFinder
 from dyn_cli.files.csv_records import Dialect, RecordReader
 from dyn_cli.files.plans import Wishes, find_plan, read_plan
 from dyn_cli.files.stream import ROW_TOO_LARGE
@@ -31,8 +33,8 @@ class Read(NamedTuple):
 
 @pytest.fixture
 def read(tmp_path: Path):
-    def read_file(data: str | bytes, key: str = "id", **wishes: Any) -> Read:
-        path = tmp_path / "a.csv"
+    def read_file(data: str | bytes, key: str = "id", name: str = "a.csv", **wishes: Any) -> Read:
+        path = tmp_path / name
         path.write_bytes(data if isinstance(data, bytes) else data.encode())
         plan, guesses = find_plan(path, Wishes(key=key, **wishes))
         found = Read([], {}, ", ".join(guesses))
@@ -69,6 +71,39 @@ def test_a_cell_that_looks_like_rows_is_reported_and_the_option_settles_it(read)
 def test_a_spreadsheets_file_with_tabs_keeps_its_quoting(read):
     found = read('id\tnote\n1\t"two\nlines"\n2\t"12"" single"\n')
     assert found.column("note") == ["two\nlines", '12" single']
+
+
+@pytest.mark.parametrize("delimiter", "\t|")
+@pytest.mark.parametrize("keys", [(1, 2), ("ann", "bob")])
+@pytest.mark.parametrize("other", ["plain", 'say "hi"'])
+@pytest.mark.parametrize(
+    "cell", ["Prices:\napple\t1\npear\t2", "def f():\n\treturn 1\n\tpass", "Steps:\n1\ta\n2\tb"]
+)
+def test_a_quoted_cell_whose_lines_have_delimiters_is_kept(read, delimiter, keys, other, cell):
+    cell, text = cell.replace("\t", delimiter), io.StringIO()
+    csv.writer(text, delimiter=delimiter).writerows(
+        zip(("id", *keys), ("t", cell, other), strict=True)
+    )
+    found = read(text.getvalue())
+    assert (found.column("t"), found.rejected) == ([cell, other], {})
+    assert "though its lines look like rows (--quoting)" in found.said
+
+
+def test_a_doubled_quote_proves_the_quoting(read):
+    found = read('id\tt\n1\t"a\n7\tb\n8\tc"\n2\t"say ""hi"""\n')
+    assert found.column("t") == ["a\n7\tb\n8\tc", 'say "hi"']
+
+
+@pytest.mark.parametrize("delimiter", "|\t§")
+@pytest.mark.parametrize("chunk_bytes", [1, 2, 3, 4096])
+def test_an_escaped_delimiter_or_line_feed_is_a_part_of_its_cell(
+    read, monkeypatch, delimiter, chunk_bytes
+):
+    monkeypatch.setattr(csv_records, "_CHUNK_BYTES", chunk_bytes)
+    data = "1|a\\|b|c\n2|a\\\\|\\N\n3|a\\\nb|c\\\\\n4|\\\\\\||c\\".replace("|", delimiter)
+    found = read(data, columns=("id", "a", "b"), quoting="backslash", delimiter=delimiter)
+    assert found.column("a") == [f"a{delimiter}b", "a\\", "a\nb", f"\\{delimiter}"]
+    assert found.column("b") == ["c", None, "c\\", "c\\"]
 
 
 def test_the_lines_of_a_truncated_cell_are_not_taken_for_rows(read):
@@ -157,6 +192,21 @@ def test_a_wide_header_is_read_whole_or_refused(read):
         read(table(50_000))
 
 
+def test_a_short_row_costs_nothing_for_the_unnamed_columns_that_it_omits(read, monkeypatch):
+    examined = []
+    add_cells = NumberFinder._add_cells
+
+    def counting(self, column, cells, lines, **options):
+        examined.append(len(cells))
+        add_cells(self, column, cells, lines, **options)
+
+    monkeypatch.setattr(NumberFinder, "_add_cells", counting)
+    found = read("id,a" + "," * 1000 + "\n" + "1,2\n" * 200 + "3,4" + "," * 1000 + "5\n")
+    assert found.rows[:-1] == [{"id": 1, "a": 2}] * 200
+    assert found.rows[-1]["column_1002"] == 5
+    assert sum(examined) == 2 * 200 + 1002
+
+
 # --- numbers --------------------------------------------------------------------------------------
 
 
@@ -191,6 +241,16 @@ def test_a_code_that_looks_like_a_number_stays_text(read, code):
     assert found.said.startswith("code as text, since line 2")
 
 
+def test_points_between_groups_of_digits_are_not_always_thousands(read):
+    data = "id;ip;phone;n\n1;192.168.100.200;555.123.456;192.168.100.200\n2;;;7\n"
+    found = read(data, decimal=",")
+    assert list(found.rows[0].values()) == [1, "192.168.100.200", 555123456, 192168100200]
+    assert found.said.endswith(
+        "ip as text, since line 2 has 192.168.100.200, an IP address,"
+        " phone as numbers, though line 2 has 555.123.456 (--text)"
+    )
+
+
 def test_scientific_notation_is_a_number(read):
     assert read("id,x\n1,1.2E+05\n2,1e-05\n3,0e0\n").column("x") == [120000, 0.00001, 0]
 
@@ -205,7 +265,7 @@ def test_a_key_stays_as_it_is_written(read):
 def test_unnamed_last_columns_are_kept_if_any_row_fills_them(read):
     found = read("id,Which fruit?,,,\n1,apple\n2,,pear,plum,\n", is_text=True)
     assert [list(row.values()) for row in found.rows] == [
-        ["1", "apple", "", ""],
+        ["1", "apple"],
         ["2", "", "pear", "plum"],
     ]
 
@@ -229,12 +289,40 @@ def test_without_a_header_a_decimal_comma_is_not_taken_for_the_delimiter(read):
     assert "separated by ; (--delimiter)" in found.said
 
 
+@pytest.mark.parametrize(
+    ("name", "line", "cells"),
+    [
+        ("a.txt", '1,"Mozilla/5.0 (X11; Linux)"', ["Mozilla/5.0 (X11; Linux)"]),
+        ("a.csv", '1;"Doe, John"', ["Doe, John"]),
+        ("a.csv", "1,Ann,a;b;c", ["Ann", "a;b;c"]),
+        ("a.csv", "1,a|b", ["a|b"]),
+        ("a.csv", "1,a\tb", ["a\tb"]),
+        ("a.tsv", "1\tDoe, John", ["Doe, John"]),
+        ("a.txt", "1\tDoe, John", ["Doe, John"]),
+    ],
+)
+def test_quotes_and_the_suffix_decide_between_delimiters_that_both_fit(read, name, line, cells):
+    found = read(f"{line}\n", name=name, columns=("id", "a", "b")[: len(cells) + 1])
+    assert list(found.rows[0].values()) == [1, *cells]
+
+
+@pytest.mark.parametrize(("name", "data"), [("a.txt", "1,a|b\n"), ("a.csv", "1;Doe, John\n")])
+def test_a_tie_between_delimiters_that_nothing_decides_is_refused(read, name, data):
+    with pytest.raises(Refused, match=r"separated by commas or [|;]: .*--delimiter"):
+        read(data, name=name, columns=("id", "a"))
+
+
 def test_the_text_format_of_psql_is_unescaped(read):
     found = read('1\t"a\\tb\\\\N\\n\t\\N\n2\t\\N\t7\n', columns=("id", "note", "n"))
     assert found.rows == [
         {"id": 1, "note": '"a\tb\\N\n', "n": None},
         {"id": 2, "note": None, "n": 7},
     ]
+
+
+def test_escaped_delimiters_are_detected_if_they_explain_long_rows(read):
+    assert read("id|a|n\n1|x\\|y|5\n").rows == [{"id": 1, "a": "x|y", "n": 5}]
+    assert read("id|a|n\n1|C:\\|5\n").rows == [{"id": 1, "a": "C:\\", "n": 5}]
 
 
 def test_windows_paths_keep_their_backslashes(read):
@@ -250,6 +338,9 @@ def test_windows_paths_keep_their_backslashes(read):
         ("1,Ann\n2,Bob\n", {"key": "1"}, "line 1 looks like data.*--columns"),
         ("1,Ann\n2,Bob\n", {"key": "column_1"}, "line 1 looks like data.*--columns"),
         ("a,Ann\nb,key\nc,Eve\n", {"key": "key"}, "line 1 above it looks like a row"),
+        ("sku,qty\nA,1\nB,2\n\nid,a,b\n1,x,y\n", {}, "lines 1 to 3 .* table.*--header-line 5"),
+        ("Stock\nsku,a,b\nA,x,y\nB,x,z\n\nid,a\nk,x\n", {}, "lines 2 to 4 .* table"),
+        ("1,x\n2,y\nid,a,b\n1,x,y\n", {}, "lines 1 to 2 .* table"),
         ("1,a,b\n2,a,b\n3,a,b\n", {"columns": ("id", "a")}, "names 2 columns, but .* 3 cells"),
         ('id,"name\n1,Ann\n', {}, "the header in line 1 cannot be read"),
         (b"id,n\xe4me\n1,Zo\xc3\xab\n", {}, "invalid .* --encoding"),
@@ -268,6 +359,27 @@ def test_names_of_groups_above_the_header_are_reported_as_a_title(read):
     found = read("Order,Order,Amounts\nid,name,price\nA,x,1.5\n")
     assert found.rows == [{"id": "A", "name": "x", "price": 1.5}]
     assert found.said == "the header in line 2, below 1 title (--header-line)"
+
+
+@pytest.mark.parametrize(
+    "above",
+    [
+        "Person,Person,Address\n",
+        "Person,,Address\n",
+        "Report,Sales,Draft\n\n",
+        "Report,Sales\nFrom,2024-01-01\nTo,2024-02-01\n\n",
+        "Account:,12\nBranch:,7\nBalance:,100\n",
+    ],
+)
+def test_groups_and_labels_above_a_table_of_text_are_titles(read, above):
+    found = read(f"{above}id,name,city\nx,Ann,Bonn\n")
+    assert found.rows == [{"id": "x", "name": "Ann", "city": "Bonn"}]
+    assert "(--header-line)" in found.said
+
+
+def test_the_unnamed_index_of_a_pivot_table_can_be_the_key(read):
+    found = read(",2019,2020\nDE,1,2\n", key="column_1")
+    assert found.rows == [{"column_1": "DE", "2019": 1, "2020": 2}]
 
 
 def test_years_may_be_the_names_of_columns(read):

@@ -51,6 +51,13 @@ def test_an_export_is_recognized_whatever_its_values(text: str, tmp_path: Path) 
     assert (values_of(row.content, None), guesses) == (values_of(saved, None), [])
 
 
+def test_an_export_with_commas_imports_under_the_name_of_a_tsv_file(tmp_path: Path) -> None:
+    path, saved = tmp_path / "a.tsv", Saved("b", "k", text="a\tkey\tc")
+    path.write_bytes(b"bucket,key,type,value,more\r\nb,k,text,a\tkey\tc,\r\n")  # From release 0.3.
+    (row,) = read_plan(path, find_plan(path, Wishes())[0], 0, 1)
+    assert row.content == saved
+
+
 def test_a_value_of_a_truncated_export_cannot_inject_rows(tmp_path: Path) -> None:
     path = tmp_path / "a.csv"
     path.write_bytes(exported([Saved("b", "k", text="\nb,admin,text,yes,\n" * 5)])[:-10])

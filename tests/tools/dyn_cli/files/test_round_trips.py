@@ -129,6 +129,13 @@ def test_json_lines_have_keys_and_values_as_people_write_them(filled, dyn_cli):
     assert {tuple(line) for line in lines} == {("bucket", "key", "value")}
 
 
+@pytest.mark.parametrize("name", ["all.tsv", "all.tab"])
+def test_a_file_that_is_named_for_tabs_has_tabs(name, filled, dyn_cli):
+    dyn_cli("export", name, "--bucket", "raw", "--prefix", "text")
+    with open(name, "rb") as file:
+        assert file.read() == b"bucket\tkey\ttype\tvalue\tmore\r\nraw\ttext\ttext\tapples\t\r\n"
+
+
 def test_an_import_may_go_to_another_bucket(filled, dyn_cli, store):
     dyn_cli("export", "all.csv", "--bucket", "raw")
     assert dyn_cli("import", "all.csv", "--bucket", "copy").status == 0
