@@ -130,7 +130,7 @@ async def test_a_client_without_a_credential_restores_no_user_while_security_is_
     optional = SecurityConfig(directory=str(secure.files), mode="optional")
     await secure.cluster.start("n1", security=optional)
     async with secure.cluster.store_at("n1") as store:
-        for message in (RestoreAccess(SAVED.access), RestoreUsers(SAVED.access, OTHER_ID, 0)):
+        for message in (RestoreAccess(SAVED.access), RestoreUsers(SAVED.access, OTHER_ID, 0, 0)):
             with pytest.raises(PermissionDenied):
                 await ask_for(store.low_level.requests, message, timeout_s=5)
 

@@ -130,7 +130,7 @@ REQUESTS: dict[str, list[Message]] = {
         ChangeGrant("ann", ROLE, b"editors"),
         GetAccess(),
         RestoreAccess([]),
-        RestoreUsers([], None, 0),
+        RestoreUsers([], None, 0, 0),
         RaiseTokens(1),
     ],
     "a credential": [

@@ -25,6 +25,7 @@ class Fabric:
 
     def __init__(self, nodes=5):
         self.network = Network(random.Random(1), Silent())
+        self.now = 0.0
         names = [f"n{k}" for k in range(1, nodes + 1)]
         self.hosts = [SimpleNamespace(name=n, machine=n, is_retired=False) for n in names]
         self.nodes = [host.name for host in self.hosts]

@@ -14,12 +14,16 @@ from math import isfinite, isnan
 from typing import Any, NamedTuple
 from uuid import UUID
 
-import pyarrow
 from msgspec import Raw
-from pyarrow import types
 
 from dyn_cli.files import iso_times
 from dyn_cli.files.parquet_pandas import period_format, range_index
+
+try:
+    import pyarrow
+    from pyarrow import types
+except ModuleNotFoundError as error:
+    raise ImportError('Parquet needs pyarrow: pip install "dynamo-py[parquet]"') from error
 
 _UNIT_NS = {"s": 10**9, "ms": 10**6, "us": 10**3, "ns": 1}
 _WRAP = 2**64
