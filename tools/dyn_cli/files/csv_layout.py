@@ -240,8 +240,9 @@ def _is_row_above(row: CsvRecord, header: CsvRecord, rows: list[CsvRecord]) -> b
         return False
     last = [each for each in rows if each.line < header.line][-1]
     has_blank_line = last.end + len(header.text) < header.end
-    if has_blank_line and not _DATA.fullmatch(row.cells[0].strip()):
-        return False  # A label with its value, unless `_table_among` finds more such rows.
+    has_own_header = not any(_DATA.fullmatch(cell.strip()) for cell in rows[0].cells)
+    if has_blank_line and (has_own_header or not _DATA.fullmatch(row.cells[0].strip())):
+        return False  # Labels with their values, unless `_table_among` finds more such rows.
     if _is_like_next(header, rows):  # Nothing but the key's name suggests that it is a header.
         return not _names_groups(row) and 2 * sum(map(bool, row.cells)) > width
     return _is_like_next(row, [each for each in rows if each.line > header.line]) and all(row.cells)
@@ -273,9 +274,9 @@ def _table_among(rows: list[CsvRecord]) -> list[CsvRecord]:
         body = table if _DATA.fullmatch(table[0].cells[0]) else table[1:]
         if len(body) < 2 or all(map(_names_groups, body)):
             continue
-        pattern = _NUMBER if len(body) == 2 else _DATA  # Two dates are usually "from" and "to".
         columns = ([row.cells[at].strip() for row in body] for at in range(width))
-        if width > 2 or any(all(map(pattern.fullmatch, cells)) for cells in columns):
+        has_numbers = any(all(map(_NUMBER.fullmatch, cells)) for cells in columns)
+        if width > 2 or (has_numbers and (len(body) > 2 or body is table)):
             return table
     return []
 

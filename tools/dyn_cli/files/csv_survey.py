@@ -13,6 +13,7 @@ from typing import BinaryIO
 
 from msgspec.structs import replace
 
+from dyn_cli.failures import Refused
 from dyn_cli.files.csv_file import NULL, complete_records
 from dyn_cli.files.csv_layout import CsvLayout, CsvOptions
 from dyn_cli.files.csv_numbers import NumberFinder
@@ -146,10 +147,15 @@ def _choose_quoting(
     if not is_proven and quoted.stray + quoted.hiding >= max(quoted.quoted, 1):
         literal = read_with("none")
         # A file without a stray quote is valid CSV, so only the keys can speak against its quoting.
-        is_likely = quoted.stray or literal.keys.extend_naturally(quoted.keys)
-        if is_likely and literal.rejected <= quoted.rejected:
-            guesses.append("quotes as text (--quoting)")
-            return literal
+        if literal.rejected <= quoted.rejected:
+            if quoted.stray:
+                guesses.append("quotes as text (--quoting)")
+                return literal
+            if quoted.hiding and literal.keys.extend_naturally(quoted.keys):
+                raise Refused(
+                    f"line {quoted.hiding_line} starts either one quoted cell with several lines,"
+                    " or rows between two stray quotes: add --quoting double or --quoting none"
+                )
     if quoted.quoted:
         guesses.append("cells without the quotes around them (--quoting)")
     return quoted

@@ -52,7 +52,8 @@ def connection_options(url: str) -> dict[str, Any]:
             "not a URL of Redis: write redis://HOST:PORT/DB, or redis://USER:PASSWORD@HOST:PORT/DB"
             " with %23 for # and %2F for / in a password"
         ) from None
-    return defaults | timeouts | given | {"protocol": 2, "decode_responses": False}
+    fixed = {"protocol": 2, "decode_responses": False, "encoding": "utf-8"}
+    return defaults | timeouts | given | fixed
 
 
 class RedisLink:

@@ -37,12 +37,16 @@ _METADATA, _INDEX = "x-riak-meta-", "x-riak-index-"
 _STORED = ("content-type", "content-encoding", "link")
 _OF_RIAK = {"etag", "last-modified", "x-riak-vclock", "x-riak-deleted"}
 _OF_TRANSPORT = re.compile(
-    r"accept-ranges|access-control-.*|age|alt-svc|cache-control|connection|content-length|date"
-    r"|content-security-policy|expires|keep-alive|pragma|referrer-policy|server|set-cookie|vary|via"
+    r"accept-ranges|access-control-.*|alt-svc|connection|content-length|date"
+    r"|content-security-policy|keep-alive|referrer-policy|server|set-cookie|vary|via"
     r"|strict-transport-security|transfer-encoding|x-(cache|content-type-options|envoy-.*"
     r"|frame-options|request-id|xss-protection)"
 )
-"""Headers that a server or a proxy adds to a response."""
+"""Headers that a server or a proxy adds to a response.
+
+Riak sends metadata from Protocol Buffers clients without a prefix, so plausible names of metadata,
+such as ``expires``, are not listed.
+"""
 _LISTING = {
     ("start", b"{"): "name",
     ("name", b'"keys"'): "colon",

@@ -130,7 +130,10 @@ def generate_ordinary_table(random: Random) -> GeneratedTable:
         }
         for number in range(random.choice((1, 2, 5)))
     ]
-    groups, other_table = [["Person"] * len(names)], [["sku", "qty"], ["A", "1"], ["B", "2"], []]
+    groups, other_table = (
+        [["Person"] * len(names)],
+        [["sku", "qty"], ["A", "1"], ["B", "2"], ["C", "3"], []],
+    )
     above: list[list[str]] = []
     if has_header and not is_pivot:
         above = random.choice(([], [], groups, other_table, [["Name", "Ann"], ["No", "7"], []]))

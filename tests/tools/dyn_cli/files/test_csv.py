@@ -55,9 +55,25 @@ RECORDS = 'id\ttitle\n1\t"Untitled\n2\tBlue\n3\tSingle 12"\n4\tRed\n'
 
 @pytest.mark.parametrize("delimiter", "\t|")
 def test_stray_quotes_swallow_no_rows_of_a_file_without_quoting(read, delimiter):
-    found = read(RECORDS.replace("\t", delimiter))
-    assert found.column("title") == ['"Untitled', "Blue", 'Single 12"', "Red"]
-    assert "quotes as text (--quoting)" in found.said
+    """The same bytes are also a valid file with one cell of three lines, so the user decides."""
+    text = RECORDS.replace("\t", delimiter)
+    with pytest.raises(Refused, match=r"line 2 .* --quoting none"):
+        read(text)
+    assert read(text, quoting="none").column("title") == ['"Untitled', "Blue", 'Single 12"', "Red"]
+    assert len(read(text, quoting="double").rows) == 2
+    assert "quotes as text (--quoting)" in read(f'{text}5{delimiter}a 7" single\n').said
+
+
+@pytest.mark.parametrize(
+    "above",
+    [
+        "Report,Sales\nYear,2024\nMonth,3\n",
+        "Account,DE123\nFrom,01.01.2024\nTo,31.01.2024\nBalance,100.50\n",
+        "latitude,longitude,elevation\n52.5,13.4,38\n",
+    ],
+)
+def test_labels_with_their_values_above_the_header_are_titles(read, above):
+    assert read(f"{above}\nid,name,age\n1,Ann,3\n").rows == [{"id": 1, "name": "Ann", "age": 3}]
 
 
 def test_a_cell_that_looks_like_rows_is_reported_and_the_option_settles_it(read):
@@ -338,7 +354,7 @@ def test_windows_paths_keep_their_backslashes(read):
         ("1,Ann\n2,Bob\n", {"key": "1"}, "line 1 looks like data.*--columns"),
         ("1,Ann\n2,Bob\n", {"key": "column_1"}, "line 1 looks like data.*--columns"),
         ("a,Ann\nb,key\nc,Eve\n", {"key": "key"}, "line 1 above it looks like a row"),
-        ("sku,qty\nA,1\nB,2\n\nid,a,b\n1,x,y\n", {}, "lines 1 to 3 .* table.*--header-line 5"),
+        ("sku,n\nA,1\nB,2\nC,3\n\nid,a,b\n1,x,y\n", {}, "lines 1 to 4 .* table.*--header-line 6"),
         ("Stock\nsku,a,b\nA,x,y\nB,x,z\n\nid,a\nk,x\n", {}, "lines 2 to 4 .* table"),
         ("1,x\n2,y\nid,a,b\n1,x,y\n", {}, "lines 1 to 2 .* table"),
         ("1,a,b\n2,a,b\n3,a,b\n", {"columns": ("id", "a")}, "names 2 columns, but .* 3 cells"),
