@@ -62,8 +62,6 @@ class ObjectStore(BackupPlace):
             raise BackupError(f"{shown} names no place: write it as s3://BUCKET/NAME")
         if "memory" in re.findall(r"(?:^|::)(\w+)://", url):
             raise BackupError(f"{shown} would not outlast this command: name a folder or a store")
-        if "?" in path or "//" in path.strip("/"):
-            raise BackupError(f"{shown}: the path of a backup cannot contain ? or //")
         return cls(files, path, url, shown.partition("?")[0].rstrip("/"))
 
     def __str__(self) -> str:
@@ -192,6 +190,8 @@ class ObjectStore(BackupPlace):
     @contextmanager
     def writing(self) -> Iterator[None]:
         """As `BackupPlace.writing`."""
+        if re.search(r"\?|^[^/:]+//", self._path):  # Listings would not find the files again.
+            raise BackupError(f"{self}: a backup's path cannot contain ?, or // after the bucket")
         if self._scheme in FILE_SERVER_SCHEMES:
             private = {"mode": 0o700} if self._scheme in SSH_SCHEMES else {}
             with _as_os_errors(self._shown, self._url):

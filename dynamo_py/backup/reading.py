@@ -67,7 +67,9 @@ def read_manifest(place: BackupPlace) -> Manifest:
             raise BackupError(
                 "this backup is unfinished: give the command that began it again"
             ) from None
-        raise BackupError("there is no backup here: it has no manifest.json") from None
+        inside = [name for name in sorted(place.folders()) if name[:4].isdecimal()]
+        hint = f"; name one of its folders, such as {inside[-1]}" if inside else ""
+        raise BackupError(f"there is no backup here: it has no manifest.json{hint}") from None
     except UNREADABLE as error:
         raise BackupError(f"manifest.json is damaged: {error}") from None
 

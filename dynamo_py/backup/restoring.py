@@ -46,11 +46,13 @@ from dynamo_py.wire.client.backups import SavedKey
 from dynamo_py.wire.keys import routing_key
 
 ROWS_PER_STEP = 1024
+UNREADABLE_FILE = "unreadable"
+"""Starts the fault of a file that may be intact, but that the disk or store refuses to read."""
 FAILURES_MAX = 100
 """Maximum number of rejected keys that are named."""
 
 _EQUAL = (KeyStatus.SAME, KeyStatus.SAME_BUT_OLDER)
-_UNREADABLE_FILE = (errno.EIO, errno.EACCES, errno.EPERM, errno.ELOOP, errno.EISDIR)
+_ERRORS_OF_ONE_FILE = (errno.EIO, errno.EACCES, errno.EPERM, errno.ELOOP, errno.EISDIR)
 """Errors of one file. Any other error, such as a lost connection, may go away by itself."""
 _AHEAD = 0x80
 """Added to a key's status if its value is dated after the start of the survey."""
@@ -167,9 +169,11 @@ class Restoration:
         except DamagedBackupFile as error:
             self.faults.append(error.fault)
         except OSError as error:
-            if not skips_unreadable or error.errno not in _UNREADABLE_FILE:
+            if not skips_unreadable or error.errno not in _ERRORS_OF_ONE_FILE:
                 raise
-            self.faults.append(FileFault(file.name, f"unreadable: {error.strerror}", file.keys))
+            self.faults.append(
+                FileFault(file.name, f"{UNREADABLE_FILE}: {error.strerror}", file.keys)
+            )
 
     def _keys(self, file: BackupFile) -> Iterator[SavedKey]:
         """Yield the wanted keys of a file as they are to be restored, without write ids."""
@@ -320,7 +324,7 @@ class Restoration:
 
         async def delete_in_turn() -> None:
             while keys := list(islice(extra, PAGE_KEYS)):
-                delete = partial(delete_each, requests, keys, MESSAGE_S)
+                delete = partial(delete_each, requests, keys, MESSAGE_S, if_unchanged=True)
                 deleted = await until_answered(requests, delete, wait_s=self._wait_s)
                 self.deleted += deleted
                 self._on_progress("deleted", self.deleted)

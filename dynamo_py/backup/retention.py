@@ -53,7 +53,7 @@ class _Finished:
             has_users = False
         except OSError:  # The error may pass. With a gap of its own, the backup replaces no other.
             has_users = True
-            gaps.add(f"readable settings in {self.place}")
+            gaps.add(f"readable settings ({self.place})")
         has = {"keys": bool(keys), "users": has_users, "all writes": not self.manifest.degraded}
         return gaps | {name for name, is_there in has.items() if not is_there}
 
@@ -115,7 +115,11 @@ class Series:
         files = self._found[name]
         if UNFINISHED not in files:
             # Data without either file may be a backup that is being copied here.
-            return all(_is_backup_file(each) and not DATA.fullmatch(each) for each in files)
+            if any(map(DATA.fullmatch, files)):
+                self._warn(f"{self._parent.child(name)} is left alone: it has no manifest")
+                del self._found[name]
+                return False
+            return all(map(_is_backup_file, files))
         try:
             begun = read_document(self._parent.child(name), UNFINISHED, Unfinished)
         except _UNREADABLE:
@@ -153,7 +157,8 @@ class Series:
             self._warn(f"{place} is left alone: {_reason(error)}")
             return None
         if _identity(manifest.cluster_id, manifest.scope) != self._identity:
-            self._warn(f"{place} is left alone: it is of another cluster, bucket or prefix")
+            other = "cluster" if manifest.cluster_id != self._identity[0] else "bucket or prefix"
+            self._warn(f"{place} is left alone: it is of another {other}; delete it by hand")
             return None
         return _Finished(place, manifest, self._warn)
 

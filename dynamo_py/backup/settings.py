@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from dynamo_py.backup.bucket_plans import BucketPlan, Planner, change_message, listed, title
 from dynamo_py.backup.format import BucketSettings, Manifest, SavedSettings, Scope
-from dynamo_py.backup.users import all_left_out, restore_users
+from dynamo_py.backup.users import all_left_out, has_security, restore_users
 from dynamo_py.client.requests import TIMEOUT_S, Requests, ask_for
 from dynamo_py.client.whole_buckets import count_buckets
 from dynamo_py.errors import InvalidRequest, PermissionDenied, ProtocolError, WrongState
@@ -100,6 +100,8 @@ async def apply_settings(
         report.notes.extend(users.notes)
     elif saved.access:
         report.notes.append(all_left_out(saved.access, "only a restore of everything adds users"))
+    elif selection.is_everything and await has_security(requests):
+        report.notes.append("this backup has no users: only an admin of everything can save them")
     return report
 
 

@@ -33,13 +33,22 @@ class UsersReport(NamedTuple):
     notes: list[str]
 
 
+async def has_security(requests: Requests) -> bool:
+    """Return whether the cluster has users."""
+    try:
+        await ask_for(requests, GetUsers(), timeout_s=TIMEOUT_S)
+    except (WrongState, ProtocolError):
+        return False
+    except PermissionDenied:
+        pass
+    return True
+
+
 async def restore_users(
     requests: Requests, saved: list[AccessEntry], manifest: Manifest, *, is_dry_run: bool
 ) -> UsersReport:
     """Add the users, credentials and rights in ``saved`` that the cluster has never withdrawn."""
-    try:
-        await ask_for(requests, GetUsers(), timeout_s=TIMEOUT_S)
-    except (WrongState, ProtocolError):
+    if not await has_security(requests):
         reason = "this cluster runs without security; turn it on, then restore again with --merge"
         return UsersReport([], [], [all_left_out(saved, reason)])
     source = manifest.cluster_id[:NAME_CHARACTERS_MAX] or None

@@ -175,9 +175,17 @@ async def delete_keys(
 
 
 async def delete_each(
-    requests: Requests, keys: Sequence[tuple[bytes, bytes]], timeout_s: float
+    requests: Requests,
+    keys: Sequence[tuple[bytes, bytes]],
+    timeout_s: float,
+    *,
+    if_unchanged: bool = False,
 ) -> int:
-    """Delete routing keys, each with its context, and return how many were deleted."""
+    """Delete routing keys, each with its context, and return how many were deleted.
+
+    ``if_unchanged`` spares keys that were written since their context was read. Otherwise the
+    delete becomes a sibling of such a write, and hides it if the last write wins.
+    """
     seen, deleted = iter(keys), 0
 
     async def delete_in_turn() -> None:
@@ -185,6 +193,8 @@ async def delete_each(
         for key, context in seen:
             quorum = wire.Quorum() if is_strong(key) else MAJORITY
             put = wire.Put(key, None, context, b"", 0, quorum, requests.ring_digest)
+            if if_unchanged and not is_strong(key):  # Strong deletes are conditional anyway.
+                put = msgspec.structs.replace(put, if_unchanged=True)
             with suppress(ConditionFailed):  # Somebody has written it since.
                 await requests.writes.put(requests.ask, put, timeout_s)
                 deleted += 1

@@ -147,3 +147,15 @@ def test_a_file_server_gets_directories_and_no_file_is_overwritten(may_rename, t
             write(store, "one", b"2")
     assert read(store, "one") == b"1"
     assert ("one" in uploads) != may_rename, "a partial upload must not have its final name"
+
+
+def test_a_path_with_two_slashes_works_as_in_release_03():
+    run("""
+store = place_of("s3://backups/nightly//monday")
+with store.writing():
+    write(store, "file", b"content")
+assert (store.names(), read(store, "file")) == (["file"], b"content")
+for url in ("s3://backups//monday", "s3://backups/monday?region=eu"):
+    with raises(WrongState, match="cannot contain"), place_of(url).writing():
+        pass
+""")

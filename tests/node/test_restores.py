@@ -181,17 +181,20 @@ async def test_an_interrupted_restore_ends_right_whatever_happens_in_between(
         assert await contents(store, name) == dict.fromkeys(keys, (b"good",))
 
 
-async def test_replace_keeps_a_write_that_follows_the_survey(store, tmp_path):
-    place, bucket = Folder(tmp_path / "backup"), store.bucket("plain")
+@pytest.mark.parametrize("name", [*BUCKETS, "no_siblings/carts"])
+async def test_replace_keeps_a_write_that_follows_the_survey(store, tmp_path, name):
+    place, bucket = Folder(tmp_path / "backup"), store.bucket(name)
     await bucket.put("key", b"saved")
     await back_up(place, store)
     await bucket.delete("key")
+    await bucket.put("extra", b"before")
     async with restoration(place, store, replaces=True) as run:
         await run.survey()
         await bucket.overwrite_many({"key": b"meanwhile", "extra": b"meanwhile"})
         await run.survey_again()
         await run.write()
         assert run.differences(await run.verify()) == {KeyStatus.NEWER: 1, KeyStatus.EXTRA: 1}
+        assert run.deleted == 0
 
 
 @pytest.mark.parametrize("name", BUCKETS)

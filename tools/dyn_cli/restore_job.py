@@ -24,7 +24,7 @@ from dynamo_py.backup.format import Manifest, Scope
 from dynamo_py.backup.jobs import ResumableJob, digest_of, state_folder
 from dynamo_py.backup.places import BackupPlace, place_of
 from dynamo_py.backup.reading import read_manifest, settings_of
-from dynamo_py.backup.restoring import Restoration, Wanted
+from dynamo_py.backup.restoring import UNREADABLE_FILE, Restoration, Wanted
 from dynamo_py.backup.settings import Selection, SettingsReport, apply_settings
 from dynamo_py.client.bucket import Store
 from dynamo_py.client.requests import TIMEOUT_S, Requests, ask_for
@@ -165,6 +165,8 @@ class _Run:
             raise Refused(
                 f"nothing was restored: {describe_faults(faults)}; --skip-damaged uses all the rest"
             )
+        if not rows and any(fault.what.startswith(UNREADABLE_FILE) for fault in faults):
+            raise Refused(f"no key can be read; check your rights: {describe_faults(faults)}")
         if faults:
             note(f"missing in what is restored: {describe_faults(faults)}")
         if prefix and not rows:

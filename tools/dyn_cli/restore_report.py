@@ -80,9 +80,11 @@ def of_dry_run(
     restored = sum(differences.values()) - deleted
     document = _counts(survey, restored) | {"deleted": deleted}
     verdict = f"{counted(restored, 'key')} would be restored, and {deleted} deleted"
+    verdict += _listed(document, ["expired"])
     if needs_choice:
         verdict = "keys of the backup exist, so the restore needs --merge or --replace"
-    lines = [*_described(differences, survey), *settings.changes, *settings.failures]
+    lines = [*_described(differences, survey), *(f"planned: {each}" for each in settings.changes)]
+    lines += settings.failures
     text: list[str | TextTable] = [table_of(restoration, survey), *lines]
     text.append(f"{verdict}; nothing was changed")
     answer = _answer(restoration, survey, settings, document, text, [])

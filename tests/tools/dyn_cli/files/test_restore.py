@@ -166,10 +166,13 @@ def test_a_prefix_without_keys_deletes_nothing(bucket, dyn_cli):
 
 
 def test_an_unreadable_file_can_be_skipped_but_not_verified(bucket, dyn_cli):
-    manifest = read_manifest(Folder(Path("monday")))
-    file = Path("monday", manifest.records[0].name)
-    file.unlink()
+    manifest, file = read_manifest(Folder(Path("monday"))), Path("monday", "unreadable")
     file.symlink_to(file.name)
+    unreadable = replace(manifest.records[0], name=file.name)
+    Path("monday", MANIFEST).write_bytes(document(replace(manifest, records=[unreadable])))
+    assert dyn_cli("restore", "monday", "--merge", "--skip-damaged").status == ExitStatus.REFUSED
+    manifest.records.insert(0, unreadable)
+    Path("monday", MANIFEST).write_bytes(document(manifest))
     assert dyn_cli("restore", "monday", "--merge").status == ExitStatus.INPUT_OUTPUT
     ran = dyn_cli("restore", "monday", "--merge", "--skip-damaged", "--json")
     assert (ran.status, ran.document["faults"][0]["file"]) == (0, file.name)
