@@ -27,6 +27,8 @@ _SEPARATOR = re.compile(rb'"?sep=([\t !#-~])"?[,;\t]*\r?\n', re.I)
 """The first line by which Excel is told the delimiter."""
 _DATA = re.compile(rb"[-+]?\d[\d.,:/ T+-]*|\S+@\S+\.\w+|\\N|[0-9a-f-]{32,36}")
 """Cells that are unlikely to be names: numbers, dates, email addresses, NULL and UUIDs."""
+_LABELS_MAX = 20
+"""Maximum number of consecutive pairs of a label and a value that count as titles."""
 _NUMBER = re.compile(rb"[-+]?\d+(?:[.,]\d+)?")
 _DELIMITER_NAMES = {"\t": "tabs", ",": "commas"}
 
@@ -275,10 +277,16 @@ def _table_among(rows: list[CsvRecord]) -> list[CsvRecord]:
         if len(body) < 2 or all(map(_names_groups, body)):
             continue
         columns = ([row.cells[at].strip() for row in body] for at in range(width))
-        has_numbers = any(all(map(_NUMBER.fullmatch, cells)) for cells in columns)
-        if width > 2 or (has_numbers and (len(body) > 2 or body is table)):
+        has_data = any(map(_is_data_of_one_kind, columns))
+        if width > 2 or len(body) > _LABELS_MAX or (has_data and (len(body) > 2 or body is table)):
             return table
     return []
+
+
+def _is_data_of_one_kind(cells: list[bytes]) -> bool:
+    """Whether the cells are all numbers, or all other data such as dates."""
+    kinds = {bool(_NUMBER.fullmatch(cell)) for cell in cells}
+    return len(kinds) == 1 and all(map(_DATA.fullmatch, cells))
 
 
 def _is_like_next(header: CsvRecord, rows: list[CsvRecord]) -> bool:

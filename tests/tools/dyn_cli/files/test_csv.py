@@ -393,6 +393,13 @@ def test_groups_and_labels_above_a_table_of_text_are_titles(read, above):
     assert "(--header-line)" in found.said
 
 
+@pytest.mark.parametrize(("value", "count"), [("2020-01-01", 3), ("text", 21)])
+def test_two_columns_of_dates_or_many_pairs_above_the_header_are_a_table(read, value, count):
+    above = "".join(f"user {number},{value}\n" for number in range(count))
+    with pytest.raises(Refused, match="another table"):
+        read(f"who,what\n{above}\nid,name,age\n1,Ann,3\n")
+
+
 def test_the_unnamed_index_of_a_pivot_table_can_be_the_key(read):
     found = read(",2019,2020\nDE,1,2\n", key="column_1")
     assert found.rows == [{"column_1": "DE", "2019": 1, "2020": 2}]
