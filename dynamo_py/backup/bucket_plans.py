@@ -57,7 +57,7 @@ class BucketPlan(NamedTuple):
 
 
 class Planner:
-    """Compares the properties in a backup with those of a cluster."""
+    """Compares a backup's bucket properties with the cluster's current properties."""
 
     def __init__(
         self, saved: SavedSettings, current: Mapping[str, BucketProperties], *, replicas: int
@@ -132,7 +132,7 @@ class Planner:
         return bool(self._saved.get(name) or self._unreadable.get(name))
 
     def _is_set(self, name: str) -> bool:
-        """Return whether a bucket's properties are other than those of a new cluster."""
+        """Return whether a bucket's properties differ from the defaults of a new cluster."""
         return self._current.get(name, {}) != split(FIRST_PROPERTIES.get(name, NO_PROPERTIES))
 
     def _unreadable_lines(self, source: str, bucket: str) -> list[str]:
@@ -152,7 +152,7 @@ class Planner:
             if names and wanted:
                 plan.notes.append(
                     f"{title(bucket)} keeps its properties ({listed(before, names)}); --replace"
-                    f" sets those of the backup ({listed(wanted, names)})"
+                    f" sets the backup's properties ({listed(wanted, names)})"
                 )
             return plan
         for name in names:

@@ -59,7 +59,7 @@ _AHEAD = 0x80
 
 
 class Wanted(NamedTuple):
-    """What to restore, and how."""
+    """The keys to restore, their target, and whether they replace newer values."""
 
     scope: Scope
     replaces: bool = False

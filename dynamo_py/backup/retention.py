@@ -44,7 +44,7 @@ class _Finished:
 
     @cached_property
     def gaps(self) -> set[str]:
-        """What the backup lacks. It cannot replace a backup that has one of these things."""
+        """The contents that this backup lacks. It cannot replace a backup that has any of them."""
         keys = self.manifest.keys
         gaps = {f"bucket {name}" for name in self.manifest.scope.buckets if name not in keys}
         try:

@@ -24,7 +24,7 @@ from dynamo_py.wire.messages import Message
 
 FORWARD_S = 1.0
 """How long one primary may take with a forwarded write before the next one is asked. It never gets
-more than half of the time that is left."""
+more than half of the time that is left. A slow coordinator of strong keys may take longer."""
 SLOW_FACTOR = 2.0
 """A slow coordinator of strong keys gets this multiple of the time that its last answer took."""
 WATCH_S = 0.1

@@ -64,7 +64,7 @@ class RestoredUsers:
         self.entries: list[AccessEntry] = []
         """The entries to store."""
         self.outcomes: list[AccessOutcome] = []
-        """What happens to each saved entry that the cluster does not have."""
+        """The outcome for each saved entry that the cluster does not have."""
         self._known = known
         self._source = source
         self._version = known.next_given_version

@@ -21,7 +21,7 @@ from dynamo_py.wire.rights import ADMIN_ALL, Scopes, write_of
 
 
 class AccessOutcome(NamedTuple):
-    """What a restore does with a user, credential or right that the cluster does not have."""
+    """The outcome of restoring a user, credential or right that the cluster does not have."""
 
     user: str
     kind: str

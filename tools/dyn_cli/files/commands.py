@@ -78,9 +78,9 @@ def export(
     """Write the keys of a bucket to a file.
 
     FILE gets JSON lines, CSV or Parquet, by the end of its name: .jsonl, .csv or .parquet, the
-    first two also compressed (.gz). With .tsv or .tab, tabs separate the columns. The file has all
-    that is stored of the keys, and `import` brings that back. What is written meanwhile may be in
-    it or not.
+    first two also compressed (.gz). With .tsv or .tab, tabs separate the columns. The file has
+    every value with its metadata, and `import` restores both. It may or may not include writes that
+    are made during the export.
 
     The file is there once it is complete. After an interruption give the same command again: it
     goes on.
@@ -166,9 +166,9 @@ def export(
 def import_(settings: Settings, source: str, bucket: str | None, **wishes: Any) -> Answer:
     """Store the rows of a file, or the keys of another store.
 
-    FILE has JSON lines, CSV or Parquet. JSON and CSV may be compressed (.gz). What `export` wrote
-    comes back as it was. Of other files --key names the column that has the key, and the value is
-    the whole row. A key that is there is replaced.
+    FILE has JSON lines, CSV or Parquet. JSON and CSV may be compressed (.gz). Exported rows are
+    restored unchanged. For other files, --key names the column that has the key, and the value is
+    the whole row. Existing keys are replaced.
 
     \b
     Other stores:

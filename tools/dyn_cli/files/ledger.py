@@ -75,7 +75,7 @@ class Ledger:
         self.path = path
         self.rejected_path = path.with_name(f"{path.name}.rejected")
         self.unit = unit
-        """What a row is called: a line, or a key."""
+        """The word for a row in messages: "line" or "key"."""
         note_path = path.with_name(f"{path.name}.importing")
         self._job = ResumableJob(note_path, (__version__, arguments), ImportProgress)
         self._keys_path: Path | None = note_path.with_name(f"{note_path.name}.keys")

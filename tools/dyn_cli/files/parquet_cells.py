@@ -81,7 +81,7 @@ class Schema:
         """The paths and names of the extension types whose cells are read as they are stored."""
         self.columns = self._fields(list(file.schema_arrow), "")
         self.names = [column.name for column in self.columns]
-        """The names of the columns, including that of the index."""
+        """The column names, including the name of a pandas index."""
         self.index = range_index((file.metadata.metadata or {}).get(b"pandas", b""))
         self.index_name = self._add_index(file.metadata)
         """None if there is no index, or if it cannot be a column."""

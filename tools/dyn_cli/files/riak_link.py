@@ -22,7 +22,7 @@ from dyn_cli.files.riak_answers import (
 
 REQUEST_S = 60.0
 LISTING_S = 3600.0
-"""Maximum silence during a listing. Riak reads the keys of all buckets to find those of one."""
+"""Maximum silence during a listing. To list one bucket, Riak scans the keys of all buckets."""
 _OF_SERVER = (401, 403, 426, 502, 503, 504)
 """Statuses that concern the user or the server rather than one key."""
 
