@@ -6,8 +6,8 @@ import io
 import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from itertools import groupby, islice, pairwise
-from typing import BinaryIO, NamedTuple
+from itertools import islice, pairwise
+from typing import BinaryIO, Literal, NamedTuple
 
 import msgspec
 
@@ -29,6 +29,10 @@ _DATA = re.compile(rb"[-+]?\d[\d.,:/ T+-]*|\S+@\S+\.\w+|\\N|[0-9a-f-]{32,36}")
 """Cells that are unlikely to be names: numbers, dates, email addresses, NULL and UUIDs."""
 _LABELS_MAX = 20
 """Maximum number of consecutive pairs of a label and a value that count as titles."""
+_COMMENT = re.compile(rb"#+(?:\s|$)")
+"""The start of a comment line. Without the space it may be data, such as the order ``#1001``."""
+_TITLE_BYTES_MAX = 100
+"""Maximum length of the excerpt that is shown of a skipped line."""
 _NUMBER = re.compile(rb"[-+]?\d+(?:[.,]\d+)?")
 _DELIMITER_NAMES = {"\t": "tabs", ",": "commas"}
 
@@ -67,6 +71,8 @@ class CsvLayout(msgspec.Struct):
     numbers: list[int] = []
     """The columns that have a number or nothing in every row."""
     decimal: str = "."
+    skipped: list[tuple[int, str]] = []
+    """The number and an excerpt of each line above a guessed header that has several cells."""
 
     @property
     def is_exported(self) -> bool:
@@ -106,6 +112,12 @@ def find_layout(stream: BinaryIO, options: CsvOptions, guesses: list[str]) -> Cs
         if header.end == cut_at:
             raise Refused(f"the header is larger than {HEADER_BYTES_MAX} bytes. {NO_HEADER_ADVICE}")
         layout = _below_header(header, dialect)
+        # No rule can tell every short table from a list of titles, so the user gets to see them.
+        layout.skipped = [
+            (row.line, row.text[:_TITLE_BYTES_MAX].rstrip().decode(errors="replace"))
+            for row in rows
+            if row.line < header.line and (row.fault or len(_filled_columns(row)) > 1)
+        ]
     # Without a header, nothing confirms the choice between two delimiters that both fit.
     has_rival = options.columns and sum(bool(each[0]) for each in fitness.values()) > 1
     is_expected = dialect.delimiter in (",", layout.is_exported and options.suffix_delimiter)
@@ -240,6 +252,9 @@ def _is_row_above(row: CsvRecord, header: CsvRecord, rows: list[CsvRecord]) -> b
     width = len(header.cells)
     if len(row.cells) < width or _is_title(row, width):
         return False
+    below = [each for each in rows if each.line > header.line]
+    if len(row.cells) == width > 2 and _has_data_like(row, below):
+        return True
     last = [each for each in rows if each.line < header.line][-1]
     has_blank_line = last.end + len(header.text) < header.end
     has_own_header = not any(_DATA.fullmatch(cell.strip()) for cell in rows[0].cells)
@@ -247,7 +262,27 @@ def _is_row_above(row: CsvRecord, header: CsvRecord, rows: list[CsvRecord]) -> b
         return False  # Labels with their values, unless `_table_among` finds more such rows.
     if _is_like_next(header, rows):  # Nothing but the key's name suggests that it is a header.
         return not _names_groups(row) and 2 * sum(map(bool, row.cells)) > width
-    return _is_like_next(row, [each for each in rows if each.line > header.line]) and all(row.cells)
+    return _is_like_next(row, below) and all(row.cells)
+
+
+def _has_data_like(row: CsvRecord, below: list[CsvRecord]) -> bool:
+    """Whether ``row`` fills most columns, and has data in the same ones as the first row below."""
+    filled = _filled_columns(row)
+    if not below or len(below[0].cells) != len(row.cells) or 2 * len(filled) <= len(row.cells):
+        return False
+    pairs = ((_kind_of(row.cells[at]), _kind_of(below[0].cells[at])) for at in filled)
+    kinds = [(own, other) for own, other in pairs if other != "empty"]
+    return all(own == other for own, other in kinds) and any(own != "text" for own, _ in kinds)
+
+
+def _kind_of(cell: bytes) -> Literal["empty", "number", "data", "text"]:
+    if not (cell := cell.strip()):
+        return "empty"
+    return "number" if _NUMBER.fullmatch(cell) else "data" if _DATA.fullmatch(cell) else "text"
+
+
+def _filled_columns(row: CsvRecord) -> list[int]:
+    return [at for at, cell in enumerate(row.cells) if cell.strip()]
 
 
 def _names_groups(row: CsvRecord) -> bool:
@@ -262,17 +297,7 @@ def _table_among(rows: list[CsvRecord]) -> list[CsvRecord]:
 
     Many reports start with pairs of a label and a value, so two columns need more evidence.
     """
-
-    def width_of(row: CsvRecord) -> int:
-        filled = [at for at, cell in enumerate(row.cells, 1) if cell.strip()]
-        if len(filled) < 2 or row.text.startswith(b"#") or row.cells[0].rstrip().endswith(b":"):
-            return 0
-        return filled[-1]
-
-    for width, group in groupby(rows, width_of):
-        table = list(group)
-        if not width:
-            continue
+    for width, table in _runs_of_rows(rows):
         body = table if _DATA.fullmatch(table[0].cells[0]) else table[1:]
         if len(body) < 2 or all(map(_names_groups, body)):
             continue
@@ -283,10 +308,26 @@ def _table_among(rows: list[CsvRecord]) -> list[CsvRecord]:
     return []
 
 
+def _runs_of_rows(rows: list[CsvRecord]) -> list[tuple[int, list[CsvRecord]]]:
+    """Group consecutive rows that fit the width of the group's first row. Titles are left out."""
+    runs: list[tuple[int, list[CsvRecord]]] = []
+    width = 0
+    for row in rows:
+        filled = _filled_columns(row)
+        if len(filled) < 2 or _COMMENT.match(row.text) or row.cells[0].rstrip().endswith(b":"):
+            width = 0
+            continue
+        has_empty_end = filled[-1] < width <= len(row.cells) and 2 * len(filled) > width
+        if filled[-1] + 1 != width and not has_empty_end:
+            width = filled[-1] + 1
+            runs.append((width, []))
+        runs[-1][1].append(row)
+    return runs
+
+
 def _is_data_of_one_kind(cells: list[bytes]) -> bool:
     """Whether the cells are all numbers, or all other data such as dates."""
-    kinds = {bool(_NUMBER.fullmatch(cell)) for cell in cells}
-    return len(kinds) == 1 and all(map(_DATA.fullmatch, cells))
+    return set(map(_kind_of, cells)) in ({"number"}, {"data"})
 
 
 def _is_like_next(header: CsvRecord, rows: list[CsvRecord]) -> bool:

@@ -36,7 +36,13 @@ def import_file(settings: Settings, path: Path, bucket: str | None, wishes: Wish
         ledger.done.plan = plan
     columns = choose_columns(path, plan, wishes)
     _run(settings, ledger, FileSource(path, plan), columns, bucket)
-    answer, after = _summary(ledger), path.stat() if path.exists() else before
+    skipped = plan.layout.skipped if plan.layout else []
+    for line, excerpt in skipped:
+        note(f"line {line} was skipped as a title above the header (--header-line): {excerpt!r}")
+    answer, after = (
+        _summary(ledger, [line for line, _ in skipped]),
+        path.stat() if path.exists() else before,
+    )
     if (after.st_size, after.st_mtime_ns) != (before.st_size, before.st_mtime_ns):
         note(f"{path} has changed while it was read, so rows may be missing: import it again")
         answer = answer._replace(status=ExitStatus.ANSWER_IS_NO)
@@ -65,7 +71,7 @@ def import_server(settings: Settings, scheme: str, url: str, bucket: str | None)
     with closing(server):
         ledger = Ledger(Path(server.name), (server.id, bucket), "key")
         _run(settings, ledger, server, Columns(None, None), bucket)
-    return _summary(ledger)
+    return _summary(ledger, [])
 
 
 def _run(
@@ -90,8 +96,8 @@ def _run(
         with_store(settings, run, timeout_s=None)
 
 
-def _summary(ledger: Ledger) -> Answer:
-    """Say what has become of every row."""
+def _summary(ledger: Ledger, skipped_lines: list[int]) -> Answer:
+    """Report the outcome of every row."""
     done, unit = ledger.done, ledger.unit
     if not done.rows:
         raise AnswerIsNo(f"{ledger.path} has no {unit}s to store: nothing was imported")
@@ -104,6 +110,8 @@ def _summary(ledger: Ledger) -> Answer:
         "rejected": done.rejected,
         "incomplete": done.incomplete,
     }
+    if skipped_lines:
+        document["skipped_title_lines"] = skipped_lines
     if not is_complete:
         document["rejected_file"] = str(ledger.rejected_path)
         document["reasons"] = {reason: count for reason, (count, _) in done.reasons.items()}

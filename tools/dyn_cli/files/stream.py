@@ -206,10 +206,12 @@ def _utf_8_or_code_page(path: Path) -> str:
             invalid_lines += found
             invalid_bytes += len(text) - len(text.encode("utf-8", "ignore").decode())
             is_western = is_western and _is_western(chunk)
-    if invalid_bytes and is_western and (letters == invalid_bytes or not _has_real_utf_8(path)):
-        return "cp1252"
     valid_lines = lines - invalid_lines
-    if valid_lines >= invalid_lines or letters >= 2 * invalid_bytes:
+    if invalid_bytes and is_western and (letters == invalid_bytes or not _has_real_utf_8(path)):
+        # Accidents are rare. If they dominate the file, they may be real letters after all.
+        if valid_lines <= 3 * invalid_lines:
+            return "cp1252"
+    elif valid_lines >= invalid_lines or letters >= 2 * invalid_bytes:
         return "utf-8"  # The readers reject the invalid rows.
     if not is_western:
         raise Refused(

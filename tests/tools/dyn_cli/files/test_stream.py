@@ -48,6 +48,12 @@ def test_windows_1252_may_have_sequences_that_are_valid_utf_8(
     assert text_of(tmp_path / "a", text.encode("cp1252")) == text.encode()
 
 
+def test_many_rare_letters_of_utf_8_are_not_taken_for_such_sequences(tmp_path: Path) -> None:
+    data = "1,\u07c5\u07c5\n".encode() * 9 + "2,René\n".encode("cp1252")
+    with pytest.raises(Refused, match="mixes UTF-8"):
+        text_of(tmp_path / "a", data)
+
+
 @pytest.mark.parametrize("word", ["PÅ", "voilà", "są", "MILOŠ", "TGFβ", "Iași", "日本", "a—b"])
 def test_a_word_in_utf_8_is_not_taken_for_such_a_sequence(word: str, tmp_path: Path) -> None:
     data = f"1,{word}\n".encode() + "2,René\n".encode("cp1252")
