@@ -28,9 +28,9 @@ _SEPARATOR = re.compile(rb'"?sep=([\t !#-~])"?[,;\t]*\r?\n', re.I)
 _DATA = re.compile(rb"[-+]?\d[\d.,:/ T+-]*|\S+@\S+\.\w+|\\N|[0-9a-f-]{32,36}")
 """Cells that are unlikely to be names: numbers, dates, email addresses, NULL and UUIDs."""
 _LABELS_MAX = 20
-"""Maximum number of consecutive pairs of a label and a value that count as titles."""
-_COMMENT = re.compile(rb"#+(?:\s|$)")
-"""The start of a comment line. Without the space it may be data, such as the order ``#1001``."""
+"""Maximum number of pairs of a label and a value that count as titles, after the first pair."""
+_COMMENT = re.compile(rb"#(?!\d)")
+"""The start of a comment line. Before a digit it is data, such as the order ``#1001``."""
 _TITLE_BYTES_MAX = 100
 """Maximum length of the excerpt that is shown of a skipped line."""
 _NUMBER = re.compile(rb"[-+]?\d+(?:[.,]\d+)?")
@@ -72,7 +72,7 @@ class CsvLayout(msgspec.Struct):
     """The columns that have a number or nothing in every row."""
     decimal: str = "."
     skipped: list[tuple[int, str]] = []
-    """The number and an excerpt of each line above a guessed header that has several cells."""
+    """The number and an excerpt of each line above a guessed header, except for blank lines."""
 
     @property
     def is_exported(self) -> bool:
@@ -116,7 +116,7 @@ def find_layout(stream: BinaryIO, options: CsvOptions, guesses: list[str]) -> Cs
         layout.skipped = [
             (row.line, row.text[:_TITLE_BYTES_MAX].rstrip().decode(errors="replace"))
             for row in rows
-            if row.line < header.line and (row.fault or len(_filled_columns(row)) > 1)
+            if row.line < header.line
         ]
     # Without a header, nothing confirms the choice between two delimiters that both fit.
     has_rival = options.columns and sum(bool(each[0]) for each in fitness.values()) > 1
@@ -146,9 +146,11 @@ def _fitness(rows: list[CsvRecord], delimiter: str, options: CsvOptions) -> tupl
         widths = (len(row.cells) or row.text.count(delimiter.encode()) + 1 for row in rows)
         return (sum(width == len(options.columns) for width in widths),)
     width, count = _usual_width(rows)
-    headers = (row for row in rows if len(row.cells) > 1 and _has_name(row, options.key))
-    if header := next(headers, None):
-        return 2, -header.line, count if width > 1 else 0
+    if header := _row_naming([row for row in rows if len(row.cells) > 1], options.key):
+        # A title can name the key too, between delimiters that the rows below it do not have.
+        below = [row for row in rows if row.line > header.line]
+        splits_rows = not below or any(row.fault or len(row.cells) > 1 for row in below[:1])
+        return 2, splits_rows, -header.line, count if width > 1 else 0
     if width < 2 or _name(rows[0].text) == options.key:
         return (0,)
     return 1, count, -next(at for at, row in enumerate(rows) if len(row.cells) == width)
@@ -204,7 +206,7 @@ def _find_header(rows: list[CsvRecord], key: str, guesses: list[str]) -> CsvReco
     """Return the first row that names the column ``key``, or else the first that is no title."""
     width, _ = _usual_width(rows)
     tabular = [row for row in rows if len(row.cells) >= min(width, 2)]
-    header = next((row for row in tabular if _has_name(row, key)), None)
+    header = _row_naming(tabular, key)
     if header is None and _has_name(rows[0], key):
         header = rows[0]
     header = header or next((row for row in rows if not _is_title(row, width)), rows[0])
@@ -240,6 +242,27 @@ def _find_header(rows: list[CsvRecord], key: str, guesses: list[str]) -> CsvReco
     return header
 
 
+def _row_naming(rows: list[CsvRecord], key: str) -> CsvRecord | None:
+    """Return the first row that names ``key``, unless it is a label or a comment."""
+    naming = [row for row in rows if _has_name(row, key)]
+    for row in naming[1:]:
+        filled = len(_filled_columns(naming[0]))
+        is_label = filled <= 2 and filled < len(_filled_columns(row))
+        if (is_label or _COMMENT.match(naming[0].text)) and not _has_data(row):
+            return row
+    return next(iter(naming), None)
+
+
+def _has_data(row: CsvRecord) -> bool:
+    return any(_DATA.fullmatch(cell.strip()) for cell in row.cells)
+
+
+def _is_remark(row: CsvRecord) -> bool:
+    """Whether a row with several cells is a comment, a label with a colon, or a sentence."""
+    is_sentence = all(cell.startswith(b" ") for cell in row.cells[1:])
+    return bool(_COMMENT.match(row.text)) or row.cells[0].rstrip().endswith(b":") or is_sentence
+
+
 def _is_title(row: CsvRecord, width: int) -> bool:
     """Whether a row is too short for a table of this width, or has only its first cell."""
     if row.fault or width < 2:
@@ -250,16 +273,15 @@ def _is_title(row: CsvRecord, width: int) -> bool:
 def _is_row_above(row: CsvRecord, header: CsvRecord, rows: list[CsvRecord]) -> bool:
     """Whether ``row`` looks like a row of the table and not like a title or a group of names."""
     width = len(header.cells)
-    if len(row.cells) < width or _is_title(row, width):
+    if len(row.cells) < width or _is_title(row, width) or _COMMENT.match(row.text):
         return False
     below = [each for each in rows if each.line > header.line]
-    if len(row.cells) == width > 2 and _has_data_like(row, below):
-        return True
     last = [each for each in rows if each.line < header.line][-1]
     has_blank_line = last.end + len(header.text) < header.end
-    has_own_header = not any(_DATA.fullmatch(cell.strip()) for cell in rows[0].cells)
-    if has_blank_line and (has_own_header or not _DATA.fullmatch(row.cells[0].strip())):
+    if has_blank_line and (not _has_data(rows[0]) or not _DATA.fullmatch(row.cells[0].strip())):
         return False  # Labels with their values, unless `_table_among` finds more such rows.
+    if width > 2 and row.cells[0].strip() and not _is_remark(row) and _has_data_like(row, below):
+        return True
     if _is_like_next(header, rows):  # Nothing but the key's name suggests that it is a header.
         return not _names_groups(row) and 2 * sum(map(bool, row.cells)) > width
     return _is_like_next(row, below) and all(row.cells)
@@ -301,11 +323,20 @@ def _table_among(rows: list[CsvRecord]) -> list[CsvRecord]:
         body = table if _DATA.fullmatch(table[0].cells[0]) else table[1:]
         if len(body) < 2 or all(map(_names_groups, body)):
             continue
+        if len(body) <= _LABELS_MAX and _are_labelled_values(table):
+            continue
         columns = ([row.cells[at].strip() for row in body] for at in range(width))
         has_data = any(map(_is_data_of_one_kind, columns))
         if width > 2 or len(body) > _LABELS_MAX or (has_data and (len(body) > 2 or body is table)):
             return table
     return []
+
+
+def _are_labelled_values(rows: list[CsvRecord]) -> bool:
+    """Whether each row has a label of its own and one value, as in ``Opening balance,12.50``."""
+    labels = {re.sub(rb"\d", b"", row.cells[0]).strip() for row in rows}
+    are_phrases = len(labels) == len(rows) and 2 * sum(b" " in each for each in labels) >= len(rows)
+    return are_phrases and all(len(_filled_columns(row)) == 2 for row in rows)
 
 
 def _runs_of_rows(rows: list[CsvRecord]) -> list[tuple[int, list[CsvRecord]]]:
@@ -314,10 +345,11 @@ def _runs_of_rows(rows: list[CsvRecord]) -> list[tuple[int, list[CsvRecord]]]:
     width = 0
     for row in rows:
         filled = _filled_columns(row)
-        if len(filled) < 2 or _COMMENT.match(row.text) or row.cells[0].rstrip().endswith(b":"):
+        if len(filled) < 2 or _is_remark(row):
             width = 0
             continue
-        has_empty_end = filled[-1] < width <= len(row.cells) and 2 * len(filled) > width
+        # Spreadsheets also pad labels with empty cells, but those have no header above them.
+        has_empty_end = filled[-1] < width <= len(row.cells) and not _has_data(runs[-1][1][0])
         if filled[-1] + 1 != width and not has_empty_end:
             width = filled[-1] + 1
             runs.append((width, []))

@@ -35,10 +35,10 @@ def import_file(settings: Settings, path: Path, bucket: str | None, wishes: Wish
             note(f"{path} is read as: {', '.join(guesses)}")
         ledger.done.plan = plan
     columns = choose_columns(path, plan, wishes)
-    _run(settings, ledger, FileSource(path, plan), columns, bucket)
     skipped = plan.layout.skipped if plan.layout else []
     for line, excerpt in skipped:
-        note(f"line {line} was skipped as a title above the header (--header-line): {excerpt!r}")
+        note(f"line {line} is skipped as a title above the header (--header-line): {excerpt!r}")
+    _run(settings, ledger, FileSource(path, plan), columns, bucket)
     answer, after = (
         _summary(ledger, [line for line, _ in skipped]),
         path.stat() if path.exists() else before,

@@ -62,7 +62,7 @@ class ReadingPlan(msgspec.Struct):
 
     format: Format
     columns: list[str]
-    """Those of its first row."""
+    """The columns of the header, or the members of the first rows of JSON."""
     is_exported: bool
     encoding: Encoding = msgspec.field(default_factory=lambda: Encoding("utf-8"))
     layout: CsvLayout | None = None

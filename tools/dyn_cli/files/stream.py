@@ -220,7 +220,7 @@ def _utf_8_or_code_page(path: Path) -> str:
             " (Chinese), cp850 (DOS). --encoding utf-8 rejects only the rows that are not UTF-8"
         )
     raise Refused(
-        f"{path} mixes UTF-8 with another encoding: --encoding utf-8 rejects the rows that are"
+        f"{path} seems to mix UTF-8 with another encoding: --encoding utf-8 rejects the rows that are"
         " not UTF-8, and --encoding cp1252 reads all rows as Windows-1252"
     )
 

@@ -216,5 +216,5 @@ def test_a_huge_row_of_release_03_is_imported_with_higher_limits(bucket, dyn_cli
 def test_skipped_titles_that_could_be_a_short_table_are_shown(bucket, dyn_cli):
     Path("a.csv").write_text("Stock\nsku,count\nA,1\n\nid,name,age\n1,Ann,3\n")
     ran = dyn_cli("import", "a.csv", "--key", "id", "--bucket", bucket.name, "--json")
-    assert ran.document["skipped_title_lines"] == [2, 3]
-    assert "line 3 was skipped as a title above the header (--header-line): 'A,1'" in ran.err
+    assert ran.document["skipped_title_lines"] == [1, 2, 3]
+    assert "line 3 is skipped as a title above the header (--header-line): 'A,1'" in ran.err

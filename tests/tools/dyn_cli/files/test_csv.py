@@ -360,7 +360,7 @@ def test_windows_paths_keep_their_backslashes(read):
         ("sku,a,b\nA,x,\nB,y,z\nC,w,\n\nid,a\nk,x\n", {}, "lines 1 to 4 .* table"),
         ("order,a,b\n#1001,x,y\n#1002,y,z\n\nid,a\nk,x\n", {}, "lines 1 to 3 .* table"),
         ("7,Eve,\nid,name,age\n1,Ann,3\n", {}, "line 1 above it looks like a row"),
-        ("no,who,n\nZ,Eve,5\n\nid,name,age\nA,Ann,3\n", {}, "line 2 above it looks like a row"),
+        ("Z,,5\nid,name,age\nA,Ann,3\n", {}, "line 1 above it looks like a row"),
         ("1,a,b\n2,a,b\n3,a,b\n", {"columns": ("id", "a")}, "names 2 columns, but .* 3 cells"),
         ('id,"name\n1,Ann\n', {}, "the header in line 1 cannot be read"),
         (b"id,n\xe4me\n1,Zo\xc3\xab\n", {}, "invalid .* --encoding"),
@@ -395,6 +395,28 @@ def test_groups_and_labels_above_a_table_of_text_are_titles(read, above):
     found = read(f"{above}id,name,city\nx,Ann,Bonn\n")
     assert found.rows == [{"id": "x", "name": "Ann", "city": "Bonn"}]
     assert "(--header-line)" in found.said
+
+
+@pytest.mark.parametrize(
+    "above",
+    [
+        "id,Acme Ltd,,\nPeriod,January,,\n,,,\n",
+        "id,,,\n",
+        "# columns: x,id,b,c\n",
+        "Report,Sales\nid,2024-02-01\n\n",
+        "Sales by region; id; month\n",
+        "Acme | id | 2024\n",
+        ",2020,2020,2021\n",
+        "Account:,12345678,2,3\n\n",
+        "# Station,52.52,13.41,7\n",
+        "Period,2024-01-01,2024-01-31,\nAccount,123,,\nOwner,Ann,,\nCurrency,EUR,,\n,,,\n",
+        "Text,,Sum\nOpening balance,,1\nTotal credits,,2\nTotal debits,,3\n\n",
+        "Notes, sources, terms\nAges, as of May, are rounded\nSee, for example, page 2\n",
+    ],
+)
+def test_the_preambles_of_reports_are_titles(read, above):
+    found = read(f"{above}id,a,b,c\nx,1,2,3\n")
+    assert (found.rows, found.rejected) == ([{"id": "x", "a": 1, "b": 2, "c": 3}], {})
 
 
 @pytest.mark.parametrize(("value", "count"), [("2020-01-01", 3), ("text", 21)])

@@ -50,7 +50,7 @@ def test_windows_1252_may_have_sequences_that_are_valid_utf_8(
 
 def test_many_rare_letters_of_utf_8_are_not_taken_for_such_sequences(tmp_path: Path) -> None:
     data = "1,\u07c5\u07c5\n".encode() * 9 + "2,René\n".encode("cp1252")
-    with pytest.raises(Refused, match="mixes UTF-8"):
+    with pytest.raises(Refused, match="mix UTF-8"):
         text_of(tmp_path / "a", data)
 
 
@@ -68,7 +68,7 @@ def test_a_carriage_return_inside_a_json_row_is_no_line_break(padding: int, tmp_
 
 
 def test_a_file_that_is_mostly_not_utf_8_but_partly_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(Refused, match=r"mixes UTF-8 .* --encoding cp1252"):
+    with pytest.raises(Refused, match=r"mix UTF-8 .* --encoding cp1252"):
         text_of(tmp_path / "a", "1,Zoë\n".encode() + "2,René\n".encode("latin-1") * 5)
 
 
