@@ -110,7 +110,8 @@ def export(
         done = with_store(settings, exporter.run, timeout_s=None)
     if not done.keys:
         begin = f" that begin with {prefix}" if prefix else ""
-        raise AnswerIsNo(f"bucket {bucket} has no keys{begin}: there is no file")
+        result = f"{file} is unchanged" if file.exists() else "there is no file"
+        raise AnswerIsNo(f"bucket {bucket} has no keys{begin}: {result}")
     if done.degraded:
         note(DEGRADED)
     text = f"{counted(done.keys, 'key')} of bucket {bucket} written to {file}"

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import gzip
 import os
+import secrets
 import zlib
 from collections.abc import Callable
 from contextlib import suppress
@@ -172,18 +173,21 @@ class Exporter:
     def _finish(self) -> None:
         if not self._part_has(self._done):
             raise OutputFailed(f"another program has changed {self._part}: export again")
+        new = self._part
         try:
             if self._format == "parquet":
-                new = self._path.with_name(f"{self._path.name}.new")
+                new = self._path.with_name(f"{self._path.name}.{secrets.token_hex(6)}.new")
                 with self._part.open("rb") as lines:
                     parquet_file.write_rows(new, map(from_line, lines))
-            else:
-                new = self._part
             with new.open("rb") as file:
                 os.fsync(file.fileno())
             os.replace(new, self._path)
         except OSError as error:
             raise self._failed(error) from None
+        finally:
+            if new != self._part:
+                with suppress(OSError):
+                    new.unlink()
 
     def _failed(self, error: OSError) -> OutputFailed:
         why = (error.strerror or str(error)).lower()

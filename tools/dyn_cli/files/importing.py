@@ -13,7 +13,7 @@ from typing import Any, Protocol
 from dyn_cli.files.columns import Columns, key_and_value
 from dyn_cli.files.ledger import ImportProgress, Ledger, ReadRow
 from dyn_cli.files.rows import ImportedKey, SourceRow
-from dyn_cli.files.saved import UNREADABLE_ROW, Saved, check_readable, values_of
+from dyn_cli.files.saved import UNREADABLE_ROW, Saved, check_readable, loss_of, values_of
 from dyn_cli.files.storing import expected_key, store_entries
 from dyn_cli.key_options import DEFAULT_BUCKET
 from dynamo_py.backup.comparing import Comparison, KeyStatus, prefixes_for
@@ -169,8 +169,10 @@ class Importer:
                 read.reason = str(error) or "the row cannot be read"
             else:
                 size_bytes += entry.size_bytes
-                if isinstance(row.content, Saved) and _are_unmerged_states(entry.values):
-                    read.row = read.row._replace(loss=UNMERGED)
+                if isinstance(row.content, Saved):
+                    loss = UNMERGED if _are_unmerged_states(entry.values) else loss_of(row.content)
+                    if loss:
+                        read.row = read.row._replace(loss=loss)
                 now_ms = now_s * 1000 + self._offset_ms
                 read.has_expired = all(0 < value.expires_ms <= now_ms for value in entry.values)
                 if not read.has_expired:

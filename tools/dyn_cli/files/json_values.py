@@ -13,6 +13,7 @@ import re
 from collections import Counter, deque
 from collections.abc import Iterator
 from decimal import Decimal, InvalidOperation
+from itertools import accumulate
 from typing import Any
 
 import msgspec
@@ -47,6 +48,8 @@ _WIDE_BYTES_MAX = 20 * 1024 * 1024
 _ESCAPES = re.compile(rb"(?:\\u[dD][89abAB]..\\u....|\\u....|\\.){1,4096}")
 _NOT_FINITE = re.compile(rb"[:,\[]\s*+[-+]?(?:NaN|Infinity)\s*+[,\]}]")
 _SURROGATES = re.compile(rb"\\\\|\\u[dD][89abAB]..\\u[dD][c-fC-F]|\\u([dD][89a-fA-F])")
+_DEPTH_STEPS = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
+_NOT_STRUCTURE = bytes(set(range(256)) - set(b'[{]}"'))
 _FLOAT_DIGITS = 17
 _decode_object = msgspec.json.Decoder(dict[str, Raw]).decode
 _decode_string = msgspec.json.Decoder(str).decode
@@ -137,6 +140,16 @@ def check_width(text: Raw) -> None:
         names_bytes_max = DECODED_BYTES_MAX // 8
         if sum(map(len, _names(document))) > names_bytes_max:
             raise InvalidRequest(f"the names of its members exceed {names_bytes_max} bytes")
+
+
+def is_deeper(document: bytes, depth: int) -> bool:
+    """Return whether a valid document has more than ``depth`` levels of lists and objects."""
+    if len(document) <= 2 * depth or document.count(b"[") + document.count(b"{") <= depth:
+        return False
+    unescaped = document.replace(b"\\\\", b"").replace(b'\\"', b"")
+    marks = unescaped.translate(_DEPTH_STEPS, _NOT_STRUCTURE).replace(b'""', b"")
+    steps = memoryview(_STRINGS.sub(b"", marks)).cast("b")
+    return max(accumulate(steps), default=0) > depth
 
 
 def first_byte(value: Raw) -> bytes:

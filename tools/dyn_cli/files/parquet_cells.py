@@ -70,7 +70,8 @@ class Schema:
         self._leaf_count = 0
         self._has_negative_int96 = _has_negative_int96(file.metadata.created_by or "")
         self.has_int96 = any(leaf.physical_type == "INT96" for leaf in self._leaves)
-        self.has_dictionary = False
+        self.dictionary_leaves: set[int] = set()
+        """The indexes of the physical columns that pyarrow reads as dictionaries."""
         self.binary: list[str] = []
         """The paths of the columns and fields whose cells are bytes."""
         self.renamed: list[str] = []
@@ -82,7 +83,11 @@ class Schema:
         self.columns = self._fields(list(file.schema_arrow), "")
         self.names = [column.name for column in self.columns]
         """The column names, including the name of a pandas index."""
-        self.index = range_index((file.metadata.metadata or {}).get(b"pandas", b""))
+        try:
+            self.index = range_index((file.metadata.metadata or {}).get(b"pandas", b"{}"))
+            self.has_unreadable_index = False
+        except ValueError:
+            self.index, self.has_unreadable_index = None, True
         self.index_name = self._add_index(file.metadata)
         """None if there is no index, or if it cannot be a column."""
 
@@ -129,7 +134,7 @@ class Schema:
             inner = self._converter(kind.storage_type, path)
             return lambda array, coarse: inner(array.storage, coarse.storage)
         if types.is_dictionary(kind):
-            self.has_dictionary = True
+            self.dictionary_leaves.add(self._leaf_count)
             inner = self._converter(kind.value_type, path)
             return lambda array, _: _look_up(inner, array)
         if types.is_struct(kind):
@@ -344,6 +349,22 @@ def _with_nulls(array: Any, cells: Iterable[Any]) -> list[Any]:
     return [cell if is_valid else None for cell, is_valid in zip(cells, are_valid, strict=True)]
 
 
+def _expanded_bytes(array: Any) -> int:
+    """Return the size of a dictionary array in which each cell has its own copy, as in JSON."""
+    entries = array.dictionary
+    if not (types.is_string(entries.type) or types.is_binary(entries.type)):
+        used, counts = array.indices.drop_null().value_counts().flatten()
+        pairs = zip(used.to_pylist(), counts.to_pylist(), strict=True)
+        return sum(int(entries.slice(at, 1).nbytes) * count for at, count in pairs)
+    starts, stops = (
+        pyarrow.Array.from_buffers(
+            pyarrow.int32(), len(entries), [None, entries.buffers()[1]], offset=entries.offset + at
+        ).take(array.indices)
+        for at in (0, 1)
+    )
+    return int((stops.sum().as_py() or 0) - (starts.sum().as_py() or 0))
+
+
 def memory_bytes(array: Any) -> int:
     """Estimate the memory that the cells of an array take once they are converted."""
     kind = array.type
@@ -351,7 +372,7 @@ def memory_bytes(array: Any) -> int:
         return memory_bytes(array.storage)
     own_bytes = len(array) * _OBJECT_BYTES
     if types.is_dictionary(kind):
-        return own_bytes + COPIES * int(array.dictionary.take(array.indices.unique()).nbytes)
+        return own_bytes + COPIES * _expanded_bytes(array)
     if types.is_struct(kind):
         fields = (array.field(at) for at in range(kind.num_fields))
         return 3 * own_bytes + sum(map(memory_bytes, fields))

@@ -16,6 +16,8 @@ import msgspec
 
 from dyn_cli.failures import Refused
 from dyn_cli.files.json_layout import WHOLE_ROW
+from dyn_cli.files.limits import ADVICE, limits_factor
+from dyn_cli.files.parquet_groups import Leaf, contradiction, dictionary_leaves, leaves_of, parts_of
 from dyn_cli.files.rows import Fields, SourceRow
 from dyn_cli.files.saved import COLUMNS, UNREADABLE_ROW, Saved, are_exported, from_cells, to_cells
 from dyn_cli.files.stream import ROW_BYTES_MAX
@@ -24,13 +26,9 @@ from dynamo_py.config import VALUE_BYTES_MAX
 if TYPE_CHECKING:
     from dyn_cli.files.parquet_cells import Column, Schema
 
-_BATCH_ROWS_MAX = 32
-"""Maximum number of rows in a batch. It is low because their size is known only afterwards."""
-_DICTIONARY_BATCH_ROWS_MAX = 4096
-"""The same for files with a categorical column: pyarrow copies its dictionary into each batch."""
 _BATCH_BYTES = 4 * 1024 * 1024
 """Target size of a batch. A larger batch is converted row by row."""
-_PLAIN_ROW_BYTES_MAX = VALUE_BYTES_MAX + 1024 * 1024
+_PLAIN_ROW_BYTES_MAX = (VALUE_BYTES_MAX + 1024 * 1024) * limits_factor()
 """Maximum size of a row that `export` did not write: one value, and a margin for its key."""
 _BUFFER_BYTES = 64 * 1024
 """Read buffer of each column. Without one, pyarrow loads a whole row group."""
@@ -40,7 +38,9 @@ _TEXT_BYTES_MAX = 64 * 1024
 """Maximum length of a row in the file of rejected rows."""
 _NAMES_MAX = 5
 """Maximum number of columns that a note names."""
-_TOO_LARGE = "the row is too large to be stored"
+_LISTED_ROWS_MAX = 1024 * 1024
+"""Maximum number of unreadable rows of a group that are rejected one by one."""
+_TOO_LARGE = f"the row is too large to be converted in memory ({ADVICE})"
 _encode = msgspec.json.Encoder().encode
 
 
@@ -74,9 +74,13 @@ def _damage() -> tuple[type[Exception], ...]:
     )
 
 
-def _open(path: Path, int96_unit: str = "ns") -> Any:
+def _open(
+    path: Path, int96_unit: str = "ns", metadata: Any = None, dictionaries: list[int] | None = None
+) -> Any:
     return _pyarrow().parquet.ParquetFile(
         path,
+        metadata=metadata,
+        read_dictionary=dictionaries,
         pre_buffer=False,
         buffer_size=_BUFFER_BYTES,
         page_checksum_verification=True,
@@ -106,6 +110,8 @@ def columns_of(path: Path, layout: ParquetLayout) -> tuple[list[str], list[str]]
     if schema.index is not None and schema.index_name is None:
         why = "has no name" if schema.index.name is None else "does not match the number of rows"
         notes.append(f"rows without their pandas index, which {why}")
+    if schema.has_unreadable_index:
+        notes.append("rows without any pandas range index, because pandas' metadata is unreadable")
     if schema.unknown_types:
         notes.append(f"the underlying values of the unknown types {_listed(schema.unknown_types)}")
     key = layout.key or "key"
@@ -162,42 +168,51 @@ class _Reader:
         self, files: ExitStack, path: Path, layout: ParquetLayout, wanted: set[str] | None
     ) -> None:
         """``wanted`` has the names or dotted paths of the columns to read; None reads all."""
-        self._files = [files.enter_context(_open(path))]
-        self.schema = _schema(self._files[0], layout)
-        if self.schema.has_int96:
-            self._files.append(files.enter_context(_open(path, "ms")))
+        self._path, self._layout = path, layout
+        self._file = files.enter_context(_open(path))
+        self.schema = _schema(self._file, layout)
         # An exported row has all siblings of a key. Any other row becomes one value.
         is_export = are_exported(self.schema.names)
         self._row_bytes_max = ROW_BYTES_MAX if is_export else _PLAIN_ROW_BYTES_MAX
-        self._columns: list[Column] = [
-            column
-            for column in self.schema.columns
+        self._columns: dict[int, Column] = {
+            position: column
+            for position, column in enumerate(self.schema.columns)
             if wanted is None or any(f"{each}.".startswith(f"{column.name}.") for each in wanted)
-        ]
+        }
         # Columns are selected by index, because names may be duplicates or contain dots.
-        self._leaves = [leaf for column in self._columns for leaf in column.leaves]
+        self._leaves = [leaf for column in self._columns.values() for leaf in column.leaves]
+        self._last_schema: tuple[list[int], Schema] = [], self.schema
+        """The leaves that were last read as dictionaries, and the schema that this gave."""
 
     def cells(self, begin: int) -> Iterator[tuple[int, dict[str, Any] | str]]:
         """Yield the number of each row after ``begin``, with its cells or a reason to reject it."""
-        metadata, number = self._files[0].metadata, 0
+        metadata, number, in_groups, damage = self._file.metadata, 0, 0, ""
         for index in range(metadata.num_row_groups):
-            group = metadata.row_group(index)
-            row_count = max(0, group.num_rows)
+            claimed = metadata.row_group(index).num_rows
+            row_count, in_groups = max(0, claimed), in_groups + claimed
             if metadata.num_rows > 0:  # Some writers leave it at 0.
                 row_count = min(row_count, metadata.num_rows)
+            leaves: list[Leaf] = []
+            try:
+                leaves = leaves_of(self._file, index)
+            except _damage() as error:
+                damage = f"row group {index + 1} cannot be read: {_detail(error)}"
+            if (value_count := contradiction(claimed, leaves)) is not None:
+                row_count = min(row_count, max(leaf.value_count for leaf in leaves))
+                damage = (
+                    f"row group {index + 1} claims {claimed} rows, and one of its columns claims"
+                    f" {value_count} values"
+                )
             if number + row_count > begin:
                 skipped = max(0, begin - number)
-                rows = self._group_or_reasons(index, row_count, skipped)
+                rows = self._group_or_reasons(index, leaves, row_count, skipped)
                 yield from map(self._indexed, count(number + skipped), rows)
                 _pyarrow().default_memory_pool().release_unused()
             number += row_count
-        in_groups = sum(metadata.row_group(at).num_rows for at in range(metadata.num_row_groups))
-        if metadata.num_rows not in (0, in_groups) and number >= begin:
-            yield (
-                number + 1,
-                f"the file is damaged: it claims {metadata.num_rows} rows, and its row groups"
-                f" claim {in_groups}",
-            )
+        if metadata.num_rows not in (0, in_groups):
+            damage = f"it claims {metadata.num_rows} rows, and its row groups claim {in_groups}"
+        if damage and number >= begin:
+            yield number + 1, f"the file is damaged: {damage}"
 
     def _indexed(
         self, position: int, cells: dict[str, Any] | str
@@ -209,39 +224,68 @@ class _Reader:
         return position + 1, cells
 
     def _group_or_reasons(
-        self, index: int, row_count: int, skipped: int
+        self, index: int, leaves: list[Leaf], row_count: int, skipped: int
     ) -> Iterator[dict[str, Any] | str]:
-        """Yield exactly one item for each row of a group after the first ``skipped``."""
+        """Yield one item for each row of a group after the first ``skipped``.
+
+        More than `_LISTED_ROWS_MAX` unreadable rows share an item, because the count may be false.
+        """
         left, reason = row_count - skipped, f"row group {index + 1} is damaged: it ends early"
-        if row_count == 1 and self._is_huge(index):
+        if not leaves:
+            reason = f"row group {index + 1} is damaged: its columns cannot be found"
+        elif row_count == 1 and self._is_huge(leaves):
             reason = _TOO_LARGE
         else:
             try:
-                for cells in islice(self._group(index, skipped), left):
-                    left -= 1
-                    yield cells
+                with ExitStack() as files:
+                    for cells in islice(self._group(files, index, leaves, skipped), left):
+                        left -= 1
+                        yield cells
             except _damage() as error:
-                detail = " ".join(str(error).split())[:200]
-                reason = f"the rest of row group {index + 1} cannot be read: {detail}"
+                reason = f"the rest of row group {index + 1} cannot be read: {_detail(error)}"
+        if left > _LISTED_ROWS_MAX:
+            left, reason = 1, f"{reason} (this stands for {left} rows)"
         for _ in range(left):
             yield reason
 
-    def _is_huge(self, index: int) -> bool:
+    def _is_huge(self, leaves: list[Leaf]) -> bool:
         """Return whether the wanted columns of a group are far larger than any row may be."""
-        group, bytes_max = self._files[0].metadata.row_group(index), 2 * self._row_bytes_max
-        if group.total_byte_size <= bytes_max or group.num_columns != len(self._files[0].schema):
-            return False
-        sizes = (group.column(leaf).total_uncompressed_size for leaf in self._leaves)
-        return bool(sum(sizes) > bytes_max)
+        return sum(leaves[at].size_bytes for at in self._leaves) > 2 * self._row_bytes_max
 
-    def _group(self, index: int, skipped: int) -> Iterator[dict[str, Any] | str]:
+    def _group(
+        self, files: ExitStack, index: int, leaves: list[Leaf], skipped: int
+    ) -> Iterator[dict[str, Any] | str]:
+        """Yield the rows of a group, joined from its parts."""
+        dictionaries = dictionary_leaves(leaves, self._leaves)
+
+        def opened(unit: str) -> Any:
+            return files.enter_context(_open(self._path, unit, self._file.metadata, dictionaries))
+
+        if self._last_schema[0] != dictionaries:
+            self._last_schema = dictionaries, _schema(opened("ns"), self._layout)
+        schema, parts = self._last_schema[1], []
+        for part in parts_of(self._columns, leaves, schema.dictionary_leaves):
+            # Each part needs its own files, because the batch size is a setting of the file.
+            readers = [opened(unit).reader for unit in ("ns", "ms")[: 1 + schema.has_int96]]
+            columns = [schema.columns[at] for at in part.columns]
+            parts.append(self._part(readers, index, columns, part.batch_rows_max, skipped))
+        if len(parts) == 1:
+            yield from parts[0]
+            return
+        in_order = dict.fromkeys(column.name for column in self._columns.values())
+        for one, other in zip(*parts, strict=False):
+            if isinstance(one, str) or isinstance(other, str):
+                yield _TOO_LARGE
+            else:
+                yield {**in_order, **one, **other}
+
+    def _part(
+        self, readers: list[Any], index: int, columns: list[Column], rows_max: int, skipped: int
+    ) -> Iterator[dict[str, Any] | str]:
         from dyn_cli.files.parquet_cells import COPIES, memory_bytes
 
-        readers = [file.reader for file in self._files]
-        streams = [
-            each.iter_batches(1, [index], self._leaves, use_threads=False) for each in readers
-        ]
-        rows_max = _DICTIONARY_BATCH_ROWS_MAX if self.schema.has_dictionary else _BATCH_ROWS_MAX
+        leaves = [leaf for column in columns for leaf in column.leaves]
+        streams = [each.iter_batches(1, [index], leaves, use_threads=False) for each in readers]
         while batches := [each for stream in streams for each in islice(stream, 1)]:
             batch, coarse = batches[0], batches[-1]
             size_bytes = sum(map(memory_bytes, batch.columns))
@@ -252,25 +296,30 @@ class _Reader:
             first, skipped = min(skipped, len(batch)), max(0, skipped - len(batch))
             if size_bytes <= _BATCH_BYTES:
                 if first < len(batch):
-                    yield from self._converted(batch, coarse)[first:]
+                    yield from _converted(columns, batch, coarse)[first:]
                 continue
             for at in range(first, len(batch)):
                 row = batch.slice(at, 1)
                 if sum(map(memory_bytes, row.columns)) > COPIES * self._row_bytes_max:
                     yield _TOO_LARGE
                 else:
-                    yield self._converted(row, coarse.slice(at, 1))[0]
+                    yield _converted(columns, row, coarse.slice(at, 1))[0]
                 del row
             del batches, batch, coarse  # Free them before the next batch is read.
             _pyarrow().default_memory_pool().release_unused()
 
-    def _converted(self, batch: Any, coarse: Any) -> list[dict[str, Any]]:
-        if not self._columns:  # Only the pandas index is wanted.
-            return [{} for _ in range(len(batch))]
-        names = [column.name for column in self._columns]
-        arrays = zip(self._columns, batch.columns, coarse.columns, strict=True)
-        cells = [column.convert(*both) for column, *both in arrays]
-        return [dict(zip(names, row, strict=True)) for row in zip(*cells, strict=True)]
+
+def _converted(columns: list[Column], batch: Any, coarse: Any) -> list[dict[str, Any]]:
+    if not columns:  # Only the pandas index is wanted.
+        return [{} for _ in range(len(batch))]
+    names = [column.name for column in columns]
+    arrays = zip(columns, batch.columns, coarse.columns, strict=True)
+    cells = [column.convert(*both) for column, *both in arrays]
+    return [dict(zip(names, row, strict=True)) for row in zip(*cells, strict=True)]
+
+
+def _detail(error: Exception) -> str:
+    return " ".join(str(error).split())[:200]
 
 
 def _exported_row(number: int, cells: dict[str, Any]) -> SourceRow:

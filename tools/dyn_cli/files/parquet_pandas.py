@@ -5,6 +5,7 @@ These are an index of evenly spaced integers, and the frequency of a column of p
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Callable
 from typing import Any
@@ -48,7 +49,8 @@ class RangeIndex(msgspec.Struct):
 
 
 class _Frame(msgspec.Struct):
-    index_columns: tuple[RangeIndex]
+    index_columns: list[RangeIndex | str] = []
+    """A string names an ordinary column."""
 
 
 class _Period(msgspec.Struct):
@@ -56,11 +58,19 @@ class _Period(msgspec.Struct):
 
 
 def range_index(metadata: bytes) -> RangeIndex | None:
-    """Return the index in a file's ``pandas`` metadata, unless it only counts the rows from 0."""
+    """Return the index in a file's ``pandas`` metadata, unless it only counts the rows from 0.
+
+    Raises `ValueError` if the metadata cannot be read.
+    """
     try:
-        (index,) = msgspec.json.decode(metadata, type=_Frame).index_columns
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-        return None  # Any other index is in ordinary columns.
+        # pandas writes NaN and Infinity, which msgspec's decoder does not accept.
+        indexes = msgspec.convert(json.loads(metadata), _Frame).index_columns
+    except (msgspec.ValidationError, RecursionError) as error:
+        raise ValueError(str(error)) from None
+    ranges = [each for each in indexes if isinstance(each, RangeIndex)]
+    if not ranges:
+        return None
+    (index,) = ranges
     return None if (index.name, index.start, index.step) == (None, 0, 1) else index
 
 

@@ -6,6 +6,7 @@ A decoded value can take a hundred times the memory of its bytes.
 from __future__ import annotations
 
 import codecs
+import re
 
 import msgspec
 from msgspec import Raw
@@ -19,6 +20,9 @@ DECODED_BYTES_MAX = 512 * 1024
 _BYTES, _TEXT, _ARRAY, _MAP, _TAG = range(2, 7)
 """The major types of CBOR (RFC 8949) whose head is followed by content."""
 _INDEFINITE, _BREAK = 31, 0xFF
+_REFERENCE_TAGS = (25, 29)
+"""The CBOR tags that repeat an earlier string or value."""
+_REFERENCE_HEAD = re.compile(rb"(?:\xd8|\xd9\0|\xda\0{3}|\xdb\0{7})[\x19\x1d]")
 _check_json = msgspec.json.Decoder(Raw).decode
 
 
@@ -27,11 +31,18 @@ def is_readable(data: bytes, codec: str) -> bool:
     if len(data) > DECODED_BYTES_MAX and codec in ("json", "cbor"):
         # A larger value is rejected for its size, which is the more useful reason.
         return len(data) > VALUE_BYTES_MAX or (_is_json if codec == "json" else _is_cbor)(data)
+    if codec == "cbor" and may_expand(data):
+        return _is_cbor(data)
     try:
         codec_named(codec).decode(data)
     except InvalidRequest:
         return False
     return True
+
+
+def may_expand(data: bytes) -> bool:
+    """Return whether CBOR may have references, which can take exponential time to follow."""
+    return bool(_REFERENCE_HEAD.search(data)) and not _is_cbor(data, _REFERENCE_TAGS)
 
 
 def is_utf_8(data: bytes) -> bool:
@@ -58,7 +69,7 @@ def _is_json(data: bytes) -> bool:
     return is_utf_8(data)
 
 
-def _is_cbor(data: bytes) -> bool:
+def _is_cbor(data: bytes, refused_tags: tuple[int, ...] = ()) -> bool:
     """Return whether ``data`` is exactly one CBOR item whose lengths and nesting are consistent."""
     at, left = 0, [1]  # The items left in each open container; negative if a break ends it.
     while left and at < len(data) and len(left) <= CBOR_DEPTH_MAX + 1:
@@ -80,6 +91,8 @@ def _is_cbor(data: bytes) -> bool:
                 if major == _TEXT and not is_utf_8(data[at : at + count]):
                     return False
                 at += count
+            elif major == _TAG and count in refused_tags:
+                return False
             elif _ARRAY <= major <= _TAG:
                 left.append(1 if major == _TAG else 2 * count if major == _MAP else count)
         while left and not left[-1]:

@@ -22,7 +22,7 @@ from dyn_cli.failures import Refused
 from dyn_cli.files.paging import SourceKey
 from dyn_cli.files.redis_link import Command, ErrorReply, RedisLink
 from dyn_cli.files.rows import ImportedKey
-from dyn_cli.files.saved import UNREADABLE_ROW, made_by
+from dyn_cli.files.saved import EXPIRES_MS_MAX, UNREADABLE_ROW, made_by
 from dynamo_py.causality.data_types import WITHIN, Operation
 from dynamo_py.config import VALUE_BYTES_MAX
 from dynamo_py.errors import InvalidRequest
@@ -155,7 +155,8 @@ class ValueReader:
                 yield from self._failed(key.name, errors[0])
             elif value not in (None, []) and ttl_ms != _GONE:
                 ttl_ms, loss = _ttl_ms(ttl_ms, field_ttls.get(key.name) or [])
-                yield _found(key, value, 0 if ttl_ms == _NO_TTL else now_ms + ttl_ms, loss)
+                expires_ms = 0 if ttl_ms == _NO_TTL else min(now_ms + ttl_ms, EXPIRES_MS_MAX)
+                yield _found(key, value, expires_ms, loss)
 
     def _field_ttls(self, hashes: dict[bytes, Any]) -> dict[bytes, list[int] | ErrorReply]:
         if not self._has_field_ttls:

@@ -23,14 +23,12 @@ from dyn_cli.files.riak_answers import COUNTER, HEAD_BYTES_MAX, BadAnswer, Head,
 from dyn_cli.files.riak_link import LISTING_S, RiakLink
 from dyn_cli.files.riak_listings import SavedListings
 from dyn_cli.files.rows import ImportedKey, SourceRow
-from dyn_cli.files.saved import UNREADABLE_ROW, Saved, values_of
+from dyn_cli.files.saved import UNREADABLE_ROW, Saved, loss_of, values_of
 from dyn_cli.output import note
-from dynamo_py.causality.data_types import decode_state
 from dynamo_py.config import SIBLINGS_BYTES_MAX, SIBLINGS_MAX
 from dynamo_py.errors import UNREADABLE
 from dynamo_py.http.riak import fields
 from dynamo_py.http.riak.names import DATA_TYPES, DEFAULT_TYPE, bucket_of, path_of
-from dynamo_py.http.riak.operations import document_of
 from dynamo_py.replica.data_types import STATE_BYTES_MAX
 from dynamo_py.wire.client.backups import SavedValue
 
@@ -48,6 +46,7 @@ _ANY_REPLICA = {"r": 1, "notfound_ok": "false", "basic_quorum": "false"}
 """Makes Riak report a key as missing only if no replica has it."""
 _ESCAPED_BYTE = re.compile(rb"\\x([89a-f][0-9a-f])")
 """Our own nodes list a key that is not UTF-8 with such escapes."""
+_UNFRAMED = "it may be cut off, because the answer has neither Content-Length nor chunks"
 _INDEX, _LISTING, _DONE = "index", "listing", "done"
 
 T = TypeVar("T")
@@ -102,11 +101,15 @@ class RiakServer:
         """
         try:
             parts = urlsplit(url)
-            if "@" in parts.query + parts.fragment:  # A part of the password would be the port.
+            # An unescaped character in a password would turn a part of it into the port.
+            if "@" in parts.path + parts.query + parts.fragment:
                 raise ValueError
             self._link = RiakLink(parts)
         except ValueError:
-            raise Refused("not a URL of Riak: write riak://HOST:PORT") from None
+            raise Refused(
+                "not a URL of Riak: write riak://HOST:PORT, with %23 for # and %2F for / in a"
+                " password, and %40 for @ in a bucket"
+            ) from None
         self.name = f"riak-{self._link.host}-{self._link.port}"
         """Without the password, for messages and files."""
         self._named = [unquote(each) for each in parts.path.split("/") if each]
@@ -170,6 +173,8 @@ class RiakServer:
                 f" a bucket of another type from riak://{self._link.address}/TYPE/BUCKET"
             )
         wanted = [each for each in found if self._bucket in (None, each.native)]
+        if wanted and self._bucket is not None:
+            note(f"only Riak's bucket {self._bucket} is read; without --bucket, all buckets are")
         if wanted or len(found) < 2:
             return wanted or found
         names = ", ".join(each.native for each in found[:10])
@@ -292,11 +297,8 @@ class RiakServer:
         if len(answer[1]) > _DATA_TYPE_BYTES_MAX:
             raise BadAnswer(f"a {name} of more than {_DATA_TYPE_BYTES_MAX} bytes")
         value = self._decoded(answer, _DataType).value
-        values = values_of(msgspec.convert({name: value}, Saved), None)
-        stored = document_of(decode_state(values[0].value), name, has_context=False)["value"]
-        if name == "map" and _field_count(stored) < _field_count(value):
-            return values, "empty sets and maps inside of a map are left out"
-        return values, ""
+        saved = msgspec.convert({name: value}, Saved)
+        return values_of(saved, None), loss_of(saved)
 
     def _siblings(
         self, bucket: _Bucket, key: bytes, bytes_max: int
@@ -310,18 +312,15 @@ class RiakServer:
         values = [
             each for each in found if each.fields.get(fields.CONTENT_TYPE) != COUNTER.encode()
         ]
+        is_whole = head.is_framed or head.status == 300  # Siblings end with a boundary.
         if len(values) < len(found):  # Riak merges all counter siblings into one number.
             answer = self._link.get(bucket.path("counters", key), bytes_max)
             values += values_of(Saved(counter=self._decoded(answer, int)), None)
+            is_whole &= answer[0].is_framed
         if len(values) > SIBLINGS_MAX:
             raise BadAnswer(f"it has more than {SIBLINGS_MAX} siblings")
-        return values, loss
+        return values, loss if is_whole else "; ".join(filter(None, (_UNFRAMED, loss)))
 
 
 def _type_path(bucket_type: str) -> str:
     return "" if bucket_type == DEFAULT_TYPE else f"/types/{quote(bucket_type, safe='')}"
-
-
-def _field_count(value: object) -> int:
-    """Count the fields of a map, including those of nested maps."""
-    return sum(1 + _field_count(each) for each in value.values()) if isinstance(value, dict) else 0

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from dyn_cli.files.saved import Saved
+from dyn_cli.files.saved import EXPIRES_MS_MAX, Saved
 from dynamo_py.config import VALUE_BYTES_MAX
 from dynamo_py.errors import InvalidRequest
 from dynamo_py.wire.client.backups import SavedValue
@@ -51,7 +51,7 @@ class ImportedKey(NamedTuple):
                 raise InvalidRequest(
                     f"a value has at most {VALUE_BYTES_MAX} bytes; this one has {len(value.value)}"
                 )
-            if not 0 <= value.expires_ms < 2**63:
+            if not 0 <= value.expires_ms <= EXPIRES_MS_MAX:
                 raise InvalidRequest(f"expires_ms: {value.expires_ms} is out of range")
 
 

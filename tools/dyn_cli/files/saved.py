@@ -25,8 +25,8 @@ import msgspec
 from msgspec import UNSET, Raw, UnsetType
 from msgspec.structs import astuple
 
-from dyn_cli.files.json_values import cbor_of, check_decodable, check_width
-from dyn_cli.files.readable import is_readable, is_utf_8
+from dyn_cli.files.json_values import cbor_of, check_decodable, check_width, is_deeper
+from dyn_cli.files.readable import is_readable, is_utf_8, may_expand
 from dyn_cli.files.stream import ROW_BYTES_MAX
 from dynamo_py.backup.format import Base64, Data, bytes_of, data_of
 from dynamo_py.backup.values import with_merged_states
@@ -50,7 +50,12 @@ COLUMNS = ("bucket", "key", "type", "value", "more")
 """Those of an exported table: ``type`` is the kind of the value, ``more`` has the rest as JSON."""
 KINDS = ("value", "cbor", "text", "base64", *DATA_TYPES)
 EXPIRES_MS_MAX = 2**62
-"""The latest expiry time. Nodes can add any clock difference to it without an overflow."""
+"""The latest expiry time. Nodes can add any clock difference to it without an overflow.
+
+Later times, which are more than 100 million years away, are clamped to it.
+"""
+_JSON_DEPTH_MAX = 500
+"""Deeper JSON is exported as text, because an import's decoders have a recursion limit."""
 _LARGE_BYTES = 256 * 1024
 """Smaller values are within the limits of an import in any form."""
 _MERGED_STATE_BYTES_MAX = 2 * STATE_BYTES_MAX
@@ -153,13 +158,15 @@ def _saved_value(sibling: SavedValue, codec: str | None, *, is_base64: bool) -> 
         found = Saved(base64=data) if is_base64 else _plain(data, codec)
     else:
         fields = {name: each for name, each in fields.items() if name != TYPE_FIELD}
-    found.expires_ms = sibling.expires_ms
+    found.expires_ms = min(sibling.expires_ms, EXPIRES_MS_MAX)
     found.fields = {name: data_of(each) for name, each in fields.items()}
     return found
 
 
 def _plain(data: bytes, codec: str | None) -> Saved:
     if codec == "cbor":
+        if may_expand(data):
+            return Saved(base64=data)
         try:
             document = json.loads(json.dumps(cbor2.loads(data), allow_nan=False))
             if cbor2.dumps(document) == data:
@@ -174,7 +181,9 @@ def _plain(data: bytes, codec: str | None) -> Saved:
     is_one_line = b"\n" not in data and b"\r" not in data
     if is_one_line and data and data[0] not in _WHITESPACE and data[-1] not in _WHITESPACE:
         try:
-            return Saved(value=_check_json(data))
+            value = _check_json(data)
+            if not is_deeper(data, _JSON_DEPTH_MAX):
+                return Saved(value=value)
         except (msgspec.DecodeError, RecursionError):
             pass
     return Saved(text=text)
@@ -203,17 +212,32 @@ def values_of(saved: Saved, codec: str | None) -> list[SavedValue]:
     return [
         SavedValue(
             _data_in(each, codec),
-            each.expires_ms,
+            min(each.expires_ms, EXPIRES_MS_MAX),
             {name: bytes_of(data) for name, data in each.fields.items()} | _type_field(each),
         )
         for each in (saved, *saved.siblings)
     ]
 
 
+def loss_of(saved: Saved) -> str:
+    """Describe the part of a valid key that `values_of` leaves out; empty if there is none."""
+    for each in (saved, *saved.siblings):
+        if each.map is not UNSET and _has_empty_field(each.map):
+            return "empty sets and maps inside of a map are left out"
+    return ""
+
+
+def _has_empty_field(fields: dict[str, Any]) -> bool:
+    return any(
+        each in ([], {}) or (isinstance(each, dict) and _has_empty_field(each))
+        for each in fields.values()
+    )
+
+
 def _check_value(saved: Saved, *, is_sibling: bool) -> None:
     """Reject a value that a node cannot take, or of which a part would be ignored."""
-    if not 0 <= saved.expires_ms <= EXPIRES_MS_MAX:
-        raise InvalidRequest(f"expires_ms: milliseconds since 1970, from 0 to {EXPIRES_MS_MAX}")
+    if not 0 <= saved.expires_ms < 2**63:
+        raise InvalidRequest("expires_ms: milliseconds since 1970, from 0 to 2^63 - 1")
     kinds = [kind for kind in KINDS if getattr(saved, kind) is not UNSET]
     if len(kinds) > 1:
         raise InvalidRequest(f"it has more than one value: {' and '.join(kinds)}")

@@ -220,8 +220,8 @@ def _utf_8_or_code_page(path: Path) -> str:
             " (Chinese), cp850 (DOS). --encoding utf-8 rejects only the rows that are not UTF-8"
         )
     raise Refused(
-        f"{path} seems to mix UTF-8 with another encoding: --encoding utf-8 rejects the rows that are"
-        " not UTF-8, and --encoding cp1252 reads all rows as Windows-1252"
+        f"{path} seems to mix UTF-8 with another encoding: --encoding utf-8 rejects the rows that"
+        " are not UTF-8, and --encoding cp1252 reads all rows as Windows-1252"
     )
 
 

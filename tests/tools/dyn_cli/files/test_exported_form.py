@@ -7,6 +7,7 @@ import io
 import struct
 from pathlib import Path
 
+import cbor2
 import pytest
 from msgspec import Raw
 
@@ -70,7 +71,7 @@ def test_a_value_of_a_truncated_export_cannot_inject_rows(tmp_path: Path) -> Non
     ("members", "why"),
     [
         ('"text":"x","expires_ms":-1', "expires_ms"),
-        (f'"text":"x","expires_ms":{2**63 - 1}', "expires_ms"),
+        (f'"text":"x","expires_ms":{2**63}', "expires_ms"),
         ('"text":"x","siblings":[{"text":"y","expires_ms":-1}]', "expires_ms"),
         ('"map":{"address_map":5}', "inner map"),
         ('"map":{"on_flag":"no"}', "flag"),
@@ -135,3 +136,29 @@ def test_an_oversized_counter_is_rejected_in_plain_words() -> None:
 def test_a_cell_that_would_take_too_much_memory_is_not_decoded(cells: dict[str, str]) -> None:
     with pytest.raises(UNREADABLE_ROW, match="too many values"):
         from_cells({"bucket": "b", "key": "k", "type": "text", "value": "x"} | cells)
+
+
+def test_shared_references_of_cbor_are_never_followed() -> None:
+    value: tuple[object, ...] = (1,)
+    for _ in range(40):
+        value = (value, value)
+    data = cbor2.dumps(value, value_sharing=True)
+    assert saved_module._plain(data, "cbor") == Saved(base64=data)
+    assert readable.is_readable(b"\xa1" + data + b"\0", "cbor")  # A map would hash its key.
+    assert saved_module._plain(cbor2.dumps(0xD81D), "cbor") == Saved(cbor=0xD81D)
+
+
+@pytest.mark.parametrize(("depth", "kind"), [(500, "value"), (501, "text")])
+def test_only_deep_json_is_exported_as_text(depth: int, kind: str) -> None:
+    data = b'["]\\"]\\\\",' * depth + b'"[["' + b"]" * depth
+    saved = from_line(saved_module.to_line(saved_module._plain(data, None)))
+    assert (saved_module.kind_of(saved), values_of(saved, None)[0].value) == (kind, data)
+
+
+def test_a_late_expiry_time_is_clamped() -> None:
+    assert values_of(Saved(text="", expires_ms=2**63 - 1), None)[0].expires_ms == 2**62
+
+
+def test_an_empty_set_inside_a_map_is_a_loss() -> None:
+    assert saved_module.loss_of(Saved(map={"m_map": {"s_set": []}}))
+    assert not saved_module.loss_of(Saved(map={"r_register": "", "c_counter": 0}))

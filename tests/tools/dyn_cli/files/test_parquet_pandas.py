@@ -71,7 +71,7 @@ def test_the_index_can_be_the_key_and_the_value(path, value):
         ({"name": None, "start": 0, "stop": 6, "step": 1}, {"v": "a"}, ""),
         ({"stop": -9}, {"v": "a"}, "does not match the number of rows"),
         ({"step": 0}, {"v": "a"}, "does not match the number of rows"),
-        ({"start": "x"}, {"v": "a"}, ""),
+        ({"start": "x"}, {"v": "a"}, "metadata is unreadable"),
     ],
 )
 def test_an_unusual_index_never_hides_a_column_or_gives_wrong_numbers(path, index, first, note):
@@ -154,3 +154,8 @@ def test_an_8_bit_boolean_is_a_boolean(path):
     field = pa.field("p", pa.bool8())
     write_column(path, field, pa.array([0, 2], pa.int8()).cast(field.type))
     assert json.dumps(read(path)) == '[[{"p": false}, {"p": true}], ""]'
+
+
+def test_nan_in_the_metadata_does_not_hide_the_index(path):
+    write_frame(path, attributes=float("nan"))
+    assert read(path) == (ROWS, "")

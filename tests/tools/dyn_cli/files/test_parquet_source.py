@@ -298,3 +298,62 @@ def test_damage_in_an_export_is_detected(path):
     (row,), _ = read(path)
     assert "cannot be read" in row.content
     assert parquet_file.buckets_of(path) == {"b"}
+
+
+def test_a_categorical_column_does_not_enlarge_the_batches_of_other_columns(path):
+    table = pa.table({"doc": ["x"] * 3000 + ["y" * 50_000] * 1000, "c": ["a"] * 4000})
+    table = table.set_column(1, "c", table["c"].dictionary_encode())
+    pq.write_table(table, path, use_dictionary=["c"], compression="zstd", write_batch_size=8)
+    del table
+    before = pa.total_allocated_bytes()
+    for row in parquet_file.read_rows(path, parquet_file.ParquetLayout(), 0, is_exported=False):
+        assert list(row.content.values) == ["doc", "c"]
+        assert pa.total_allocated_bytes() - before < 16 * 2**20
+
+
+def test_a_repeated_string_is_measured_before_it_is_expanded(path):
+    cells = pa.DictionaryArray.from_arrays([0] * 1001, ["z" * 100_000])
+    table = pa.table({"v": pa.ListArray.from_arrays([0, 1000, 1001], cells)})
+    pq.write_table(table, path, store_schema=False)
+    before = pa.total_allocated_bytes()
+    rows = parquet_file.read_rows(path, parquet_file.ParquetLayout(), 0, is_exported=False)
+    assert "DYN_IMPORT_LIMITS" in next(rows).content
+    assert pa.total_allocated_bytes() - before < 16 * 2**20
+    assert document(next(rows)) == {"v": ["z" * 100_000]}
+
+
+def test_all_kinds_of_strings_can_be_read_as_dictionaries(path):
+    columns = {
+        "map": pa.array([[("a", "b")]], pa.map_(pa.string(), pa.string())),
+        "large": pa.array(["a"], pa.large_string()),
+        "pair": pa.array([["a", "b"]], pa.list_(pa.string(), 2)),
+        "null": pa.array([None], pa.string()),
+    }
+    pq.write_table(pa.table(columns), path)
+    expected = {"map": [["a", "b"]], "large": "a", "pair": ["a", "b"], "null": None}
+    assert document(read(path)[0][0]) == expected
+
+
+@pytest.mark.parametrize(("in_column", "in_group"), [(77, 7), (77, 0), (77, 2**50), (2**50, 2**50)])
+def test_false_row_counts_are_reported_once(path, in_column, in_group):
+    def field(number):
+        """Return a 64-bit integer in Thrift's compact protocol."""
+        groups = [2 * number >> shift & 127 for shift in range(0, number.bit_length() + 1, 7)]
+        return bytes([0x16, *(each | 128 for each in groups[:-1]), groups[-1]])
+
+    pq.write_table(pa.table({"key": list(map(str, range(77)))}), path, write_statistics=False)
+    data = path.read_bytes()
+    start = len(data) - 8 - int.from_bytes(data[-8:-4], "little")
+    a, b, c, d = data[start:-8].split(field(77))
+    footer = a + field(0) + b + field(in_column) + c + field(in_group) + d
+    path.write_bytes(data[:start] + footer + len(footer).to_bytes(4, "little") + b"PAR1")
+    *rows, report = read(path)[0]
+    assert "row group 1" in report.content
+    assert [document(row)["key"] for row in rows] == list(map(str, range(min(77, in_group))))
+
+
+def test_column_metadata_that_contradicts_the_schema_does_not_abort_the_process(path):
+    pq.write_table(pa.table({"name": ["a"]}), path)
+    optional, required = b"\x25\x02\x18\x04name", b"\x25\x00\x18\x04name"
+    path.write_bytes(path.read_bytes().replace(optional, required))
+    assert "damaged" in read(path)[0][0].content

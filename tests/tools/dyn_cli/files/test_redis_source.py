@@ -266,3 +266,8 @@ def test_a_slot_that_moves_to_a_shard_that_was_read_already_is_reported(shards):
         assert "slots of the cluster moved" in reasons(rows)[-1]
     with target.source() as later:
         assert later.id != source.id
+
+
+def test_the_latest_expiry_time_is_clamped(valkey):
+    valkey.run("SET", "k", "v", "PXAT", 2**63 - 1)
+    assert valkey.rows()[b"k"].content.values[0].expires_ms == 2**62

@@ -237,3 +237,21 @@ def test_a_map_that_loses_fields_or_is_malformed_is_reported(riak):
     assert "empty sets" in lossy.loss
     assert isinstance(malformed.content, str)
     assert isinstance(odd.content, str)
+
+
+def test_an_object_whose_end_cannot_be_recognized_is_reported(riak):
+    riak.objects = {"k": b"HTTP/1.1 200 OK\r\nContent-Type: text/plain\r\n\r\ncut"}
+    assert "cut off" in riak.rows()[0].loss
+
+
+def test_a_slash_in_a_password_is_refused_without_showing_the_password(riak):
+    with pytest.raises(Refused, match="not a URL") as refusal:
+        RiakServer(riak.url(f"secret@127.0.0.1:{riak.server_port}"), None)
+    assert str(riak.server_port) not in str(refusal.value)
+
+
+def test_a_bucket_option_that_selects_a_bucket_is_announced(riak, monkeypatch, capsys):
+    monkeypatch.setattr(RiakServer, "_names", lambda *_: {"a", "b"})
+    with closing(RiakServer(riak.url(""), "b")) as source:
+        assert source.buckets() == {"b"}
+    assert "only Riak's bucket b" in capsys.readouterr().err

@@ -156,3 +156,11 @@ def test_rows_that_have_expired_are_not_counted_as_stored(dyn_cli, store, tmp_pa
     ran = dyn_cli("import", "old.jsonl", "--bucket", "old", "--json")
     assert (ran.status, ran.document["stored"], ran.document["expired"]) == (0, 1, 1)
     assert list(store.bucket("old").scan()) == ["new"]
+
+
+def test_an_export_keeps_files_that_it_does_not_replace(filled, dyn_cli, tmp_path):
+    path, other = tmp_path / "z.parquet", tmp_path / "z.parquet.new"
+    other.write_text("mine")
+    assert dyn_cli("export", str(path), "--bucket", "raw").status == 0
+    assert (sorted(tmp_path.glob("z.*")), other.read_text()) == ([path, other], "mine")
+    assert "is unchanged" in dyn_cli("export", str(path), "--bucket", "none", "--force").err
