@@ -104,6 +104,7 @@ class Restoration:
         self._bounds: dict[str, tuple[bytes, bytes]] = {}
         self._chooser = ValueChooser(SavedSettings(), 0)
         self._survey: Comparison | None = None
+        self._counts_all = False
         self._began = 0
         """The hybrid time at the start of the survey."""
         self.faults: list[FileFault] = []
@@ -127,6 +128,12 @@ class Restoration:
     def is_exact(self) -> bool:
         """Whether the cluster should have no keys other than those that were read."""
         return self.replaces and self.has_all_keys
+
+    @property
+    def has_counted_all_keys(self) -> bool:
+        """Whether the survey has counted every key that a replace would delete."""
+        is_wide = self.is_exact or self._counts_all or bool(self._target.buckets)
+        return is_wide and self.has_seen_all_buckets
 
     def differences(self, comparison: Comparison) -> dict[KeyStatus, int]:
         """Return the numbers of keys that are not as this restore should leave them."""
@@ -197,8 +204,12 @@ class Restoration:
 
     # --- comparing --------------------------------------------------------------------------------
 
-    async def survey(self) -> Comparison:
-        """Compare the cluster with the backup, and remember what `write` has to change."""
+    async def survey(self, *, counts_all: bool = False) -> Comparison:
+        """Compare the cluster with the backup, and remember what `write` has to change.
+
+        ``counts_all`` also counts the keys in buckets that the backup lacks, as a replace does.
+        """
+        self._counts_all = counts_all
         began = self._began = await hybrid_time(self._requests)
 
         def remember(key: ExpectedKey, status: KeyStatus, record: Record) -> None:
@@ -272,7 +283,7 @@ class Restoration:
         if target.buckets:
             return [sorted(set(target.prefixes))]
         own = Scope(tuple(self._bounds), target.prefix).prefixes if self._bounds else []
-        widest = [b""] if self.is_exact else prefixes_for(own)
+        widest = [b""] if self.is_exact or self._counts_all else prefixes_for(own)
         return [widest] if widest == own else [widest, own]
 
     # --- writing ----------------------------------------------------------------------------------

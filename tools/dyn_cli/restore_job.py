@@ -111,7 +111,8 @@ class _Run:
         await self._warn_of_older_nodes()
         if not flags.verify:
             await restoration.check_rights()
-        survey = await self._step("comparing the cluster with the backup", restoration.survey)
+        compare = partial(restoration.survey, counts_all=flags.dry_run)
+        survey = await self._step("comparing the cluster with the backup", compare)
         if flags.verify:
             settings = await self._apply_settings(is_dry_run=True)
             return restore_report.of_verification(restoration, survey, settings)
@@ -167,6 +168,8 @@ class _Run:
             )
         if not rows and any(fault.what.startswith(UNREADABLE_FILE) for fault in faults):
             raise Refused(f"no key can be read; check your rights: {describe_faults(faults)}")
+        if not rows and not self._restoration.has_all_keys:
+            raise Refused(f"nothing was restored, as no key is intact: {describe_faults(faults)}")
         if faults:
             note(f"missing in what is restored: {describe_faults(faults)}")
         if prefix and not rows:

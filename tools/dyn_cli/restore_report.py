@@ -26,12 +26,13 @@ _UNCERTAIN = (
 def table_of(restoration: Restoration, survey: Comparison) -> TextTable:
     """Return the table of the manual, with the number of keys in each line."""
     counts, others = survey.counts, "deleted" if restoration.has_all_keys else "stays"
+    where = "" if restoration.has_counted_all_keys else " (counted in its buckets only)"
     rows = [
         ("deleted, or was never there", counts[KeyStatus.MISSING], "comes back", "comes back"),
         ("written later", counts[KeyStatus.NEWER], "stays", "as in the backup"),
         ("written earlier", counts[KeyStatus.OLDER], "as in the backup", "as in the backup"),
         ("the same", survey.same, "stays", "stays"),
-        ("not in the backup", counts[KeyStatus.EXTRA], "stays", others),
+        (f"not in the backup{where}", counts[KeyStatus.EXTRA], "stays", others),
     ]
     return TextTable(("the key is now", "keys", "--merge", "--replace"), rows)
 

@@ -85,7 +85,7 @@ def _content(cells: list[bytes], layout: CsvLayout, *, is_exported: bool) -> Sav
             return from_cells(dict(zip(layout.columns, cells, strict=False)))
         return _fields(cells, layout)
     except UnicodeDecodeError:
-        return "it has bytes that are no text in UTF-8"
+        return "it has bytes that are no text in UTF-8: name its encoding with --encoding"
     except UNREADABLE_ROW as error:
         return str(error)
 

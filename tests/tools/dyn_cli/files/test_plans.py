@@ -37,7 +37,8 @@ def test_bad_rows_are_named_and_hide_no_others(tmp_path):
     assert (one["id"], four["id"], six["name"]) == (1, 4, "two\nlines")
     assert short == (3, "it has 1 cell, and the header has 2")
     assert quote[0] == 4
-    assert no_text == (6, "it has bytes that are no text in UTF-8")
+    assert no_text[0] == 6
+    assert no_text[1].startswith("it has bytes that are no text in UTF-8")
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16", "cp1250"])

@@ -11,7 +11,7 @@ import zstandard
 from msgspec.structs import replace
 
 from dyn_cli.failures import ExitStatus
-from dynamo_py.backup.format import MANIFEST, document
+from dynamo_py.backup.format import MANIFEST, Scope, document
 from dynamo_py.backup.places import Folder
 from dynamo_py.backup.reading import read_manifest
 from dynamo_py.backup.restoring import Restoration
@@ -81,6 +81,22 @@ def test_a_dry_run_predicts_the_restore(bucket, dyn_cli, store, mode, restored, 
     for ran in (dry, real):
         found = (ran.status, ran.document["restored"], ran.document["deleted"])
         assert found == (0, restored, deleted)
+
+
+def test_a_dry_run_without_a_mode_counts_the_keys_of_newer_buckets(bucket, dyn_cli, store):
+    manifest = read_manifest(Folder(Path("monday")))
+    Path("monday", MANIFEST).write_bytes(document(replace(manifest, scope=Scope())))
+    store.bucket(f"{bucket.name}-later").put("key", b"value")
+    undecided = dyn_cli("restore", "monday", "--dry-run", "--json").document
+    replacing = dyn_cli("restore", "monday", "--dry-run", "--replace", "--json").document
+    assert undecided["extra"] == replacing["deleted"] > 0
+    assert "counted in its buckets only" in dyn_cli("restore", "monday").err
+
+
+def test_a_restore_that_can_read_no_key_fails(bucket, dyn_cli):
+    for file in Path("monday").glob("records-*"):
+        file.unlink()
+    assert dyn_cli("restore", "monday", "--merge", "--skip-damaged").status == ExitStatus.REFUSED
 
 
 def test_keys_that_vanish_before_the_end_make_the_restore_fail(bucket, dyn_cli, monkeypatch):
