@@ -22,9 +22,9 @@ from dynamo_py.client.requests import (
 )
 from dynamo_py.client.trio_waits import TrioWakeup, run_to_end
 from dynamo_py.errors import DynamoError
+from dynamo_py.net.awaited_reply import AwaitedReply
 from dynamo_py.net.link import NoTimestamps
 from dynamo_py.net.links import Links
-from dynamo_py.net.signal import AwaitedReply
 from dynamo_py.net.trio_link import Link
 from dynamo_py.observability.tracing import recorder
 from dynamo_py.runtime.environment import Environment

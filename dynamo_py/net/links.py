@@ -16,10 +16,10 @@ from typing import Any
 import trio
 
 from dynamo_py.errors import DynamoError, NodeUnavailable
+from dynamo_py.net.awaited_reply import AwaitedReply
 from dynamo_py.net.handshake import Handshake, shake_hands
 from dynamo_py.net.link import LinkOwner, Timestamps
 from dynamo_py.net.outgoing_links import Cancel, Event, OutgoingLinks
-from dynamo_py.net.signal import AwaitedReply
 from dynamo_py.net.trio_link import Link
 from dynamo_py.observability.unexpected_errors import OnUnexpected, raise_again
 from dynamo_py.runtime.environment import Connection, Environment

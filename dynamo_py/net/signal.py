@@ -1,4 +1,4 @@
-"""What one task waits for on the path of every request: a latch, a signal, a reply.
+"""A latch and a signal for which one task waits, on the path of every request.
 
 Each wakes its task directly, which costs less than `trio.Event`. Elsewhere `trio.Event` is the
 clearer choice, and lets any number of tasks wait.
@@ -7,9 +7,6 @@ clearer choice, and lets any number of tasks wait.
 from __future__ import annotations
 
 from trio.lowlevel import Abort, Task, current_task, reschedule, wait_task_rescheduled
-
-from dynamo_py.errors import DynamoError
-from dynamo_py.wire.messages import Message
 
 
 class Latch:
@@ -54,41 +51,3 @@ class Signal(Latch):
         """Wait until it is set, then reset it."""
         await super().wait()
         self._is_set = False
-
-
-class AwaitedReply:
-    """Turns a callback into something to wait for: pass it as ``on_reply``, then call `wait`."""
-
-    __slots__ = ("_reply", "_waiting")
-
-    def __init__(self) -> None:
-        self._reply: Message | DynamoError | None = None
-        self._waiting: Task | None = None
-
-    def __call__(self, reply: Message | DynamoError) -> None:
-        """Take the reply and wake the waiting task."""
-        assert self._reply is None, "a request is answered once"
-        self._reply = reply
-        if self._waiting is not None:
-            task, self._waiting = self._waiting, None
-            reschedule(task)
-
-    async def wait(self) -> Message:
-        """Wait for the reply and return it, or raise it if it is an error. For one task."""
-        if self._reply is None:
-            assert self._waiting is None, "one task waits"
-            self._waiting = current_task()
-            await wait_task_rescheduled(self._abort)
-        reply, self._reply = self._reply, None
-        assert reply is not None
-        if not isinstance(reply, DynamoError):
-            return reply
-        try:
-            raise reply
-        finally:
-            # Its traceback leads to this frame: a cycle, which would keep what the callers hold.
-            del reply
-
-    def _abort(self, raise_cancel: object) -> Abort:
-        self._waiting = None
-        return Abort.SUCCEEDED

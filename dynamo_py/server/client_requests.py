@@ -35,8 +35,8 @@ from dynamo_py.errors import (
     with_final_outcome,
     without_frames,
 )
+from dynamo_py.net.awaited_reply import AwaitedReply
 from dynamo_py.net.link import OnReply, Refusal
-from dynamo_py.net.signal import AwaitedReply
 from dynamo_py.net.timers import Timers
 from dynamo_py.net.trio_link import Link
 from dynamo_py.observability.histogram import Histogram

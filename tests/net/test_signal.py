@@ -10,7 +10,8 @@ import trio
 import trio.testing
 
 from dynamo_py.errors import Overloaded
-from dynamo_py.net.signal import AwaitedReply, Signal
+from dynamo_py.net.awaited_reply import AwaitedReply
+from dynamo_py.net.signal import Signal
 
 
 async def test_a_wait_returns_at_once_if_it_was_set_before_and_resets_it():
