@@ -27,12 +27,12 @@ from dynamo_py.client.requests import Step, Task, opened_before_fork, store_clos
 from dynamo_py.client.trio_waits import TrioWakeup, run_to_end
 from dynamo_py.config import config_from_mapping
 from dynamo_py.errors import InvalidRequest, NodeUnavailable, WrongState
-from dynamo_py.net.event_loop import STAY_S, event_loop
-from dynamo_py.net.real_environment import TcpConnection, real_environment
+from dynamo_py.net.tcp.real_environment import TcpConnection, real_environment
 from dynamo_py.node.node import Node
 from dynamo_py.observability.log import set_logging
 from dynamo_py.runtime.environment import Connection
 from dynamo_py.runtime.lifetimes import background, in_parallel
+from dynamo_py.runtime.loop.event_loop import STAY_S, event_loop
 from dynamo_py.runtime.outside_trio import for_trio
 from dynamo_py.runtime.process_id import process_id
 from dynamo_py.storage.directory import data_directory

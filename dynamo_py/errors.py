@@ -62,8 +62,8 @@ def without_frames(error: E) -> E:
     """``error``, without its traceback and those of its causes.
 
     The frames of a traceback hold all their local variables, large values too, and often the error
-    itself. Such a cycle stays in memory for hours (`dynamo_py.net.garbage`). Call this before an
-    error is stored, or sent as a reply.
+    itself. Such a cycle stays in memory for hours (`dynamo_py.runtime.loop.garbage`). Call this
+    before an error is stored, or sent as a reply.
     """
     cause: BaseException | None = error
     while cause is not None:

@@ -35,7 +35,7 @@ from dynamo_py.http.exchange import (
 )
 from dynamo_py.http.failures import response_to
 from dynamo_py.http.routes import HttpRoute
-from dynamo_py.net.link import OnReply
+from dynamo_py.net.links.link import OnReply
 from dynamo_py.observability import tracing
 from dynamo_py.server.refusals import is_conflict
 from dynamo_py.wire.client.values import Copy, Get, GetCopy, Put, Scan

@@ -25,7 +25,7 @@ FUNCTION_LINES_MAX = 60
 
 # The only module that may ask this machine for the time or for randomness; all others are
 # given a clock and a generator, so that the simulator can give them its own.
-WORLD = ("dynamo_py/net/real_clock.py", "dynamo_py/net/real_environment.py")
+WORLD = ("dynamo_py/runtime/loop/real_clock.py", "dynamo_py/net/tcp/real_environment.py")
 
 # What users import from `dynamo_py`. Modules import each name from where it is defined.
 FACE = "dynamo_py/__init__.py"

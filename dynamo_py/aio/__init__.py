@@ -26,7 +26,7 @@ from dynamo_py.client.foreign_names import OPENING, answers, answers_to
 from dynamo_py.client.on_asyncio import AsyncioRequests
 from dynamo_py.client.scanned import Scanned
 from dynamo_py.errors import WrongState
-from dynamo_py.net.real_clock import clock_and_random
+from dynamo_py.runtime.loop.real_clock import clock_and_random
 
 if TYPE_CHECKING:
     import ssl

@@ -24,7 +24,7 @@ from dynamo_py.client.whole_buckets import BucketSizes, count_buckets, delete_ke
 from dynamo_py.config import NAME_CHARACTERS_MAX
 from dynamo_py.config.values import written
 from dynamo_py.errors import InvalidRequest
-from dynamo_py.net.real_clock import new_token
+from dynamo_py.runtime.loop.real_clock import new_token
 from dynamo_py.wire.client import cluster as wire
 from dynamo_py.wire.client.activity import Activity, GetActivity
 from dynamo_py.wire.client.buckets import NO_PROPERTIES, GetBuckets, SetBucket, is_strong

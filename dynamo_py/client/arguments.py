@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, TypedDict
 
 from dynamo_py.errors import InvalidRequest
-from dynamo_py.net.private_files import check_is_private
-from dynamo_py.net.security_files import read_text
-from dynamo_py.net.sockets import split_address
+from dynamo_py.net.tcp.sockets import split_address
+from dynamo_py.net.tls.security_files import read_text
+from dynamo_py.security.private_files import check_is_private
 
 if TYPE_CHECKING:
     from dynamo_py.client.tls import ClientTls

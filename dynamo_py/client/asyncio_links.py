@@ -1,4 +1,5 @@
-"""Links in asyncio: `dynamo_py.net.outgoing_links` decides, this dials, reads, writes and waits."""
+"""Links in asyncio: `dynamo_py.net.links.outgoing_links` decides, this dials, reads, writes and
+waits."""
 
 from __future__ import annotations
 
@@ -10,10 +11,10 @@ from contextlib import ExitStack, suppress
 from typing import Any, TypeVar
 
 from dynamo_py.errors import DynamoError, NodeUnavailable
-from dynamo_py.net.handshake import Handshake, Incoming
-from dynamo_py.net.link import LinkCore, LinkOwner
-from dynamo_py.net.outgoing_links import Cancel, Event, OutgoingLinks
-from dynamo_py.net.sockets import (
+from dynamo_py.net.links.handshake import Handshake, Incoming
+from dynamo_py.net.links.link import LinkCore, LinkOwner
+from dynamo_py.net.links.outgoing_links import Cancel, Event, OutgoingLinks
+from dynamo_py.net.tcp.sockets import (
     CLIENT_READ_BYTES,
     CONNECT_S,
     LOOK_UP_S,

@@ -24,11 +24,11 @@ from dynamo_py.client.blocking_sockets import (
 from dynamo_py.client.in_threads import first_result, in_background
 from dynamo_py.client.waits import Wait
 from dynamo_py.errors import DynamoError, NodeUnavailable
-from dynamo_py.net.dialing import Dialer
-from dynamo_py.net.handshake import Handshake, Incoming, no_handshake
-from dynamo_py.net.link import SILENCE_STEP_S, LinkCore, LinkOwner, OnReply
-from dynamo_py.net.outgoing_links import PROBED_S, no_connection
-from dynamo_py.net.sockets import CONNECT_S, LOOK_UP_S, Endpoint
+from dynamo_py.net.links.dialing import Dialer
+from dynamo_py.net.links.handshake import Handshake, Incoming, no_handshake
+from dynamo_py.net.links.link import SILENCE_STEP_S, LinkCore, LinkOwner, OnReply
+from dynamo_py.net.links.outgoing_links import PROBED_S, no_connection
+from dynamo_py.net.tcp.sockets import CONNECT_S, LOOK_UP_S, Endpoint
 from dynamo_py.runtime.environment import ClockAndRandom
 from dynamo_py.wire.client.cluster import GetRing
 from dynamo_py.wire.handshake import HANDSHAKE_S
@@ -199,7 +199,7 @@ class Pool:
         """``look_up`` finds the places of an address, ``connect`` makes a socket to one of them.
 
         ``handshake`` makes the one with the node there. The others are as in
-        `dynamo_py.net.outgoing_links.OutgoingLinks`.
+        `dynamo_py.net.links.outgoing_links.OutgoingLinks`.
         """
         self.monotonic = environment.clock.monotonic
         self.closing = threading.Event()

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING
 
 from dynamo_py.client.in_threads import first_result
 from dynamo_py.errors import NodeUnavailable
-from dynamo_py.net.handshake import Handshake, Incoming
-from dynamo_py.net.sockets import (
+from dynamo_py.net.links.handshake import Handshake, Incoming
+from dynamo_py.net.tcp.sockets import (
     CLIENT_READ_BYTES,
     Endpoint,
     find_silence,
@@ -26,7 +26,7 @@ from dynamo_py.net.sockets import (
 from dynamo_py.wire.frames import HANDSHAKE_BYTES_MAX
 
 if TYPE_CHECKING:
-    from dynamo_py.net.tls import TlsSession
+    from dynamo_py.net.tls.core import TlsSession
 
 RECEIVE_S = 0.05
 """How long a thread waits for a reply at a time, before it looks at what else is due."""
@@ -129,7 +129,7 @@ class Socket:
             return 0
 
     def unacknowledged_bytes(self) -> int:
-        """As `dynamo_py.net.sockets.unacknowledged_bytes`, and what is still here."""
+        """As `dynamo_py.net.tcp.sockets.unacknowledged_bytes`, and what is still here."""
         unsent_bytes = 0 if self._session is None else self._session.unsent_bytes
         return unacknowledged_bytes(self.socket) + unsent_bytes
 

@@ -11,7 +11,7 @@ from dynamo_py.client.bucket import Store
 from dynamo_py.client.foreign_names import OPENING, answers_to
 from dynamo_py.client.node_stats import NodeStats, of_this_event_loop
 from dynamo_py.client.on_trio import TrioRequests
-from dynamo_py.net.real_environment import real_environment
+from dynamo_py.net.tcp.real_environment import real_environment
 from dynamo_py.runtime.environment import Environment
 from dynamo_py.runtime.lifetimes import background
 from dynamo_py.runtime.outside_trio import for_trio

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dynamo_py.errors import DynamoError
-from dynamo_py.net.link import OnReply
+from dynamo_py.net.links.link import OnReply
 from dynamo_py.wire.client.values import Copy, Fetched
 from dynamo_py.wire.messages import Message
 

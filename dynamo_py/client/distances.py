@@ -1,6 +1,6 @@
 """Finds the nearest coordinator from the latencies that a client has measured. Pure.
 
-`dynamo_py.net.latencies` notices a node that is several times slower than usual. A distant
+`dynamo_py.net.links.latencies` notices a node that is several times slower than usual. A distant
 coordinator is only twice as slow as a near one (two long round trips instead of one), but it stays
 so. To tell that from load and pauses, this module uses each node's *floor*: the lowest latency of
 its recent requests. A node is *far* if its floor is clearly above the lowest floor. Nodes that are
@@ -15,7 +15,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Sequence
 
-from dynamo_py.net.latencies import PEERS_MAX, SLOW_S, Latencies
+from dynamo_py.net.links.latencies import PEERS_MAX, SLOW_S, Latencies
 
 FAR_FACTOR = 1.25
 FAR_S = 0.0015

@@ -14,8 +14,8 @@ from functools import partial
 from typing import NoReturn, TypeVar
 
 from dynamo_py.errors import DynamoError
-from dynamo_py.net.dialing import HappyEyeballs
-from dynamo_py.net.exit import BackgroundThread
+from dynamo_py.net.links.dialing import HappyEyeballs
+from dynamo_py.net.tls.exit import BackgroundThread
 
 T = TypeVar("T")
 

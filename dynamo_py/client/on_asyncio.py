@@ -1,7 +1,7 @@
 """The client for asyncio: one connection to each node, for all tasks of one event loop.
 
-What happens to a request is told in `dynamo_py.net.link`. `dynamo_py.client.asyncio_links` has the
-connections, and `_Answer` is the future that a task waits for.
+What happens to a request is told in `dynamo_py.net.links.link`. `dynamo_py.client.asyncio_links`
+has the connections, and `_Answer` is the future that a task waits for.
 """
 
 from __future__ import annotations

@@ -22,10 +22,10 @@ from dynamo_py.client.requests import (
 )
 from dynamo_py.client.trio_waits import TrioWakeup, run_to_end
 from dynamo_py.errors import DynamoError
-from dynamo_py.net.awaited_reply import AwaitedReply
-from dynamo_py.net.link import NoTimestamps
-from dynamo_py.net.links import Links
-from dynamo_py.net.trio_link import Link
+from dynamo_py.net.links.awaited_reply import AwaitedReply
+from dynamo_py.net.links.link import NoTimestamps
+from dynamo_py.net.links.links import Links
+from dynamo_py.net.links.trio_link import Link
 from dynamo_py.observability.tracing import recorder
 from dynamo_py.runtime.environment import Environment
 from dynamo_py.runtime.lifetimes import in_parallel
@@ -53,7 +53,7 @@ class TrioRequests(RemoteRequests):
         """``cluster``, ``access`` and ``stats`` as in `RemoteRequests`."""
         if access.tls is not None:
             # Here, since programs without TLS need not load it.
-            from dynamo_py.net.tls_connection import TlsTransport
+            from dynamo_py.net.tls.connection import TlsTransport
 
             transport = TlsTransport(environment.transport, access.tls.session)
             environment = replace(environment, transport=transport)

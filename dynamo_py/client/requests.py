@@ -40,9 +40,9 @@ from dynamo_py.errors import (
     WrongState,
     with_final_outcome,
 )
-from dynamo_py.net.handshake import Handshake
-from dynamo_py.net.latencies import SLOW_S
-from dynamo_py.net.link import OnReply
+from dynamo_py.net.links.handshake import Handshake
+from dynamo_py.net.links.latencies import SLOW_S
+from dynamo_py.net.links.link import OnReply
 from dynamo_py.wire.client.backups import RestoreMany, RestoreUsers
 from dynamo_py.wire.client.buckets import BucketEntry, BucketProperties
 from dynamo_py.wire.client.cluster import Explain, GetRing, Ring
@@ -236,7 +236,7 @@ class PendingReply(Protocol):
 
 
 class ClientLinks(Protocol):
-    """The links to the nodes of a cluster (`dynamo_py.net.links.Links`)."""
+    """The links to the nodes of a cluster (`dynamo_py.net.links.links.Links`)."""
 
     def request(self, address: str, message: Message, *, wait_s: float, on_reply: OnReply) -> None:
         """Send ``message``; ``on_reply`` is called once, with the answer or with an error.

@@ -17,7 +17,7 @@ from itertools import chain
 from dynamo_py.client.distances import Distances
 from dynamo_py.client.node_stats import NodeStats
 from dynamo_py.errors import ProtocolError
-from dynamo_py.net.latencies import SLOW_S
+from dynamo_py.net.links.latencies import SLOW_S
 from dynamo_py.ring import PreferenceLists, partition_of, position_of
 from dynamo_py.ring import Ring as Placed
 from dynamo_py.wire.client.buckets import (

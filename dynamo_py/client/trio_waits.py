@@ -5,8 +5,8 @@ from __future__ import annotations
 import trio
 
 from dynamo_py.client.requests import GRACE_S, Task
-from dynamo_py.net.signal import Signal
 from dynamo_py.runtime.lifetimes import background
+from dynamo_py.runtime.loop.signal import Signal
 
 
 class TrioWakeup:

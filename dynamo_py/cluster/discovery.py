@@ -15,7 +15,7 @@ from dynamo_py.cluster.removal import Removal
 from dynamo_py.cluster.seeds import Seeds, nodes_at
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.errors import NodeUnavailable
-from dynamo_py.net.links import Links
+from dynamo_py.net.links.links import Links
 
 LOOK_UP_S = 5.0
 """How often names are looked up while members are missing."""

@@ -27,8 +27,8 @@ import trio
 from dynamo_py.cluster.seeds import Seeds
 from dynamo_py.cluster.state import save_row
 from dynamo_py.errors import DynamoError, NodeUnavailable
-from dynamo_py.net.links import Links
-from dynamo_py.net.trio_link import Link
+from dynamo_py.net.links.links import Links
+from dynamo_py.net.links.trio_link import Link
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.store import RowStore
 from dynamo_py.storage.engine import Space

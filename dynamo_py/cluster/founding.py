@@ -28,7 +28,7 @@ from dynamo_py.cluster.seeds import Seeds
 from dynamo_py.cluster.state import ClusterState, founding_table, load, save, save_row
 from dynamo_py.config import ZONE_CHARACTERS_MAX, NodeConfig
 from dynamo_py.errors import Damaged, InvalidRequest, StorageError, WrongState
-from dynamo_py.net.links import Links
+from dynamo_py.net.links.links import Links
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.store import RowStore
 from dynamo_py.replica.voting import VotingCopies

@@ -17,7 +17,7 @@ from dynamo_py.cluster.removal import Removal
 from dynamo_py.cluster.second_cluster import SecondCluster
 from dynamo_py.config import NodeConfig
 from dynamo_py.errors import NodeUnavailable, WrongState
-from dynamo_py.net.links import Links
+from dynamo_py.net.links.links import Links
 from dynamo_py.observability.log import get_logger
 from dynamo_py.storage.node_storage import NodeStorage
 from dynamo_py.wire.handshake import PEER, Identity, hello_from_peer

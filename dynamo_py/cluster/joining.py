@@ -23,8 +23,8 @@ from dynamo_py.cluster.seeds import Seeds
 from dynamo_py.cluster.state import ClusterState
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.errors import DynamoError, NodeUnavailable, ProtocolError, WrongState
-from dynamo_py.net.links import Links
-from dynamo_py.net.trio_link import Link
+from dynamo_py.net.links.links import Links
+from dynamo_py.net.links.trio_link import Link
 from dynamo_py.observability.log import get_logger
 from dynamo_py.observability.unexpected_errors import OnUnexpected, raise_again, refusal
 from dynamo_py.wire.failures import to_message

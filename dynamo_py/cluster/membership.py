@@ -30,10 +30,10 @@ from dynamo_py.cluster.members import zone_of
 from dynamo_py.cluster.state import ClusterState
 from dynamo_py.cluster.view import DOWN, DRAINED, SUSPECT, UP, ClusterView, NodeView, Placement
 from dynamo_py.errors import UNREADABLE, DynamoError, StorageError
-from dynamo_py.net.links import Links
-from dynamo_py.net.signal import Signal
+from dynamo_py.net.links.links import Links
 from dynamo_py.observability.log import get_logger
 from dynamo_py.runtime.environment import Environment
+from dynamo_py.runtime.loop.signal import Signal
 from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.wire.levels import LEVEL_WITH_FORGETTING, UNKNOWN_LEVEL
 from dynamo_py.wire.peer.membership import GetTable, Gossip, Table

@@ -23,8 +23,8 @@ import trio
 from dynamo_py.cluster.members import LEAVING, REMOVED, MemberMap
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.errors import DynamoError, NodeRemoved, WrongState
-from dynamo_py.net.incoming_links import IncomingLinks
-from dynamo_py.net.links import Links
+from dynamo_py.net.links.incoming_links import IncomingLinks
+from dynamo_py.net.links.links import Links
 from dynamo_py.observability.log import get_logger
 from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.wire.handshake import removed_error

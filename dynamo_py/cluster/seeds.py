@@ -15,7 +15,7 @@ from itertools import chain
 import trio
 
 from dynamo_py.errors import NodeUnavailable
-from dynamo_py.net.sockets import numeric_address
+from dynamo_py.net.tcp.sockets import numeric_address
 from dynamo_py.runtime.environment import LookUp
 
 LOOK_UP_S = 1.0

@@ -20,11 +20,11 @@ from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.peers import Peers
 from dynamo_py.coordinator.slow_requests import SlowRequests, Timeline
 from dynamo_py.errors import DynamoError
-from dynamo_py.net.link import OnReply
-from dynamo_py.net.signal import Latch
-from dynamo_py.net.timers import Timer, Timers
+from dynamo_py.net.links.link import OnReply
 from dynamo_py.observability.unexpected_errors import OnUnexpected, refusal
 from dynamo_py.runtime.environment import Clock, NoPhases, Phases
+from dynamo_py.runtime.loop.signal import Latch
+from dynamo_py.runtime.loop.timers import Timer, Timers
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.replicas import (
     BATCH_BYTES_MAX,

@@ -52,8 +52,8 @@ from dynamo_py.errors import (
     with_final_outcome,
     without_frames,
 )
-from dynamo_py.net.awaited_reply import AwaitedReply
-from dynamo_py.net.links import Links
+from dynamo_py.net.links.awaited_reply import AwaitedReply
+from dynamo_py.net.links.links import Links
 from dynamo_py.replica.replica import Replica
 from dynamo_py.replica.writes import Write
 from dynamo_py.runtime.lifetimes import for_each

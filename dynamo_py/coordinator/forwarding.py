@@ -17,8 +17,8 @@ from dynamo_py.errors import (
     StorageError,
     with_final_outcome,
 )
-from dynamo_py.net.awaited_reply import AwaitedReply
-from dynamo_py.net.links import Links
+from dynamo_py.net.links.awaited_reply import AwaitedReply
+from dynamo_py.net.links.links import Links
 from dynamo_py.wire.client.values import Fetched, Get, Put, Stored, repeated
 from dynamo_py.wire.messages import Message
 

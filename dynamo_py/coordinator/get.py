@@ -41,7 +41,7 @@ from dynamo_py.errors import (
     QuorumNotMet,
     without_frames,
 )
-from dynamo_py.net.link import OnReply
+from dynamo_py.net.links.link import OnReply
 from dynamo_py.runtime.environment import Clock
 from dynamo_py.runtime.process_limits import refusal_of
 from dynamo_py.wire.client.values import Fetched, Quorum

@@ -1,7 +1,7 @@
 """Which replicas a get asks, and when it asks more of them. Pure: the caller passes in the time.
 
 Replicas are asked in the order of the preference list, so that the load stays spread; slow ones
-(`dynamo_py.net.latencies`) come last. One that stays silent past its p95 is *hedged*: another
+(`dynamo_py.net.links.latencies`) come last. One that stays silent past its p95 is *hedged*: another
 primary is asked as well, for one get in ten at most. One that stays silent for longer is *followed*
 whatever the budget, since it may never answer.
 """
@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from dynamo_py.cluster.view import ClusterView, Route
-from dynamo_py.net.latencies import Latencies
+from dynamo_py.net.links.latencies import Latencies
 
 READS_PER_HEDGE = 10
 """One hedge for so many gets: 10 % extra requests."""

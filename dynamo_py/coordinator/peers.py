@@ -14,8 +14,8 @@ from typing import NamedTuple, Protocol
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.in_flight import InFlight
 from dynamo_py.errors import DynamoError
-from dynamo_py.net.link import OnReply
-from dynamo_py.net.links import Links
+from dynamo_py.net.links.link import OnReply
+from dynamo_py.net.links.links import Links
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.membership import Table, TableEntry
 from dynamo_py.wire.peer.replicas import HandOff, OtherPlacement, ReplicaPuts

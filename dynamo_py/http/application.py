@@ -24,8 +24,8 @@ from dynamo_py.http.riak.properties import Properties
 from dynamo_py.http.root import Root
 from dynamo_py.http.routes import Routes
 from dynamo_py.http.server import HttpServer
-from dynamo_py.net.machine_names import machine_names
 from dynamo_py.observability.tracing import recorder
+from dynamo_py.security.machine_names import machine_names
 
 RESOURCES: tuple[type[Resource], ...] = (
     *(Root, Health, OpenApi),

@@ -27,8 +27,8 @@ from dynamo_py.http.exchange import TEXT, HttpError, HttpRequest, HttpResponse
 from dynamo_py.http.identification import log_request
 from dynamo_py.http.parser import ParsedRequest, RequestParser, Stage
 from dynamo_py.http.responses import CONTINUE, LAST_CHUNK, chunk, encoded_head, http_date
-from dynamo_py.net.signal import Signal
 from dynamo_py.runtime.environment import Clock, Connection
+from dynamo_py.runtime.loop.signal import Signal
 from dynamo_py.server.upload_quota import UploadQuota
 from dynamo_py.wire.handshake import Login
 from dynamo_py.wire.messages import Message

@@ -7,7 +7,7 @@ from typing import Protocol
 from dynamo_py.client.writes import Writes
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.config import NodeConfig
-from dynamo_py.net.link import OnReply
+from dynamo_py.net.links.link import OnReply
 from dynamo_py.observability.histogram import Histogram
 from dynamo_py.runtime.environment import Environment
 from dynamo_py.server.access_control import AccessControl

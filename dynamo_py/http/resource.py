@@ -29,7 +29,7 @@ from dynamo_py.errors import ConditionFailed, NodeUnavailable
 from dynamo_py.http.exchange import HttpRequest, HttpResponse
 from dynamo_py.http.node_api import NodeApi
 from dynamo_py.http.parameters import read_quorum, timeout_s_of, write_quorum
-from dynamo_py.net.awaited_reply import AwaitedReply
+from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.wire.client.values import Fetched, Get, Put, Stored
 from dynamo_py.wire.messages import Message
 

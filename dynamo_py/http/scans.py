@@ -24,7 +24,7 @@ from dynamo_py.http.node_api import NodeApi
 from dynamo_py.http.parameters import timeout_s_of, whole_number
 from dynamo_py.http.riak.found import RiakValue, found_in
 from dynamo_py.http.riak.names import key_of, text_of, view_of
-from dynamo_py.net.awaited_reply import AwaitedReply
+from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.runtime.lifetimes import in_parallel
 from dynamo_py.wire.client.buckets import BucketProperties
 from dynamo_py.wire.client.values import Fetched

@@ -26,7 +26,7 @@ from dynamo_py.http.responses import (
     takes_gzip,
 )
 from dynamo_py.http.routes import Routes
-from dynamo_py.net.sockets import HandshakeRefused
+from dynamo_py.net.tcp.sockets import HandshakeRefused
 from dynamo_py.runtime.environment import Certificate, Clock, Connection, Listening, Offload
 from dynamo_py.server.access_control import REMOTE
 from dynamo_py.server.upload_quota import UploadQuota

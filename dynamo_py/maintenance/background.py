@@ -39,7 +39,7 @@ from dynamo_py.maintenance.recovery.rollback_detection import RollbackDetection
 from dynamo_py.maintenance.supervise import Supervisor
 from dynamo_py.maintenance.throttle import Throttle
 from dynamo_py.maintenance.tombstones.collector import TombstoneCollector
-from dynamo_py.net.links import Links
+from dynamo_py.net.links.links import Links
 from dynamo_py.observability.unexpected_errors import OnUnexpected, raise_again
 from dynamo_py.replica.stored_copies import StoredCopies
 from dynamo_py.replica.voting import VotingCopies

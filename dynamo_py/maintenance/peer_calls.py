@@ -7,7 +7,7 @@ from typing import TypeVar, cast
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.peers import PeerAsking
 from dynamo_py.errors import NodeUnavailable
-from dynamo_py.net.awaited_reply import AwaitedReply
+from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.wire.messages import DECLARED, Message, Request
 from dynamo_py.wire.peer.replicas import OtherPlacement
 

@@ -16,22 +16,22 @@ from dynamo_py.cluster.second_cluster import SecondCluster
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.config import NodeConfig
 from dynamo_py.errors import NodeUnavailable, WrongState
-from dynamo_py.net.exposure import hosts_of_cluster
-from dynamo_py.net.incoming_links import IncomingLinks
-from dynamo_py.net.link import Refusal
-from dynamo_py.net.links import Links
-from dynamo_py.net.listener import (
+from dynamo_py.net.links.incoming_links import IncomingLinks
+from dynamo_py.net.links.link import Refusal
+from dynamo_py.net.links.links import Links
+from dynamo_py.net.links.listener import (
     CONNECTIONS_MAX,
     HELD_BYTES_MAX,
     HELD_BYTES_MAX_SHORT,
     Listener,
 )
-from dynamo_py.net.node_security import NodeSecurity, refuse_plain
-from dynamo_py.net.timers import Timers
-from dynamo_py.net.trio_link import Link
+from dynamo_py.net.links.trio_link import Link
 from dynamo_py.observability.tracing import recorder
 from dynamo_py.observability.unexpected_errors import OnUnexpected
 from dynamo_py.runtime.environment import Environment, Listening
+from dynamo_py.runtime.loop.timers import Timers
+from dynamo_py.security.exposure import hosts_of_cluster
+from dynamo_py.security.node_security import NodeSecurity, refuse_plain
 from dynamo_py.server.access_control import access_control_of
 from dynamo_py.storage.node_storage import NodeStorage
 from dynamo_py.wire.frames import Frame

@@ -17,6 +17,7 @@ import trio
 from dynamo_py.causality import HybridClock
 from dynamo_py.client.writes import Writes
 from dynamo_py.cluster.address_book import AddressBook
+from dynamo_py.cluster.cluster_clock import ClusterClock
 from dynamo_py.cluster.discovery import Discovery
 from dynamo_py.cluster.founder_election import Voter
 from dynamo_py.cluster.founding import FoundingContext, initial_cluster_state
@@ -34,9 +35,7 @@ from dynamo_py.http.port import serve_http
 from dynamo_py.maintenance.background import Background
 from dynamo_py.maintenance.recovery.progress import OwnProgress
 from dynamo_py.maintenance.supervise import Supervisor
-from dynamo_py.net.cluster_clock import ClusterClock
-from dynamo_py.net.link import OnReply
-from dynamo_py.net.timers import Timers
+from dynamo_py.net.links.link import OnReply
 from dynamo_py.node.connections import Connections
 from dynamo_py.node.request_handlers import RequestHandlers
 from dynamo_py.observability.histogram import Histogram
@@ -48,6 +47,7 @@ from dynamo_py.replica.stored_copies import StoredCopies
 from dynamo_py.replica.voting import VotingCopies
 from dynamo_py.runtime.environment import Environment, Listening
 from dynamo_py.runtime.lifetimes import background, in_parallel
+from dynamo_py.runtime.loop.timers import Timers
 from dynamo_py.server.metrics import with_earlier_names
 from dynamo_py.server.replica_requests import not_serving_yet
 from dynamo_py.storage.engine import with_prefix

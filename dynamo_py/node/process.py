@@ -21,18 +21,18 @@ import trio
 
 from dynamo_py.config import NodeConfig
 from dynamo_py.errors import WrongState
-from dynamo_py.net.event_loop import NODE_STAYS_S, event_loop, run_alone
-from dynamo_py.net.garbage import (
+from dynamo_py.net.tcp.real_environment import in_thread, real_environment
+from dynamo_py.observability.log import get_logger, write_repeated_lines
+from dynamo_py.observability.output import finish_output
+from dynamo_py.runtime.lifetimes import background
+from dynamo_py.runtime.loop.event_loop import NODE_STAYS_S, event_loop, run_alone
+from dynamo_py.runtime.loop.garbage import (
     collect_all,
     collect_young_objects_only,
     give_back_free_memory,
     give_back_large_blocks,
 )
-from dynamo_py.net.real_environment import in_thread, real_environment
-from dynamo_py.net.timers import Timers
-from dynamo_py.observability.log import get_logger, write_repeated_lines
-from dynamo_py.observability.output import finish_output
-from dynamo_py.runtime.lifetimes import background
+from dynamo_py.runtime.loop.timers import Timers
 from dynamo_py.runtime.memory_limits import MemoryLimits
 from dynamo_py.runtime.process_limits import allow_all_files, explanation
 from dynamo_py.storage.node_storage import open_storage

@@ -19,7 +19,7 @@ from dynamo_py.coordinator.find import FindCoordinator
 from dynamo_py.coordinator.peers import Peers
 from dynamo_py.errors import NodeUnavailable
 from dynamo_py.maintenance.tombstones.barrier import Barriers
-from dynamo_py.net.trio_link import Link
+from dynamo_py.net.links.trio_link import Link
 from dynamo_py.observability.histogram import Histogram
 from dynamo_py.observability.tracing import recorder
 from dynamo_py.replica.watermarks import Watermarks

@@ -20,11 +20,12 @@ class Recorder:
         return requests
 
     def links(self, links: T) -> T:
-        """Send the current trace with each request (`dynamo_py.net.links.Links`)."""
+        """Send the current trace with each request (`dynamo_py.net.links.links.Links`)."""
         return links
 
     def timers(self, timers: T) -> T:
-        """Keep the current trace for what a timer begins (`dynamo_py.net.timers.Timers`)."""
+        """Keep the current trace for what a timer begins
+        (`dynamo_py.runtime.loop.timers.Timers`)."""
         return timers
 
     def handler(self, handler: T) -> T:

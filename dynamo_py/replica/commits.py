@@ -39,7 +39,7 @@ class Commits:
             try:
                 raise error
             finally:
-                del error  # As in `dynamo_py.net.signal.AwaitedReply`.
+                del error  # As in `dynamo_py.runtime.loop.signal.AwaitedReply`.
 
 
 async def commit(store: RowStore, changes: Sequence[RowChange], *, durable: bool = False) -> None:

@@ -332,7 +332,7 @@ class Index:
             seen = search.left.until(end)
             entries = sorted((each for each in found if each in seen), reverse=asked.reverse)
             if len(entries) > limit:
-                del entries[limit :]
+                del entries[limit:]
                 end = entries[-1]
         return RowPage(tuple((entry, b"") for entry in entries), (), end)
 

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
 from dynamo_py.errors import DynamoError, StorageError
-from dynamo_py.net.link import OnReply
+from dynamo_py.net.links.link import OnReply
 from dynamo_py.replica.store import OnCommit
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.replicas import ReplicaAcks

@@ -2,7 +2,7 @@
 
 Each part of a node that needs one of these takes it as a Protocol defined here, so that the
 simulator can run the same code on a clock, a network and a disk of its own. Those of a real process
-are in `dynamo_py.net.real_environment`.
+are in `dynamo_py.net.tcp.real_environment`.
 """
 
 from __future__ import annotations
@@ -190,7 +190,7 @@ class SyncFile(Protocol):
 class Phases(Protocol):
     """Where work waits until more has arrived that can be done with it in one batch.
 
-    `dynamo_py.net.event_loop` has the phases. Calls must not block.
+    `dynamo_py.runtime.loop.event_loop` has the phases. Calls must not block.
     """
 
     iteration: int

@@ -26,13 +26,13 @@ from dynamo_py.errors import (
     PermissionDenied,
     StorageError,
 )
-from dynamo_py.net.link import OnReply
-from dynamo_py.net.private_files import write_private
-from dynamo_py.net.real_clock import new_token
-from dynamo_py.net.security_files import is_present, read_text
-from dynamo_py.net.trio_link import Link
+from dynamo_py.net.links.link import OnReply
+from dynamo_py.net.links.trio_link import Link
+from dynamo_py.net.tls.security_files import is_present, read_text
 from dynamo_py.observability.log import get_logger
 from dynamo_py.runtime.environment import Certificate, Connection, Environment
+from dynamo_py.runtime.loop.real_clock import new_token
+from dynamo_py.security.private_files import write_private
 from dynamo_py.server import authorization
 from dynamo_py.server.audit import AuditLog
 from dynamo_py.server.authentication import OWNER, Authentication
@@ -310,7 +310,7 @@ def access_control_of(
 def _first_admin(config: NodeConfig) -> str:
     """The user whom ``dyn-cli security init`` has made; empty with other certificates."""
     # Here, since it takes long to load, and nodes without certificates go without.
-    from dynamo_py.net.node_keys import files_in
+    from dynamo_py.security.node_keys import files_in
 
     file = files_in(Path(config.security.directory or "")) / FIRST_ADMIN
     if not is_present(file):

@@ -8,7 +8,7 @@ from dynamo_py.cluster.membership import Membership
 from dynamo_py.coordinator.peers import Peers
 from dynamo_py.coordinator.slow_requests import SlowRequests
 from dynamo_py.errors import InvalidRequest, WrongState
-from dynamo_py.net.links import Links
+from dynamo_py.net.links.links import Links
 from dynamo_py.runtime.environment import Offload
 from dynamo_py.server.access_control import AccessControl
 from dynamo_py.server.all_members import report_of_all, stats_of_all

@@ -14,7 +14,7 @@ import trio
 
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.errors import DynamoError
-from dynamo_py.net.links import Links
+from dynamo_py.net.links.links import Links
 from dynamo_py.wire.levels import LEVEL_WITH_AUDITED
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.membership import Audited

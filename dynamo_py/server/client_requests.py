@@ -35,13 +35,13 @@ from dynamo_py.errors import (
     with_final_outcome,
     without_frames,
 )
-from dynamo_py.net.awaited_reply import AwaitedReply
-from dynamo_py.net.link import OnReply, Refusal
-from dynamo_py.net.timers import Timers
-from dynamo_py.net.trio_link import Link
+from dynamo_py.net.links.awaited_reply import AwaitedReply
+from dynamo_py.net.links.link import OnReply, Refusal
+from dynamo_py.net.links.trio_link import Link
 from dynamo_py.observability.histogram import Histogram
 from dynamo_py.observability.unexpected_errors import OnUnexpected, raise_again, refusal
 from dynamo_py.runtime.environment import NoPhases, Phases
+from dynamo_py.runtime.loop.timers import Timers
 from dynamo_py.runtime.process_limits import refusal_of
 from dynamo_py.server.access_control import REMOTE, AccessControl
 from dynamo_py.server.activity import ActivityMeter

@@ -30,7 +30,7 @@ from dynamo_py.errors import (
     ProtocolError,
     WrongState,
 )
-from dynamo_py.net.links import Links
+from dynamo_py.net.links.links import Links
 from dynamo_py.observability.log import get_logger
 from dynamo_py.server.dispatch import ClientHandlers
 from dynamo_py.wire.client.settings import Config, GetConfig, SetConfig, SettingInForce

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
-from dynamo_py.net.link import OnReply
+from dynamo_py.net.links.link import OnReply
 from dynamo_py.wire.codec import NUMBERS, decode_body
 from dynamo_py.wire.frames import Frame
 from dynamo_py.wire.messages import DECLARED, Message, Traced

@@ -15,7 +15,7 @@ from base64 import b64decode, b64encode
 from collections.abc import Callable
 
 from dynamo_py.errors import ConditionFailed, DynamoError
-from dynamo_py.net.link import OnReply
+from dynamo_py.net.links.link import OnReply
 from dynamo_py.replica.lease_ages import LeaseAges
 from dynamo_py.server.lock_queues import LockQueues
 from dynamo_py.wire.client.values import Fetched, Get, Put, Quorum, Stored

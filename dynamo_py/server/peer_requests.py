@@ -12,9 +12,9 @@ from typing import Any
 
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.errors import Damaged, DynamoError, InvalidRequest, WrongState
-from dynamo_py.net.incoming_links import IncomingLinks
-from dynamo_py.net.link import OnReply
-from dynamo_py.net.trio_link import Link
+from dynamo_py.net.links.incoming_links import IncomingLinks
+from dynamo_py.net.links.link import OnReply
+from dynamo_py.net.links.trio_link import Link
 from dynamo_py.runtime.environment import Connection
 from dynamo_py.server.dispatch import OF_NODES, TRACED, one_table, without_trace
 from dynamo_py.server.replica_requests import ReplicaRequests

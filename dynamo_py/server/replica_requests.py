@@ -26,7 +26,7 @@ from dynamo_py.errors import (
     StorageError,
     WrongState,
 )
-from dynamo_py.net.link import OnReply
+from dynamo_py.net.links.link import OnReply
 from dynamo_py.replica.index import Index
 from dynamo_py.replica.index_parts import OF_HEADERS
 from dynamo_py.replica.paging import count_keys, keys_of, read_page

@@ -13,7 +13,7 @@ from functools import partial
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.errors import DynamoError, InvalidRequest, StorageError, WrongState
 from dynamo_py.maintenance.tombstones.barrier import Barriers
-from dynamo_py.net.link import OnReply
+from dynamo_py.net.links.link import OnReply
 from dynamo_py.replica.inspections import KEYS_MAX, Inspections
 from dynamo_py.replica.replica import Replica
 from dynamo_py.replica.watermarks import Watermarks

@@ -12,8 +12,8 @@ from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
 from dynamo_py.errors import Overloaded
-from dynamo_py.net.link import OnReply
-from dynamo_py.net.timers import Timers
+from dynamo_py.net.links.link import OnReply
+from dynamo_py.runtime.loop.timers import Timers
 from dynamo_py.wire.messages import Done
 
 QUOTA_BYTES = 8 * 1024 * 1024

@@ -10,7 +10,7 @@ from typing import Generic, TypeVar
 
 import trio
 
-from dynamo_py.net.signal import Signal
+from dynamo_py.runtime.loop.signal import Signal
 
 IDLE_MAX = 256
 """Tasks that may wait for a job; each takes some 10 KiB."""

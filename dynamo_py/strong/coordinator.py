@@ -36,7 +36,7 @@ from dynamo_py.errors import (
     with_final_outcome,
     without_frames,
 )
-from dynamo_py.net.awaited_reply import AwaitedReply
+from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.replica.replica import Place, Replica
 from dynamo_py.replica.writes import Write
 from dynamo_py.runtime.process_limits import refusal_of

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from dynamo_py.errors import NodeUnavailable, StorageError
-from dynamo_py.net.link import OnReply
+from dynamo_py.net.links.link import OnReply
 from dynamo_py.replica.store import OnCommit
 from dynamo_py.strong.ballots import Promise, tag_in, tag_of
 from dynamo_py.strong.proposals import Proposals

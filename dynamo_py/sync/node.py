@@ -12,8 +12,8 @@ from dynamo_py.client.on_threads import ThreadedRequests
 from dynamo_py.client.requests import ClosedLinks
 from dynamo_py.embedded import NodeThread, of_one_node
 from dynamo_py.errors import WrongState
-from dynamo_py.net.real_clock import clock_and_random
-from dynamo_py.net.sockets import Endpoint
+from dynamo_py.net.tcp.sockets import Endpoint
+from dynamo_py.runtime.loop.real_clock import clock_and_random
 from dynamo_py.sync import Store, connected
 from dynamo_py.wire.client.cluster import Ring
 

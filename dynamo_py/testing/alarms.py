@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, cast
 import trio
 from trio._core import _run
 
-from dynamo_py.net.signal import Latch
+from dynamo_py.runtime.loop.signal import Latch
 
 if TYPE_CHECKING:
     from trio import CancelScope

@@ -12,7 +12,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
-from dynamo_py.net.cluster_clock import TOLERATED_MS
+from dynamo_py.cluster.cluster_clock import TOLERATED_MS
 
 EPOCH_MS = 1_800_000_000_000
 """The wall clock's time at the start of every simulation: 15 January 2027."""

@@ -16,7 +16,7 @@ import click
 import msgspec
 
 from dynamo_py.errors import InvalidRequest
-from dynamo_py.net.real_clock import RealClock
+from dynamo_py.runtime.loop.real_clock import RealClock
 from dynamo_py.testing.logs import show_logs, silence_logs
 from dynamo_py.testing.processes import carry_out, carry_out_each
 from dynamo_py.testing.report import RunResult, StandardRun, replay_command

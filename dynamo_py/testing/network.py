@@ -43,9 +43,9 @@ from zlib import crc32
 import trio
 
 from dynamo_py.errors import NodeUnavailable, WrongState
-from dynamo_py.net.signal import Latch, Signal
-from dynamo_py.net.sockets import CONNECT_S, UNACKED_S, Endpoint, numeric_address, split_address
+from dynamo_py.net.tcp.sockets import CONNECT_S, UNACKED_S, Endpoint, numeric_address, split_address
 from dynamo_py.runtime.environment import Certificate, Connection, Listening, Transport
+from dynamo_py.runtime.loop.signal import Latch, Signal
 from dynamo_py.testing.alarms import Alarm
 
 T = TypeVar("T")
@@ -733,7 +733,7 @@ class SimulatedListening:
 class SimulatedTransport:
     """Opens and accepts connections for one boot of a machine.
 
-    Errors are those of `dynamo_py.net.real_environment`.
+    Errors are those of `dynamo_py.net.tcp.real_environment`.
     """
 
     def __init__(self, network: Network, boot: Boot) -> None:
@@ -842,5 +842,5 @@ class _Attempt:
 
 
 def _text(number: int) -> str:
-    """The text of an errno, as `dynamo_py.net.real_environment` writes it."""
+    """The text of an errno, as `dynamo_py.net.tcp.real_environment` writes it."""
     return os.strerror(number).lower()

@@ -19,7 +19,7 @@ from typing import IO, NoReturn
 
 import msgspec
 
-from dynamo_py.net.real_clock import RealClock
+from dynamo_py.runtime.loop.real_clock import RealClock
 from dynamo_py.testing.report import RunResult, StandardRun
 from dynamo_py.testing.standard import run_standard
 

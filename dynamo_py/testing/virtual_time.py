@@ -24,7 +24,7 @@ Where trio iterates over a set of tasks, the order could differ between two proc
 
 The last one cannot be observed while the abort functions of tasks that are cancelled together
 commute. All of trio's do (each removes its own task from a list of waiters), and those of
-`dynamo_py.net.signal` must.
+`dynamo_py.runtime.loop.signal` must.
 
 A program that is to run here must avoid threads and sockets, for which virtual time does not wait,
 async generators that are left to the garbage collector, and the text of ``Cancelled`` and of a

@@ -26,8 +26,8 @@ flag meaning
 ==== ======================================================================================
 
 The time to wait is a span, since the clocks of two machines differ. The moment of sending is in
-milliseconds of the sender's steady clock, modulo 2^32: `dynamo_py.net.transit_delay` finds out
-from it how long a frame was delayed on its way.
+milliseconds of the sender's steady clock, modulo 2^32: `dynamo_py.net.links.transit_delay` finds
+out from it how long a frame was delayed on its way.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The handshake: a `Hello`, and the `Welcome` or the error that answers it.
 
-Decides which connections are accepted; `dynamo_py.net.handshake` does the sending and waiting. Both
-sides must speak the same version of the protocol and mean the same cluster. They use the lower one
-of their levels (`dynamo_py.wire.levels`). The cluster's name is compared,
+Decides which connections are accepted; `dynamo_py.net.links.handshake` does the sending and
+waiting. Both sides must speak the same version of the protocol and mean the same cluster. They use
+the lower one of their levels (`dynamo_py.wire.levels`). The cluster's name is compared,
 and its id where both sides know one, since two clusters may have the same name. A node that has no
 cluster yet sends no id, and is let in so that it can join. A node that was removed from the
 cluster is refused.

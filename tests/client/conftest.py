@@ -32,10 +32,10 @@ from dynamo_py.causality.version_vector import ORDERED
 from dynamo_py.client.trio_waits import TrioWakeup, run_to_end
 from dynamo_py.client.writes import Writes
 from dynamo_py.errors import ConditionFailed, DynamoError
-from dynamo_py.net.link import NoTimestamps
-from dynamo_py.net.listener import Listener
-from dynamo_py.net.real_environment import TcpTransport
-from dynamo_py.net.trio_link import Link
+from dynamo_py.net.links.link import NoTimestamps
+from dynamo_py.net.links.listener import Listener
+from dynamo_py.net.links.trio_link import Link
+from dynamo_py.net.tcp.real_environment import TcpTransport
 from dynamo_py.runtime.lifetimes import in_parallel
 from dynamo_py.wire.client import values as wire
 from dynamo_py.wire.client.buckets import BucketEntry, BucketProperties, is_strong

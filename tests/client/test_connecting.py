@@ -12,7 +12,7 @@ import dynamo_py
 from dynamo_py import aio
 from dynamo_py.client.connecting import connect
 from dynamo_py.errors import InvalidRequest, NodeUnavailable, ProtocolError, WrongState
-from dynamo_py.net.real_environment import TcpTransport
+from dynamo_py.net.tcp.real_environment import TcpTransport
 from dynamo_py.wire.client.values import Fetched, Get, Put
 
 

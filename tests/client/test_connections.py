@@ -14,7 +14,7 @@ import pytest
 
 from dynamo_py.client import requests as requests_module
 from dynamo_py.errors import DynamoError, NodeUnavailable
-from dynamo_py.net.sockets import split_address
+from dynamo_py.net.tcp.sockets import split_address
 from dynamo_py.wire.client.values import Fetched, Get, Put, Stored
 
 HELPERS = Path(__file__).resolve().parent.parent / "helpers"

@@ -15,7 +15,7 @@ from dynamo_py.client import requests as requests_module
 from dynamo_py.client.connecting import connect
 from dynamo_py.client.copies import FirstTwoEqual
 from dynamo_py.errors import DynamoError, NodeUnavailable
-from dynamo_py.net.latencies import Latencies
+from dynamo_py.net.links.latencies import Latencies
 from dynamo_py.wire.client.buckets import BucketEntry, BucketProperties
 from dynamo_py.wire.client.values import Copy, Fetched, Get, GetCopy
 from dynamo_py.wire.messages import Message

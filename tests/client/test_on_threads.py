@@ -14,7 +14,7 @@ from dynamo_py import sync
 from dynamo_py.client import on_threads
 from dynamo_py.client.blocking_sockets import look_up
 from dynamo_py.errors import NodeUnavailable, WrongState
-from dynamo_py.net.sockets import split_address
+from dynamo_py.net.tcp.sockets import split_address
 from dynamo_py.wire.client.values import Fetched, Get, Put, Stored
 
 FOUND = Fetched(None, 0, ["n1"], False, 1)

@@ -28,8 +28,8 @@ from dynamo_py.errors import (
     TooManySiblings,
     WrongState,
 )
-from dynamo_py.net import latencies as latencies_module
-from dynamo_py.net.real_environment import real_environment
+from dynamo_py.net.links import latencies as latencies_module
+from dynamo_py.net.tcp.real_environment import real_environment
 from dynamo_py.wire.client.values import AskRoom, Fetched, Get, Put, Quorum, Scan, ScanPage, Stored
 
 STORED = Stored(b"", ["n1"], [], False, 1, 1)

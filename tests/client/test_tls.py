@@ -11,8 +11,8 @@ from certificates import new_authority, write_node, write_pair
 from dynamo_py import sync
 from dynamo_py.client.tls import ClientTls
 from dynamo_py.errors import InvalidRequest, NodeUnavailable
-from dynamo_py.net.sockets import HandshakeRefused
-from dynamo_py.net.tls_connection import HandshakeTurns
+from dynamo_py.net.tcp.sockets import HandshakeRefused
+from dynamo_py.net.tls.connection import HandshakeTurns
 
 PLENTY_S = 60.0
 

@@ -14,7 +14,7 @@ from dynamo_py.cluster.members import LEAVING, MEMBER, REMOVED, MemberMap
 from dynamo_py.cluster.removal import ANNOUNCE_S, Removal, removal_in
 from dynamo_py.cluster.state import founding_table
 from dynamo_py.errors import NodeRemoved, ProtocolError, WrongState
-from dynamo_py.net.incoming_links import IncomingLinks
+from dynamo_py.net.links.incoming_links import IncomingLinks
 from dynamo_py.wire.handshake import removed_error
 from dynamo_py.wire.peer.membership import MemberEntry
 

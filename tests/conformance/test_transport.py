@@ -10,7 +10,7 @@ import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from dynamo_py.errors import InvalidRequest, NodeUnavailable, WrongState
-from dynamo_py.net.real_environment import TcpTransport
+from dynamo_py.net.tcp.real_environment import TcpTransport
 from dynamo_py.runtime.environment import Connection, Listening, Transport
 from dynamo_py.testing.network import Network
 from dynamo_py.testing.trace_hash import TraceHash

@@ -38,10 +38,10 @@ from dynamo_py.coordinator.coordinator import Coordinator
 from dynamo_py.coordinator.in_flight import InFlight
 from dynamo_py.coordinator.slow_requests import SlowRequests
 from dynamo_py.errors import DeadlineExceeded, DynamoError, NodeUnavailable, StorageError
-from dynamo_py.net.timers import Timers
 from dynamo_py.observability.unexpected_errors import raise_again
 from dynamo_py.replica.replica import Replica
 from dynamo_py.runtime.environment import NoPhases
+from dynamo_py.runtime.loop.timers import Timers
 from dynamo_py.storage.committer import Committer
 from dynamo_py.storage.memory import MemoryEngine
 from dynamo_py.wire.client.values import Copy, Get, GetCopy, Put, Quorum

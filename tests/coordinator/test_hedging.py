@@ -15,9 +15,9 @@ from dynamo_py.coordinator.hedging import (
     Hedging,
 )
 from dynamo_py.errors import NodeUnavailable
-from dynamo_py.net import latencies
-from dynamo_py.net.latencies import PROBE_S
-from dynamo_py.net.timers import TICK_S
+from dynamo_py.net.links import latencies
+from dynamo_py.net.links.latencies import PROBE_S
+from dynamo_py.runtime.loop.timers import TICK_S
 from dynamo_py.wire.client.values import ALL
 from dynamo_py.wire.peer.replicas import ReplicaGet
 

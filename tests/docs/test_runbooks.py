@@ -23,8 +23,10 @@ REMOVED = (
     "node/test_clusters.py::test_a_removed_node_comes_back_only_as_a_new_one_on_an_empty_directory"
 )
 CLOCKS = "simulation/test_wrong_clocks.py::test_a_value_lives_as_long_as_its_ttl_though_one_"
-LIMITS = "net/test_real_environment.py::test_connections_leave_file_descriptors_for_the_node"
-CERTIFICATES = "net/test_node_security.py::test_files_that_have_changed_are_used_and_broken_ones_"
+LIMITS = "net/tcp/test_real_environment.py::test_connections_leave_file_descriptors_for_the_node"
+CERTIFICATES = (
+    "security/test_node_security.py::test_files_that_have_changed_are_used_and_broken_ones_"
+)
 
 SYMPTOMS = {
     "QuorumNotMet": QUORUM,
@@ -51,7 +53,7 @@ SYMPTOMS = {
     "/health": QUORUM,
     "disk nearly full": DISK,
     "out of file descriptors": LIMITS,
-    "out of threads": "net/test_real_environment.py::test_work_is_done_in_the_event_loop_if_no_",
+    "out of threads": "net/tcp/test_real_environment.py::test_work_is_done_in_the_event_loop_if_",
     "out of memory": "runtime/test_memory_limits.py::test_memory_is_short_from_the_reserve_on_",
     "commit failed": f"{SIMULATED}a_node_whose_sync_has_failed_takes_writes_again_after_a_restart",
     "commit log damaged": f"{ON_DISK}what_a_damaged_commit_log_has_lost_comes_from_the_others",
@@ -107,7 +109,7 @@ ALERTS = {
     "DynamoCertificateExpires": PAGES,
     "DynamoCertificateExpiresSoon": PAGES,
     "DynamoRevocationListOutdated": (
-        "net/test_node_security.py::test_a_revocation_list_whose_next_one_is_due_is_a_warning"
+        "security/test_node_security.py::test_a_revocation_list_whose_next_one_is_due_is_a_warning"
     ),
 }
 """The test for each alert of tools/deploy/alerts.yaml, or why there is none."""

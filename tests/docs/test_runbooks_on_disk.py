@@ -24,7 +24,7 @@ from dyn_cli.main import run
 from dynamo_py.coordinator import slow_requests
 from dynamo_py.errors import DynamoError, StorageError, WrongState
 from dynamo_py.http import connection
-from dynamo_py.net import node_security
+from dynamo_py.security import node_security
 from dynamo_py.sync import EmbeddedNode, open_node
 
 PAGE = (Path(__file__).parents[2] / "docs" / "SYMPTOMS.md").read_text(encoding="utf-8")

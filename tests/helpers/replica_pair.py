@@ -30,7 +30,7 @@ from dynamo_py.maintenance.anti_entropy.exchange import AntiEntropy, ExchangeOut
 from dynamo_py.maintenance.anti_entropy.leaf_reader import LeafReader
 from dynamo_py.maintenance.anti_entropy.tree_builder import TreeBuilder
 from dynamo_py.maintenance.throttle import Throttle
-from dynamo_py.net.link import OnReply
+from dynamo_py.net.links.link import OnReply
 from dynamo_py.replica.replica import Replica
 from dynamo_py.replica.trees import Trees
 from dynamo_py.replica.voting import VotingCopies

@@ -14,11 +14,11 @@ import trio
 
 import dynamo_py
 from dynamo_py.config import NodeConfig
-from dynamo_py.net.real_clock import RealClock
-from dynamo_py.net.real_environment import TcpTransport, in_thread
+from dynamo_py.net.tcp.real_environment import TcpTransport, in_thread
 from dynamo_py.node.node import Node
 from dynamo_py.runtime.environment import Environment
 from dynamo_py.runtime.lifetimes import background
+from dynamo_py.runtime.loop.real_clock import RealClock
 from dynamo_py.storage.engine import DiskSpace
 from dynamo_py.storage.logged import LoggedEngine
 from dynamo_py.storage.node_storage import open_storage

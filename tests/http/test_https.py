@@ -11,8 +11,8 @@ from cryptography import x509
 
 from certificates import new_authority, write_node, write_pair
 from dynamo_py import sync
-from dynamo_py.net import node_security
-from dynamo_py.net.node_keys import REVOKED
+from dynamo_py.security import node_security
+from dynamo_py.security.node_keys import REVOKED
 from dynamo_py.server import authentication
 
 PASSWORD = "correct horse battery"

@@ -14,8 +14,8 @@ from dynamo_py.http.exchange import HttpError, HttpResponse, text_response
 from dynamo_py.http.responses import is_compressible
 from dynamo_py.http.routes import Routes
 from dynamo_py.http.server import SWEEP_S, SWEPT_AT_ONCE, HttpServer
-from dynamo_py.net.real_clock import RealClock
-from dynamo_py.net.real_environment import TcpTransport, in_thread
+from dynamo_py.net.tcp.real_environment import TcpTransport, in_thread
+from dynamo_py.runtime.loop.real_clock import RealClock
 
 REQUEST = b"GET /%b HTTP/1.1\r\nHost: localhost\r\n%b\r\n"
 LARGE = b"a" * 100_000

@@ -14,10 +14,10 @@ from dynamo_py.errors import StorageError
 from dynamo_py.maintenance.background import Background
 from dynamo_py.maintenance.recovery.discard import discard_all
 from dynamo_py.maintenance.recovery.progress import OwnProgress
-from dynamo_py.net.signal import Signal
 from dynamo_py.replica.collection_candidates import CollectionCandidates
 from dynamo_py.replica.trees import Trees
 from dynamo_py.replica.voting import VotingCopies
+from dynamo_py.runtime.loop.signal import Signal
 from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.storage.engine import Space
 from dynamo_py.wire.client.cluster import Transfers

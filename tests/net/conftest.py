@@ -11,11 +11,11 @@ import pytest
 import trio
 
 from dynamo_py.errors import DynamoError, NodeUnavailable, WrongState
-from dynamo_py.net.handshake import Incoming
-from dynamo_py.net.link import LinkOwner, NoTimestamps, Timestamps
-from dynamo_py.net.sockets import CONNECT_S
-from dynamo_py.net.transit_delay import TransitDelay
-from dynamo_py.net.trio_link import Link
+from dynamo_py.net.links.handshake import Incoming
+from dynamo_py.net.links.link import LinkOwner, NoTimestamps, Timestamps
+from dynamo_py.net.links.transit_delay import TransitDelay
+from dynamo_py.net.links.trio_link import Link
+from dynamo_py.net.tcp.sockets import CONNECT_S
 from dynamo_py.runtime.environment import Certificate, Connection, Environment, Listening
 from dynamo_py.wire.frames import FRAME_BYTES_MAX, Frame, FrameDecoder
 from dynamo_py.wire.handshake import Identity

@@ -11,8 +11,8 @@ import pytest
 import trio
 import trio.testing
 
-from dynamo_py.net.event_loop import event_loop
-from dynamo_py.net.real_environment import TcpConnection, in_thread
+from dynamo_py.net.tcp.real_environment import TcpConnection, in_thread
+from dynamo_py.runtime.loop.event_loop import event_loop
 
 Pair = tuple[socket.socket, socket.socket]
 

@@ -11,10 +11,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dynamo_py.errors import DynamoError, NodeUnavailable
-from dynamo_py.net.handshake import Incoming
-from dynamo_py.net.link import LinkOwner
-from dynamo_py.net.transit_delay import TransitDelay
-from dynamo_py.net.trio_link import Link
+from dynamo_py.net.links.handshake import Incoming
+from dynamo_py.net.links.link import LinkOwner
+from dynamo_py.net.links.transit_delay import TransitDelay
+from dynamo_py.net.links.trio_link import Link
 from dynamo_py.wire.frames import FRAME_BYTES_MAX, REPLY, Frame, FrameDecoder, encode_frame
 from dynamo_py.wire.levels import LEVEL
 from dynamo_py.wire.messages import Done, Message

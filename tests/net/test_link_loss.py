@@ -15,8 +15,8 @@ from dynamo_py.errors import (
     Overloaded,
     ProtocolError,
 )
-from dynamo_py.net import link as link_module
-from dynamo_py.net.trio_link import Link
+from dynamo_py.net.links import link as link_module
+from dynamo_py.net.links.trio_link import Link
 from dynamo_py.wire.client.cluster import GetRing
 from dynamo_py.wire.codec import NUMBERS, encode_body
 from dynamo_py.wire.frames import (

@@ -10,11 +10,11 @@ import trio
 import trio.testing
 
 from dynamo_py.errors import NodeUnavailable
-from dynamo_py.net.handshake import Incoming
-from dynamo_py.net.link import FLUSH_BYTES, SENT_AT_ONCE_BYTES, LinkOwner
-from dynamo_py.net.real_environment import TcpTransport
-from dynamo_py.net.transit_delay import TransitDelay
-from dynamo_py.net.trio_link import Link
+from dynamo_py.net.links.handshake import Incoming
+from dynamo_py.net.links.link import FLUSH_BYTES, SENT_AT_ONCE_BYTES, LinkOwner
+from dynamo_py.net.links.transit_delay import TransitDelay
+from dynamo_py.net.links.trio_link import Link
+from dynamo_py.net.tcp.real_environment import TcpTransport
 from dynamo_py.runtime.lifetimes import background
 from dynamo_py.wire.frames import FRAME_BYTES_MAX, FrameDecoder
 from dynamo_py.wire.levels import LEVEL

@@ -15,11 +15,11 @@ import dynamo_py
 from dynamo_py.client.bucket import Store
 from dynamo_py.config import NodeConfig
 from dynamo_py.errors import NodeRemoved
-from dynamo_py.net.real_clock import RealClock
-from dynamo_py.net.real_environment import TcpTransport, in_thread, look_up
+from dynamo_py.net.tcp.real_environment import TcpTransport, in_thread, look_up
 from dynamo_py.node.node import Node
 from dynamo_py.runtime.environment import Environment
 from dynamo_py.runtime.lifetimes import background
+from dynamo_py.runtime.loop.real_clock import RealClock
 from dynamo_py.storage.node_storage import open_storage
 
 WAIT_S = 20.0

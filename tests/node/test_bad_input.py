@@ -11,7 +11,7 @@ import pytest
 import trio
 
 import dynamo_py
-from dynamo_py.net.handshake import hello_frame
+from dynamo_py.net.links.handshake import hello_frame
 from dynamo_py.node import connections
 from dynamo_py.wire.client.buckets import CountKeys
 from dynamo_py.wire.client.members import GetLoss

@@ -19,10 +19,10 @@ import trio
 
 import dynamo_py
 from dynamo_py.errors import DynamoError, InvalidRequest
-from dynamo_py.net.handshake import Incoming
-from dynamo_py.net.link import LinkOwner
-from dynamo_py.net.transit_delay import TransitDelay
-from dynamo_py.net.trio_link import Link
+from dynamo_py.net.links.handshake import Incoming
+from dynamo_py.net.links.link import LinkOwner
+from dynamo_py.net.links.transit_delay import TransitDelay
+from dynamo_py.net.links.trio_link import Link
 from dynamo_py.wire.client.values import Quorum
 from dynamo_py.wire.codec import decode_body, encode_body
 from dynamo_py.wire.frames import FRAME_BYTES_MAX, Frame, FrameDecoder

@@ -14,8 +14,8 @@ from typing import Any, cast
 import pytest
 import trio
 
-from dynamo_py.net.timers import Timers
 from dynamo_py.node import process
+from dynamo_py.runtime.loop.timers import Timers
 
 
 async def test_the_lag_of_an_idle_node_is_measured_once_a_second(autojump_clock, monkeypatch):

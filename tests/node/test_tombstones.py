@@ -5,7 +5,7 @@ from __future__ import annotations
 import trio
 
 from dynamo_py.causality import decode_record
-from dynamo_py.net.real_clock import RealClock
+from dynamo_py.runtime.loop.real_clock import RealClock
 
 BUCKET = "bucket"
 KEYS = [f"key{number}" for number in range(6)]

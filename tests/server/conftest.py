@@ -11,9 +11,9 @@ import trio.testing
 
 from dynamo_py.coordinator.coordinator import KeyRequest
 from dynamo_py.coordinator.in_flight import InFlight
-from dynamo_py.net.timers import Timers
 from dynamo_py.replica.lease_ages import LeaseAges
 from dynamo_py.runtime.environment import NoPhases
+from dynamo_py.runtime.loop.timers import Timers
 from dynamo_py.server.client_requests import ClientRequests
 from dynamo_py.server.lock_requests import LockRequests
 from dynamo_py.wire.client.values import Copy, Fetched, Put, Scan, Stored

@@ -19,7 +19,7 @@ from certificates import new_authority, write_node
 from dyn_cli.main import cli
 from dynamo_py.cluster.access import NOBODY, AccessMap
 from dynamo_py.errors import DynamoError, PermissionDenied
-from dynamo_py.net.awaited_reply import AwaitedReply
+from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.node.node import Node
 from dynamo_py.server.authorization import check, is_own_password, shown
 from dynamo_py.server.dispatch import OF_CLIENTS

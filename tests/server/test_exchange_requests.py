@@ -6,7 +6,7 @@ import pytest
 import trio.testing
 
 from dynamo_py.errors import InvalidRequest
-from dynamo_py.net.awaited_reply import AwaitedReply
+from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.server.exchange_requests import RECORDS_MAX
 from dynamo_py.wire.peer.anti_entropy import (
     GetLeaves,

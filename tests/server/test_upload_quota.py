@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from dynamo_py.errors import NodeUnavailable, Overloaded
-from dynamo_py.net.timers import Timers
+from dynamo_py.runtime.loop.timers import Timers
 from dynamo_py.server import upload_quota
 from dynamo_py.server.upload_quota import UNUSED_S, UploadQuota
 from dynamo_py.wire.messages import Done

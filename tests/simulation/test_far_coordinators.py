@@ -7,7 +7,7 @@ from statistics import median
 import pytest
 import trio
 
-from dynamo_py.net.latencies import STALE_S
+from dynamo_py.net.links.latencies import STALE_S
 from dynamo_py.testing import Simulation
 
 ZONES = {"n1": "a", "n2": "b", "n3": "c", "ca": "a", "cb": "b", "cc": "c"}

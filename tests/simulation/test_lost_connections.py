@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from dynamo_py.errors import DynamoError
-from dynamo_py.net.link import DOUBT_AFTER_S, SILENCE_STEP_S
+from dynamo_py.net.links.link import DOUBT_AFTER_S, SILENCE_STEP_S
 from dynamo_py.testing.faults import KINDS, FaultInjector
 from dynamo_py.testing.simulation import USER, Simulation
 

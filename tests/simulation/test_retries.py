@@ -15,7 +15,7 @@ from dynamo_py.client.attempts import as_attempt
 from dynamo_py.client.bucket import Store
 from dynamo_py.embedded import EmbeddedRequests
 from dynamo_py.errors import ConditionFailed, DynamoError, WriteExpired
-from dynamo_py.net.transit_delay import TransitDelay
+from dynamo_py.net.links.transit_delay import TransitDelay
 from dynamo_py.runtime.lifetimes import in_parallel
 from dynamo_py.strong.receipts import FEW_RECEIPTS
 from dynamo_py.testing import Simulation

@@ -6,7 +6,7 @@ import logging
 
 import pytest
 
-from dynamo_py.net.link import LinkCore
+from dynamo_py.net.links.link import LinkCore
 from dynamo_py.testing.logs import LOGGERS, silence_logs
 from dynamo_py.testing.report import StandardRun, replay_command
 from dynamo_py.testing.scenarios import SCENARIOS

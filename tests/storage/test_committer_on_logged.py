@@ -22,7 +22,7 @@ from dynamo_py.storage.logged import LoggedEngine
 WRITER = """
 import os, sys, trio
 from dynamo_py.runtime.environment import by_thread
-from dynamo_py.net.uring import syncing_by_uring
+from dynamo_py.runtime.loop.uring import syncing_by_uring
 from dynamo_py.storage.committer import Committer
 from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.storage.logged import LoggedEngine

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from dynamo_py.config import NodeConfig
 from dynamo_py.errors import StorageError
-from dynamo_py.net.real_environment import real_environment
+from dynamo_py.net.tcp.real_environment import real_environment
 from dynamo_py.storage.engine import Engine, RowChange, Space
 from dynamo_py.storage.node_storage import DirectoryStorage, open_storage
 

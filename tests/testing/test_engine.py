@@ -23,7 +23,7 @@ from hypothesis.stateful import (
 
 from dynamo_py.config import NodeConfig
 from dynamo_py.errors import Damaged, DiskFull, StorageError, SyncFailed
-from dynamo_py.net.real_environment import real_environment
+from dynamo_py.net.tcp.real_environment import real_environment
 from dynamo_py.storage.engine import Durability, Engine, RowChange, Space
 from dynamo_py.storage.node_storage import DirectoryStorage, open_storage
 from dynamo_py.testing.clocks import SimulatedClock

@@ -10,7 +10,7 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from dynamo_py.errors import NodeUnavailable
-from dynamo_py.net.sockets import UNACKED_S
+from dynamo_py.net.tcp.sockets import UNACKED_S
 from dynamo_py.testing import network as network_module
 from dynamo_py.testing.network import BACKLOG, WINDOW_BYTES, LinkDelay, Network
 

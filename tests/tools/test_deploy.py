@@ -15,8 +15,8 @@ from click.testing import CliRunner
 from dyn_cli.main import cli
 from dyn_cli.node_run import run
 from dyn_cli.node_settings import config_of
-from dynamo_py.net.certificates import hosts_of, read_certificates
-from dynamo_py.net.node_security import WARNED_DAYS
+from dynamo_py.security.certificates import hosts_of, read_certificates
+from dynamo_py.security.node_security import WARNED_DAYS
 
 DEPLOY = Path(__file__).parents[2] / "tools" / "deploy"
 DOCS = Path(__file__).parents[2] / "docs"

@@ -12,7 +12,7 @@ import message_tables
 from dynamo_py import config, errors
 from dynamo_py.causality import NOTHING_SEEN, encode_context
 from dynamo_py.errors import DynamoError
-from dynamo_py.net import link, listener
+from dynamo_py.net.links import link, listener
 from dynamo_py.wire import codec, frames, handshake
 from dynamo_py.wire.failures import OF_CLIENTS
 from ring import position_of

@@ -28,9 +28,9 @@ from dynamo_py.http.exchange import HttpError
 from dynamo_py.http.identification import path_of
 from dynamo_py.http.logins import credential_in
 from dynamo_py.http.parser import RequestParser, Stage
-from dynamo_py.net.authority import Authority
-from dynamo_py.net.handshake import FirstMessage, hello_frame
-from dynamo_py.net.tls import HANDSHAKE, TlsSession, accepting_context, connecting_context
+from dynamo_py.net.links.handshake import FirstMessage, hello_frame
+from dynamo_py.net.tls.core import HANDSHAKE, TlsSession, accepting_context, connecting_context
+from dynamo_py.security.authority import Authority
 from dynamo_py.wire.codec import decode_body, encode_body
 from dynamo_py.wire.frames import FRAME_BYTES_MAX, Frame, FrameDecoder, encode_frame
 from dynamo_py.wire.handshake import (

@@ -17,7 +17,7 @@ from dyn_cli.bench.results import ResultRow
 from dyn_cli.bench.servers import servers_of
 from dyn_cli.bench.workloads import WORKLOADS
 from dyn_cli.dev.temporary import temporary_cluster, until_signal
-from dynamo_py.net.event_loop import run_alone
+from dynamo_py.runtime.loop.event_loop import run_alone
 
 
 async def compare(turns: int, in_flight: int, seconds: float, port: int | None) -> None:

@@ -25,8 +25,8 @@ from dyn_cli.waiting import CONVERGED, TRANSFERS
 from dynamo_py.client.bucket import Bucket, Store
 from dynamo_py.client.connecting import connect
 from dynamo_py.errors import DynamoError
-from dynamo_py.net.event_loop import run_alone
 from dynamo_py.runtime.lifetimes import background
+from dynamo_py.runtime.loop.event_loop import run_alone
 
 FROZEN = 3
 GROUP = "sorted/bench"

@@ -20,8 +20,8 @@ from bench.backups import until_idle
 from dyn_cli.dev.temporary import temporary_cluster, until_signal
 from dynamo_py.client.bucket import Bucket
 from dynamo_py.client.connecting import connect
-from dynamo_py.net.event_loop import run_alone
 from dynamo_py.runtime.lifetimes import in_parallel
+from dynamo_py.runtime.loop.event_loop import run_alone
 
 PAGE = 20
 """Records of a page, and people of a city."""

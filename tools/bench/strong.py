@@ -22,8 +22,8 @@ from dyn_cli.bench.workloads import WORKLOADS
 from dyn_cli.dev.temporary import temporary_cluster, until_signal
 from dynamo_py.client.bucket import Store
 from dynamo_py.client.connecting import connect
-from dynamo_py.net.event_loop import run_alone
 from dynamo_py.runtime.lifetimes import in_parallel
+from dynamo_py.runtime.loop.event_loop import run_alone
 
 BUCKETS = ("bench", "strong/bench")
 CLIENTS = 16

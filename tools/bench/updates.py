@@ -23,8 +23,8 @@ from dyn_cli.dev.temporary import temporary_cluster, until_signal
 from dynamo_py import aio, sync
 from dynamo_py.client.connecting import connect
 from dynamo_py.errors import DynamoError
-from dynamo_py.net.event_loop import run_alone
 from dynamo_py.runtime.lifetimes import in_parallel
+from dynamo_py.runtime.loop.event_loop import run_alone
 
 BUCKETS = ("bench", "strong/bench")
 START_S = 120

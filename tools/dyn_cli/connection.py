@@ -48,7 +48,7 @@ def with_store(
     from dynamo_py.client.bucket import Store
     from dynamo_py.client.on_threads import CONNECTING_S, ThreadedRequests
     from dynamo_py.errors import DeadlineExceeded
-    from dynamo_py.net.real_clock import clock_and_random
+    from dynamo_py.runtime.loop.real_clock import clock_and_random
 
     access = access_of(**options_from(os.environ))
     requests = ThreadedRequests(clock_and_random, settings.nodes, cluster=None, access=access)

@@ -69,7 +69,7 @@ def _offer_security(config: NodeConfig) -> None:
 
     The log says it at each start, in its own form.
     """
-    from dynamo_py.net.exposure import exposure, hosts_of_cluster, init_command
+    from dynamo_py.security.exposure import exposure, hosts_of_cluster, init_command
     from dynamo_py.storage.directory import NODE_FILE
 
     is_founder = config.expect or not config.seeds

@@ -14,9 +14,9 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from dyn_cli.failures import Failed
-from dynamo_py.net.handshake import FirstMessage, hello_frame
-from dynamo_py.net.sockets import split_address
-from dynamo_py.net.transit_delay import moment_ms
+from dynamo_py.net.links.handshake import FirstMessage, hello_frame
+from dynamo_py.net.links.transit_delay import moment_ms
+from dynamo_py.net.tcp.sockets import split_address
 from dynamo_py.wire.client.values import Fetched, Get, Put, Quorum, Stored
 from dynamo_py.wire.codec import NUMBERS, encode_body
 from dynamo_py.wire.frames import Frame, FrameDecoder, encode_frame

@@ -17,7 +17,7 @@ from dyn_cli.dev.temporary import until_signal
 from dyn_cli.failures import Failed
 from dyn_cli.output import print_table, print_text
 from dynamo_py.errors import DynamoError
-from dynamo_py.net.event_loop import run_alone
+from dynamo_py.runtime.loop.event_loop import run_alone
 
 MET, MISSED, INTERRUPTED = 0, 1, 130
 

@@ -30,10 +30,10 @@ from dyn_cli.waiting import Waiting
 from dynamo_py.client.connecting import connect
 from dynamo_py.config import NodeConfig
 from dynamo_py.errors import DynamoError
-from dynamo_py.net.real_clock import RealClock
-from dynamo_py.net.real_environment import real_environment
+from dynamo_py.net.tcp.real_environment import real_environment
 from dynamo_py.node.node import Node
 from dynamo_py.runtime.lifetimes import background
+from dynamo_py.runtime.loop.real_clock import RealClock
 from dynamo_py.storage.node_storage import open_storage
 from studies.flood import Flood
 from studies.objectives import Objective, directory_option, print_objectives

@@ -40,12 +40,12 @@ from dyn_cli.failures import Failed
 from dynamo_py.client.bucket import Bucket
 from dynamo_py.client.connecting import connect
 from dynamo_py.errors import DynamoError, NodeUnavailable
-from dynamo_py.net.authority import Authority
-from dynamo_py.net.handshake import hello_frame
-from dynamo_py.net.private_files import write_private
-from dynamo_py.net.sockets import split_address
-from dynamo_py.net.tls import TlsSession, connecting_context
+from dynamo_py.net.links.handshake import hello_frame
+from dynamo_py.net.tcp.sockets import split_address
+from dynamo_py.net.tls.core import TlsSession, connecting_context
 from dynamo_py.runtime.lifetimes import background
+from dynamo_py.security.authority import Authority
+from dynamo_py.security.private_files import write_private
 from dynamo_py.wire.handshake import HANDSHAKE_S, hello_from_client
 from studies.objectives import Objective, directory_option, run_study
 

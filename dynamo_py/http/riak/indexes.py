@@ -30,7 +30,7 @@ from dynamo_py.http.riak.lists import LIST_S, Lists
 from dynamo_py.http.riak.names import key_of, place_of, text_of
 from dynamo_py.http.riak.term_regex import TermRegex
 from dynamo_py.http.rights import check_as
-from dynamo_py.net.awaited_reply import AwaitedReply
+from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.replica.index import entry_of, header_texts
 from dynamo_py.wire.client.finding import Find, FoundPage
 from dynamo_py.wire.client.values import Quorum, Scan, ScanPage

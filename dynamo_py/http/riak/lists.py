@@ -24,7 +24,7 @@ from dynamo_py.http.riak.names import (
     view_of,
 )
 from dynamo_py.http.rights import check_as
-from dynamo_py.net.awaited_reply import AwaitedReply
+from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.wire.client.buckets import TYPE_END, CountKeys, KeyCounts, type_of
 from dynamo_py.wire.client.values import Quorum, Scan, ScanPage
 from dynamo_py.wire.keys import split_routing_key

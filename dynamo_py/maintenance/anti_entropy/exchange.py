@@ -40,7 +40,7 @@ from dynamo_py.maintenance.anti_entropy.leaf_reader import LeafRange, read_leave
 from dynamo_py.maintenance.anti_entropy.tree_builder import TreeBuilder
 from dynamo_py.maintenance.peer_calls import ANSWER_S, M, ask, send, wait_reply
 from dynamo_py.maintenance.throttle import Throttle
-from dynamo_py.net.awaited_reply import AwaitedReply
+from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.commits import Commits
 from dynamo_py.replica.hash_tree import FANOUT, LEAVES, digest_of

@@ -16,7 +16,7 @@ import trio
 from dynamo_py.causality import Context, decode_record, encode_context
 from dynamo_py.errors import DynamoError, Overloaded
 from dynamo_py.maintenance.throttle import Throttle
-from dynamo_py.net.link import OnReply
+from dynamo_py.net.links.link import OnReply
 from dynamo_py.observability.unexpected_errors import OnUnexpected, raise_again, refusal
 from dynamo_py.replica.hash_tree import LEAVES, digest_of, leaf_of
 from dynamo_py.replica.replica import Replica

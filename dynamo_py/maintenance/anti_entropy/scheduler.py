@@ -25,9 +25,9 @@ from dynamo_py.cluster.view import ClusterView, Placement
 from dynamo_py.errors import DynamoError
 from dynamo_py.maintenance.anti_entropy.exchange import AntiEntropy
 from dynamo_py.maintenance.recovery.bootstrap import Bootstrap
-from dynamo_py.net.signal import Signal
 from dynamo_py.observability.log import get_logger
 from dynamo_py.runtime.lifetimes import for_each
+from dynamo_py.runtime.loop.signal import Signal
 from dynamo_py.wire.client.cluster import PairSync, Sync
 
 EXCHANGES_MAX = 3

@@ -5,9 +5,9 @@ from __future__ import annotations
 import trio
 
 from dynamo_py.maintenance.throttle import Throttle
-from dynamo_py.net.signal import Signal
 from dynamo_py.replica.hash_tree import HashTree
 from dynamo_py.replica.trees import Trees
+from dynamo_py.runtime.loop.signal import Signal
 
 RENEW_S = 7 * 24 * 3600.0
 """Each tree is built again within this time."""

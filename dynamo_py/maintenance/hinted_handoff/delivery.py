@@ -35,10 +35,10 @@ from dynamo_py.errors import DynamoError, StorageError
 from dynamo_py.maintenance.hinted_handoff.flow_control import Rate, Window
 from dynamo_py.maintenance.pages import Pages
 from dynamo_py.maintenance.throttle import Throttle
-from dynamo_py.net.signal import Signal
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.hints import Hint, HintPage
 from dynamo_py.replica.replica import Replica
+from dynamo_py.runtime.loop.signal import Signal
 from dynamo_py.wire.client.cluster import HintFigures, HintsKept
 from dynamo_py.wire.messages import Done, Message
 from dynamo_py.wire.peer.replicas import HandOff, OtherPlacement, ReplicaPut

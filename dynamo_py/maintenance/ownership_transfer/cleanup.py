@@ -19,8 +19,8 @@ from dynamo_py.maintenance.anti_entropy.exchange import AntiEntropy
 from dynamo_py.maintenance.ownership_transfer.receiver import TransferReceiver
 from dynamo_py.maintenance.pages import Pages
 from dynamo_py.maintenance.recovery.proposals import ProposalCopies
-from dynamo_py.net.signal import Signal
 from dynamo_py.observability.log import get_logger
+from dynamo_py.runtime.loop.signal import Signal
 
 REMOVED_ROWS = 200
 """Records that are removed with one permit: a millisecond or two."""

@@ -19,7 +19,7 @@ from dynamo_py.cluster.members import LEAVING, REMOVED
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.errors import DynamoError
 from dynamo_py.maintenance.peer_calls import ANSWER_S
-from dynamo_py.net.links import Links
+from dynamo_py.net.links.links import Links
 from dynamo_py.observability.log import get_logger
 
 CHECK_S = 0.2

@@ -21,11 +21,11 @@ import trio
 from dynamo_py.errors import DynamoError, NodeUnavailable, Overloaded
 from dynamo_py.maintenance.anti_entropy.exchange import AntiEntropy
 from dynamo_py.maintenance.recovery.proposals import ProposalCopies
-from dynamo_py.net.link import OnReply
-from dynamo_py.net.signal import Signal
+from dynamo_py.net.links.link import OnReply
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.commits import commit
 from dynamo_py.replica.store import RowStore
+from dynamo_py.runtime.loop.signal import Signal
 from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.wire.client.cluster import TransferFigures
 from dynamo_py.wire.messages import Message

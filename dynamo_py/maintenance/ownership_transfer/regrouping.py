@@ -22,10 +22,10 @@ from dynamo_py.causality import decode_record
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.errors import DynamoError
 from dynamo_py.maintenance.throttle import Throttle
-from dynamo_py.net.signal import Signal
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.stored_copies import StoredCopies
 from dynamo_py.ring import SORTED, group_of
+from dynamo_py.runtime.loop.signal import Signal
 from dynamo_py.storage.engine import KeyRange, RowPage, with_prefix
 from dynamo_py.wire.keys import SEPARATOR
 from dynamo_py.wire.levels import LEVEL_WITH_SORTED

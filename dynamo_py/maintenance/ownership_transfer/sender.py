@@ -35,7 +35,7 @@ from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.maintenance.anti_entropy.exchange import AntiEntropy
 from dynamo_py.maintenance.ownership_transfer.target_ring import TargetRing
 from dynamo_py.maintenance.peer_calls import ask
-from dynamo_py.net.link import OnReply
+from dynamo_py.net.links.link import OnReply
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.voting import VotingCopies
 from dynamo_py.runtime.lifetimes import for_each, in_parallel

@@ -21,11 +21,11 @@ from dynamo_py.errors import DynamoError
 from dynamo_py.maintenance.anti_entropy.exchange import AntiEntropy
 from dynamo_py.maintenance.ownership_transfer.receiver import TransferReceiver
 from dynamo_py.maintenance.recovery.proposals import ProposalCopies
-from dynamo_py.net.signal import Signal
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.commits import Commits
 from dynamo_py.replica.voting import VotingCopies
 from dynamo_py.runtime.lifetimes import for_each
+from dynamo_py.runtime.loop.signal import Signal
 
 FILLS_MAX = 3
 """Partitions that are filled at the same time."""

@@ -20,7 +20,7 @@ from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.peers import PeerAsking
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.maintenance.peer_calls import ANSWER_S
-from dynamo_py.net.link import OnReply
+from dynamo_py.net.links.link import OnReply
 from dynamo_py.wire.messages import Done, Message
 from dynamo_py.wire.peer.tombstones import Flush
 

@@ -16,7 +16,7 @@ from dynamo_py.maintenance.anti_entropy.leaf_reader import (
     LeafReader,
 )
 from dynamo_py.maintenance.throttle import Throttle
-from dynamo_py.net.awaited_reply import AwaitedReply
+from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.replica.hash_tree import LEAVES, digest_of, leaf_of
 from dynamo_py.wire.messages import Done, Message
 from dynamo_py.wire.peer.anti_entropy import GetLeaves, Leaves

@@ -10,7 +10,7 @@ from dynamo_py.cluster.ownership import OwnershipTable
 from dynamo_py.cluster.view import Placement
 from dynamo_py.maintenance.ownership_transfer.cleanup import Cleanup
 from dynamo_py.maintenance.ownership_transfer.receiver import KEEP_S, TransferReceiver
-from dynamo_py.net.awaited_reply import AwaitedReply
+from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.wire.peer.membership import TableEntry
 from dynamo_py.wire.peer.transfers import ConfirmCopy, CopyConfirmed, CopyPartition, CopyProgress
 from proposals import NO_PROPOSALS

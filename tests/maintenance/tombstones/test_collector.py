@@ -35,7 +35,7 @@ from dynamo_py.errors import DeadlineExceeded, DynamoError, NodeUnavailable
 from dynamo_py.maintenance.throttle import Throttle
 from dynamo_py.maintenance.tombstones.barrier import Barriers
 from dynamo_py.maintenance.tombstones.collector import TombstoneCollector, _obstacle
-from dynamo_py.net.link import OnReply
+from dynamo_py.net.links.link import OnReply
 from dynamo_py.replica.collection_candidates import UNNEEDED_MAX, CollectionCandidates
 from dynamo_py.replica.hash_tree import digest_of
 from dynamo_py.replica.inspections import Inspections

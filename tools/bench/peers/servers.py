@@ -27,7 +27,7 @@ from dyn_cli.dev.processes import ProcessState, send, spawn, state_of, terminate
 from dyn_cli.dev.state import PORT_STEP, ProcessEntry
 from dyn_cli.dev.temporary import free_base_port, listens, temporary_cluster, wait_until
 from dyn_cli.failures import Refused
-from dynamo_py.net.sockets import split_address
+from dynamo_py.net.tcp.sockets import split_address
 
 NODES = 3
 READY_S = 30.0

@@ -204,7 +204,7 @@ def _run(
     from dyn_cli.bench.measuring import measure
     from dyn_cli.bench.results import Results, show, summary, this_machine, write
     from dyn_cli.bench.servers import servers_at
-    from dynamo_py.net.event_loop import run_alone
+    from dynamo_py.runtime.loop.event_loop import run_alone
 
     async def measure_all() -> list[ResultRow]:
         servers = servers_at(directory, settings.nodes)

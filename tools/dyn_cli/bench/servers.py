@@ -133,7 +133,7 @@ def _get_metrics(address: str, access: ConnectOptions | None) -> str:
 @cache
 def _context(trusted: str, credential: str) -> SSLContext:
     """Made once, since that would count as CPU of the client. Dev clusters know certificates."""
-    from dynamo_py.net.tls import connecting_context
+    from dynamo_py.net.tls.core import connecting_context
 
     return connecting_context(trusted, credential.removeprefix("cert:"))
 

@@ -26,7 +26,7 @@ def _checked_hosts(
 ) -> Sequence[str]:
     """The hosts as they are; a usage error for what no certificate can name."""
     if value:  # Here, since it takes long to load.
-        from dynamo_py.net.certificates import fits_a_host
+        from dynamo_py.security.certificates import fits_a_host
     for host in value:
         if not _is_host(host):
             raise click.BadParameter(

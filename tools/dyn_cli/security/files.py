@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING
 from dyn_cli.failures import Refused
 
 if TYPE_CHECKING:
-    from dynamo_py.net.authority import Authority, Signed
+    from dynamo_py.security.authority import Authority, Signed
 
 LOOPBACK = ("localhost", "127.0.0.1", "::1")
 ADMIN = "admin"
@@ -59,7 +59,7 @@ class SecurityFiles:
 
     def hosts(self) -> list[str]:
         """The hosts that the nodes' certificate names."""
-        from dynamo_py.net.certificates import hosts_of, read_certificates
+        from dynamo_py.security.certificates import hosts_of, read_certificates
 
         return hosts_of(read_certificates(self.nodes / "tls.crt")[0])
 
@@ -84,7 +84,7 @@ class SecurityFiles:
 
     def renew(self, hosts: Sequence[str]) -> None:
         """Make new certificates, which also name ``hosts``. The next authority signs, if any."""
-        from dynamo_py.net.security_files import read_text
+        from dynamo_py.net.tls.security_files import read_text
 
         self._check()
         known, admin = self._known_authorities(), read_text(self._first_admin)
@@ -108,9 +108,9 @@ class SecurityFiles:
 
     def revoke(self, file: Path) -> Path:
         """Add the certificate in a file to the nodes' revocation list; returns that list's file."""
-        from dynamo_py.net.certificates import read_certificates, read_revocation_lists
-        from dynamo_py.net.node_keys import REVOKED
-        from dynamo_py.net.security_files import REVOCATION_LIST, is_present, read_objects
+        from dynamo_py.net.tls.security_files import REVOCATION_LIST, is_present, read_objects
+        from dynamo_py.security.certificates import read_certificates, read_revocation_lists
+        from dynamo_py.security.node_keys import REVOKED
 
         self._check()
         certificate, path = read_certificates(file)[0], self.nodes / REVOKED
@@ -143,9 +143,9 @@ class SecurityFiles:
         Then the nodes that still show the present certificate are named as well.
         """
         from dynamo_py.errors import InvalidRequest
-        from dynamo_py.net.certificates import read_certificates
-        from dynamo_py.net.node_names import fingerprint, names_of
-        from dynamo_py.net.security_files import is_present, read_text
+        from dynamo_py.net.tls.security_files import is_present, read_text
+        from dynamo_py.security.certificates import read_certificates
+        from dynamo_py.security.node_names import fingerprint, names_of
 
         known = read_text(self._node_names).split() if is_present(self._node_names) else []
         names = [each for each in known if "://" in each] or [_new_node_name()]
@@ -174,20 +174,20 @@ class SecurityFiles:
             ) from error
 
     def _authority(self) -> Authority:
-        from dynamo_py.net.authority import Authority
+        from dynamo_py.security.authority import Authority
 
         return Authority.load(self._known_authorities(), self._key.read_bytes(), _now())
 
     def _known_authorities(self) -> bytes:
         """Return ``ca.crt`` as PEM. Raises `InvalidRequest` if any part of it is damaged."""
-        from dynamo_py.net.certificates import read_certificates
-        from dynamo_py.net.security_files import CERTIFICATE, read_objects
+        from dynamo_py.net.tls.security_files import CERTIFICATE, read_objects
+        from dynamo_py.security.certificates import read_certificates
 
         read_certificates(self.authorities)
         return read_objects(self.authorities, CERTIFICATE).pem
 
     def _new_authority(self) -> Authority:
-        from dynamo_py.net.authority import Authority
+        from dynamo_py.security.authority import Authority
 
         return Authority.create(f"dynamo-py {self.directory.absolute().name}"[:64], _now())
 
@@ -213,7 +213,7 @@ class SecurityFiles:
 def write_private(path: Path, content: bytes) -> None:
     """Replace a file by one that only its owner may read."""
     # Imported here: `dev status` loads this module, and starts faster without the store.
-    from dynamo_py.net import private_files
+    from dynamo_py.security import private_files
 
     private_files.write_private(path, content)
 

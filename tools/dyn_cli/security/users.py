@@ -207,7 +207,7 @@ def _own_name() -> str:
 
         name, _, rest = credential_in(rest).partition(":")
     if name == "cert":
-        from dynamo_py.net.certificates import common_name, read_certificates
+        from dynamo_py.security.certificates import common_name, read_certificates
 
         return common_name(read_certificates(Path(rest))[0])
     if name in ("", "token"):

@@ -16,7 +16,7 @@ from dynamo_py import WrongState
 from dynamo_py.http.guard import Guard
 from dynamo_py.http.routes import Routes
 from dynamo_py.http.server import HttpServer
-from dynamo_py.net.real_environment import real_environment
+from dynamo_py.net.tcp.real_environment import real_environment
 from dynamo_py.runtime.environment import Listening
 from dynamo_py.runtime.lifetimes import background
 from shopping_cart.web.cluster import Cluster, running_cluster

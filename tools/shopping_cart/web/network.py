@@ -13,7 +13,7 @@ from functools import partial
 import trio
 
 from dynamo_py.errors import DynamoError
-from dynamo_py.net.sockets import split_address
+from dynamo_py.net.tcp.sockets import split_address
 from dynamo_py.wire.codec import decode_body
 from dynamo_py.wire.frames import HANDSHAKE_BYTES_MAX, FrameDecoder
 from dynamo_py.wire.messages import Hello

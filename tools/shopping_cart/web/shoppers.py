@@ -12,7 +12,7 @@ import dynamo_py
 from dynamo_py import carts
 from dynamo_py.client.connecting import connect_in
 from dynamo_py.errors import NodeUnavailable
-from dynamo_py.net.real_environment import TcpTransport, real_environment
+from dynamo_py.net.tcp.real_environment import TcpTransport, real_environment
 from dynamo_py.runtime.environment import Connection
 from shopping_cart.shop import BUCKET, Shop
 from shopping_cart.web.sides import Place

@@ -11,7 +11,7 @@ import trio
 from dyn_cli.bench.results import Results
 from dyn_cli.dev.temporary import temporary_cluster
 from dyn_cli.main import run
-from dynamo_py.net import event_loop
+from dynamo_py.runtime.loop import event_loop
 
 BRIEF = ("--records", "200", "--operations", "100", "--warm-up", "0", "--in-flight", "8")
 

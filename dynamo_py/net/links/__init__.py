@@ -1,0 +1,1 @@
+"""Links: connections that carry many requests, with their handshake, dialing and listening."""

@@ -1,0 +1,88 @@
+"""A link in trio: `LinkCore` with a task that reads and one that writes."""
+
+from __future__ import annotations
+
+import trio
+
+from dynamo_py.errors import DynamoError, NodeUnavailable
+from dynamo_py.net.links.handshake import Incoming
+from dynamo_py.net.links.link import SENT_AT_ONCE_BYTES, LinkCore, LinkOwner, out_of_memory
+from dynamo_py.observability.unexpected_errors import refusal
+from dynamo_py.runtime.environment import Connection
+from dynamo_py.runtime.loop.signal import Signal
+from dynamo_py.wire.handshake import Login
+
+READ_BYTES = 256 * 1024
+"""How much is read from a connection at a time: many puts of some KB, or a few larger ones."""
+
+
+class Link(LinkCore):
+    """Lives while `run` runs."""
+
+    connection: Connection
+    can_write_later = True
+
+    def __init__(
+        self,
+        connection: Connection,
+        incoming: Incoming,
+        owner: LinkOwner,
+        login: Login | None = None,
+    ) -> None:
+        """As `LinkCore`."""
+        super().__init__(connection, incoming, owner)
+        self.login = login
+        """Whose link it is, where clients show who they are."""
+        self._scope = trio.CancelScope()
+        self._wake = Signal()
+        """Wakes `_write`."""
+
+    async def run(self) -> None:
+        """Send and receive until the link is lost or closed; then `lost` says why."""
+        try:
+            with self._scope:
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(self._write)
+                    nursery.start_soon(self._read)
+        finally:
+            self.close(NodeUnavailable(f"the link to {self.connection.remote} was closed"))
+            await self.connection.aclose()
+
+    async def _read(self) -> None:
+        try:
+            await self.connection.receive_each(self.receive, READ_BYTES)
+        except DynamoError as error:
+            self.close_after(error)
+        except MemoryError as error:
+            self.close(out_of_memory(self.connection.remote, error))
+        except Exception as error:
+            self.close(refusal())
+            self._owner.on_unexpected(error)
+        else:
+            self.close(NodeUnavailable(f"{self.connection.remote} closed the connection"))
+
+    async def _write(self) -> None:
+        """Send what `_flush` could not, waiting for the connection where that takes no more."""
+        try:
+            while True:
+                await self._wake.wait()
+                while data := self._take_outbound():
+                    await self.connection.send_all(data)
+                    self._outbound_bytes -= len(data)
+                    if self._outbound_bytes > SENT_AT_ONCE_BYTES:
+                        await trio.lowlevel.checkpoint()
+                self._is_scheduled = self.is_blocked = False
+        except NodeUnavailable as error:
+            self.close(error)
+        except MemoryError as error:
+            self.close(out_of_memory(self.connection.remote, error))
+
+    def _end(self) -> None:
+        self._scope.cancel()
+
+    def _write_rest(self, *, is_about_to_wait: bool) -> None:
+        if is_about_to_wait:
+            # A task that is woken just before the event loop waits does not end that wait.
+            trio.lowlevel.current_trio_token().run_sync_soon(self._wake.set)
+        else:
+            self._wake.set()

@@ -1,0 +1,1 @@
+"""TCP sockets, and the environment that gives a real process its network, clock and threads."""

@@ -1,0 +1,1 @@
+"""The event loop of nodes and clients, with its timers, signals and clock."""

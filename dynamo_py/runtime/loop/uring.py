@@ -1,0 +1,149 @@
+"""Syncs files with io_uring: the event loop learns of the end without a thread.
+
+A thread that has waited for the disk needs the interpreter before it can report, and the event loop
+holds that. Under load this takes longer than the disk does (docs/design/storage.md).
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import select
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
+from importlib.machinery import PathFinder
+from importlib.util import find_spec, module_from_spec
+from typing import TYPE_CHECKING, Any
+
+import trio
+
+from dynamo_py.runtime.environment import SyncFile
+from dynamo_py.runtime.loop.event_loop import EventLoop, event_loop
+
+if TYPE_CHECKING:
+    from caio.linux_uring import Context, Operation
+
+AGAIN_S = 0.001
+"""The pause before an operation is submitted again for which the kernel had no room."""
+
+
+@contextmanager
+def syncing_by_uring() -> Iterator[SyncFile | None]:
+    """A `SyncFile` for as long as the body runs; None if io_uring is missing or forbidden.
+
+    Containers often forbid it.
+    """
+    ring = _ring()
+    if ring is None:
+        yield None
+        return
+    with closing(ring):
+        yield ring
+
+
+def _ring() -> _Ring | None:
+    try:
+        native = _extension("caio._native")  # An optional dependency, for Linux only.
+        return _Ring(native.RingContext(1), native.Operation)
+    except (ImportError, AttributeError, OSError):
+        return None
+
+
+def _extension(name: str) -> Any:
+    """The extension module ``name`` without its package.
+
+    caio's package imports asyncio as well: a seventh of the time in which a node starts.
+    """
+    if (loaded := sys.modules.get(name)) is not None:
+        return loaded
+    package = find_spec(name.partition(".")[0])
+    places = package.submodule_search_locations if package is not None else None
+    spec = PathFinder.find_spec(name, places) if places is not None else None
+    if spec is None or spec.loader is None:
+        raise ModuleNotFoundError(name)
+    module = sys.modules[name] = module_from_spec(spec)
+    spec.loader.exec_module(module)
+    return module
+
+
+def _sync(file: int) -> int:
+    """Sync a file in this thread; returns the result as io_uring does."""
+    try:
+        os.fdatasync(file)
+    except OSError as error:
+        return -(error.errno or errno.EIO)
+    return 0
+
+
+class _Ring:
+    """A `SyncFile`: one sync at a time."""
+
+    def __init__(self, context: Context, operations: type[Operation]) -> None:
+        self._context = context
+        self._operations = operations
+        self._event_loop: EventLoop | None = None
+        """The one that learns of the end of the last sync."""
+        self._file = -1
+        """The file of the last sync."""
+        self._on_end: Callable[[OSError | None], None] | None = None
+        self._results: list[int] = []
+        """The result of the sync that has just ended."""
+
+    def __call__(self, file: int, on_end: Callable[[OSError | None], None], /) -> None:
+        assert self._on_end is None, "one at a time"
+        self._file = file
+        self._event_loop = event_loop()
+        self._event_loop.watch(self._context.fileno, self._collect, finish=self._finish)
+        self._on_end = on_end
+        operation = self._operations.fdsync(file)
+        operation.set_callback(self._results.append)
+        self._context.submit(operation)
+        if not self._try_flush():
+            trio.lowlevel.spawn_system_task(self._retry_flush)
+
+    async def _retry_flush(self) -> None:
+        """Submit the operation that the kernel did not take, until it does."""
+        while not self._try_flush():  # noqa: ASYNC110 - there is no event for it
+            await trio.sleep(AGAIN_S)
+
+    def _try_flush(self) -> bool:
+        """Submit what is queued; returns False if the kernel has no room for it."""
+        try:
+            self._context.flush()
+        except (BlockingIOError, InterruptedError, MemoryError):
+            return False
+        except OSError as error:  # It has no errno.
+            self._end(OSError(errno.EIO, f"io_uring: {error}"))
+        return True
+
+    def _collect(self) -> None:
+        """Called when the kernel reports an end."""
+        with suppress(BlockingIOError):  # The last call has already collected it.
+            self._context.poll()
+        while self._context.process_events():
+            pass
+        # Not in the operation's callback: an exception there would be lost.
+        if self._results:
+            result = self._results.pop()
+            if result == -errno.ECANCELED:  # The kernel had no thread for it, and has not tried.
+                result = _sync(self._file)
+            self._end(OSError(-result, os.strerror(-result)) if result < 0 else None)
+
+    def _finish(self) -> None:
+        """Wait for a sync that is still running while the event loop ends."""
+        ready = select.poll()
+        ready.register(self._context.fileno, select.POLLIN)
+        while self._on_end is not None and self._try_flush():
+            ready.poll(1000 * AGAIN_S)
+            self._collect()
+
+    def _end(self, error: OSError | None) -> None:
+        on_end, self._on_end = self._on_end, None
+        if on_end is not None:
+            on_end(error)
+
+    def close(self) -> None:
+        if self._event_loop is not None:
+            self._event_loop.notify_closing(self._context.fileno)
+        self._context.close()

@@ -1,0 +1,226 @@
+"""Reads certificates: whom they name, of which kind they are, and when they expire.
+
+A node's certificate may be used by a server and by a client, a user's by a client alone: its
+extended key usage says so. OpenSSL checks signatures, names and times when a connection is made
+(`dynamo_py.net.tls.core`).
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator
+from datetime import UTC, datetime
+from functools import lru_cache
+from pathlib import Path
+from typing import NamedTuple
+
+from cryptography import x509
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+
+from dynamo_py.errors import InvalidRequest
+from dynamo_py.net.tls.security_files import CERTIFICATE, REVOCATION_LIST, is_present, read_objects
+from dynamo_py.runtime.environment import Certificate
+from dynamo_py.security.node_names import names_of
+
+SIGNERS_KEPT = 64
+"""How many authorities' certificates are not read again with each connection."""
+_MALFORMED = (
+    ValueError,
+    x509.InvalidVersion,
+    x509.DuplicateExtension,
+    x509.UnsupportedGeneralNameType,
+)
+
+
+class Validity(NamedTuple):
+    """Until when a certificate is valid."""
+
+    file: str
+    """Empty for one that a client has shown."""
+    subject: str
+    expires_s: float
+    """Seconds since 1970."""
+    is_authority: bool = False
+
+    def days_left(self, now_s: float) -> float:
+        """For how many days it is still valid; negative once it has expired."""
+        return (self.expires_s - now_s) / 86_400
+
+    def warning(self, now_s: float) -> str:
+        """That it expires soon, or has expired, and what to do."""
+        day, left = datetime.fromtimestamp(self.expires_s, UTC).date(), self.days_left(now_s)
+        days = f"{int(left)} days" if left >= 2 else "a day" if left >= 1 else "less than a day"
+        when = f"expires in {days}, on {day}" if left >= 0 else f"has expired on {day}"
+        place = f"in {self.file}" if self.file else "with which a client connects"
+        whose = f"the certificate of {self.subject or 'nobody'} {place}"
+        return f"{whose} {when}: renew it (dyn-cli security renew)"
+
+
+class RevocationLists(NamedTuple):
+    """What the revocation lists in a file say."""
+
+    revoked: frozenset[str] = frozenset()
+    """All that they name, as in `Certificate.numbers`."""
+    due_s: tuple[tuple[str, float], ...] = ()
+    """The authorities that say when their next list is due, in seconds since 1970."""
+
+    def warnings(self, now_s: float) -> list[str]:
+        """That an authority's next list is due, and what to do: a line for each."""
+        return [
+            f"the revocation list of {authority} in crl.pem is out of date: a newer one was due on"
+            f" {datetime.fromtimestamp(due_s, UTC).date()}. Get it from the authority, since those"
+            " who were revoked meanwhile are let in"
+            for authority, due_s in self.due_s
+            if due_s < now_s
+        ]
+
+
+def read_shown(certificates: list[bytes]) -> tuple[Certificate, Validity]:
+    """Whom the first certificate names, which the other side has shown, and its validity.
+
+    Those after it lead to a trusted authority.
+    """
+    found = x509.load_der_x509_certificate(certificates[0])
+    validity = validity_of(None, found)
+    signers = [_read_signer(each) for each in certificates[1:]]
+    is_node = is_nodes(found)
+    shown = Certificate(
+        common_name(found),
+        is_node,
+        (_number(found.issuer, found), *(number for number, _ in signers)),
+        min([validity.expires_s, *(expires_s for _, expires_s in signers)]),
+        names_of(found) if is_node else frozenset(),
+    )
+    return shown, validity
+
+
+@lru_cache(SIGNERS_KEPT)
+def _read_signer(certificate: bytes) -> tuple[str, float]:
+    """The number of an authority's certificate, and when it expires."""
+    found = x509.load_der_x509_certificate(certificate)
+    return _number(found.issuer, found), found.not_valid_after_utc.timestamp()
+
+
+def _number(issuer: x509.Name, numbered: x509.Certificate | x509.RevokedCertificate) -> str:
+    return f"{numbered.serial_number:x} of {_canonical(issuer)}"
+
+
+def _canonical(name: x509.Name) -> str:
+    """Return a name without differences of case and white space (RFC 5280, section 7.1)."""
+    return ",".join(
+        "+".join(
+            sorted(
+                f"{each.rfc4514_attribute_name}={' '.join(str(each.value).casefold().split())}"
+                for each in part
+            )
+        )
+        for part in reversed(name.rdns)
+    )
+
+
+def common_name(certificate: x509.Certificate) -> str:
+    """The common name of its subject; empty if there is none."""
+    names = certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
+    return str(names[0].value) if names else ""
+
+
+def is_nodes(certificate: x509.Certificate) -> bool:
+    """Whether it is for a server and a client. One that says neither is no node's."""
+    try:
+        usage = certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
+    except x509.ExtensionNotFound:
+        return False
+    return {ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH} <= set(usage)
+
+
+def hosts_of(certificate: x509.Certificate) -> list[str]:
+    """The host names and IP addresses that it names."""
+    try:
+        names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    except x509.ExtensionNotFound:
+        return []
+    addresses = [str(address) for address in names.get_values_for_type(x509.IPAddress)]
+    return [*names.get_values_for_type(x509.DNSName), *addresses]
+
+
+def is_named(host: str, names: Iterable[str]) -> bool:
+    """Whether one of a certificate's ``names`` fits this host name or IP address."""
+    host = host.lower()
+    wanted = {host, f"*.{host.partition('.')[2]}"}
+    return any(name.lower() in wanted for name in names)
+
+
+def fits_a_host(name: str) -> bool:
+    """Whether TLS libraries take a name with a ``*``: that needs two further names after it."""
+    return "*" not in name or re.fullmatch(r"\*(\.[a-zA-Z0-9-]+){2,}", name) is not None
+
+
+def read_certificates(path: Path) -> list[x509.Certificate]:
+    """Return the certificates in a PEM or DER file, at least one. Raises `InvalidRequest`."""
+    objects = read_objects(path, CERTIFICATE).objects
+    try:
+        found = [x509.load_der_x509_certificate(each) for each in objects]
+        # `cryptography` parses these on first use, and callers do not expect an error then.
+        for each in found:
+            common_name(each)
+        hosts_of(found[0])
+    except _MALFORMED as error:
+        raise InvalidRequest(f"{path} has a certificate that cannot be parsed: {error}") from error
+    return found
+
+
+def read_revocation_lists(path: Path) -> RevocationLists:
+    """Return the revocation lists in a PEM or DER file, or none if there is no such file.
+
+    Raises `InvalidRequest` if any part of the file cannot be parsed. Like the file of authorities
+    beside it, the lists are trusted as they are, even after their next update is due.
+    """
+    if not is_present(path):
+        return RevocationLists()
+    objects = read_objects(path, REVOCATION_LIST).objects
+    try:
+        lists = [x509.load_der_x509_crl(each) for each in objects]
+        revoked = frozenset(number for each in lists for number in _revoked_by(each))
+        complete = {_canonical(each.issuer) for each in lists if not _is_delta(each)}
+        partial = [each.issuer for each in lists if _canonical(each.issuer) not in complete]
+        due_s: dict[str, float] = {}
+        for each in lists:
+            if (due := each.next_update_utc) is not None:
+                authority = each.issuer.rfc4514_string()
+                due_s[authority] = max(due.timestamp(), due_s.get(authority, 0))
+    except _MALFORMED as error:
+        raise InvalidRequest(
+            f"{path} has a revocation list that cannot be parsed: {error}"
+        ) from error
+    if partial:
+        raise InvalidRequest(
+            f"{path} has only a delta list of {partial[0].rfc4514_string()}, which omits earlier"
+            " revocations: add the complete list to the file"
+        )
+    return RevocationLists(revoked, tuple(due_s.items()))
+
+
+def _is_delta(revocations: x509.CertificateRevocationList) -> bool:
+    return any(isinstance(each.value, x509.DeltaCRLIndicator) for each in revocations.extensions)
+
+
+def _revoked_by(revocations: x509.CertificateRevocationList) -> Iterator[str]:
+    """Yield the number of each revoked certificate.
+
+    In an indirect list, an entry may name another issuer for itself and for the entries after it
+    (RFC 5280, section 5.3.3).
+    """
+    issuers = [revocations.issuer]
+    for entry in revocations:
+        for extension in entry.extensions:
+            if isinstance(extension.value, x509.CertificateIssuer):
+                issuers = extension.value.get_values_for_type(x509.DirectoryName)
+        yield from (_number(issuer, entry) for issuer in issuers)
+
+
+def validity_of(
+    path: Path | None, certificate: x509.Certificate, *, is_authority: bool = False
+) -> Validity:
+    """Until when ``certificate`` is valid. It was read from ``path``, or shown by a client."""
+    expires: datetime = certificate.not_valid_after_utc
+    return Validity(str(path or ""), common_name(certificate), expires.timestamp(), is_authority)

@@ -1,0 +1,135 @@
+"""The collector looks at new objects only, once, and after replies. Free memory goes back."""
+
+from __future__ import annotations
+
+import platform
+import subprocess
+import sys
+
+import pytest
+
+
+def run(body: str) -> None:
+    """Run ``body`` in a process of its own, since the collector's settings last."""
+    lines = "\n    ".join(body.splitlines())
+    script = f"""
+import gc, weakref
+import trio
+from dynamo_py.runtime.loop.garbage import NEW_MAX_S, NEW_OBJECTS
+from dynamo_py.runtime.loop.event_loop import event_loop, run_alone
+
+async def main():
+    {lines}
+
+run_alone(main)
+"""
+    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+
+
+def test_survivors_are_not_looked_at_again_and_new_cycles_are_freed():
+    run("""
+kept = [[] for _ in range(3 * NEW_OBJECTS)]
+looked_at = {id(one) for one in gc.get_objects()}  # Without frozen objects.
+assert gc.get_freeze_count() > NEW_OBJECTS
+assert sum(id(one) in looked_at for one in kept) <= NEW_OBJECTS
+
+class Ring:
+    pass
+
+ring = Ring()
+ring.itself = ring
+freed = []
+weakref.finalize(ring, freed.append, True)
+del ring
+more = [[] for _ in range(2 * NEW_OBJECTS)]
+assert freed
+""")
+
+
+def test_overwrites_do_not_let_new_objects_pile_up():
+    """Each overwrite frees as many objects as it makes, so Python itself would never collect."""
+    run("""
+rows = {number: [] for number in range(5 * NEW_OBJECTS)}
+await trio.sleep(NEW_MAX_S * 1.1)
+for number in rows:
+    rows[number] = []
+    if not number % NEW_OBJECTS:
+        await trio.sleep(NEW_MAX_S * 1.1)
+assert len(gc.get_objects()) < 2 * NEW_OBJECTS, len(gc.get_objects())
+""")
+
+
+def test_replies_are_sent_before_a_collection():
+    run("""
+events = []
+gc.callbacks.append(lambda phase, info: events.append(phase))
+while "start" not in events:
+    events.clear()
+    event_loop().send_later(lambda: events.append("sent"))
+    await trio.sleep(0)
+assert events == ["sent", "start", "stop"], events
+""")
+
+
+def test_the_collector_works_as_before_after_a_run():
+    script = """
+import gc
+import platform
+import platform
+import subprocess
+import sys
+from dynamo_py.runtime.loop.event_loop import run_alone
+
+async def main(error):
+    assert gc.callbacks
+    if error:
+        raise error
+
+def state():
+    return gc.get_threshold(), gc.get_freeze_count(), len(gc.callbacks)
+
+before = state()
+run_alone(main, None)
+assert state() == before, state()
+try:
+    run_alone(main, ZeroDivisionError())
+except ZeroDivisionError:
+    assert state() == before, state()
+else:
+    raise AssertionError
+"""
+    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+
+
+LARGE_VALUES_COME_AND_GO = """
+import dynamo_py.runtime.loop.garbage as garbage
+
+def held_mb():
+    lines = open("/proc/self/status").read().splitlines()
+    return next(int(line.split()[1]) for line in lines if line.startswith("RssAnon")) // 1024
+
+def small_ones(large_bytes):
+    both = [(bytes([n]) * large_bytes, bytes([n]) * 200_000) for n in range(100)]
+    return [small for _, small in both]
+
+garbage.give_back_large_blocks()
+bytes([1]) * 20_000_000  # Else glibc puts large blocks among the small ones from now on.
+before = held_mb()
+kept = small_ones(4_000_000)
+at_once = held_mb()
+kept += small_ones(900_000)
+later = held_mb()
+garbage.give_back_free_memory()
+print(at_once - before, later - held_mb())
+"""
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc can give it back")
+def test_memory_that_large_values_have_used_goes_back_to_the_system():
+    command = [sys.executable, "-c", LARGE_VALUES_COME_AND_GO]
+    printed = subprocess.run(command, capture_output=True, text=True, check=True).stdout
+    more_mb, given_back_mb = map(int, printed.split())
+    assert more_mb < 30, "400 MB of large blocks have come and gone"
+    assert given_back_mb > 60
