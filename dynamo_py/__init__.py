@@ -44,14 +44,14 @@ if TYPE_CHECKING:
     from dynamo_py.client.connecting import connect
     from dynamo_py.client.properties import BucketProperties
     from dynamo_py.client.results import Context, Fetched, Hinted, Sibling, Stored
-    from dynamo_py.client.updates import DELETE
+    from dynamo_py.client.updates.update import DELETE
     from dynamo_py.config import NodeConfig
     from dynamo_py.embedded import EmbeddedNode, open_node
 
 __version__ = "0.4.0"
 
 _MODULES = {
-    "DELETE": "client.updates",
+    "DELETE": "client.updates.update",
     "Bucket": "client.bucket",
     "Store": "client.bucket",
     "connect": "client.connecting",

@@ -20,11 +20,11 @@ from typing import Any
 import msgspec
 import trio
 
+from dynamo_py.client.backends.on_trio import repeat_in
+from dynamo_py.client.backends.trio_waits import TrioWakeup, run_to_end
 from dynamo_py.client.bucket import Store
 from dynamo_py.client.foreign_names import OF_A_NODE, answers
-from dynamo_py.client.on_trio import repeat_in
-from dynamo_py.client.requests import Step, Task, opened_before_fork, store_closed
-from dynamo_py.client.trio_waits import TrioWakeup, run_to_end
+from dynamo_py.client.routing.requests import Step, Task, opened_before_fork, store_closed
 from dynamo_py.config import config_from_mapping
 from dynamo_py.errors import InvalidRequest, NodeUnavailable, WrongState
 from dynamo_py.net.tcp.real_environment import TcpConnection, real_environment

@@ -21,7 +21,7 @@ from typing import Any
 import griffe
 
 from dynamo_py.client.admin import PLAN_S
-from dynamo_py.client.requests import TIMEOUT_S
+from dynamo_py.client.routing.requests import TIMEOUT_S
 
 ROOT = Path(__file__).resolve().parent.parent
 TARGET = ROOT / "docs/REFERENCE.md"

@@ -25,7 +25,7 @@ ROOT = Path(__file__).resolve().parent.parent
 TARGET = ROOT / "dynamo_py/sync/calls.py"
 SOURCES = {
     "dynamo_py/client/admin.py": ("Admin",),
-    "dynamo_py/client/scanned.py": ("Scanned",),
+    "dynamo_py/client/scans/scanned.py": ("Scanned",),
     "dynamo_py/client/locks.py": ("Lease",),
     "dynamo_py/client/data_types.py": ("Counter", "SetOf", "MapOf", "MapChange"),
     "dynamo_py/client/low_level.py": ("LowLevelClient",),
@@ -52,7 +52,7 @@ WITHOUT_ASYNC = {
 
 def written() -> str:
     """The whole module."""
-    imports: dict[str, set[str]] = {"dynamo_py.client.on_threads": {"Runner", "original"}}
+    imports: dict[str, set[str]] = {"dynamo_py.client.backends.on_threads": {"Runner", "original"}}
     classes = []
     for path, names in SOURCES.items():
         tree = ast.parse((ROOT / path).read_text(encoding="utf-8"))

@@ -21,10 +21,10 @@ from typing import TYPE_CHECKING, Any, Generic, NoReturn, Protocol, Self, TypeVa
 from dynamo_py.client import bucket
 from dynamo_py.client.admin import Admin
 from dynamo_py.client.arguments import checked_access
+from dynamo_py.client.backends.on_asyncio import AsyncioRequests
 from dynamo_py.client.bucket import Bucket
 from dynamo_py.client.foreign_names import OPENING, answers, answers_to
-from dynamo_py.client.on_asyncio import AsyncioRequests
-from dynamo_py.client.scanned import Scanned
+from dynamo_py.client.scans.scanned import Scanned
 from dynamo_py.errors import WrongState
 from dynamo_py.runtime.loop.real_clock import clock_and_random
 

@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any, Self
 
 from dynamo_py.aio import Opening, Store, connected
+from dynamo_py.client.backends.on_asyncio import AsyncioRequests
 from dynamo_py.client.foreign_names import OF_A_NODE, answers
-from dynamo_py.client.on_asyncio import AsyncioRequests
 from dynamo_py.embedded import NodeThread, of_one_node
 from dynamo_py.runtime.environment import as_given
 from dynamo_py.runtime.loop.real_clock import clock_and_random

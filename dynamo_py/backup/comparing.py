@@ -22,9 +22,9 @@ from dynamo_py.backup.expected import (
 from dynamo_py.backup.sending import MESSAGE_S, until_answered
 from dynamo_py.causality import EMPTY, Record, SiblingWithFields, decode_record, encode_context
 from dynamo_py.causality.write_ids import original_timestamp_of
-from dynamo_py.client.partition_walk import PartitionWalk, WalkedRange
-from dynamo_py.client.requests import Requests, ask_for
-from dynamo_py.client.whole_buckets import MAJORITY, RecordPages
+from dynamo_py.client.routing.requests import Requests, ask_for
+from dynamo_py.client.scans.partition_walk import PartitionWalk, WalkedRange
+from dynamo_py.client.scans.whole_buckets import MAJORITY, RecordPages
 from dynamo_py.config import LAST_WRITE_WINS
 from dynamo_py.wire.client.buckets import is_strong
 from dynamo_py.wire.client.values import Fetched, Get, Quorum

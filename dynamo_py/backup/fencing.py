@@ -8,7 +8,7 @@ repeating a restore does not add the margin again.
 from __future__ import annotations
 
 from dynamo_py.backup.format import Manifest
-from dynamo_py.client.requests import Requests, ask_for
+from dynamo_py.client.routing.requests import Requests, ask_for
 from dynamo_py.errors import DynamoError
 from dynamo_py.strong.ballots import COUNT_BITS
 from dynamo_py.wire.client.fencing import GetTokenBound, RaiseTokens

@@ -38,9 +38,9 @@ from dynamo_py.backup.sending import (
 from dynamo_py.backup.values import ValueChooser
 from dynamo_py.causality import Record
 from dynamo_py.causality.hlc import milliseconds
-from dynamo_py.client.bulk import IN_FLIGHT_MAX
-from dynamo_py.client.requests import Requests
-from dynamo_py.client.whole_buckets import PAGE_KEYS, delete_each
+from dynamo_py.client.routing.bulk import IN_FLIGHT_MAX
+from dynamo_py.client.routing.requests import Requests
+from dynamo_py.client.scans.whole_buckets import PAGE_KEYS, delete_each
 from dynamo_py.errors import DynamoError, PermissionDenied
 from dynamo_py.wire.client.backups import SavedKey
 from dynamo_py.wire.keys import routing_key

@@ -6,8 +6,8 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Se
 from functools import partial
 from typing import TypeVar
 
-from dynamo_py.client.bulk import by_node
-from dynamo_py.client.requests import Requests, ask_for
+from dynamo_py.client.routing.bulk import by_node
+from dynamo_py.client.routing.requests import Requests, ask_for
 from dynamo_py.errors import DynamoError, PermissionDenied
 from dynamo_py.wire.client.backups import RestoreMany, SavedKey
 from dynamo_py.wire.failures import to_error

@@ -8,8 +8,8 @@ from typing import NamedTuple
 from dynamo_py.backup.bucket_plans import BucketPlan, Planner, change_message, listed, title
 from dynamo_py.backup.format import BucketSettings, Manifest, SavedSettings, Scope
 from dynamo_py.backup.users import all_left_out, has_security, restore_users
-from dynamo_py.client.requests import TIMEOUT_S, Requests, ask_for
-from dynamo_py.client.whole_buckets import count_buckets
+from dynamo_py.client.routing.requests import TIMEOUT_S, Requests, ask_for
+from dynamo_py.client.scans.whole_buckets import count_buckets
 from dynamo_py.errors import InvalidRequest, PermissionDenied, ProtocolError, WrongState
 from dynamo_py.wire.client.backups import GetAccess
 from dynamo_py.wire.client.buckets import (

@@ -31,9 +31,9 @@ from dynamo_py.backup.format import (
 )
 from dynamo_py.backup.places import BackupPlace
 from dynamo_py.backup.unfinished import UnfinishedBackup, recover_finished
-from dynamo_py.client.partition_walk import PartitionWalk, WalkedRange
-from dynamo_py.client.requests import Requests, ask_for
-from dynamo_py.client.whole_buckets import RecordPages
+from dynamo_py.client.routing.requests import Requests, ask_for
+from dynamo_py.client.scans.partition_walk import PartitionWalk, WalkedRange
+from dynamo_py.client.scans.whole_buckets import RecordPages
 from dynamo_py.errors import DynamoError
 from dynamo_py.runtime.lifetimes import background
 from dynamo_py.wire.client.values import Quorum, Scan

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from dynamo_py.backup.bucket_plans import shown
 from dynamo_py.backup.format import Manifest
-from dynamo_py.client.requests import TIMEOUT_S, Requests, ask_for
+from dynamo_py.client.routing.requests import TIMEOUT_S, Requests, ask_for
 from dynamo_py.cluster.access import PASSWORD, TOKEN, USER
 from dynamo_py.config import NAME_CHARACTERS_MAX
 from dynamo_py.errors import NodeUnavailable, PermissionDenied, ProtocolError, WrongState

@@ -22,11 +22,11 @@ from dynamo_py.caches.numbers import COUNTER, HeldValue, is_number
 from dynamo_py.causality import Sibling as RecordSibling
 from dynamo_py.causality import decode_context
 from dynamo_py.causality.data_types import END, TYPE_FIELD, TypeState, data_type_of, encode_state
-from dynamo_py.client.backoff import pause_s_max
 from dynamo_py.client.properties import ttl_ms
-from dynamo_py.client.requests import Countdown
 from dynamo_py.client.results import Fetched, Sibling, Stored, stored
-from dynamo_py.client.values import RAW
+from dynamo_py.client.routing.requests import Countdown
+from dynamo_py.client.updates.backoff import pause_s_max
+from dynamo_py.client.values.codecs import RAW
 from dynamo_py.errors import DynamoError, InvalidRequest, SomeFailed, WrongState
 from dynamo_py.resolve import last_write_wins
 from dynamo_py.sync import Bucket, Store, connect

@@ -8,7 +8,6 @@ from hashlib import sha256
 import msgspec
 
 from dynamo_py.client import strong
-from dynamo_py.client.partition_walk import OnProgress
 from dynamo_py.client.properties import (
     KEEP,
     BucketProperties,
@@ -18,9 +17,10 @@ from dynamo_py.client.properties import (
     change_of,
     properties_from,
 )
-from dynamo_py.client.requests import TIMEOUT_S, Requests, ask_for
+from dynamo_py.client.routing.requests import TIMEOUT_S, Requests, ask_for
+from dynamo_py.client.scans.partition_walk import OnProgress
+from dynamo_py.client.scans.whole_buckets import BucketSizes, count_buckets, delete_keys
 from dynamo_py.client.users import User, scope_of, user_from
-from dynamo_py.client.whole_buckets import BucketSizes, count_buckets, delete_keys
 from dynamo_py.config import NAME_CHARACTERS_MAX
 from dynamo_py.config.values import written
 from dynamo_py.errors import InvalidRequest

@@ -17,10 +17,7 @@ import msgspec
 from dynamo_py.causality.data_types import DataType
 from dynamo_py.client import strong
 from dynamo_py.client.admin import Admin
-from dynamo_py.client.bulk import VALUE_BYTES_MAX as BULK_VALUE_BYTES_MAX
-from dynamo_py.client.bulk import Attempted, NumberedValue, overwrite_in_bulk
 from dynamo_py.client.data_types import Counter, MapOf, SetOf, TypedKey
-from dynamo_py.client.finding import ANY, Finding, find_message
 from dynamo_py.client.foreign_names import (
     OF_A_BUCKET,
     OF_A_STORE,
@@ -32,7 +29,6 @@ from dynamo_py.client.foreign_names import (
 from dynamo_py.client.locks import Lease, Sightings
 from dynamo_py.client.low_level import LowLevelClient, too_large
 from dynamo_py.client.properties import QuorumLike, TtlLike, read_quorum, ttl_ms, write_quorum
-from dynamo_py.client.requests import TIMEOUT_S, Countdown, Requests, ask_for, expected
 from dynamo_py.client.results import (
     ContextLike,
     Fetched,
@@ -42,13 +38,17 @@ from dynamo_py.client.results import (
     nothing_deleted,
     stored,
 )
-from dynamo_py.client.scan_ranges import scan_range
-from dynamo_py.client.scanned import Found, Scanned, key_of, keys_left
-from dynamo_py.client.scanning import BucketScan
+from dynamo_py.client.routing.bulk import VALUE_BYTES_MAX as BULK_VALUE_BYTES_MAX
+from dynamo_py.client.routing.bulk import Attempted, NumberedValue, overwrite_in_bulk
+from dynamo_py.client.routing.requests import TIMEOUT_S, Countdown, Requests, ask_for, expected
+from dynamo_py.client.scans.finding import ANY, Finding, find_message
+from dynamo_py.client.scans.scan_ranges import scan_range
+from dynamo_py.client.scans.scanned import Found, Scanned, key_of, keys_left
+from dynamo_py.client.scans.scanning import BucketScan
 from dynamo_py.client.siblings import merged, resolver_from
-from dynamo_py.client.update_queue import UpdateQueues
-from dynamo_py.client.updates import Target, Update, wait_for_abandoned
-from dynamo_py.client.values import RAW, Codec, codec_named
+from dynamo_py.client.updates.update import Target, Update, wait_for_abandoned
+from dynamo_py.client.updates.update_queue import UpdateQueues
+from dynamo_py.client.values.codecs import RAW, Codec, codec_named
 from dynamo_py.config import LAST_WRITE_WINS, STRONG_VALUE_BYTES_MAX, VALUE_BYTES_MAX
 from dynamo_py.errors import (
     ConditionFailed,

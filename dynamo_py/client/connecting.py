@@ -7,10 +7,10 @@ from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
 from dynamo_py.client.arguments import OPEN, ClientSecurity, checked_access
+from dynamo_py.client.backends.on_trio import TrioRequests
 from dynamo_py.client.bucket import Store
 from dynamo_py.client.foreign_names import OPENING, answers_to
-from dynamo_py.client.node_stats import NodeStats, of_this_event_loop
-from dynamo_py.client.on_trio import TrioRequests
+from dynamo_py.client.routing.node_stats import NodeStats, of_this_event_loop
 from dynamo_py.net.tcp.real_environment import real_environment
 from dynamo_py.runtime.environment import Environment
 from dynamo_py.runtime.lifetimes import background

@@ -22,9 +22,9 @@ from dynamo_py.causality.data_types import (
 )
 from dynamo_py.client.foreign_names import needs_async
 from dynamo_py.client.properties import TtlLike, ttl_ms
-from dynamo_py.client.refused_values import reason_and_advice
-from dynamo_py.client.requests import TIMEOUT_S, Requests
 from dynamo_py.client.results import Fetched
+from dynamo_py.client.routing.requests import TIMEOUT_S, Requests
+from dynamo_py.client.values.refused_values import reason_and_advice
 from dynamo_py.errors import InvalidRequest, WrongState
 from dynamo_py.wire.client import values as wire
 

@@ -22,7 +22,8 @@ from typing import TYPE_CHECKING, Any
 from dynamo_py.causality import decode_context
 from dynamo_py.client.foreign_names import answers, needs_async
 from dynamo_py.client.properties import TTL_S_MAX, TtlLike, ttl_ms
-from dynamo_py.client.requests import (
+from dynamo_py.client.results import Fetched, Stored, context_bytes
+from dynamo_py.client.routing.requests import (
     ATTEMPT_S_MIN,
     ATTEMPT_SHARE,
     TIMEOUT_S,
@@ -30,7 +31,6 @@ from dynamo_py.client.requests import (
     Requests,
     Task,
 )
-from dynamo_py.client.results import Fetched, Stored, context_bytes
 from dynamo_py.errors import (
     ConditionFailed,
     DeadlineExceeded,

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from types import MappingProxyType
 
-from dynamo_py.client.requests import TIMEOUT_S, Requests, ask_for
+from dynamo_py.client.routing.requests import TIMEOUT_S, Requests, ask_for
 from dynamo_py.config import VALUE_BYTES_MAX
 from dynamo_py.errors import InvalidRequest
 from dynamo_py.wire.client import values as messages

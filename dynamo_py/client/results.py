@@ -13,7 +13,7 @@ from dynamo_py.causality.data_types import data_type_of, merged_state
 from dynamo_py.causality.hlc import milliseconds
 from dynamo_py.causality.write_ids import CHANGE
 from dynamo_py.client.foreign_names import OF_A_RESULT, answers
-from dynamo_py.client.values import value_of
+from dynamo_py.client.values.codecs import value_of
 from dynamo_py.errors import InvalidRequest, SiblingsFound
 from dynamo_py.wire.client import values as wire
 

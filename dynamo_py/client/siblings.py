@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from dynamo_py.client.results import Fetched
-from dynamo_py.client.values import refuse_coroutine
+from dynamo_py.client.values.codecs import refuse_coroutine
 from dynamo_py.errors import InvalidRequest
 from dynamo_py.resolve import Resolver
 from dynamo_py.resolve import named as resolver_named

@@ -48,7 +48,7 @@ LAST_WRITE_WINS = "last_write_wins"
 BUCKET_RESOLVERS = (LAST_WRITE_WINS, "union", "cart")
 """The resolvers that a bucket can name. Clients apply them (`dynamo_py.resolve`)."""
 BUCKET_CODECS = ("json", "cbor")
-"""The codecs that a bucket can name. Clients apply them (`dynamo_py.client.values`)."""
+"""The codecs that a bucket can name. Clients apply them (`dynamo_py.client.values.codecs`)."""
 
 
 ADDRESS = Bounds(0, words="HOST:PORT")

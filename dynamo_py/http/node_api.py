@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from dynamo_py.client.writes import Writes
+from dynamo_py.client.routing.writes import Writes
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.config import NodeConfig
 from dynamo_py.net.links.link import OnReply

@@ -24,7 +24,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 
-from dynamo_py.client.requests import expected
+from dynamo_py.client.routing.requests import expected
 from dynamo_py.errors import ConditionFailed, NodeUnavailable
 from dynamo_py.http.exchange import HttpRequest, HttpResponse
 from dynamo_py.http.node_api import NodeApi

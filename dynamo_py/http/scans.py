@@ -13,11 +13,11 @@ from typing import Any
 
 import msgspec
 
-from dynamo_py.client.requests import Task
-from dynamo_py.client.scan_ranges import scan_range
-from dynamo_py.client.scanned import Found, Scanned
-from dynamo_py.client.scanning import BucketScan
-from dynamo_py.client.values import codec_named
+from dynamo_py.client.routing.requests import Task
+from dynamo_py.client.scans.scan_ranges import scan_range
+from dynamo_py.client.scans.scanned import Found, Scanned
+from dynamo_py.client.scans.scanning import BucketScan
+from dynamo_py.client.values.codecs import codec_named
 from dynamo_py.errors import UNREADABLE, DynamoError, InvalidRequest
 from dynamo_py.http.exchange import JSON, HttpError, HttpRequest, HttpResponse
 from dynamo_py.http.node_api import NodeApi

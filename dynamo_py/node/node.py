@@ -15,7 +15,7 @@ from functools import partial
 import trio
 
 from dynamo_py.causality import HybridClock
-from dynamo_py.client.writes import Writes
+from dynamo_py.client.routing.writes import Writes
 from dynamo_py.cluster.address_book import AddressBook
 from dynamo_py.cluster.cluster_clock import ClusterClock
 from dynamo_py.cluster.discovery import Discovery

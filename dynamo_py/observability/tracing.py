@@ -16,7 +16,7 @@ class Recorder:
     """Records nothing."""
 
     def requests(self, requests: T) -> T:
-        """Observe what a client asks (`dynamo_py.client.requests.Requests`)."""
+        """Observe what a client asks (`dynamo_py.client.routing.requests.Requests`)."""
         return requests
 
     def links(self, links: T) -> T:

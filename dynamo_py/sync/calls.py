@@ -11,6 +11,7 @@ from typing import Any
 
 from dynamo_py.client.admin import PLAN_S
 from dynamo_py.client.admin import Admin as AsyncAdmin
+from dynamo_py.client.backends.on_threads import Runner, original
 from dynamo_py.client.bucket import Bucket as AsyncBucket
 from dynamo_py.client.bucket import Key, Values
 from dynamo_py.client.bucket import Store as AsyncStore
@@ -19,7 +20,6 @@ from dynamo_py.client.data_types import CounterField, Flag, MapField, Member, Re
 from dynamo_py.client.data_types import MapChange as AsyncMapChange
 from dynamo_py.client.data_types import MapOf as AsyncMapOf
 from dynamo_py.client.data_types import SetOf as AsyncSetOf
-from dynamo_py.client.finding import ANY
 from dynamo_py.client.foreign_names import (
     OF_A_BUCKET,
     OF_A_STORE,
@@ -31,14 +31,14 @@ from dynamo_py.client.foreign_names import (
 from dynamo_py.client.locks import Lease as AsyncLease
 from dynamo_py.client.low_level import NO_FIELDS
 from dynamo_py.client.low_level import LowLevelClient as AsyncLowLevelClient
-from dynamo_py.client.on_threads import Runner, original
-from dynamo_py.client.partition_walk import OnProgress
 from dynamo_py.client.properties import KEEP, BucketProperties, Keep, QuorumLike, TtlLike
-from dynamo_py.client.requests import TIMEOUT_S, Requests
 from dynamo_py.client.results import ContextLike, Fetched, Stored
-from dynamo_py.client.scanned import Scanned as AsyncScanned
+from dynamo_py.client.routing.requests import TIMEOUT_S, Requests
+from dynamo_py.client.scans.finding import ANY
+from dynamo_py.client.scans.partition_walk import OnProgress
+from dynamo_py.client.scans.scanned import Scanned as AsyncScanned
+from dynamo_py.client.scans.whole_buckets import BucketSizes
 from dynamo_py.client.users import User
-from dynamo_py.client.whole_buckets import BucketSizes
 from dynamo_py.errors import DynamoError
 from dynamo_py.resolve import Resolver
 from dynamo_py.wire.client import cluster as wire

@@ -6,10 +6,10 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Self
 
+from dynamo_py.client.backends.on_threads import ThreadedRequests
 from dynamo_py.client.bucket import Store as AsyncStore
 from dynamo_py.client.foreign_names import OF_A_NODE, answers
-from dynamo_py.client.on_threads import ThreadedRequests
-from dynamo_py.client.requests import ClosedLinks
+from dynamo_py.client.routing.requests import ClosedLinks
 from dynamo_py.embedded import NodeThread, of_one_node
 from dynamo_py.errors import WrongState
 from dynamo_py.net.tcp.sockets import Endpoint

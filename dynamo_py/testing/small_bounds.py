@@ -13,9 +13,9 @@ from importlib import import_module
 
 SMALL_BOUNDS: dict[str, dict[str, int]] = {
     "config": {"LARGE_VALUE_BYTES": 2048},
-    "client.bulk": {"VALUES_MAX": 3},
-    "client.finding": {"PAGE_KEYS_FIRST": 2, "PAGE_KEYS": 2},
-    "client.scanning": {"PAGE_KEYS_FIRST": 2, "PAGE_KEYS": 2},
+    "client.routing.bulk": {"VALUES_MAX": 3},
+    "client.scans.finding": {"PAGE_KEYS_FIRST": 2, "PAGE_KEYS": 2},
+    "client.scans.scanning": {"PAGE_KEYS_FIRST": 2, "PAGE_KEYS": 2},
     "coordinator.find": {"LIMIT_MAX": 2, "SCANNED_KEYS": 2, "READ_TOGETHER": 1},
     "coordinator.scan": {"LIMIT_MAX": 2, "READ_AHEAD_ROWS": 3},
     "maintenance.anti_entropy.exchange": {

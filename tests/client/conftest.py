@@ -29,8 +29,8 @@ from dynamo_py.causality import (
 )
 from dynamo_py.causality.hlc import COUNTER_BITS
 from dynamo_py.causality.version_vector import ORDERED
-from dynamo_py.client.trio_waits import TrioWakeup, run_to_end
-from dynamo_py.client.writes import Writes
+from dynamo_py.client.backends.trio_waits import TrioWakeup, run_to_end
+from dynamo_py.client.routing.writes import Writes
 from dynamo_py.errors import ConditionFailed, DynamoError
 from dynamo_py.net.links.link import NoTimestamps
 from dynamo_py.net.links.listener import Listener

@@ -10,8 +10,8 @@ import trio.testing
 
 from dynamo_py import DELETE, resolve
 from dynamo_py.causality import EMPTY, encode_context
-from dynamo_py.client import scanning
 from dynamo_py.client.bucket import Bucket, Store
+from dynamo_py.client.scans import scanning
 from dynamo_py.config import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from dynamo_py.errors import (
     ConditionFailed,

@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from dynamo_py.client import requests as requests_module
+from dynamo_py.client.routing import requests as requests_module
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.net.tcp.sockets import split_address
 from dynamo_py.wire.client.values import Fetched, Get, Put, Stored

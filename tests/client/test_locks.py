@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from dynamo_py import aio, sync
-from dynamo_py.client.blocking_links import Call
+from dynamo_py.client.backends.blocking_links import Call
 from dynamo_py.client.bucket import Store
 from dynamo_py.client.locks import TTL_S_MIN, Sightings
 from dynamo_py.errors import (

@@ -10,7 +10,7 @@ import dynamo_py
 from dynamo_py.backup import users
 from dynamo_py.backup.format import BackupFile, Manifest, SavedSettings, Scope
 from dynamo_py.backup.settings import Selection, SettingsReport, apply_settings, saved_settings
-from dynamo_py.client.requests import ask_for
+from dynamo_py.client.routing.requests import ask_for
 from dynamo_py.config import SecurityConfig
 from dynamo_py.errors import PermissionDenied
 from dynamo_py.server import authentication

@@ -14,7 +14,7 @@ import pytest
 from dyn_cli.files.plans import Wishes, find_plan, read_plan
 from dyn_cli.files.saved import values_of
 from dynamo_py.causality.data_types import TYPE_FIELD, decode_state
-from dynamo_py.client.values import value_of
+from dynamo_py.client.values.codecs import value_of
 from dynamo_py.wire.client.backups import SavedValue
 from dynamo_py.wire.keys import routing_key
 

@@ -11,8 +11,8 @@ import trio
 
 from dynamo_py.causality import Record, decode_record
 from dynamo_py.causality.attempts import ATTEMPTS_MAX
-from dynamo_py.client.attempts import as_attempt
 from dynamo_py.client.bucket import Store
+from dynamo_py.client.routing.attempts import as_attempt
 from dynamo_py.embedded import EmbeddedRequests
 from dynamo_py.errors import ConditionFailed, DynamoError, WriteExpired
 from dynamo_py.net.links.transit_delay import TransitDelay

@@ -13,8 +13,8 @@ import pytest
 import trio
 
 from dynamo_py.causality import decode_record
-from dynamo_py.client.attempts import as_attempt
 from dynamo_py.client.bucket import Bucket, Store
+from dynamo_py.client.routing.attempts import as_attempt
 from dynamo_py.config import STRONG_VALUE_BYTES_MAX
 from dynamo_py.coordinator.consensus import StrongRequest
 from dynamo_py.errors import ConditionFailed, DynamoError, Locked, QuorumNotMet, SiblingsFound

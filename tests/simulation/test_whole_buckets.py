@@ -9,7 +9,7 @@ import msgspec
 import pytest
 import trio
 
-from dynamo_py.client.whole_buckets import BucketSize, RecordPages
+from dynamo_py.client.scans.whole_buckets import BucketSize, RecordPages
 from dynamo_py.errors import QuorumNotMet
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.client.values import Scan

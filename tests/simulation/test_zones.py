@@ -6,8 +6,8 @@ import msgspec
 import pytest
 import trio
 
-from dynamo_py.client import routing
 from dynamo_py.client.bucket import Bucket
+from dynamo_py.client.routing import router as routing
 from dynamo_py.errors import DynamoError
 from dynamo_py.maintenance.ownership_transfer import zone_switch
 from dynamo_py.testing import Simulation

@@ -19,9 +19,9 @@ from dyn_cli.terminal import progress_line, progress_text
 
 if TYPE_CHECKING:
     from dynamo_py.client.bucket import Store
-    from dynamo_py.client.partition_walk import WorkProgress
     from dynamo_py.client.properties import BucketProperties
-    from dynamo_py.client.whole_buckets import BucketSizes
+    from dynamo_py.client.scans.partition_walk import WorkProgress
+    from dynamo_py.client.scans.whole_buckets import BucketSizes
 
 UNSET = "none"
 QUORUMS = ("r", "w", "dw", "pr", "pw")
@@ -78,7 +78,7 @@ def _all_buckets(properties: dict[str, BucketProperties], sizes: BucketSizes) ->
     from msgspec import structs
 
     from dynamo_py.client.properties import BucketProperties
-    from dynamo_py.client.whole_buckets import BucketSize
+    from dynamo_py.client.scans.whole_buckets import BucketSize
 
     with_properties = {name for name, each in properties.items() if any(asdict(each).values())}
     found = [

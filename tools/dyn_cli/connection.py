@@ -45,8 +45,8 @@ def with_store(
     time, and `DeadlineExceeded` where ``work`` takes longer.
     """
     from dynamo_py.client.arguments import access_of, options_from
+    from dynamo_py.client.backends.on_threads import CONNECTING_S, ThreadedRequests
     from dynamo_py.client.bucket import Store
-    from dynamo_py.client.on_threads import CONNECTING_S, ThreadedRequests
     from dynamo_py.errors import DeadlineExceeded
     from dynamo_py.runtime.loop.real_clock import clock_and_random
 

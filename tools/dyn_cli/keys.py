@@ -41,7 +41,7 @@ from dyn_cli.output import (
 if TYPE_CHECKING:
     from dynamo_py.client.bucket import Bucket, Store
     from dynamo_py.client.results import Fetched, Stored
-    from dynamo_py.client.scanned import Scanned
+    from dynamo_py.client.scans.scanned import Scanned
 
 PREVIEW_BYTES = 60
 """How much of each value is shown where a key has several."""
@@ -223,7 +223,7 @@ async def set_value(
 
 def _check_readable(data: bytes, bucket: str, codec: str | None) -> None:
     """Raise `Refused` for a value that programs which use the bucket's codec could not read."""
-    from dynamo_py.client.values import codec_named
+    from dynamo_py.client.values.codecs import codec_named
     from dynamo_py.errors import InvalidRequest
 
     if codec is None:

@@ -27,7 +27,7 @@ from dynamo_py.backup.reading import read_manifest, settings_of
 from dynamo_py.backup.restoring import UNREADABLE_FILE, Restoration, Wanted
 from dynamo_py.backup.settings import Selection, SettingsReport, apply_settings
 from dynamo_py.client.bucket import Store
-from dynamo_py.client.requests import TIMEOUT_S, Requests, ask_for
+from dynamo_py.client.routing.requests import TIMEOUT_S, Requests, ask_for
 from dynamo_py.errors import DynamoError
 from dynamo_py.wire.client.buckets import GetBuckets
 from dynamo_py.wire.client.cluster import GetStatus

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from dyn_cli.output import counted, is_terminal
 
 if TYPE_CHECKING:
-    from dynamo_py.client.partition_walk import WorkProgress
+    from dynamo_py.client.scans.partition_walk import WorkProgress
 
 
 @contextmanager

@@ -21,7 +21,7 @@ from dynamo_py.causality.data_types import (
 )
 from dynamo_py.causality.hlc import milliseconds
 from dynamo_py.client.results import dot_text
-from dynamo_py.client.values import RAW, Codec, codec_named
+from dynamo_py.client.values.codecs import RAW, Codec, codec_named
 from dynamo_py.cluster.buckets import is_last_write_wins
 from dynamo_py.config import LAST_WRITE_WINS
 from dynamo_py.errors import InvalidRequest, WrongState

@@ -13,7 +13,7 @@ from dynamo_py.causality import Record, Sibling, SiblingWithFields, decode_recor
 from dynamo_py.causality.data_types import data_type_of, merged_state
 from dynamo_py.causality.hlc import milliseconds, timestamp_at
 from dynamo_py.client.results import dot_text
-from dynamo_py.client.values import value_of
+from dynamo_py.client.values.codecs import value_of
 from dynamo_py.cluster.buckets import is_last_write_wins
 from dynamo_py.errors import UNREADABLE
 from dynamo_py.http.exchange import TEXT, HttpRequest, HttpResponse

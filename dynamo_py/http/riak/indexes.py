@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from dynamo_py.causality import SiblingWithFields, decode_record
-from dynamo_py.client.requests import expected
+from dynamo_py.client.routing.requests import expected
 from dynamo_py.errors import UNREADABLE, DynamoError
 from dynamo_py.http.descriptions import FOUND
 from dynamo_py.http.exchange import JSON, HttpError, HttpRequest, HttpResponse, json_response

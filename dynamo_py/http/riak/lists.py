@@ -8,7 +8,7 @@ from typing import TypeVar
 
 import msgspec
 
-from dynamo_py.client.requests import expected
+from dynamo_py.client.routing.requests import expected
 from dynamo_py.errors import DynamoError
 from dynamo_py.http import scans
 from dynamo_py.http.descriptions import BUCKETS, KEYS

@@ -8,8 +8,8 @@ from functools import partial
 
 import trio
 
-from dynamo_py.client.backoff import pause_s_max
-from dynamo_py.client.values import codec_named
+from dynamo_py.client.updates.backoff import pause_s_max
+from dynamo_py.client.values.codecs import codec_named
 from dynamo_py.errors import (
     ConditionFailed,
     DeadlineExceeded,

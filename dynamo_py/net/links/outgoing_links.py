@@ -1,8 +1,8 @@
 """Outgoing links without an event loop: one to each address, kept, and tested when it falls silent.
 
 `OutgoingLinks` has all that nodes and clients do alike, as coroutines. `dynamo_py.net.links.links`
-lets them wait in trio, `dynamo_py.client.asyncio_links` in asyncio; `dynamo_py.net.links.dialing`
-says when to dial, and where.
+lets them wait in trio, `dynamo_py.client.backends.asyncio_links` in asyncio;
+`dynamo_py.net.links.dialing` says when to dial, and where.
 
 For each address one task runs `_keep_connected`: it dials, runs the link until that is lost, and
 starts again. One further task ends the requests whose time is up.

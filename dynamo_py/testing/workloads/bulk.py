@@ -9,7 +9,7 @@ from itertools import count
 
 from dynamo_py.backup.sending import hybrid_time, restore_keys
 from dynamo_py.client.results import Fetched, fetched
-from dynamo_py.client.whole_buckets import RecordPages, delete_keys
+from dynamo_py.client.scans.whole_buckets import RecordPages, delete_keys
 from dynamo_py.errors import DynamoError, SomeFailed
 from dynamo_py.testing.checkers import Checker
 from dynamo_py.testing.history import Outcome

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import pytest
 
 from dynamo_py.causality import Dot, Record, Sibling, encode_record, timestamp_at, vector_of
-from dynamo_py.client.writes import Writes
+from dynamo_py.client.routing.writes import Writes
 from dynamo_py.errors import ConditionFailed, DynamoError
 from dynamo_py.http.exchange import HttpRequest
 from dynamo_py.http.failures import response_to

@@ -10,8 +10,8 @@ import pytest
 import trio
 
 import dynamo_py
+from dynamo_py.client.backends.trio_waits import TrioWakeup, run_to_end
 from dynamo_py.client.bucket import Store
-from dynamo_py.client.trio_waits import TrioWakeup, run_to_end
 from dynamo_py.embedded import EmbeddedRequests
 from dynamo_py.testing.workloads import Client, Workload
 from dynamo_py.wire import messages as wire

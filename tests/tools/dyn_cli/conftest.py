@@ -72,7 +72,7 @@ def use_store(monkeypatch: pytest.MonkeyPatch) -> Callable[[object], None]:
             yield store
 
         monkeypatch.setattr("dynamo_py.client.connecting.connect", connect)
-        monkeypatch.setattr("dynamo_py.client.on_threads.ThreadedRequests", NoConnection)
+        monkeypatch.setattr("dynamo_py.client.backends.on_threads.ThreadedRequests", NoConnection)
         monkeypatch.setattr("dynamo_py.client.bucket.Store", lambda requests: store)
         monkeypatch.setattr(trio, "run", run_without_waiting)
 

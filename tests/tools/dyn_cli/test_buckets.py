@@ -12,9 +12,9 @@ import trio
 from dyn_cli import buckets
 from dyn_cli.main import run
 from dynamo_py.client import properties
-from dynamo_py.client.partition_walk import WorkProgress
 from dynamo_py.client.properties import BucketProperties
-from dynamo_py.client.whole_buckets import BucketSize, BucketSizes
+from dynamo_py.client.scans.partition_walk import WorkProgress
+from dynamo_py.client.scans.whole_buckets import BucketSize, BucketSizes
 from dynamo_py.config import BUCKET_CODECS, BUCKET_RESOLVERS
 from dynamo_py.errors import NodeUnavailable
 from dynamo_py.wire.client.cluster import HintFigures, HintsKept

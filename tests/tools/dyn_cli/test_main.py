@@ -24,7 +24,7 @@ from dyn_cli.failures import (
 from dyn_cli.main import run
 from dyn_cli.suggestions import SUGGESTIONS
 from dynamo_py import errors
-from dynamo_py.client.on_threads import ThreadedRequests
+from dynamo_py.client.backends.on_threads import ThreadedRequests
 
 HELP_CHARACTERS_MAX = 62
 """What `dyn-cli --help` shows of a command on 80 columns."""

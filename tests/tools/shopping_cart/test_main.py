@@ -8,7 +8,7 @@ import pytest
 
 from dynamo_py import errors
 from dynamo_py.carts import BrokenCart
-from dynamo_py.client.on_threads import ThreadedRequests
+from dynamo_py.client.backends.on_threads import ThreadedRequests
 from shopping_cart.main import run
 
 

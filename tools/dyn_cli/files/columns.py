@@ -31,7 +31,7 @@ from dyn_cli.files.json_values import (
 from dyn_cli.files.plans import ReadingPlan, Wishes, read_plan
 from dyn_cli.files.rows import Fields
 from dyn_cli.files.saved import check_readable
-from dynamo_py.client.values import codec_named
+from dynamo_py.client.values.codecs import codec_named
 from dynamo_py.errors import InvalidRequest
 
 _SHOWN_MAX = 20

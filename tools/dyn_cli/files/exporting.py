@@ -26,8 +26,8 @@ from dyn_cli.output import counted, note
 from dynamo_py import __version__
 from dynamo_py.backup.jobs import ResumableJob
 from dynamo_py.client.bucket import Store
-from dynamo_py.client.partition_walk import PartitionWalk, WalkedRange
-from dynamo_py.client.whole_buckets import RecordPages
+from dynamo_py.client.scans.partition_walk import PartitionWalk, WalkedRange
+from dynamo_py.client.scans.whole_buckets import RecordPages
 from dynamo_py.wire.client.values import ScanPage
 from dynamo_py.wire.keys import bucket_prefix
 

@@ -23,7 +23,7 @@ from dynamo_py.backup.values import with_merged_states
 from dynamo_py.causality.data_types import TYPE_FIELD
 from dynamo_py.causality.hlc import milliseconds
 from dynamo_py.client.bucket import Store
-from dynamo_py.client.bulk import by_node
+from dynamo_py.client.routing.bulk import by_node
 from dynamo_py.errors import DynamoError, InvalidRequest, PermissionDenied
 from dynamo_py.wire.client.backups import EXPIRED, SavedValue
 from dynamo_py.wire.keys import routing_key

@@ -20,7 +20,7 @@ import msgspec
 from msgspec import Raw
 
 from dyn_cli.files.limits import ADVICE, limits_factor
-from dynamo_py.client.values import codec_named
+from dynamo_py.client.values.codecs import codec_named
 from dynamo_py.config import KEY_BYTES_MAX
 from dynamo_py.errors import InvalidRequest
 

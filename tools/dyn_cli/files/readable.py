@@ -11,7 +11,7 @@ import re
 import msgspec
 from msgspec import Raw
 
-from dynamo_py.client.values import codec_named
+from dynamo_py.client.values.codecs import codec_named
 from dynamo_py.config import CBOR_DEPTH_MAX, VALUE_BYTES_MAX
 from dynamo_py.errors import UNREADABLE, InvalidRequest
 

@@ -39,7 +39,7 @@ from dynamo_py.causality.data_types import (
     decode_state,
     encode_state,
 )
-from dynamo_py.client.values import codec_named, value_of
+from dynamo_py.client.values.codecs import codec_named, value_of
 from dynamo_py.config import KEY_BYTES_MAX
 from dynamo_py.errors import UNREADABLE, InvalidRequest, ProtocolError, WrongState
 from dynamo_py.replica.data_types import STATE_BYTES_MAX

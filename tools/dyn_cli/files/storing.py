@@ -15,7 +15,7 @@ from dyn_cli.files.rows import ImportedKey
 from dynamo_py.backup.expected import ANY_EXPIRY, ExpectedKey, fingerprint_of
 from dynamo_py.backup.sending import MESSAGE_S, restore_keys, until_done
 from dynamo_py.client.bucket import Bucket, Store
-from dynamo_py.client.requests import Requests
+from dynamo_py.client.routing.requests import Requests
 from dynamo_py.errors import DynamoError, SomeFailed
 from dynamo_py.wire.client.backups import RESTORED, SavedKey
 from dynamo_py.wire.keys import bucket_prefix

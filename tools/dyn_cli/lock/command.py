@@ -95,7 +95,7 @@ def lock(
 
 def _release(lease: Lease) -> None:
     """Release the lock. A failure is only a warning, because the lease expires anyway."""
-    from dynamo_py.client.requests import TIMEOUT_S
+    from dynamo_py.client.routing.requests import TIMEOUT_S
     from dynamo_py.errors import DynamoError, LockLost
 
     left_s = lease.left

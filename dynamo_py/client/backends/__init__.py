@@ -1,0 +1,1 @@
+"""How the client waits for the network under trio, asyncio and threads."""

@@ -1,0 +1,226 @@
+"""The client for asyncio: one connection to each node, for all tasks of one event loop.
+
+What happens to a request is told in `dynamo_py.net.links.link`.
+`dynamo_py.client.backends.asyncio_links` has the connections, and `_Answer` is the future that a
+task waits for.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+
+from dynamo_py.client.arguments import OPEN, ClientSecurity
+from dynamo_py.client.backends.asyncio_links import (
+    AsyncioLinks,
+    Connect,
+    cancel,
+    connect_tcp,
+    look_up,
+)
+from dynamo_py.client.routing.node_stats import of_this_event_loop
+from dynamo_py.client.routing.requests import (
+    GRACE_S,
+    REFRESH_DOWN_S,
+    REFRESH_S,
+    ClosedLinks,
+    RemoteRequests,
+    Step,
+    Task,
+    opened_before_fork,
+)
+from dynamo_py.errors import DynamoError, WrongState
+from dynamo_py.observability.tracing import recorder
+from dynamo_py.runtime.environment import ClockAndRandom, LookUp
+from dynamo_py.runtime.process_id import process_id
+from dynamo_py.wire.messages import Message
+
+
+class _Answer:
+    """The reply to a request, for one task."""
+
+    __slots__ = ("_arrived", "_loop", "_reply")
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._loop = loop
+        self._reply: Message | DynamoError | None = None
+        self._arrived: asyncio.Future[None] | None = None
+
+    def __call__(self, reply: Message | DynamoError, /) -> None:
+        self._reply = reply
+        if self._arrived is not None and not self._arrived.done():  # Else the task was cancelled.
+            self._arrived.set_result(None)
+
+    async def wait(self) -> Message:
+        if self._reply is None:
+            self._arrived = self._loop.create_future()
+            await self._arrived
+        assert self._reply is not None
+        if isinstance(self._reply, DynamoError):
+            raise self._reply
+        return self._reply
+
+
+class _Wakeup:
+    """A `Wakeup` for an asyncio task."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._loop = loop
+        self._event = asyncio.Event()
+
+    def set(self) -> None:
+        if not self._loop.is_closed():  # Abandoned tasks may be collected after the loop's end.
+            self._event.set()
+
+    async def wait(self, timeout_s: float) -> None:
+        timer = self._loop.call_later(timeout_s, self._event.set)
+        try:
+            await self._event.wait()
+        finally:
+            timer.cancel()
+        self._event.clear()
+
+
+class AsyncioRequests(RemoteRequests):
+    """Requests of the tasks of one event loop, the one that runs when it is made."""
+
+    _links: AsyncioLinks | ClosedLinks
+
+    def __init__(
+        self,
+        environment: ClockAndRandom,
+        addresses: tuple[str, ...],
+        *,
+        cluster: str | None,
+        access: ClientSecurity = OPEN,
+        look_up: LookUp = look_up,
+        connect: Connect = connect_tcp,
+    ) -> None:
+        """``look_up`` and ``connect`` as in `AsyncioLinks`."""
+        super().__init__(
+            environment.clock.monotonic,
+            environment.random,
+            addresses,
+            cluster=cluster,
+            access=access,
+            stats=of_this_event_loop(environment.random),
+        )
+        self._loop, self._process = asyncio.get_running_loop(), process_id()
+        links = AsyncioLinks(
+            self._loop,
+            environment,
+            connect,
+            self._handshake,
+            look_up=look_up,
+            on_lost=self._on_lost,
+            on_refused=self._on_refused,
+            on_stale_ring=self._on_stale_ring,
+        )
+        self._links = self._open_links = recorder().links(links)
+        self._is_stale = False
+        self._refreshing: asyncio.Task[None] | None = None
+        self._repeating: set[asyncio.Task[None]] = set()
+
+    async def connect(self) -> None:
+        """Wait for a first node and its ring; `NodeUnavailable` if no address answers."""
+        if reasons := await self._open_links.wait_first(self._given):
+            raise self._why_no_node(reasons)
+        await self._fetch_ring()
+        if self._router.has_down:
+            self._on_stale_ring()
+
+    async def aclose(self) -> None:
+        """Close all connections. Safe to call more than once."""
+        if self._process != process_id():
+            self._links = ClosedLinks()  # The connections are the other process's.
+        if isinstance(self._links, ClosedLinks):
+            return
+        if not self._loop.is_closed():
+            self._check_loop()
+        self._links = ClosedLinks()
+        if not self._loop.is_closed():
+            tasks = [*self._open_links.close(), *self._repeating]
+            await cancel([*tasks, *([self._refreshing] if self._refreshing else [])])
+
+    def _answer(self) -> _Answer:
+        self._check_loop()
+        return _Answer(self._loop)
+
+    def _check_loop(self) -> None:
+        if self._process != process_id():
+            raise opened_before_fork()
+        if asyncio.get_running_loop() is not self._loop and self._links is self._open_links:
+            raise WrongState(
+                "this store belongs to another event loop: connect again in this one, or use"
+                " dynamo_py.sync, which any thread may call"
+            )
+
+    async def _sleep(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    def wakeup(self) -> _Wakeup:
+        """As `Requests.wakeup`."""
+        self._check_loop()
+        return _Wakeup(self._loop)
+
+    async def run_to_end(self, task: Task) -> None:
+        """As `Requests.run_to_end`."""
+        running = asyncio.create_task(task())
+        try:
+            await asyncio.shield(running)
+        except asyncio.CancelledError:
+            timer = self._loop.call_later(GRACE_S, running.cancel)
+            while not running.done():
+                # anyio, and so Starlette, cancels a task again each time that it waits.
+                with suppress(asyncio.CancelledError):
+                    await asyncio.wait([running])
+            timer.cancel()
+            if not running.cancelled():
+                running.exception()  # The cancellation replaces it, and asyncio need not log it.
+            raise
+
+    async def in_parallel(self, task: Task, count: int) -> None:
+        """As `Requests.in_parallel`."""
+        self._check_loop()
+        tasks = [asyncio.create_task(task()) for _ in range(count)]
+        try:
+            await asyncio.gather(*tasks)
+        finally:
+            await cancel(tasks)
+
+    def repeat(self, step: Step, delay_s: float) -> Callable[[], None]:
+        """As `Requests.repeat`."""
+
+        async def run(next_s: float | None) -> None:
+            while next_s is not None:
+                await asyncio.sleep(next_s)
+                next_s = await step()
+
+        def stop() -> None:
+            task.cancel()
+
+        task = self._loop.create_task(run(delay_s))
+        self._repeating.add(task)
+        task.add_done_callback(self._repeating.discard)
+        return stop
+
+    # --- the ring ------------------------------------------------------------------------------
+
+    def _on_stale_ring(self) -> None:
+        self._is_stale = True
+        if self._refreshing is None and not isinstance(self._links, ClosedLinks):
+            self._refreshing = self._loop.create_task(self._refresh())
+
+    async def _refresh(self) -> None:
+        """Fetch the ring until it is the newest one, and no node is down."""
+        while self._is_stale or self._router.has_down:
+            self._is_stale = False
+            try:
+                await self._fetch_ring()
+            except DynamoError:
+                self._is_stale = True  # No node could answer: ask again after the pause.
+            await asyncio.sleep(REFRESH_S)
+            if not self._is_stale and self._router.has_down:
+                await asyncio.sleep(REFRESH_DOWN_S)
+        self._refreshing = None

@@ -1,0 +1,170 @@
+"""The client for trio: its links are kept by tasks, and its callers wait as trio's tasks do."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from threading import get_ident
+
+import trio
+from msgspec.structs import replace
+
+from dynamo_py.client.arguments import OPEN, ClientSecurity
+from dynamo_py.client.backends.trio_waits import TrioWakeup, run_to_end
+from dynamo_py.client.routing.node_stats import NodeStats
+from dynamo_py.client.routing.requests import (
+    REFRESH_DOWN_S,
+    REFRESH_S,
+    ClosedLinks,
+    RemoteRequests,
+    Step,
+    Task,
+    opened_before_fork,
+)
+from dynamo_py.errors import DynamoError
+from dynamo_py.net.links.awaited_reply import AwaitedReply
+from dynamo_py.net.links.link import NoTimestamps
+from dynamo_py.net.links.links import Links
+from dynamo_py.net.links.trio_link import Link
+from dynamo_py.observability.tracing import recorder
+from dynamo_py.runtime.environment import Environment
+from dynamo_py.runtime.lifetimes import in_parallel
+from dynamo_py.runtime.outside_trio import wrong_loop
+from dynamo_py.runtime.process_id import process_id
+from dynamo_py.wire.client.cluster import GetRing
+from dynamo_py.wire.frames import Frame
+
+
+class TrioRequests(RemoteRequests):
+    """Requests over links that are kept while `run` runs."""
+
+    _links: Links | ClosedLinks
+    _nursery: trio.Nursery
+
+    def __init__(
+        self,
+        environment: Environment,
+        addresses: tuple[str, ...],
+        *,
+        cluster: str | None,
+        access: ClientSecurity = OPEN,
+        stats: NodeStats | None = None,
+    ) -> None:
+        """``cluster``, ``access`` and ``stats`` as in `RemoteRequests`."""
+        if access.tls is not None:
+            # Here, since programs without TLS need not load it.
+            from dynamo_py.net.tls.connection import TlsTransport
+
+            transport = TlsTransport(environment.transport, access.tls.session)
+            environment = replace(environment, transport=transport)
+        super().__init__(
+            environment.clock.monotonic,
+            environment.random,
+            addresses,
+            cluster=cluster,
+            access=access,
+            stats=stats,
+        )
+        self._thread: int | None = None
+        """The thread of the `trio.run` that it belongs to. None before it runs, and once closed."""
+        self._process = process_id()
+        self._stale = trio.Event()
+        links = Links(
+            environment,
+            hello=self._hello,
+            on_welcome=self._on_welcome,
+            timestamps=NoTimestamps(),
+            handle=_refuse,
+            on_lost=self._on_lost,
+            on_refused=self._on_refused,
+            on_stale_ring=self._on_stale_ring,
+            probe=GetRing(),
+        )
+        self._links = self._open_links = recorder().links(links)
+
+    async def run(self) -> None:
+        """Keep the links and the ring up to date until cancelled."""
+        self._thread = get_ident()
+        async with trio.open_nursery() as nursery:
+            self._nursery = nursery
+            nursery.start_soon(self._open_links.run)
+            nursery.start_soon(self._refresh)
+
+    def close(self) -> None:
+        """Have every later call fail at once."""
+        self._links, self._thread = ClosedLinks(), None
+
+    def _answer(self) -> AwaitedReply:
+        self._check_thread()
+        return AwaitedReply()
+
+    def _check_thread(self) -> None:
+        if self._process != process_id():
+            raise opened_before_fork()
+        if get_ident() != self._thread and self._thread is not None:
+            raise wrong_loop("this store belongs to the trio program that has opened it")
+
+    async def wait_connected(self) -> None:
+        """Wait for a first node and its ring; `NodeUnavailable` if no address answers."""
+        if reasons := await self._open_links.wait_first(self._given):
+            raise self._why_no_node(reasons)
+        await self._fetch_ring()
+        if self._router.has_down:
+            self._stale.set()  # `_refresh` began to wait before this was known.
+
+    async def _refresh(self) -> None:
+        while True:
+            with trio.move_on_after(REFRESH_DOWN_S if self._router.has_down else math.inf):
+                await self._stale.wait()
+            self._stale = trio.Event()
+            try:
+                await self._fetch_ring()
+            except DynamoError:
+                self._stale.set()  # No node could answer: ask again after the pause.
+            await trio.sleep(REFRESH_S)
+
+    def _on_stale_ring(self) -> None:
+        self._stale.set()
+
+    async def _sleep(self, seconds: float) -> None:
+        await trio.sleep(seconds)
+
+    def shield(self) -> trio.CancelScope:
+        """As `Requests.shield`."""
+        return trio.CancelScope(shield=True)
+
+    def wakeup(self) -> TrioWakeup:
+        """As `Requests.wakeup`."""
+        self._check_thread()
+        return TrioWakeup()
+
+    async def run_to_end(self, task: Task) -> None:
+        """As `Requests.run_to_end`."""
+        await run_to_end(task)
+
+    async def in_parallel(self, task: Task, count: int) -> None:
+        """As `Requests.in_parallel`."""
+        self._check_thread()
+        await in_parallel(task, count)
+
+    def repeat(self, step: Step, delay_s: float) -> Callable[[], None]:
+        """As `Requests.repeat`."""
+        return repeat_in(self._nursery, step, delay_s)
+
+
+def repeat_in(nursery: trio.Nursery, step: Step, delay_s: float) -> Callable[[], None]:
+    """As `Requests.repeat`, in a task of ``nursery``."""
+    scope = trio.CancelScope()
+
+    async def run(next_s: float | None) -> None:
+        with scope:
+            while next_s is not None:
+                await trio.sleep(next_s)
+                next_s = await step()
+
+    nursery.start_soon(run, delay_s)
+    return scope.cancel
+
+
+def _refuse(link: Link, frame: Frame) -> None:
+    """Ignores a request from a node: nodes ask nothing of clients."""

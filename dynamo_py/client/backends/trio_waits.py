@@ -1,0 +1,42 @@
+"""How callers wait for each other under trio, with a cluster or with an embedded node."""
+
+from __future__ import annotations
+
+import trio
+
+from dynamo_py.client.routing.requests import GRACE_S, Task
+from dynamo_py.runtime.lifetimes import background
+from dynamo_py.runtime.loop.signal import Signal
+
+
+class TrioWakeup:
+    """A `Wakeup` for a trio task."""
+
+    def __init__(self) -> None:
+        self._signal = Signal()
+
+    def set(self) -> None:
+        """As `Wakeup.set`."""
+        self._signal.set()
+
+    async def wait(self, timeout_s: float) -> None:
+        """As `Wakeup.wait`."""
+        with trio.move_on_after(timeout_s):
+            await self._signal.wait()
+
+
+async def run_to_end(task: Task) -> None:
+    """As `Requests.run_to_end`."""
+    scope = trio.CancelScope(shield=True)
+
+    async def watch_for_cancellation() -> None:
+        try:
+            await trio.sleep_forever()
+        finally:
+            scope.deadline = trio.current_time() + GRACE_S
+
+    async with background() as nursery:
+        nursery.start_soon(watch_for_cancellation)
+        with scope:
+            await task()
+    await trio.lowlevel.checkpoint_if_cancelled()

@@ -1,0 +1,1 @@
+"""Chooses a node for each request, sends the request, and retries it."""

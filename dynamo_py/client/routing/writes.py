@@ -1,0 +1,206 @@
+"""Sends a client's puts under write ids from its lanes, and settles those that stay unknown.
+
+A put to a strong key whose outcome is unknown may still be on its way, for instance in the socket
+of a paused node. So before the client next reads or writes that key, it *settles* the put: it sends
+one more attempt, with a condition that never holds. Either the put has been applied by then, or
+this attempt makes it void (`dynamo_py.strong.register`). No clock is involved.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
+from typing import Any, Protocol
+
+from msgspec.structs import replace
+
+from dynamo_py.causality import encode_context
+from dynamo_py.causality.siblings import unmatchable_context
+from dynamo_py.client.routing.lanes import Lanes
+from dynamo_py.errors import (
+    ConditionFailed,
+    DynamoError,
+    InvalidRequest,
+    PermissionDenied,
+    ProtocolError,
+    WriteExpired,
+    is_settled,
+    with_final_outcome,
+)
+from dynamo_py.wire.client.buckets import STRONG_KEYS
+from dynamo_py.wire.client.values import Get, Put, Quorum, Stored
+from dynamo_py.wire.messages import Message
+
+UNSETTLED_KEYS_MAX = 10_000
+"""Maximum number of keys with unsettled puts that a client remembers. The oldest is evicted."""
+SETTLED_CONCURRENTLY = 32
+"""Maximum number of puts that the first call for a key settles at a time. Others take one."""
+NEW_IDS_MAX = 8
+"""Maximum number of times that a put is sent again because its write id has expired."""
+
+_DECISIONS = (ConditionFailed, WriteExpired, InvalidRequest)
+"""Answers to a settling attempt after which the put cannot be applied any more."""
+
+InParallel = Callable[[Callable[[], Coroutine[Any, Any, None]], int], Awaitable[None]]
+
+
+class Ask(Protocol):
+    """Sends a request with retries; returns the answer or raises the error."""
+
+    def __call__(self, message: Message, /, *, timeout_s: float) -> Awaitable[Message]:
+        """Send ``message``."""
+        ...
+
+
+class Writes:
+    """The puts of one client. Thread-safe."""
+
+    def __init__(self, random_id: Callable[[], bytes], monotonic: Callable[[], float]) -> None:
+        """Both arguments are passed on to `Lanes`."""
+        self.lanes = Lanes(random_id, monotonic)
+        self._monotonic = monotonic
+        self.unsettled: dict[bytes, OrderedDict[bytes, None]] = {}
+        """By strong key: the ids of the puts whose outcome is unknown, the next to settle first."""
+        self._first_settlers: dict[bytes, object] = {}
+        """By key: the call that settles several puts at a time."""
+        self._unsent: set[bytes] = set()
+        """The ids of puts that were cancelled while they waited for others to be settled."""
+
+    async def put(self, ask: Ask, put: Put, timeout_s: float, *, is_change: bool = False) -> Stored:
+        """Send ``put`` under a new write id, which replaces the one that it has.
+
+        ``is_change`` says that the value was computed from the previous one.
+        """
+        key, lanes = put.key, self.lanes
+        if key.startswith(STRONG_KEYS):
+            return await self._put_strong(ask, put, timeout_s)
+        lane, is_reusable = lanes.enter(key), False
+        try:
+            put = replace(put, write_id=lanes.next_id(lane, is_change=is_change))
+            reply = await ask(put, timeout_s=timeout_s)
+            stored = reply if type(reply) is Stored else _stored(reply)
+            is_reusable = not stored.is_retried
+            return stored
+        except DynamoError as error:
+            is_reusable = error.outcome == "not_applied"
+            raise
+        finally:
+            lanes.leave(lane, key, is_reusable=is_reusable)
+
+    async def _put_strong(self, ask: Ask, put: Put, timeout_s: float) -> Stored:
+        began_s = self._monotonic()
+        for _ in range(NEW_IDS_MAX):
+            try:
+                return await self._send_strong(ask, put, timeout_s)
+            except WriteExpired as error:
+                self.lanes.observe_time(error.now_ms)
+                now_s = self._monotonic()
+                timeout_s, began_s = timeout_s - (now_s - began_s), now_s
+                if error.outcome == "unknown":
+                    raise
+        return await self._send_strong(ask, put, timeout_s)
+
+    async def _send_strong(self, ask: Ask, put: Put, timeout_s: float) -> Stored:
+        key, lanes = put.key, self.lanes
+        lane, is_reusable, is_known = lanes.enter(key), False, False
+        put = replace(put, write_id=lanes.next_strong_id(lane))
+        try:
+            stored = _stored(await ask(put, timeout_s=timeout_s))
+            is_reusable, is_known = not stored.is_retried, True
+            return stored
+        except DynamoError as error:
+            is_known = error.outcome == "not_applied"
+            is_reusable = is_known and not (is_settled(error) or isinstance(error, WriteExpired))
+            raise
+        finally:
+            lanes.leave(lane, key, is_reusable=is_reusable)
+            if put.write_id in self._unsent:
+                self._unsent.remove(put.write_id)
+            elif not is_known:  # Also if the caller was cancelled.
+                self._remember(key, put.write_id)
+
+    # --- settling -------------------------------------------------------------------------------
+
+    def _remember(self, key: bytes, write_id: bytes) -> None:
+        write_ids = self.unsettled.setdefault(key, OrderedDict())
+        write_ids[write_id] = None
+        self.unsettled.setdefault(key, write_ids)  # Another thread may just have removed it.
+        if len(self.unsettled) > UNSETTLED_KEYS_MAX:
+            with suppress(RuntimeError):  # Another thread is changing it, and evicts later.
+                self.unsettled.pop(next(iter(self.unsettled)), None)
+
+    def must_settle_before(self, message: Message) -> bool:
+        """Return whether ``message`` is a new get or put of a key with unsettled puts."""
+        if isinstance(message, Get):
+            return message.key in self.unsettled and message.is_decided
+        return isinstance(message, Put) and message.key in self.unsettled and not message.attempt
+
+    async def settle(
+        self, ask: Ask, in_parallel: InParallel, message: Message, timeout_s: float
+    ) -> float:
+        """Settle the puts of the key of ``message``; return the seconds left of ``timeout_s``.
+
+        Raises the error of a put that cannot be settled now. ``message`` must then not be sent.
+        """
+        assert isinstance(message, Get | Put), "`must_settle_before` has said so"
+        key, deadline = message.key, self._monotonic() + timeout_s
+        write_ids = self.unsettled.get(key, OrderedDict())
+
+        async def settle_in_turn() -> None:
+            while (write_id := _take_turn(write_ids)) is not None:
+                context = encode_context(unmatchable_context(write_id))
+                last = Put(key, None, context, write_id, 1, Quorum(), message.ring)
+                try:
+                    await ask(last, timeout_s=deadline - self._monotonic())
+                except DynamoError as error:
+                    if error.retryable or not isinstance(error, _DECISIONS):
+                        raise _cannot_settle(error) from None
+                write_ids.pop(write_id, None)
+
+        is_first = self._first_settlers.setdefault(key, settle_in_turn) is settle_in_turn
+        count = min(SETTLED_CONCURRENTLY if is_first else 1, len(write_ids))
+        try:
+            await in_parallel(settle_in_turn, count)
+        except BaseException as error:
+            # Otherwise each call that is cancelled during an outage would add a put to settle.
+            if isinstance(message, Put) and not isinstance(error, DynamoError):
+                self._unsent.add(message.write_id)
+            raise
+        finally:
+            if is_first:
+                del self._first_settlers[key]
+        if not write_ids and self.unsettled.get(key) is write_ids:
+            self.unsettled.pop(key, None)
+            for write_id in list(write_ids):  # Another thread has added it meanwhile.
+                self._remember(key, write_id)
+        return deadline - self._monotonic()
+
+
+def _cannot_settle(error: DynamoError) -> DynamoError:
+    """Return the error of a call that was not sent, because an earlier put is still unsettled."""
+    if isinstance(error, PermissionDenied):
+        return PermissionDenied(
+            "an earlier write of this store to the key may still be applied, and cancelling it"
+            " needs the right to write: restore that right, or connect again"
+        )
+    return with_final_outcome(error, is_write=False)
+
+
+def _take_turn(write_ids: OrderedDict[bytes, None]) -> bytes | None:
+    """Return the first id and move it to the end, so that concurrent calls settle different puts.
+
+    The id stays until it is settled. So no call goes on too early, and none depends on another.
+    """
+    while write_ids:
+        with suppress(KeyError, RuntimeError, StopIteration):  # Another thread is changing them.
+            write_id = next(iter(write_ids))
+            write_ids.move_to_end(write_id)
+            return write_id
+    return None
+
+
+def _stored(reply: Message) -> Stored:
+    if not isinstance(reply, Stored):
+        raise ProtocolError(f"a Put was answered by a {type(reply).__name__}", outcome="unknown")
+    return reply

@@ -1,0 +1,1 @@
+"""Reads many keys: scans, queries by secondary index, and walks over all partitions."""

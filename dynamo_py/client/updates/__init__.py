@@ -1,0 +1,1 @@
+"""Read-modify-write updates: their retries, backoff and queueing."""

@@ -1,0 +1,48 @@
+"""Exponential backoff with full jitter, for loops that retry a failed compare-and-set. Pure."""
+
+from __future__ import annotations
+
+from dynamo_py.client.routing.requests import ATTEMPT_S_MIN, ATTEMPT_SHARE
+
+PAUSE_S_MIN = 0.004
+PAUSE_S_MAX = 0.5
+ATTEMPTS_PER_PAUSE_MAX = 16
+"""If attempts are slow, a pause may exceed `PAUSE_S_MAX` and last as long as this many attempts.
+Otherwise distant clients could never spread out far enough to miss each other."""
+TIMEOUT_SHARE_MAX = 1 / 4
+"""Maximum share of the remaining timeout that one pause takes, so that several attempts remain."""
+RESERVE_S_MAX = 0.25
+"""Upper bound of `reserve_s`, because one slow attempt says little about the next one."""
+WRITE_MARGIN = 1.25
+"""Factor by which a write is expected to take longer than the previous ones, at most."""
+
+
+def pause_s_max(conflicts: int, attempt_s: float, left_s: float) -> float:
+    """Return the upper bound of the random pause after ``conflicts`` conflicts in a row.
+
+    ``attempt_s`` is the duration of the last attempt, and ``left_s`` the remaining timeout. Two
+    attempts conflict if they overlap, so the pause starts at twice the duration of an attempt.
+    """
+    doubled_s = max(attempt_s, PAUSE_S_MIN / 2) * (1 << min(conflicts, 16))
+    bound_s = max(PAUSE_S_MAX, attempt_s * ATTEMPTS_PER_PAUSE_MAX)
+    return min(doubled_s, bound_s, left_s * TIMEOUT_SHARE_MAX)
+
+
+def reserve_s(attempt_s: float) -> float:
+    """Return the time that must remain for another attempt to be worth starting.
+
+    A write that the timeout cuts off has an unknown outcome, which is worse than a clear failure.
+    """
+    return min(max(2 * attempt_s, PAUSE_S_MIN), RESERVE_S_MAX)
+
+
+def write_reserve_s(last_writes_s: tuple[float, float], timeout_s: float) -> float:
+    """Return the time that must remain to start a write, given how long the last two took.
+
+    Two slow writes in a row indicate a slow network. A call with more than half of its
+    ``timeout_s`` left always tries, so that an outdated measurement gets replaced.
+    """
+    needed_s = WRITE_MARGIN * min(last_writes_s)
+    if needed_s > ATTEMPT_S_MIN:  # One attempt gets only a share of the remaining time.
+        needed_s /= ATTEMPT_SHARE
+    return min(needed_s, timeout_s / 2)

@@ -1,0 +1,380 @@
+"""`Bucket.update`: read a key, apply a function, and write the result with a compare-and-set.
+
+Updates of one client take turns and share reads and writes
+(`dynamo_py.client.updates.update_queue`). Different clients compete, and the loser backs off
+(`dynamo_py.client.updates.backoff`).
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
+from copy import copy
+from enum import Enum
+from functools import partial
+from typing import Any, Final, Protocol
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from dynamo_py.client import strong
+from dynamo_py.client.properties import TtlLike, ttl_ms
+from dynamo_py.client.results import Context, Fetched, Stored, nothing_deleted
+from dynamo_py.client.routing.requests import TIMEOUT_S, Countdown, Requests, expected
+from dynamo_py.client.siblings import resolved
+from dynamo_py.client.updates import backoff
+from dynamo_py.client.updates.update_queue import (
+    STALL_S,
+    Draft,
+    NextStep,
+    Round,
+    Ticket,
+    UpdateQueues,
+)
+from dynamo_py.client.values.codecs import Codec
+from dynamo_py.errors import (
+    ConditionFailed,
+    DeadlineExceeded,
+    DynamoError,
+    InvalidRequest,
+    NodeUnavailable,
+    SiblingsFound,
+    WrongState,
+    with_final_outcome,
+)
+from dynamo_py.resolve import Resolver
+from dynamo_py.wire.client import values as wire
+
+TICK_S = 0.001
+"""Added to a wait for the timeout, so that rounding cannot end the wait too early."""
+MERGE_PAUSE_S = 0.02
+"""The first upper bound of the pause between merges of siblings; it doubles each time."""
+ABANDONED_POLL_S = 0.05
+"""Maximum interval at which a get checks whether the write of a cancelled update has ended."""
+
+
+class _Delete(Enum):
+    """The type of `DELETE`, by which type checkers tell it from values."""
+
+    DELETE = "DELETE"
+
+
+DELETE: Final = _Delete.DELETE
+"""Return this from the function that you pass to `Bucket.update` to delete the key."""
+
+_changing: ContextVar[Ticket | None] = ContextVar("changing", default=None)
+"""The update whose function is running in this thread."""
+
+
+class SendWrite(Protocol):
+    """Sends a put or, without ``data``, a delete."""
+
+    def __call__(
+        self,
+        key: str | bytes,
+        data: bytes | None,
+        context: bytes,
+        quorum: wire.Quorum,
+        timeout: float,
+        *,
+        ttl_ms: int,
+        is_change: bool,
+    ) -> Awaitable[Stored]:
+        """With ``is_change``, raises `ConditionFailed` if the key was written since ``context``."""
+        ...
+
+
+class Target(Struct, frozen=True):
+    """The key to update, and how its `Bucket` reads and writes it."""
+
+    key: str | bytes
+    routing_key: bytes
+    is_strong: bool
+    has_bucket_ttl: bool
+    codec: Codec
+    fetched: Callable[[str | bytes, wire.Fetched], Fetched]
+    encoded: Callable[[Any], bytes]
+    write: SendWrite
+
+
+class Update:
+    """One call of `Bucket.update`."""
+
+    def __init__(
+        self,
+        requests: Requests,
+        queues: UpdateQueues,
+        target: Target,
+        change: Callable[[Any], Any],
+        resolve: Resolver | None,
+        ttl: TtlLike,
+        timeout_s: float,
+    ) -> None:
+        self._requests = requests
+        self._queues = queues
+        self._target = target
+        self._change = change
+        self._resolve = resolve
+        self._ttl_ms = ttl_ms(ttl)
+        self._left = Countdown(requests, timeout_s)
+        self._timeout_s = timeout_s
+        self._ticket = Ticket(self._left)
+        self._error: Exception | None = None
+        """The exception that the function raised for a draft, which is not yet stored."""
+
+    async def run(self, *, merges_siblings: bool) -> Stored:
+        """Apply the change exactly once, and return the result of the write."""
+        ticket, outer = self._ticket, _changing.get()
+        # An update from inside a function must not wait: the outer update holds a turn.
+        is_nested = outer is not None and outer.changing_since_s != math.inf
+        self._queues.join(self._target.routing_key, ticket, is_private=is_nested)
+        try:
+            while (step := ticket.step) is not NextStep.DONE:
+                if step is NextStep.CHANGE:
+                    if (unwritten := await self._take_turn()) is not None:
+                        return unwritten
+                elif step is NextStep.WAIT:
+                    await self._wait()
+                elif len(ticket.queue.round.members) > 1:
+                    await self._requests.run_to_end(self._write)  # The others depend on it.
+                else:
+                    await self._write()
+        except BaseException:
+            ticket.queue.leave(ticket)
+            raise
+        done = self._result()
+        if not ticket.has_changed:
+            return replace(done, acked=(), hinted=(), siblings_count=0, primaries=0)
+        if not merges_siblings or done.siblings_count < 2:
+            return done
+        try:
+            return await self._merge_siblings(done)
+        except DynamoError as error:
+            # The update was written, whatever failed after that.
+            raise with_final_outcome(error, has_earlier_attempt=True) from None
+
+    def _result(self) -> Stored:
+        result, error = self._ticket.result, self._error
+        try:
+            if isinstance(result, DynamoError):
+                raise result
+            if error is not None:
+                raise error
+            assert result is not None, "the round has ended"
+            return result
+        finally:
+            # The traceback leads to this object, and a cycle would keep the values in memory.
+            result = error = self._ticket.result = self._error = None
+
+    async def _wait(self) -> None:
+        ticket, left_s = self._ticket, self._left()
+        if ticket.wakeup is None:
+            # The caller checks the step again, because another thread may just have set it.
+            ticket.wakeup = self._requests.wakeup()
+        elif not left_s and ticket.queue.expire(ticket):
+            raise self._timed_out()
+        else:
+            # Past its timeout, an update still waits for a write that contains its change.
+            await ticket.wakeup.wait(min(left_s + TICK_S, STALL_S) if left_s else STALL_S)
+            if ticket.step is NextStep.WAIT:
+                ticket.queue.skip_stalled()
+
+    async def _take_turn(self) -> Stored | None:
+        """Apply the function. Returns a result if the update ends here, with nothing to write."""
+        ticket = self._ticket
+        queue = ticket.queue
+        current = queue.round
+        if ticket.number > 1 or queue.conflicts:
+            await self._back_off(current)
+        if current.read is None:
+            arrivals, current.started_s = queue.arrivals, self._requests.monotonic()
+            current.read = await self._read()
+            current.arrivals_before_read = arrivals
+        if queue.last_writes_s[0] and self._is_too_late_to_write():
+            raise self._timed_out()
+        draft, self._error = current.draft, None
+        ticket.changing_since_s = self._requests.monotonic()
+        token = _changing.set(ticket)
+        try:
+            if draft is None:
+                found = self._target.fetched(self._target.key, current.read)
+                changed = self._change_stored(found)
+                if changed is None:
+                    queue.leave(ticket)
+                    return nothing_deleted(found)
+            else:
+                changed = self._change_draft(draft)
+        finally:
+            _changing.reset(token)
+        if queue.is_inherited:
+            self._queues.adopt(ticket)
+        ticket.queue.changed(ticket, changed)
+        return None
+
+    async def _back_off(self, current: Round) -> None:
+        """Pause after a conflict; raises `DeadlineExceeded` if no time is left for an attempt."""
+        queue = self._ticket.queue
+        if current.draft is not None:
+            return
+        if self._left() <= backoff.reserve_s(queue.attempt_s):
+            raise self._timed_out()
+        if current.backs_off and current.read is None:
+            pause_s = backoff.pause_s_max(queue.conflicts, queue.attempt_s, self._left())
+            await self._requests.pause(pause_s)
+
+    def _is_too_late_to_write(self) -> bool:
+        """Whether the timeout would cut off the write, and with it the changes of other members."""
+        last_writes_s = self._ticket.queue.last_writes_s
+        return self._left() <= backoff.write_reserve_s(last_writes_s, self._timeout_s or TIMEOUT_S)
+
+    async def _read(self) -> wire.Fetched:
+        requests = self._requests
+        message = wire.Get(self._target.routing_key, wire.Quorum(), requests.ring_digest, None)
+        return expected(wire.Fetched, await requests.ask(message, timeout_s=self._left()), message)
+
+    def _change_stored(self, found: Fetched) -> Draft | None:
+        """Return the draft that the function makes of ``found``; None if there is no change."""
+        _refuse_data_type(found)
+        if self._target.is_strong and len(found.siblings) > 1 and not found.are_equal:
+            raise strong.siblings_from_before(found.key, len(found.siblings))
+        value = _checked(self._change(resolved(found, self._resolve)))
+        if value is DELETE and not found.exists:
+            return None
+        return self._draft(value, _ttl_ms_of(found), found.context.data)
+
+    def _change_draft(self, draft: Draft) -> Draft | None:
+        """As `_change_stored`, for the result of the previous member of the round."""
+        try:
+            # Decoding gives the function a value of its own, exactly as a read would.
+            before = None if draft.data is None else self._target.codec.decode(draft.data)
+            value = _checked(self._change(before))
+            if value is DELETE and draft.data is None:
+                return None
+            return self._draft(value, draft.ttl_ms, draft.context)
+        except Exception as error:
+            self._error = error
+            return None
+
+    def _draft(self, value: Any, ttl_ms_before: int, context: bytes) -> Draft:
+        if value is DELETE:
+            return Draft(None, 0, context)
+        kept_ms = 0 if self._target.has_bucket_ttl else ttl_ms_before
+        return Draft(self._target.encoded(value), self._ttl_ms or kept_ms, context)
+
+    async def _write(self) -> None:
+        """Write the round's draft, and report the result to the queue."""
+        queue, key = self._ticket.queue, self._target.key
+        arrivals, draft = queue.arrivals, queue.start_write()
+        if draft is None:
+            return
+        try:
+            done = await self._put(draft, is_change=True)
+        except ConditionFailed as error:
+            if error.outcome == "unknown":
+                queue.failed(partial(_may_be_changed, key), is_applied_maybe=True)
+            else:
+                queue.conflicted(strong.found_by(error), arrivals)
+        except DynamoError as error:
+            queue.failed(partial(copy, error), is_applied_maybe=error.outcome == "unknown")
+        else:
+            # A caller must not get a context that covers later changes, which it has not seen.
+            queue.stored(done, lambda: replace(done, context=Context(draft.context)))
+
+    def _put(self, draft: Draft, *, is_change: bool) -> Awaitable[Stored]:
+        return self._target.write(
+            self._target.key,
+            draft.data,
+            draft.context,
+            wire.Quorum(),
+            self._left(),
+            ttl_ms=draft.ttl_ms,
+            is_change=is_change,
+        )
+
+    async def _merge_siblings(self, done: Stored) -> Stored:
+        """Put the merged value until the key has no siblings, or another client has merged them.
+
+        Only nodes before release 0.3 leave any: they put a changed value beside another one.
+        """
+        key, pause_s = self._target.key, MERGE_PAUSE_S
+        while done.siblings_count > 1:
+            found = self._target.fetched(key, await self._read())
+            if len(found.siblings) < 2:
+                return replace(done, siblings_count=1)
+            value = resolved(found, self._resolve)
+            if self._left() <= pause_s:
+                raise SiblingsFound(
+                    f"{key!r} still has several values: other clients go on writing it. Give this"
+                    " call more time, or use a counter, a set or a map",
+                    count=done.siblings_count,
+                )
+            merged = self._draft(value, _ttl_ms_of(found), found.context.data)
+            done = await self._put(merged, is_change=False)
+            if done.siblings_count > 1:
+                await self._requests.pause(pause_s)
+                pause_s = min(2 * pause_s, backoff.PAUSE_S_MAX)
+        return done
+
+    def _timed_out(self) -> DeadlineExceeded:
+        key = self._target.key
+        reason = (
+            f"other clients have written {key!r} each time since it was read"
+            if self._ticket.queue.conflicts
+            else f"this update timed out while it waited for earlier updates of {key!r}"
+        )
+        return DeadlineExceeded(
+            f"{reason}: give this call more time, or use a counter, a set or a map",
+            outcome="not_applied",
+        )
+
+
+async def wait_for_abandoned(
+    requests: Requests, queues: UpdateQueues, key: bytes, timeout_s: float
+) -> float:
+    """Wait until no cancelled update of ``key`` is being written; return the seconds left.
+
+    A get of a strong key that does not show a cancelled change promises that it is never applied.
+    """
+    has_ended = queues.abandoned_write(key)
+    if has_ended is None:
+        return timeout_s
+    left = Countdown(requests, timeout_s)
+    while not has_ended():
+        if not left():
+            text = "a cancelled update of this key is still being written: try again"
+            raise DeadlineExceeded(text, outcome="not_applied")
+        await requests.pause(min(ABANDONED_POLL_S, left() + TICK_S))
+    return left()
+
+
+def _checked(value: Any) -> Any:
+    if value is None:
+        raise InvalidRequest(
+            "the function given to update returned None: have it return the new value, or"
+            " dynamo_py.DELETE"
+        )
+    return value
+
+
+def _may_be_changed(key: str | bytes) -> NodeUnavailable:
+    return NodeUnavailable(
+        f"the node that was to change {key!r} has not answered, and others have written it since:"
+        " read it to see whether the change was made",
+        outcome="unknown",
+    )
+
+
+def _ttl_ms_of(found: Fetched) -> int:
+    """Return the longest remaining lifetime of the values; 0 if one of them never expires."""
+    left = [sibling.ttl for sibling in found.siblings]
+    return 0 if None in left else ttl_ms(max(filter(None, left), default=None))
+
+
+def _refuse_data_type(found: Fetched) -> None:
+    for sibling in found.siblings:
+        if sibling.type:
+            call = "set_of" if sibling.type == "set" else sibling.type
+            raise WrongState(
+                f"{found.key!r} holds a {sibling.type}: change it by bucket.{call}({found.key!r})"
+            )

@@ -1,0 +1,1 @@
+"""Converts the values of users to bytes and back."""

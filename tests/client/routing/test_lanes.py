@@ -1,0 +1,164 @@
+"""The write ids that a client issues."""
+
+from __future__ import annotations
+
+import random
+import sys
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from dynamo_py.causality.attempts import attempt_of, has_lane
+from dynamo_py.causality.write_ids import (
+    CHANGE,
+    LANE_BYTES,
+    STRONG_SEQUENCE_BYTES,
+    TICKS_PER_MS,
+    strong_sequence_of,
+)
+from dynamo_py.client.routing import lanes as lanes_module
+from dynamo_py.client.routing.lanes import Lanes
+
+NOW_MS = 1_700_000_000_000
+
+
+class Clock:
+    now_s = 0.0
+
+    def __call__(self) -> float:
+        return self.now_s
+
+
+@pytest.fixture
+def clock() -> Clock:
+    return Clock()
+
+
+@pytest.fixture
+def lanes(clock: Clock) -> Lanes:
+    rng = random.Random(1)
+    lanes = Lanes(lambda: rng.randbytes(16), clock)
+    lanes.observe_time(NOW_MS)
+    return lanes
+
+
+@pytest.fixture(params=["ordinary", "strong"])
+def next_id(request, lanes: Lanes):
+    if request.param == "strong":
+        return lanes.next_strong_id
+    return lambda lane: lanes.next_id(lane, is_change=False)
+
+
+@pytest.fixture
+def write(lanes: Lanes, next_id):
+    """Take one write from its start to its end, and return its id."""
+
+    def write(key: bytes = b"key", *, is_reusable: bool = True) -> bytes:
+        lane = lanes.enter(key)
+        write_id = next_id(lane)
+        lanes.leave(lane, key, is_reusable=is_reusable)
+        return write_id
+
+    return write
+
+
+def names(*write_ids: bytes) -> set[bytes]:
+    return {write_id[:LANE_BYTES] for write_id in write_ids}
+
+
+def test_consecutive_writes_share_a_lane_and_their_ids_rise(write) -> None:
+    ids = [write(b"key %d" % (number % 3)) for number in range(600)]
+    assert ids == sorted(set(ids))
+    assert len(names(*ids)) == 1
+    assert all(has_lane(attempt_of(0, write_id)) for write_id in ids)
+
+
+def test_only_concurrent_writes_of_one_key_need_further_lanes(lanes, next_id, write) -> None:
+    entered = [lanes.enter(b"key") for _ in range(3)]
+    ids = [next_id(lane) for lane in entered]
+    assert len(names(*ids)) == 3
+    assert names(write(b"other")) == names(ids[0])
+    lanes.leave(entered[1], b"key", is_reusable=True)
+    assert names(write()) == names(ids[1])
+
+
+def test_an_abandoned_lane_is_not_continued_for_any_key(lanes, next_id, write) -> None:
+    other = lanes.enter(b"other")
+    abandoned = names(next_id(other), write(is_reusable=False))
+    lanes.leave(other, b"other", is_reusable=True)
+    assert abandoned.isdisjoint(names(write(), write(b"other")))
+
+
+def test_threads_never_share_a_lane_for_one_key(lanes, next_id) -> None:
+    in_flight, last, abandoned = {}, {}, set()
+
+    def work(seed: int) -> list[bytes]:
+        rng, ids = random.Random(seed), []
+        for _ in range(500):
+            key, is_reusable = rng.choice((b"a", b"b")), rng.random() < 0.9
+            lane = lanes.enter(key)
+            ids.append(write_id := next_id(lane))
+            slot = key, write_id[:LANE_BYTES]
+            assert in_flight.setdefault(slot, write_id) == write_id
+            assert slot not in abandoned
+            assert last.get(slot, b"") < write_id
+            last[slot] = write_id
+            if not is_reusable:
+                abandoned.add(slot)
+            del in_flight[slot]
+            lanes.leave(lane, key, is_reusable=is_reusable)
+        return ids
+
+    interval_s = sys.getswitchinterval()
+    sys.setswitchinterval(1e-6)
+    try:
+        with ThreadPoolExecutor(4) as pool:
+            ids = [each for found in pool.map(work, range(4)) for each in found]
+    finally:
+        sys.setswitchinterval(interval_s)
+    assert len(set(ids)) == len(ids)
+
+
+def test_a_forked_process_takes_new_lanes(lanes, write, monkeypatch) -> None:
+    in_parent, unfinished = write(), lanes.enter(b"other")
+    monkeypatch.setattr(lanes_module, "process_id", lambda: -1)
+    assert names(write()) != names(in_parent)
+    lanes.leave(unfinished, b"other", is_reusable=True)
+    assert names(write(b"other")) != names(in_parent)
+
+
+def test_a_lane_ends_before_its_sequence_overflows(monkeypatch) -> None:
+    drawn = iter((b"\1" * LANE_BYTES + bytes(9), b"\2" * LANE_BYTES + bytes(9)))
+    monkeypatch.setattr(lanes_module, "_SEQUENCE_MAX", 2)
+    lanes = Lanes(lambda: next(drawn), float)
+    lane = lanes.enter(b"key")
+    ids = [lanes.next_id(lane, is_change=False) for _ in range(4)]
+    assert len(names(*ids[:3])) == 1
+    assert len(names(*ids)) == 2
+
+
+def test_only_the_id_of_a_change_says_so(lanes) -> None:
+    lane = lanes.enter(b"key")
+    ids = [lanes.next_id(lane, is_change=is_change) for is_change in (False, True, False)]
+    assert [write_id.endswith(CHANGE) for write_id in ids] == [False, True, False]
+    assert ids == sorted(ids)
+
+
+def test_strong_sequences_follow_the_cluster_and_never_go_back(lanes, clock) -> None:
+    lane = lanes.enter(b"key")
+    clock.now_s += 2
+    lanes.observe_time(0)
+    first = strong_sequence_of(lanes.next_strong_id(lane))
+    assert first == (NOW_MS + 2000) * TICKS_PER_MS
+    lanes.observe_time(NOW_MS - 60_000)
+    assert strong_sequence_of(lanes.next_strong_id(lane)) == first + 1
+    lanes.leave(lane, b"key", is_reusable=False)
+    renewed = lanes.next_strong_id(lanes.enter(b"key"))
+    assert strong_sequence_of(renewed) == (NOW_MS - 60_000) * TICKS_PER_MS
+
+
+@pytest.mark.parametrize("now_ms", [0, 256**STRONG_SEQUENCE_BYTES])
+def test_without_a_usable_time_a_strong_id_has_no_lane(now_ms: int) -> None:
+    lanes = Lanes(lambda: b"r" * 16, float)
+    lanes.observe_time(now_ms)
+    assert lanes.next_strong_id(lanes.enter(b"key")) == b"r" * 16
