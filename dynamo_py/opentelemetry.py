@@ -37,7 +37,7 @@ from dynamo_py.http.failures import response_to
 from dynamo_py.http.routes import HttpRoute
 from dynamo_py.net.links.link import OnReply
 from dynamo_py.observability import tracing
-from dynamo_py.server.refusals import is_conflict
+from dynamo_py.server.clients.refusals import is_conflict
 from dynamo_py.wire.client.values import Copy, Get, GetCopy, Put, Scan
 from dynamo_py.wire.codec import NUMBERS, decode_body, encode_body
 from dynamo_py.wire.frames import Frame

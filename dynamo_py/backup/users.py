@@ -1,6 +1,6 @@
 """Asks a node to restore the users of a backup, and puts the result into words.
 
-The node decides what is added (`dynamo_py.server.restored_users`).
+The node decides what is added (`dynamo_py.server.admin.restored_users`).
 """
 
 from __future__ import annotations

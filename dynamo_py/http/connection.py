@@ -29,7 +29,7 @@ from dynamo_py.http.parser import ParsedRequest, RequestParser, Stage
 from dynamo_py.http.responses import CONTINUE, LAST_CHUNK, chunk, encoded_head, http_date
 from dynamo_py.runtime.environment import Clock, Connection
 from dynamo_py.runtime.loop.signal import Signal
-from dynamo_py.server.upload_quota import UploadQuota
+from dynamo_py.server.clients.upload_quota import UploadQuota
 from dynamo_py.wire.handshake import Login
 from dynamo_py.wire.messages import Message
 

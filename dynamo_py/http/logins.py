@@ -14,8 +14,8 @@ from dynamo_py.errors import PermissionDenied
 from dynamo_py.http.connection import HttpConnection
 from dynamo_py.http.exchange import HttpError, HttpRequest
 from dynamo_py.runtime.environment import Connection
-from dynamo_py.server.access_control import AccessControl
-from dynamo_py.server.authentication import TOKEN_PREFIX
+from dynamo_py.server.access.access_control import AccessControl
+from dynamo_py.server.access.authentication import TOKEN_PREFIX
 
 HEALTH = ("health", "metrics", "ping")
 """Beginnings of paths that show neither keys nor values."""

@@ -5,7 +5,7 @@ docs/METRICS.md tells what to do about them.
 
 from __future__ import annotations
 
-from dynamo_py.server.metrics import EARLIER_NAMES
+from dynamo_py.server.admin.metrics import EARLIER_NAMES
 
 METRIC_TEXTS = {
     "authority_expires_timestamp_seconds": "When the first authority of this node expires.",

@@ -10,8 +10,8 @@ from dynamo_py.config import NodeConfig
 from dynamo_py.net.links.link import OnReply
 from dynamo_py.observability.histogram import Histogram
 from dynamo_py.runtime.environment import Environment
-from dynamo_py.server.access_control import AccessControl
-from dynamo_py.server.client_requests import ClientRequests
+from dynamo_py.server.access.access_control import AccessControl
+from dynamo_py.server.clients.client_requests import ClientRequests
 from dynamo_py.wire.client.cluster import Status
 from dynamo_py.wire.messages import Message
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from dynamo_py.errors import DynamoError
 from dynamo_py.http.exchange import HttpRequest
 from dynamo_py.http.node_api import NodeApi
-from dynamo_py.server.access_control import AccessControl
+from dynamo_py.server.access.access_control import AccessControl
 from dynamo_py.wire.client.cluster import GetStatus
 from dynamo_py.wire.client.values import Get, Put, Quorum
 from dynamo_py.wire.messages import Message

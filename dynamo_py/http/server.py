@@ -28,9 +28,9 @@ from dynamo_py.http.responses import (
 from dynamo_py.http.routes import Routes
 from dynamo_py.net.tcp.sockets import HandshakeRefused
 from dynamo_py.runtime.environment import Certificate, Clock, Connection, Listening, Offload
-from dynamo_py.server.access_control import REMOTE
-from dynamo_py.server.upload_quota import UploadQuota
-from dynamo_py.server.workers import Workers
+from dynamo_py.server.access.access_control import REMOTE
+from dynamo_py.server.clients.upload_quota import UploadQuota
+from dynamo_py.server.clients.workers import Workers
 
 CONNECTIONS_MAX = 4096
 SWEEP_S = 1.0

@@ -32,7 +32,7 @@ from dynamo_py.runtime.environment import Environment, Listening
 from dynamo_py.runtime.loop.timers import Timers
 from dynamo_py.security.exposure import hosts_of_cluster
 from dynamo_py.security.node_security import NodeSecurity, refuse_plain
-from dynamo_py.server.access_control import access_control_of
+from dynamo_py.server.access.access_control import access_control_of
 from dynamo_py.storage.node_storage import NodeStorage
 from dynamo_py.wire.frames import Frame
 from dynamo_py.wire.handshake import CLIENT

@@ -48,8 +48,8 @@ from dynamo_py.replica.voting import VotingCopies
 from dynamo_py.runtime.environment import Environment, Listening
 from dynamo_py.runtime.lifetimes import background, in_parallel
 from dynamo_py.runtime.loop.timers import Timers
-from dynamo_py.server.metrics import with_earlier_names
-from dynamo_py.server.replica_requests import not_serving_yet
+from dynamo_py.server.admin.metrics import with_earlier_names
+from dynamo_py.server.peers.replica_requests import not_serving_yet
 from dynamo_py.storage.engine import with_prefix
 from dynamo_py.storage.node_storage import NodeStorage
 from dynamo_py.strong.proposals import Proposals

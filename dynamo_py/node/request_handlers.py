@@ -23,19 +23,19 @@ from dynamo_py.net.links.trio_link import Link
 from dynamo_py.observability.histogram import Histogram
 from dynamo_py.observability.tracing import recorder
 from dynamo_py.replica.watermarks import Watermarks
-from dynamo_py.server.activity import ActivityMeter
-from dynamo_py.server.administration import Administration
-from dynamo_py.server.audit_sharing import AuditSharing
-from dynamo_py.server.client_requests import ClientRequests
-from dynamo_py.server.cluster_status import spare_warning
-from dynamo_py.server.config_requests import ConfigRequests, RunningConfig
-from dynamo_py.server.exchange_requests import ExchangeRequests
-from dynamo_py.server.lock_requests import LockRequests
-from dynamo_py.server.metrics import metrics_of
-from dynamo_py.server.peer_requests import PeerRequests
-from dynamo_py.server.replica_requests import ReplicaRequests, not_serving_yet
-from dynamo_py.server.tombstone_requests import TombstoneRequests
-from dynamo_py.server.transfer_requests import TransferRequests
+from dynamo_py.server.access.audit_sharing import AuditSharing
+from dynamo_py.server.admin.administration import Administration
+from dynamo_py.server.admin.cluster_status import spare_warning
+from dynamo_py.server.admin.config_requests import ConfigRequests, RunningConfig
+from dynamo_py.server.admin.metrics import metrics_of
+from dynamo_py.server.clients.activity import ActivityMeter
+from dynamo_py.server.clients.client_requests import ClientRequests
+from dynamo_py.server.clients.lock_requests import LockRequests
+from dynamo_py.server.peers.exchange_requests import ExchangeRequests
+from dynamo_py.server.peers.peer_requests import PeerRequests
+from dynamo_py.server.peers.replica_requests import ReplicaRequests, not_serving_yet
+from dynamo_py.server.peers.tombstone_requests import TombstoneRequests
+from dynamo_py.server.peers.transfer_requests import TransferRequests
 from dynamo_py.strong.coordinator import StrongCoordinator
 from dynamo_py.strong.requests import AcceptorRequests
 from dynamo_py.strong.rivals import Rivals

@@ -37,7 +37,8 @@ class Recorder:
         return coordinator
 
     def replicas(self, replicas: T) -> T:
-        """Observe what coordinators ask (`dynamo_py.server.replica_requests.ReplicaRequests`)."""
+        """Observe what coordinators ask
+        (`dynamo_py.server.peers.replica_requests.ReplicaRequests`)."""
         return replicas
 
     def routes(self, routes: T) -> T:

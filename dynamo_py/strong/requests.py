@@ -1,6 +1,6 @@
 """Answers the messages that other coordinators send to this node's acceptors.
 
-`dynamo_py.server.replica_requests` has already checked the placement digest of each request.
+`dynamo_py.server.peers.replica_requests` has already checked the placement digest of each request.
 """
 
 from __future__ import annotations

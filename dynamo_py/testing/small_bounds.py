@@ -38,7 +38,7 @@ SMALL_BOUNDS: dict[str, dict[str, int]] = {
     "replica.range_digests": {"RANGE_KEYS": 2, "LARGE_COPY_KEYS": 6, "RANGES_MAX": 3},
     "replica.replica": {"LOOKED_UP_TOGETHER": 2},
     "replica.trees": {"PAGE_ROWS": 3},
-    "server.exchange_requests": {"RECORDS_BYTES_MAX": 100},
+    "server.peers.exchange_requests": {"RECORDS_BYTES_MAX": 100},
     "storage.pending": {"BATCH_CHANGES_MAX": 2},
     "strong.proposals": {"LOAD_ROWS": 2},
     "wire.peer.replicas": {"BATCH_BYTES_MAX": 200},

@@ -10,7 +10,7 @@ import pytest
 from certificates import new_authority, write_node, write_pair
 from dynamo_py import sync
 from dynamo_py.errors import PermissionDenied, WrongState
-from dynamo_py.server import authentication
+from dynamo_py.server.access import authentication
 
 PASSWORD = "correct horse battery"
 

@@ -36,8 +36,8 @@ from dynamo_py.replica.trees import Trees
 from dynamo_py.replica.voting import VotingCopies
 from dynamo_py.replica.writes import Write, Written
 from dynamo_py.ring import Ring
-from dynamo_py.server.exchange_requests import ExchangeRequests
-from dynamo_py.server.replica_requests import ReplicaRequests
+from dynamo_py.server.peers.exchange_requests import ExchangeRequests
+from dynamo_py.server.peers.replica_requests import ReplicaRequests
 from dynamo_py.storage.committer import Committer
 from dynamo_py.storage.engine import Space
 from dynamo_py.storage.memory import MemoryEngine

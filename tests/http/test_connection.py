@@ -22,7 +22,7 @@ from dynamo_py.http.connection import (
 )
 from dynamo_py.http.exchange import HttpResponse
 from dynamo_py.runtime.loop.timers import Timers
-from dynamo_py.server.upload_quota import UploadQuota
+from dynamo_py.server.clients.upload_quota import UploadQuota
 
 GET = b"GET /%d HTTP/1.1\r\nHost: h\r\n\r\n"
 

@@ -13,7 +13,7 @@ from certificates import new_authority, write_node, write_pair
 from dynamo_py import sync
 from dynamo_py.security import node_security
 from dynamo_py.security.node_keys import REVOKED
-from dynamo_py.server import authentication
+from dynamo_py.server.access import authentication
 
 PASSWORD = "correct horse battery"
 KEY = "/buckets/b/keys/k"

@@ -15,7 +15,7 @@ import trio
 
 import dynamo_py
 from certificates import new_authority, write_node
-from dynamo_py.server import authentication
+from dynamo_py.server.access import authentication
 
 PASSWORD = "password"
 OWNER_ELSEWHERE = "owner of another bucket"

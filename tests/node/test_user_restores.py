@@ -13,7 +13,7 @@ from dynamo_py.backup.settings import Selection, SettingsReport, apply_settings,
 from dynamo_py.client.routing.requests import ask_for
 from dynamo_py.config import SecurityConfig
 from dynamo_py.errors import PermissionDenied
-from dynamo_py.server import authentication
+from dynamo_py.server.access import authentication
 from dynamo_py.wire import levels
 from dynamo_py.wire.client.backups import RestoreAccess, RestoreUsers
 from dynamo_py.wire.peer.membership import AccessEntry

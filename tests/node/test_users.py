@@ -13,7 +13,7 @@ from dynamo_py.cluster.access import first_admin
 from dynamo_py.config import SecurityConfig
 from dynamo_py.errors import DynamoError, InvalidRequest, Locked, PermissionDenied
 from dynamo_py.security import node_security
-from dynamo_py.server import authentication
+from dynamo_py.server.access import authentication
 from secure_cluster import Secure
 
 

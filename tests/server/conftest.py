@@ -14,8 +14,8 @@ from dynamo_py.coordinator.in_flight import InFlight
 from dynamo_py.replica.lease_ages import LeaseAges
 from dynamo_py.runtime.environment import NoPhases
 from dynamo_py.runtime.loop.timers import Timers
-from dynamo_py.server.client_requests import ClientRequests
-from dynamo_py.server.lock_requests import LockRequests
+from dynamo_py.server.clients.client_requests import ClientRequests
+from dynamo_py.server.clients.lock_requests import LockRequests
 from dynamo_py.wire.client.values import Copy, Fetched, Put, Scan, Stored
 from dynamo_py.wire.codec import encode_body
 from dynamo_py.wire.failures import to_error

@@ -21,7 +21,7 @@ from dynamo_py.cluster.access import NOBODY, AccessMap
 from dynamo_py.errors import DynamoError, PermissionDenied
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.node.node import Node
-from dynamo_py.server.authorization import check, is_own_password, shown
+from dynamo_py.server.access.authorization import check, is_own_password, shown
 from dynamo_py.server.dispatch import OF_CLIENTS
 from dynamo_py.wire.client.activity import (
     Activity,

@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 
 import dynamo_py
-from dynamo_py.server import administration, peer_requests
+from dynamo_py.server.admin import administration
 from dynamo_py.server.dispatch import OF_CLIENTS, OF_NODES, one_table
+from dynamo_py.server.peers import peer_requests
 from dynamo_py.wire.client.cluster import GetHints, GetRing, GetStatus
 from dynamo_py.wire.client.values import Get, Put
 from dynamo_py.wire.messages import Done

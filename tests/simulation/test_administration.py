@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from dynamo_py.server.metrics import EARLIER_NAMES
+from dynamo_py.server.admin.metrics import EARLIER_NAMES
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.client.cluster import GetRing, Ring
 from dynamo_py.wire.keys import routing_key

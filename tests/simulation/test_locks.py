@@ -13,7 +13,7 @@ from dynamo_py.client.bucket import Store
 from dynamo_py.client.locks import NODE_DRIFT, POLL_S_MAX
 from dynamo_py.embedded import EmbeddedRequests
 from dynamo_py.errors import Locked, LockLost, QuorumNotMet
-from dynamo_py.server.lock_queues import SILENCE_S_MAX
+from dynamo_py.server.clients.lock_queues import SILENCE_S_MAX
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.locks import LOCKS, Claim, encode_claim
 

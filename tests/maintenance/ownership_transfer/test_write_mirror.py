@@ -14,7 +14,7 @@ from dynamo_py.causality import NOTHING_SEEN
 from dynamo_py.errors import NodeUnavailable, StorageError, SyncFailed
 from dynamo_py.replica.voting import VotingCopies
 from dynamo_py.replica.writes import Write
-from dynamo_py.server.replica_requests import ReplicaRequests
+from dynamo_py.server.peers.replica_requests import ReplicaRequests
 from dynamo_py.wire.messages import Done
 from dynamo_py.wire.peer.replicas import (
     HandOff,

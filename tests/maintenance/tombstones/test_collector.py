@@ -43,8 +43,8 @@ from dynamo_py.replica.replica import Replica
 from dynamo_py.replica.voting import VotingCopies
 from dynamo_py.replica.watermarks import Watermarks
 from dynamo_py.replica.writes import Write, Written
-from dynamo_py.server.replica_requests import ReplicaRequests
-from dynamo_py.server.tombstone_requests import TombstoneRequests
+from dynamo_py.server.peers.replica_requests import ReplicaRequests
+from dynamo_py.server.peers.tombstone_requests import TombstoneRequests
 from dynamo_py.storage.committer import Committer
 from dynamo_py.storage.engine import Space
 from dynamo_py.storage.memory import MemoryEngine

@@ -1,0 +1,323 @@
+"""Guards a node's requests: who has connected, what they may do, and what is recorded of it.
+
+A node without security has none of this. While security is optional, a client that shows no
+credential may do everything but change users, rights and settings of security: so nobody makes
+himself an admin before a running cluster has become a secure one.
+
+A node that does not reach most of the cluster may miss that rights were withdrawn. It trusts what
+it knew for ``trust_s``, and then refuses all but the admin of its own machine.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextvars import ContextVar
+from functools import partial
+from pathlib import Path
+from random import Random
+
+from dynamo_py.cluster.access import NOBODY, PASSWORD, AccessMap, first_admin
+from dynamo_py.cluster.view import ClusterView
+from dynamo_py.config import NodeConfig, SecurityConfig
+from dynamo_py.errors import (
+    DynamoError,
+    InvalidRequest,
+    NodeUnavailable,
+    PermissionDenied,
+    StorageError,
+)
+from dynamo_py.net.links.link import OnReply
+from dynamo_py.net.links.trio_link import Link
+from dynamo_py.net.tls.security_files import is_present, read_text
+from dynamo_py.observability.log import get_logger
+from dynamo_py.runtime.environment import Certificate, Connection, Environment
+from dynamo_py.runtime.loop.real_clock import new_token
+from dynamo_py.security.private_files import write_private
+from dynamo_py.server.access import authorization
+from dynamo_py.server.access.audit import AuditLog
+from dynamo_py.server.access.authentication import OWNER, Authentication
+from dynamo_py.server.access.authorization import NEEDS_CREDENTIAL, is_own_password, shown
+from dynamo_py.storage.node_storage import NodeStorage
+from dynamo_py.wire.client.backups import Access, RestoreAccess, RestoreMany, RestoreUsers
+from dynamo_py.wire.client.buckets import reads_some
+from dynamo_py.wire.client.settings import SetConfig
+from dynamo_py.wire.client.users import ChangeGrant, ChangeUser
+from dynamo_py.wire.client.values import Get, GetCopy, OverwriteMany, Put, Scan
+from dynamo_py.wire.handshake import Login
+from dynamo_py.wire.levels import decode_terms
+from dynamo_py.wire.messages import Hello, Message
+from dynamo_py.wire.peer.membership import Join
+from dynamo_py.wire.rights import ADMIN_OF_ALL, ALL_RIGHTS, EVERYTHING, Scopes
+
+FIRST_ADMIN = "first-admin"
+"""The file beside the certificates that holds the first admin's name."""
+REMOTE: ContextVar[str] = ContextVar("remote", default="")
+"""Where the HTTP request has come from whose handler runs, for the audit log."""
+
+_OF_ONE_KEY = (Get, GetCopy, Put)
+_ABOUT_KEYS = (*_OF_ONE_KEY, OverwriteMany, RestoreMany)
+"""Requests that are neither recorded in the audit log nor answered in part."""
+_CHANGES_USERS = (ChangeUser, ChangeGrant, RestoreAccess, RestoreUsers)
+
+log = get_logger(__name__)
+
+
+class KnownUsers:
+    """The users and rights that one node knows."""
+
+    def __init__(self, first: str) -> None:
+        """``first`` is the admin of a cluster that has no users yet; empty if there is none.
+
+        The entries are the same on every node. The first change of users stores them.
+        """
+        self._first = AccessMap(first_admin(first) if first else ())
+        self.now = self._first
+
+    def on_view(self, view: ClusterView) -> bool:
+        """Take over what the cluster knows by now; returns whether that is another map."""
+        before, self.now = self.now, view.access if view.access.entries else self._first
+        return self.now is not before
+
+
+class AccessControl:
+    """Decides about the clients of one node."""
+
+    def __init__(
+        self,
+        users: KnownUsers,
+        authentication: Authentication,
+        audit: AuditLog,
+        *,
+        node: str,
+        monotonic: Callable[[], float],
+        is_required: Callable[[], bool],
+        trust_s: Callable[[], float],
+    ) -> None:
+        """``is_required`` says whether clients without a credential are refused."""
+        self.users = users
+        self.authentication = authentication
+        self.audit = audit
+        self._node = node
+        self._monotonic = monotonic
+        self._is_required = is_required
+        self._trust_s = trust_s
+        self._alone_since_s: float | None = monotonic()
+        """Since when this node does not reach half of the members."""
+        self._allowed: dict[tuple[str | None, type[Message]], Scopes] = {}
+        """Where a user may send requests of one kind; empty with each new view."""
+
+    def on_view(self, view: ClusterView) -> bool:
+        """Take over another view; returns whether connections may have to end: see `is_valid`."""
+        if len(view.up) * 2 >= len(view.nodes):
+            self._alone_since_s = None
+        elif self._alone_since_s is None:
+            self._alone_since_s = self._monotonic()
+        self._allowed.clear()
+        return self.users.on_view(view)
+
+    # --- connections --------------------------------------------------------------------------
+
+    async def log_in(self, connection: Connection, hello: Hello) -> Login | None:
+        """Whose connection it is, None for nobody in particular; raises why it is refused."""
+        credential = decode_terms(hello.proof).credential
+        if credential and not connection.is_encrypted:
+            raise PermissionDenied(
+                "a credential came over a plain connection, where others can read it: change it,"
+                " and connect with tls"
+            )
+        if credential:
+            return await self.authentication.log_in(credential, connection.remote)
+        if connection.certificate is not None:
+            return self.authentication.of_certificate(connection.certificate, connection.remote)
+        if self._is_required():
+            raise PermissionDenied(NEEDS_CREDENTIAL)
+        return None
+
+    def is_valid(self, login: Login | None) -> bool:
+        """Whether a connection with this login may go on."""
+        return not self._is_required() if login is None else self.authentication.is_valid(login)
+
+    def note_joined(self, link: Link, join: Join) -> None:
+        """A node has joined the cluster by this one."""
+        shown = link.connection.certificate
+        user = None if shown is None else shown.name
+        self.audit.joined(join.name, user, link.connection.remote)
+
+    # --- requests -----------------------------------------------------------------------------
+
+    def admit(
+        self,
+        user: str | None,
+        remote: str,
+        message: Message,
+        on_reply: OnReply,
+        login: Login | None = None,
+    ) -> OnReply:
+        """Let a user's request pass, or raise why not.
+
+        Returns what is to be called with the answer in place of ``on_reply``. ``user`` is None for
+        a client that has shown no credential. ``login`` is that of the link, if there is one.
+        """
+        asked = user, type(message)
+        allowed = self._allowed.get(asked, ())
+        if isinstance(message, _OF_ONE_KEY) and message.key.startswith(allowed):
+            return on_reply
+        try:
+            allowed = self.check(user, message, login)
+        except DynamoError as error:
+            self._record(user, remote, message, type(error).__name__)
+            raise
+        if self._alone_since_s is None:
+            self._allowed[asked] = allowed
+        if isinstance(message, _ABOUT_KEYS) or (isinstance(message, Scan) and not message.deletes):
+            return on_reply
+        return partial(self._answer, user, remote, message, on_reply)
+
+    def check(self, user: str | None, message: Message, login: Login | None = None) -> Scopes:
+        """Raise why a user may not send ``message``.
+
+        Returns where he may send others of its kind, as far as that will hold until the next view.
+        """
+        if user is None:
+            is_lasting = isinstance(message, _CHANGES_USERS) or (
+                isinstance(message, SetConfig) and message.is_about_security
+            )
+            if self._is_required() or is_lasting:
+                raise PermissionDenied(NEEDS_CREDENTIAL)
+            return ()
+        if user == OWNER:
+            return ADMIN_OF_ALL
+        if self._alone_since_s is not None and (reason := self.why_closed):
+            log.warning("clients are refused", reason=reason)
+            raise NodeUnavailable(reason, outcome="not_applied")
+        known = self.users.now
+        if not known.is_user(user):  # His connection is about to end.
+            raise PermissionDenied(f"login refused: there is no user {user} any more")
+        if isinstance(message, ChangeUser) and is_own_password(user, message):
+            self._check_own_password(user, login)
+            return ()
+        return authorization.check(user, known.rights(user), message)
+
+    def _check_own_password(self, user: str, login: Login | None) -> None:
+        """Raise `PermissionDenied` unless the user has logged in by the present password.
+
+        So nobody who has found a token sets a password, which would outlast the token. Admins of
+        everything may set any.
+        """
+        proof = None if login is None else login.proof
+        is_shown = proof is not None and proof.kind == PASSWORD and self.users.now.holds(proof)
+        if not is_shown and EVERYTHING not in self.users.now.rights(user).admin:
+            raise PermissionDenied(
+                f"to change the password of {user}, log in by the present one: credential="
+                f"'{user}:…' (DYN_CREDENTIAL for dyn-cli). An admin can set it too"
+            )
+
+    def check_bucket(self, user: str | None, bucket: str) -> None:
+        """Raise `PermissionDenied` if a user may read no key of a bucket, or of a bucket type."""
+        is_known = user is not None and user != OWNER
+        if is_known and not reads_some(self.users.now.rights(str(user)), bucket):
+            raise PermissionDenied(f"{user} may read nothing in bucket {bucket!r}")
+
+    def administers(self, user: str | None) -> Scopes:
+        """Where the user is an admin; nobody in particular, while security is optional, is one."""
+        if user in (None, OWNER):
+            return ADMIN_OF_ALL
+        return self.users.now.rights(str(user)).admin
+
+    @property
+    def why_closed(self) -> str:
+        """Why all users are refused: this node cannot know their rights. Empty if they are not."""
+        trust_s = self._trust_s()
+        if self._alone_since_s is None or self._monotonic() - self._alone_since_s <= trust_s:
+            return ""
+        return (
+            f"node {self._node} has not reached most of the cluster for {trust_s:g} s"
+            " (security.trust_s), so it does not know the present rights: ask another node"
+        )
+
+    def _record(self, user: str | None, remote: str, message: Message, outcome: str) -> None:
+        is_admin = user == OWNER or (
+            user is not None and EVERYTHING in self.users.now.rights(user).admin
+        )
+        self.audit.changed(user, remote, message, outcome, is_admin=is_admin)
+
+    def _answer(
+        self,
+        user: str | None,
+        remote: str,
+        message: Message,
+        on_reply: OnReply,
+        answer: Message | DynamoError,
+    ) -> None:
+        """Record what was done, and pass on what the user may know of the answer."""
+        outcome = type(answer).__name__ if isinstance(answer, DynamoError) else "done"
+        self._record(user, remote, message, outcome)
+        is_trial = isinstance(message, RestoreUsers) and message.is_trial
+        if isinstance(answer, Access) and not is_trial:
+            self.audit.restored(user, remote, answer.outcomes)
+        if user is not None and not isinstance(answer, DynamoError):
+            rights = ALL_RIGHTS if user == OWNER else self.users.now.rights(user)
+            answer = shown(user, rights, message, answer)
+        on_reply(answer)
+
+
+def access_control_of(
+    config: NodeConfig,
+    environment: Environment,
+    storage: NodeStorage,
+    security: Callable[[], SecurityConfig],
+    why_refused: Callable[[Certificate], str],
+) -> AccessControl | None:
+    """The access control of a node; None if it has no certificates.
+
+    The node's directory gets the audit log, and the token of this process for the machine's owner.
+    ``security`` returns the settings in force. Raises `InvalidRequest` if the
+    first admin's name cannot be read, and `StorageError` if the token cannot be written.
+    """
+    if not config.security.directory:
+        return None
+    clock, users = environment.clock, KnownUsers(_first_admin(config))
+    own_token, directory = "", storage.own_directory
+    if directory is not None:
+        own_token = new_token()
+        try:
+            write_private(directory / OWNER, f"{own_token}\n".encode())
+        except OSError as error:
+            reason = f"{directory / OWNER} cannot be written ({error.strerror})"
+            raise StorageError(reason) from error
+    audit = AuditLog(directory, config.name, clock, environment.offload)
+    return AccessControl(
+        users,
+        Authentication(
+            lambda: users.now,
+            environment.offload,
+            Random(environment.random.getrandbits(128)),
+            monotonic=clock.monotonic,
+            failures_max=lambda: security().failed_logins_max,
+            own_token=own_token,
+            on_failure=audit.login_failed,
+            on_login=audit.logged_in,
+            why_refused=why_refused,
+        ),
+        audit,
+        node=config.name,
+        monotonic=clock.monotonic,
+        is_required=lambda: security().mode_in_force == "required",
+        trust_s=lambda: security().trust_s,
+    )
+
+
+def _first_admin(config: NodeConfig) -> str:
+    """The user whom ``dyn-cli security init`` has made; empty with other certificates."""
+    # Here, since it takes long to load, and nodes without certificates go without.
+    from dynamo_py.security.node_keys import files_in
+
+    file = files_in(Path(config.security.directory or "")) / FIRST_ADMIN
+    if not is_present(file):
+        return ""
+    name = read_text(file)
+    try:
+        NOBODY.added(name)
+    except InvalidRequest as error:
+        raise InvalidRequest(f"{file} does not hold a user's name: {error.message}") from error
+    return name

@@ -1,0 +1,154 @@
+"""Answers clients' requests that are not about keys: each by the part of the node that knows."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+from dynamo_py.cluster.membership import Membership
+from dynamo_py.coordinator.peers import Peers
+from dynamo_py.coordinator.slow_requests import SlowRequests
+from dynamo_py.errors import InvalidRequest, WrongState
+from dynamo_py.net.links.links import Links
+from dynamo_py.runtime.environment import Offload
+from dynamo_py.server.access.access_control import AccessControl
+from dynamo_py.server.admin.all_members import report_of_all, stats_of_all
+from dynamo_py.server.admin.bucket_requests import BucketRequests
+from dynamo_py.server.admin.cluster_status import ClusterStatus
+from dynamo_py.server.admin.config_requests import ConfigRequests
+from dynamo_py.server.admin.draining import Draining
+from dynamo_py.server.admin.explaining import explain
+from dynamo_py.server.admin.fencing_requests import FencingRequests
+from dynamo_py.server.admin.key_counting import KeyCounting
+from dynamo_py.server.admin.member_requests import MemberRequests
+from dynamo_py.server.admin.user_requests import UserRequests
+from dynamo_py.server.clients.client_requests import ABOUT_KEYS
+from dynamo_py.server.dispatch import OF_CLIENTS, ClientHandlers, one_table
+from dynamo_py.wire.client.activity import GetActivity
+from dynamo_py.wire.client.buckets import CountKeys, SetBucket
+from dynamo_py.wire.client.cluster import (
+    Explain,
+    Explanation,
+    GetHints,
+    GetRing,
+    GetStatus,
+    GetSync,
+    GetTransfers,
+    HintFigures,
+    Ring,
+    RingNode,
+    Status,
+)
+from dynamo_py.wire.client.members import DrainNode
+from dynamo_py.wire.client.users import ChangeGrant
+from dynamo_py.wire.messages import Message, Request
+from dynamo_py.wire.rights import ADMIN_OF_ALL
+
+DRAIN_S = 5.0
+"""How long a node that is to be drained may take: it asks all others first."""
+NOBODY = -1
+
+
+class Administration:
+    """Answers these requests on one node."""
+
+    def __init__(
+        self,
+        membership: Membership,
+        links: Links,
+        peers: Peers,
+        *,
+        hints: Callable[[], HintFigures],
+        slow: SlowRequests,
+        wall_ms: Callable[[], int],
+        monotonic: Callable[[], float],
+        offload: Offload,
+        is_serving: Callable[[], bool],
+        config: ConfigRequests,
+        on_drained: Callable[[], Awaitable[None]],
+        access_control: AccessControl | None = None,
+    ) -> None:
+        """``hints`` reports the hints of this node."""
+        self._membership = membership
+        self._links = links
+        self._peers = peers
+        self._slow = slow
+        self._wall_ms = wall_ms
+        self._access_control = access_control
+        self._status = ClusterStatus(membership, peers, monotonic=monotonic)
+        self.draining = Draining(
+            lambda: membership.view,
+            stats=lambda view: stats_of_all(peers, view),
+            hints=hints,
+            on_drained=on_drained,
+        )
+        own: ClientHandlers = {
+            GetRing: self._ring,
+            GetStatus: lambda asked: self.status(),
+            **dict.fromkeys((GetHints, GetSync, GetActivity, GetTransfers), self._report),
+            Explain: self._explain,
+            DrainNode: self._drain,
+            CountKeys: KeyCounting(lambda: membership.view, peers, wall_ms=wall_ms).count,
+        }
+        self._handlers = one_table(
+            own,
+            config.handlers,
+            BucketRequests(membership).handlers,
+            FencingRequests(lambda: membership.view, peers).handlers,
+            UserRequests(membership, access_control).handlers,
+            MemberRequests(
+                membership, peers, offload, monotonic=monotonic, is_serving=is_serving
+            ).handlers,
+            of=OF_CLIENTS - set(ABOUT_KEYS),
+        )
+
+    async def answer(self, message: Message, deadline: float, user: str | None = None) -> Message:
+        """The answer to any client request that is not about keys.
+
+        ``user`` is who asks; None for nobody in particular, and for this process.
+        """
+        handler = self._handlers.get(type(message))
+        if handler is None:
+            raise InvalidRequest(f"{type(message).__name__} is no request of clients")
+        if isinstance(message, SetBucket | ChangeGrant):  # Which admins of some buckets may send.
+            control = self._access_control
+            within = ADMIN_OF_ALL if control is None else control.administers(user)
+            return await handler(message, within)
+        return await handler(message)
+
+    async def status(self) -> Status:
+        """The cluster as this node sees it, with the stats that each member reports."""
+        return await self._status.status()
+
+    async def _report(self, asked: Request[Message]) -> Message:
+        return await report_of_all(self._peers, self._membership.view, asked)
+
+    async def _ring(self, asked: GetRing) -> Ring:
+        view = self._membership.view
+        nodes = sorted(view.nodes.values(), key=lambda seen: seen.node)
+        index = {seen.node: i for i, seen in enumerate(nodes)}
+        return Ring(
+            view.cluster,
+            view.cluster_id,
+            view.ring.replicas,
+            view.client_digest,
+            [RingNode(n.node, n.name, n.client_address, n.zone, n.state, n.machine) for n in nodes],
+            [index.get(owner, NOBODY) for owner in view.table.owners],
+            view.buckets.entries,
+            view.ring.spreads_over_zones,
+            self._wall_ms(),
+        )
+
+    async def _explain(self, asked: Explain) -> Explanation:
+        view, trail = self._membership.view, self._slow.find(asked.key)
+        slow = [] if trail is None else trail.lines(view.name_of)
+        return await explain(self._peers, view, asked.key, slow, self._wall_ms())
+
+    async def _drain(self, asked: DrainNode) -> Message:
+        """Drain this node, or have the member of that name do it itself."""
+        view = self._membership.view
+        seen = view.member_named(asked.node)
+        if seen.node == view.me:
+            return await self.draining.drain(is_forced=asked.force)
+        if not view.is_up(seen.node):
+            raise WrongState(f"{seen.name} is down: there is nothing to drain")
+        return await self._links.ask(seen.peer_address, asked, wait_s=DRAIN_S, node=seen.node)

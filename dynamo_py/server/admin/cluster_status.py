@@ -1,0 +1,175 @@
+"""The cluster's status: its members with their stats, and what keeps it from being at rest."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
+
+from dynamo_py.cluster.changes import staged_waits
+from dynamo_py.cluster.members import LEAVING, MEMBER
+from dynamo_py.cluster.membership import Membership
+from dynamo_py.cluster.namesakes import namesake_waits
+from dynamo_py.cluster.view import DRAINED, ClusterView, NodeView
+from dynamo_py.coordinator.peers import PeerAsking
+from dynamo_py.server.admin.all_members import stats_of_all
+from dynamo_py.wire.client.cluster import NodeStatus, Status
+from dynamo_py.wire.levels import release_of
+from dynamo_py.wire.peer.membership import NodeFacts
+
+UNKNOWN = -1
+
+Stats = Mapping[bytes, NodeFacts | None]
+
+
+class ClusterStatus:
+    """The cluster as one node sees it."""
+
+    def __init__(
+        self, membership: Membership, peers: PeerAsking, *, monotonic: Callable[[], float]
+    ) -> None:
+        self._membership = membership
+        self._peers = peers
+        self._monotonic = monotonic
+        self._states: dict[bytes, tuple[str, float]] = {}
+        """The state of each member, and since when this node sees it there."""
+        membership.observe(self._note_states)
+
+    async def status(self) -> Status:
+        """The status, with the stats that each member reports."""
+        view = self._membership.view
+        stats = await stats_of_all(self._peers, view)
+        known = [found for found in stats.values() if found is not None]
+        one_state = len({(found.table_digest, found.members_digest) for found in known}) == 1
+        answered = all(stats[seen.node] is not None for seen in view.others_up)
+        ahead_ms = self._membership.clocks_ahead_ms
+        return Status(
+            view.cluster,
+            view.table.version,
+            f"{view.table.digest:016x}",
+            one_state and answered and self._membership.is_converged,
+            [
+                self._node_status(view, seen, stats[seen.node], ahead_ms.get(seen.node, 0))
+                for seen in sorted(view.nodes.values(), key=lambda seen: seen.name)
+            ],
+            waiting_for(view, stats, ahead_ms),
+            view.ring.partitions,
+            view.ring.replicas,
+            release_of(view.level),
+            view.shared_places()
+            + [f"{found.name}: {warning}" for found in known for warning in found.warnings],
+        )
+
+    def _note_states(self, view: ClusterView) -> None:
+        now_s = self._monotonic()
+        before = self._states
+        self._states = {
+            node: known
+            if (known := before.get(node)) is not None and known[0] == seen.state
+            else (seen.state, now_s)
+            for node, seen in view.nodes.items()
+        }
+
+    def _state_ms(self, node: bytes) -> int:
+        _, since_s = self._states.get(node, ("", self._monotonic()))
+        return max(0, int((self._monotonic() - since_s) * 1000))
+
+    def _node_status(
+        self, view: ClusterView, seen: NodeView, found: NodeFacts | None, ahead_ms: int
+    ) -> NodeStatus:
+        return NodeStatus(
+            seen.name,
+            seen.node.hex(),
+            seen.client_address,
+            seen.zone,
+            seen.weight,
+            seen.membership,
+            DRAINED if found and found.drained else seen.state,
+            len(view.ring.tokens_of(seen.node)),
+            found.bytes if found else UNKNOWN,
+            found.keys if found else UNKNOWN,
+            found.hints if found else UNKNOWN,
+            found.incomplete if found else UNKNOWN,
+            seen.http_address,
+            found is not None and found.starting,
+            release_of(seen.level),
+            seen.machine,
+            self._state_ms(seen.node),
+            found is not None and found.disk_full,
+            ahead_ms,
+        )
+
+
+def waiting_for(view: ClusterView, stats: Stats, ahead_ms: Mapping[bytes, int]) -> list[str]:
+    """Why the cluster is not at rest, a line for each reason.
+
+    ``ahead_ms`` has the nodes with wrong clocks.
+    """
+    return [
+        *(
+            f"{seen.name} {why}"
+            for seen in sorted(view.nodes.values(), key=lambda seen: seen.name)
+            for why in _node_waits(view, seen, stats[seen.node], ahead_ms.get(seen.node, 0))
+        ),
+        *namesake_waits(view),
+        *staged_waits(view.members),
+        *_tombstone_waits(stats),
+    ]
+
+
+def _node_waits(
+    view: ClusterView, seen: NodeView, found: NodeFacts | None, ahead_ms: int
+) -> Iterator[str]:
+    """What is not at rest with one node."""
+    if found is not None and found.drained:
+        yield "is drained: it serves clients again once it is restarted"
+    if seen.state not in ("up", DRAINED):
+        yield f"is {seen.state}"
+    elif found is None:
+        yield "does not answer"
+    else:
+        if found.table_digest != f"{view.table.digest:016x}":
+            yield "has another ownership table"
+        if found.starting:
+            yield "is starting: it checks whether its data is up to date"
+        elif found.incomplete:
+            yield f"has {counted(found.incomplete, 'incomplete copy', 'incomplete copies')}"
+        if ahead_ms:
+            side = "ahead" if ahead_ms > 0 else "behind"
+            yield f"has a wrong clock, {abs(ahead_ms) // 1000} s {side}: set it"
+        if found.disk_full:
+            yield "takes only deletes: its disk is full, free some space"
+        if found.hints:
+            yield f"keeps {found.hints} hints for others"
+        for count, why in found.giving:
+            yield f"cannot give {counted(count, 'token', 'tokens')} away: {why}"
+    tokens = len(view.ring.tokens_of(seen.node))
+    if seen.membership == LEAVING:
+        left = counted(tokens, "token", "tokens") if tokens else "copies or hints"
+        yield f"is leaving: it has {left} to give away"
+    elif seen.membership == MEMBER and seen.weight and not tokens and not (found and found.spare):
+        yield "owns no token yet"
+
+
+def spare_warning(partitions: int) -> str:
+    """The warning of a node that gets no token."""
+    return (
+        f"gets no token, because its share of the {partitions} partitions is less than one: it"
+        " serves requests, but stores no replicas until another node leaves"
+    )
+
+
+def _tombstone_waits(stats: Stats) -> list[str]:
+    """How many keys have tombstones that cannot be collected yet, by the reason."""
+    keys: Counter[str] = Counter()
+    for found in stats.values():
+        for count, reason in found.forgetting if found else ():
+            keys[reason] += count
+    return [
+        f"tombstones of {counted(count, 'key', 'keys')} wait for {reason}"
+        for reason, count in sorted(keys.items())
+    ]
+
+
+def counted(count: int, one: str, several: str) -> str:
+    """The number with its noun."""
+    return f"{count} {one if count == 1 else several}"

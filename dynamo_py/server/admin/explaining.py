@@ -1,0 +1,121 @@
+"""Explains where a key lives, and what each member holds of it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+
+import trio
+
+from dynamo_py.causality import Record, decode_record
+from dynamo_py.cluster.view import ClusterView
+from dynamo_py.coordinator.peers import PeerAsking
+from dynamo_py.errors import DynamoError
+from dynamo_py.maintenance.peer_calls import ask
+from dynamo_py.observability.printable import printable
+from dynamo_py.ring import position_of
+from dynamo_py.server.admin.all_members import ANSWER_S
+from dynamo_py.server.peers.replica_requests import ANY_PLACEMENT
+from dynamo_py.wire.client.buckets import is_strong
+from dynamo_py.wire.client.cluster import Explanation, Holding
+from dynamo_py.wire.locks import LOCK_PREFIX, decode_claim
+from dynamo_py.wire.peer.ballots import AskPromise
+from dynamo_py.wire.peer.replicas import ReplicaGet, ReplicaGets, ReplicaRecord
+
+
+async def explain(
+    peers: PeerAsking, view: ClusterView, key: bytes, slow: list[str], now_ms: int
+) -> Explanation:
+    """The nodes that a key belongs to, and what each member holds of it.
+
+    ``slow`` has the stages of the last slow request for the key. ``now_ms`` is the time by which
+    values are expired.
+    """
+    partition = view.partition_of(key)
+    primaries = view.preference_list(partition).primaries
+    fallbacks = list(view.placement.fallbacks(partition))
+    holdings: dict[bytes, Holding] = {}
+    undecided: list[str] = []
+    lock_copies: list[Record] = []
+
+    async def ask_one(node: bytes) -> None:
+        request = ReplicaGets([ReplicaGet(partition, key, ANY_PLACEMENT)])
+        answer: ReplicaRecord | DynamoError | None
+        try:
+            found = await ask(peers, view, node, request, wait_s=ANSWER_S)
+            answer = found.records[0]
+        except DynamoError as error:
+            answer = error
+        holdings[node] = _holding(view, partition, node, answer, now_ms)
+        if is_strong(key) and isinstance(answer, ReplicaRecord):
+            if key.startswith(LOCK_PREFIX) and answer.record is not None:
+                lock_copies.append(decode_record(answer.record))
+            with suppress(DynamoError):
+                if await _has_proposal(peers, view, node, partition, key):
+                    undecided.append(view.name_of(node))
+
+    async with trio.open_nursery() as nursery:
+        for node in view.nodes:
+            nursery.start_soon(ask_one, node)
+    order = dict.fromkeys([*primaries, *fallbacks, *view.nodes])
+    return Explanation(
+        position_of(key),
+        partition,
+        [view.name_of(node) for node in primaries],
+        [view.name_of(node) for node in fallbacks],
+        [holdings[node] for node in order if node in holdings],
+        slow,
+        next((view.name_of(n) for n in primaries if is_strong(key) and view.is_up(n)), ""),
+        sorted(undecided),
+        _holder_in(lock_copies, now_ms),
+    )
+
+
+def _holder_in(copies: Iterable[Record], now_ms: int) -> str:
+    """Return the holder named in the newest copy of a lock, or "" if the lock is free."""
+    newest = max(copies, key=lambda record: record.vector.number, default=Record())
+    claims = (decode_claim(each.value) for each in newest.siblings if each.is_value_at(now_ms))
+    return next((printable(claim.holder) for claim in claims if claim is not None), "")
+
+
+async def _has_proposal(
+    peers: PeerAsking, view: ClusterView, node: bytes, partition: int, key: bytes
+) -> bool:
+    """Whether ``node`` has accepted a record of the key that may or may not have been chosen."""
+    start: bytes | None = key[:-1]
+    while start is not None and start < key:
+        request = AskPromise(partition, ANY_PLACEMENT, 0, view.me, start)
+        page = await ask(peers, view, node, request, wait_s=ANSWER_S)
+        if any(held == key for held, _ in page.proposals):
+            return True
+        start = page.next_start
+    return False
+
+
+def _holding(
+    view: ClusterView,
+    partition: int,
+    node: bytes,
+    answer: ReplicaRecord | DynamoError | None,
+    now_ms: int,
+) -> Holding:
+    role = "fallback" if node in view.ring.owners else "other"
+    if view.is_primary(partition, node):
+        role = "primary"
+    name, state = view.name_of(node), view.nodes[node].state
+    if not isinstance(answer, ReplicaRecord):
+        why = "a damaged record" if answer is None else answer.message
+        return Holding(name, role, state, why, False, [], 0, False, [])
+    record = Record() if answer.record is None else decode_record(answer.record)
+    held = "nothing" if answer.record is None else "hint" if answer.hinted_for else "record"
+    return Holding(
+        name,
+        role,
+        state,
+        held,
+        answer.complete,
+        [f"{s.dot.boot:016x}.{s.dot.life}:{s.dot.counter}" for s in record.siblings],
+        len(record.siblings),
+        bool(record.siblings) and not any(s.is_value_at(now_ms) for s in record.siblings),
+        [view.name_of(target) for target in answer.hinted_for],
+    )

@@ -1,0 +1,277 @@
+"""Answers operators' requests about members: changes, and what they would move or lose.
+
+A change is refused if it may lose data, by the status that all members have just reported
+(`dynamo_py.cluster.changes`). Once it is committed, the nodes transfer tokens by themselves
+(`dynamo_py.maintenance.ownership_transfer`).
+
+A node that has started serves once a majority of the members has answered it. Where most are lost
+for good that never happens, unless the lost ones are removed. So a forced change is made without a
+majority, once `ALONE_AFTER_S` have passed in which none has answered.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from itertools import chain
+
+import trio
+
+from dynamo_py import ring
+from dynamo_py.cluster import changes
+from dynamo_py.cluster.changes import MemberStatus, StateRequest
+from dynamo_py.cluster.loss import loss_without
+from dynamo_py.cluster.members import LEAVING, MEMBER, REMOVED, MemberMap
+from dynamo_py.cluster.membership import Membership
+from dynamo_py.cluster.planning import ClusterLayout, plan_of
+from dynamo_py.coordinator.peers import Peers
+from dynamo_py.errors import InvalidRequest, WrongState
+from dynamo_py.observability.log import get_logger
+from dynamo_py.runtime.environment import Offload
+from dynamo_py.server.admin.all_members import ask_members, silent_among, stats_of_all
+from dynamo_py.server.dispatch import ClientHandlers
+from dynamo_py.server.peers.replica_requests import not_serving_yet
+from dynamo_py.wire.client.members import (
+    JOIN,
+    LEAVE,
+    REMOVE,
+    REPLACE,
+    Changed,
+    ChangeMember,
+    ClearChanges,
+    CommitChanges,
+    GetLoss,
+    GetPlan,
+    Loss,
+    Plan,
+)
+from dynamo_py.wire.levels import LEVEL_WITH_ZONE_SPREAD
+from dynamo_py.wire.peer.membership import MemberEntry
+from dynamo_py.wire.peer.transfers import GetSizes
+
+ALONE_AFTER_S = 3.0
+"""How long a node that has started leaves the other members to answer, before it makes a forced
+change without them."""
+SIZES_S = 2.0
+"""How long to wait for the sizes of all partitions."""
+SIZES_AGAIN_S = 0.2
+"""Pause before nodes are asked again, which count the sizes that they do not know yet."""
+
+_STATE_OF = {JOIN: MEMBER, LEAVE: LEAVING, REMOVE: REMOVED, REPLACE: REMOVED}
+
+log = get_logger(__name__)
+
+
+class MemberRequests:
+    """Answers these requests on one node."""
+
+    def __init__(
+        self,
+        membership: Membership,
+        peers: Peers,
+        offload: Offload,
+        *,
+        monotonic: Callable[[], float],
+        is_serving: Callable[[], bool],
+    ) -> None:
+        """``is_serving`` returns whether a majority of the members has answered since the start."""
+        self._monotonic = monotonic
+        self._is_serving = is_serving
+        self._started_s = monotonic()
+        self._membership = membership
+        self._peers = peers
+        self._offload = offload
+        self._lock = trio.Lock()
+        self.handlers: ClientHandlers = {
+            GetPlan: self.plan,
+            GetLoss: self.loss,
+            **dict.fromkeys((ChangeMember, CommitChanges, ClearChanges), self.change),
+        }
+
+    async def loss(self, asked: GetLoss) -> Loss:
+        """What may be lost if some members are removed."""
+        return loss_without(self._membership.view, asked.nodes)
+
+    async def change(self, message: ChangeMember | CommitChanges | ClearChanges) -> Changed:
+        """Make or stage a change; raises `WrongState` if it is refused."""
+        if not self._is_serving():
+            self._refuse_unless_alone(message)
+        # One at a time: of two changes with the same version only one would last.
+        async with self._lock:
+            match message:
+                case ChangeMember():
+                    return await self._change(message)
+                case CommitChanges():
+                    return await self._commit(message)
+                case ClearChanges():
+                    return await self._decide(changes.clear(self._membership.state.members))
+
+    def _refuse_unless_alone(self, message: ChangeMember | CommitChanges | ClearChanges) -> None:
+        """Raise unless ``message`` is a forced removal, and most members had time to answer."""
+        if self._monotonic() - self._started_s < ALONE_AFTER_S or self._is_majority_up():
+            raise not_serving_yet(self._membership.view)
+        if not _is_forced_removal(message):
+            raise WrongState(
+                "most members do not answer: start them. Only if their disks are lost, remove them"
+                " with --force"
+            )
+        members = self._membership.state.members
+        if isinstance(message, ChangeMember) and message.other and not members.named(message.other):
+            raise WrongState(
+                f"{message.other} is no member, and none can join while most do not answer: remove"
+                f" {message.node} with --force, then start {message.other}"
+            )
+
+    def _is_majority_up(self) -> bool:
+        view = self._membership.view
+        return 2 * sum(view.is_up(node) for node in view.nodes) > len(view.nodes)
+
+    # --- changes ------------------------------------------------------------------------------
+
+    async def _change(self, asked: ChangeMember) -> Changed:
+        change = _change_of(asked)
+        members = self._membership.state.members
+        # Joining a node that is a member already is no error: without `--stage` it joins by itself.
+        # Nor is removing a removed one: whoever gave the command may not have seen the answer.
+        is_gone = change.state == REMOVED and members.named(change.node) is None
+        may_be_done = asked.attempt or asked.kind == JOIN or is_gone
+        if may_be_done and changes.is_done(members, change, is_staged=asked.is_staged):
+            return self._changed([])
+        if change.state == MEMBER and members.named(change.node) is None:
+            raise self._unknown_joiner(change.node)
+        entries = changes.stage(members, change)
+        if asked.is_staged:
+            after = changes.after_commit(members.merged(entries))
+        else:
+            entries = changes.commit(entries)
+            after = members.merged(entries)
+        await self._refuse_unsafe(
+            members, after, is_forced=asked.force, is_commit=not asked.is_staged
+        )
+        return await self._decide(entries)
+
+    async def _commit(self, asked: CommitChanges) -> Changed:
+        members = self._membership.state.members
+        entries = changes.commit(members.present)
+        if not entries and not asked.attempt:
+            raise WrongState("nothing is staged: join, leave, remove and replace take --stage")
+        await self._refuse_unsafe(members, members.merged(entries), is_forced=asked.force)
+        return await self._decide(entries)
+
+    async def _decide(self, entries: list[MemberEntry]) -> Changed:
+        state = self._membership.state
+        if not entries:
+            return self._changed([])
+        before = state.members
+        await state.decide(members=entries)
+        done = changes.differences(before, state.members)
+        log.info("members changed", done="; ".join(done))
+        view = self._membership.view
+        others = [seen.node for seen in view.others_up]
+        # Until they have the change: the next request may go to one of them.
+        await ask_members(self._peers, view, others, state.message())
+        return self._changed(done)
+
+    def _changed(self, done: list[str]) -> Changed:
+        return Changed(done, changes.staged_changes(self._membership.state.members))
+
+    def _unknown_joiner(self, name: str) -> WrongState:
+        view = self._membership.view
+        return WrongState(
+            f"cluster {view.cluster!r} has no node {name!r} that waits to join: start it, with"
+            f" `dyn-cli node run --name {name} --data DIRECTORY --seed"
+            f" {view.address_of(view.me)} --stage`"
+        )
+
+    async def _refuse_unsafe(
+        self, before: MemberMap, after: MemberMap, *, is_forced: bool, is_commit: bool = True
+    ) -> None:
+        changes.refuse_no_holders(after)
+        if not self._is_majority_up():
+            changes.refuse_survivors(before, after, self._membership.view.is_up)
+        if not is_forced:
+            changes.refuse_unsafe(
+                before,
+                after,
+                replicas=self._membership.state.replicas,
+                status=await self._status(),
+                is_commit=is_commit,
+            )
+        if self._membership.state.members is not before:
+            raise WrongState("the members have changed just now: check them, and try again")
+
+    async def _status(self) -> dict[bytes, MemberStatus]:
+        view = self._membership.view
+        stats = await stats_of_all(self._peers, view)
+        return {
+            node: MemberStatus(view.is_up(node), None if found is None else found.incomplete)
+            for node, found in stats.items()
+        }
+
+    # --- the plan -----------------------------------------------------------------------------
+
+    async def plan(self, asked: GetPlan) -> Plan:
+        """What the staged changes would move; with none staged, what is still to be moved."""
+        state = self._membership.state
+        members, owners, replicas = state.members, state.table.owners, state.replicas
+        after = changes.after_commit(members)
+        sizes, silent = await self._sizes() if asked.is_sized else ({}, [])
+        target = await self._target(owners, after)
+        # The cluster switches to this rule as soon as it makes a difference.
+        can_spread = not self._membership.view.names_below(LEVEL_WITH_ZONE_SPREAD)
+        return plan_of(
+            ClusterLayout(members, owners, replicas),
+            ClusterLayout(after.merged((), spreads_over_zones=can_spread), target, replicas),
+            sizes,
+            staged=changes.staged_changes(members),
+            problem=await self._problem(members, after),
+            silent=silent,
+        )
+
+    async def _target(self, owners: tuple[bytes, ...], members: MemberMap) -> tuple[bytes, ...]:
+        claimants = changes.claimants(members)
+        if not any(claimant.weight for claimant in claimants.values()):
+            return owners
+        present = changes.owners_for_claim(owners, members)
+        # In a thread: it can take some tenths of a second if few arrangements are possible.
+        claim = partial(ring.claim, present, claimants, self._membership.state.replicas)
+        return tuple(await self._offload(claim))
+
+    async def _problem(self, members: MemberMap, after: MemberMap) -> str:
+        try:
+            await self._refuse_unsafe(members, after, is_forced=after is members)
+        except WrongState as error:
+            return error.message
+        return ""
+
+    async def _sizes(self) -> tuple[dict[int, int], list[str]]:
+        """The bytes of one copy by partition, and the names of those that did not answer."""
+        sizes: dict[int, int] = {}
+        silent: list[str] = []
+        with trio.move_on_after(SIZES_S):
+            while True:
+                view = self._membership.view
+                found = await ask_members(self._peers, view, view.up, GetSizes())
+                silent = silent_among(view, found)
+                for each in chain.from_iterable(answer.sizes for answer in found.values()):
+                    sizes[each.partition] = max(sizes.get(each.partition, 0), each.bytes)
+                if len(sizes) == view.ring.partitions:
+                    break
+                await trio.sleep(SIZES_AGAIN_S)
+        return sizes, silent
+
+
+def _is_forced_removal(message: ChangeMember | CommitChanges | ClearChanges) -> bool:
+    if isinstance(message, ChangeMember):
+        return message.force and message.kind in (REMOVE, REPLACE)
+    return isinstance(message, CommitChanges) and message.force
+
+
+def _change_of(asked: ChangeMember) -> StateRequest:
+    if asked.kind not in _STATE_OF:
+        raise InvalidRequest(f"{asked.kind!r} is no change of a member: use {', '.join(_STATE_OF)}")
+    if bool(asked.other) != (asked.kind == REPLACE):
+        raise InvalidRequest(
+            "to replace a node, and for nothing else, name one that takes its place"
+        )
+    return StateRequest(_STATE_OF[asked.kind], asked.node, asked.other)

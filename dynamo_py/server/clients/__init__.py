@@ -1,0 +1,1 @@
+"""Admits, starts and answers the requests of clients."""

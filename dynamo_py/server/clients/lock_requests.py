@@ -1,0 +1,77 @@
+"""Adds two things to the puts that take locks: a queue of waiters, and the age of the lease.
+
+A lock is an ordinary key of a strong bucket, and compare-and-set alone keeps holders apart. This
+module only rejects more puts than that would, and adds facts to the rejections:
+
+* While other clients have waited longer, a claim is rejected even if the lock is free. The node
+  reads the key instead of writing it, so the client still learns the current holder.
+* A rejection says how old the holder's write is, so that a new client can replace a dead holder
+  without first watching the lock for a whole ttl.
+"""
+
+from __future__ import annotations
+
+from base64 import b64decode, b64encode
+from collections.abc import Callable
+
+from dynamo_py.errors import ConditionFailed, DynamoError
+from dynamo_py.net.links.link import OnReply
+from dynamo_py.replica.lease_ages import LeaseAges
+from dynamo_py.server.clients.lock_queues import LockQueues
+from dynamo_py.wire.client.values import Fetched, Get, Put, Quorum, Stored
+from dynamo_py.wire.locks import Claim, decode_claim
+from dynamo_py.wire.messages import Message
+
+
+class LockRequests:
+    """Sees every put of a lock's key before the coordinator, and its answer before the client."""
+
+    def __init__(
+        self,
+        ages: LeaseAges,
+        *,
+        partition_of: Callable[[bytes], int],
+        monotonic: Callable[[], float],
+    ) -> None:
+        self._ages = ages
+        self._queues = LockQueues()
+        self._partition_of = partition_of
+        self._monotonic = monotonic
+
+    def admit(self, put: Put, on_reply: OnReply) -> tuple[Get | Put, OnReply]:
+        """Return the request to carry out for ``put``, and the callback for its answer."""
+        claim = decode_claim(put.value)
+        if claim is None:
+            return put, on_reply
+        ahead = self._waiters_ahead(put.key, claim)
+
+        def answer(reply: Message | DynamoError) -> None:
+            if isinstance(reply, Stored):
+                self._queues.remove(put.key, claim.id)
+            elif isinstance(reply, Fetched):
+                reply = ConditionFailed(
+                    "other clients have waited longer for this lock: try again",
+                    record=b64encode(reply.record or b"").decode(),
+                    now_ms=reply.now_ms,
+                )
+            if isinstance(reply, ConditionFailed):
+                self._add_facts(put.key, reply, ahead)
+            on_reply(reply)
+
+        # A retry has to reach the coordinator, because its first attempt may have been applied.
+        is_held_back = ahead > 0 and put.attempt == 0
+        return Get(put.key, Quorum(), put.ring) if is_held_back else put, answer
+
+    def _waiters_ahead(self, key: bytes, claim: Claim) -> int:
+        if claim.waited_s is None:  # A renewal, or a client of release 0.3.
+            return 0
+        ahead = self._queues.poll(key, claim.id, waited_s=claim.waited_s, now_s=self._monotonic())
+        if not claim.will_retry:
+            self._queues.remove(key, claim.id)
+        return ahead
+
+    def _add_facts(self, key: bytes, error: ConditionFailed, ahead: int) -> None:
+        # If this node has forwarded the put, the error already has the coordinator's facts.
+        age_s = self._ages.age_s(self._partition_of(key), key, b64decode(error.record))
+        error.age_ms = max(error.age_ms, int(age_s * 1000))
+        error.waiters_ahead = max(error.waiters_ahead, ahead)

@@ -1,0 +1,315 @@
+"""What coordinators and other nodes ask of this node's copies.
+
+Knows nothing of links or frames: `answer` takes a message, and calls ``reply`` once with the answer
+or the error, at once or when a commit, a listing or a barrier is done.
+
+A request names the digest of the placement by which its sender found the partition's primaries.
+Where this node knows another placement it does nothing and answers `OtherPlacement`, so that no
+write is ever acknowledged by nodes that disagree on who the primaries are.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+import msgspec
+
+from dynamo_py.cluster.buckets import is_last_write_wins
+from dynamo_py.cluster.view import ClusterView
+from dynamo_py.errors import (
+    Damaged,
+    DynamoError,
+    InvalidRequest,
+    NodeUnavailable,
+    StorageError,
+    WrongState,
+)
+from dynamo_py.net.links.link import OnReply
+from dynamo_py.replica.index import Index
+from dynamo_py.replica.index_parts import OF_HEADERS
+from dynamo_py.replica.paging import count_keys, keys_of, read_page
+from dynamo_py.replica.replica import Replica
+from dynamo_py.replica.voting import VotingCopies
+from dynamo_py.runtime.process_limits import refusal_of
+from dynamo_py.server.dispatch import NodeHandler, NodeHandlers, one_table
+from dynamo_py.server.peers.exchange_requests import ExchangeRequests
+from dynamo_py.server.peers.tombstone_requests import TombstoneRequests
+from dynamo_py.server.peers.transfer_requests import TransferRequests
+from dynamo_py.storage.engine import KeyRange, with_prefix
+from dynamo_py.strong.ballots import Proposal
+from dynamo_py.strong.requests import AcceptorRequests
+from dynamo_py.wire.client.buckets import CountKeys
+from dynamo_py.wire.keys import SEPARATOR
+from dynamo_py.wire.messages import Done, Message
+from dynamo_py.wire.peer.anti_entropy import GetLeaves, GetRoots
+from dynamo_py.wire.peer.ballots import GetBallots
+from dynamo_py.wire.peer.index import Entries, GetEntries
+from dynamo_py.wire.peer.replicas import (
+    BATCH_BYTES_MAX,
+    GetPage,
+    HandOff,
+    OtherPlacement,
+    Page,
+    ReplicaAcks,
+    ReplicaGet,
+    ReplicaGets,
+    ReplicaPut,
+    ReplicaPuts,
+    ReplicaRecord,
+    ReplicaRecords,
+)
+from dynamo_py.wire.peer.tombstones import AskWatermark
+from dynamo_py.wire.terms import HEADER_INDEX
+
+NAMED_MAX = 5
+"""How many of the missing members an error names."""
+ANY_PLACEMENT = 0
+"""The digest of a request for this node's own copy, whoever the primaries are."""
+
+
+def not_serving_yet(view: ClusterView | None = None) -> NodeUnavailable:
+    """The answer of a node that does not know yet whether its data directory is an old copy.
+
+    With a ``view`` it names those whom the node waits for. It does not advise to remove them: after
+    a restart of the whole cluster they may be back in a moment.
+    """
+    missing = sorted(n.name for n in view.nodes.values() if not view.is_up(n.node)) if view else []
+    more = f" and {len(missing) - NAMED_MAX} more" if len(missing) > NAMED_MAX else ""
+    advice = f"wait for {', '.join(missing[:NAMED_MAX])}{more}, or start them if they are down"
+    return NodeUnavailable(
+        "this node has just started, and has not heard from a majority of the members yet: "
+        + (advice if missing else "try again in a moment"),
+        outcome="not_applied",
+    )
+
+
+class ReplicaRequests:
+    """Answers requests to this node's copies."""
+
+    def __init__(
+        self,
+        replica: Replica,
+        voting_copies: VotingCopies,
+        view: Callable[[], ClusterView],
+        *,
+        is_durable: bool,
+        exchanges: ExchangeRequests | None = None,
+        tombstones: TombstoneRequests | None = None,
+        transfers: TransferRequests | None = None,
+        ballots: AcceptorRequests | None = None,
+        index: Index | None = None,
+    ) -> None:
+        """Each of the last five answers the requests of one kind of maintenance.
+
+        Without it they are refused.
+        """
+        self._replica = replica
+        self._voting_copies = voting_copies
+        self._view = view
+        self._is_durable = is_durable
+        self._exchanges = exchanges
+        own: NodeHandlers = {
+            ReplicaPuts: self._puts,
+            ReplicaGets: self._gets,
+            HandOff: self._take_hint,
+            GetPage: self._get_page,
+            CountKeys: self._count_keys,
+        }
+        if index is not None:
+            own[GetEntries] = self._get_entries
+        self._index = index
+        if ballots is not None:
+            own[GetBallots] = self._report_ballots
+        if exchanges is not None:
+            own |= {GetRoots: self._roots, GetLeaves: self._leaves}
+        self._ballots = ballots
+        parts = (exchanges, tombstones, transfers, ballots)
+        self.handlers = one_table(own, *(part.handlers for part in parts if part is not None))
+        for kind, handler in self.handlers.items():
+            if "placement_digest" in kind.__struct_fields__:
+                self.handlers[kind] = partial(self._if_placed_so, handler)
+
+    def answer(self, message: Message, reply: OnReply) -> None:
+        """Do what ``message`` asks, and ``reply`` with the answer or the error.
+
+        Until this node knows that its directory is no old copy it refuses nearly everything: what
+        it holds may have been deleted since, and what it takes may have to be thrown away.
+        """
+        try:
+            if self._voting_copies.is_suspended and not isinstance(message, AskWatermark):
+                raise not_serving_yet(self._view())
+            handler = self.handlers.get(type(message))
+            if handler is None:
+                raise InvalidRequest(f"{type(message).__name__} is no request to a replica")
+            handler(message, reply)
+        except (DynamoError, MemoryError) as error:
+            reply(refusal_of(error))
+
+    # --- gets and puts ----------------------------------------------------------------------------
+
+    def _gets(self, asked: ReplicaGets, reply: OnReply) -> None:
+        gets, ballots = asked.gets, self._ballots
+        refused: Message | None = self._other_of(gets)
+        if refused is None and ballots and gets and gets[0].ballot:
+            refused = ballots.refusal_of(gets)
+        reply(refused or self.read(gets))
+
+    def read(self, gets: Sequence[ReplicaGet]) -> ReplicaRecords:
+        """A record for each get, None for a damaged one. Ends early past `BATCH_BYTES_MAX`."""
+        records: list[ReplicaRecord | None] = []
+        size_bytes = 0
+        for get in gets:
+            if size_bytes >= BATCH_BYTES_MAX:
+                break
+            try:
+                record, targets = self._replica.read(get.partition, get.key)
+            except Damaged:
+                records.append(None)
+                continue
+            is_voting = self._voting_copies.is_voting(get.partition)
+            records.append(ReplicaRecord(record, is_voting, list(targets)))
+            size_bytes += len(record or b"")
+        return ReplicaRecords(records)
+
+    def _puts(self, asked: ReplicaPuts, reply: OnReply) -> None:
+        """Merge all records, and reply once all are committed; none where a placement differs."""
+        puts = asked.puts
+        other = self._other_of(puts)
+        if other is not None:
+            reply(other)
+            return
+
+        def on_commit(error: StorageError | None) -> None:
+            is_voting = self._voting_copies.is_voting
+            non_voting = [at for at, put in enumerate(puts) if not is_voting(put.partition)]
+            reply(error or ReplicaAcks(self._is_durable, non_voting))
+
+        if not puts or not puts[0].ballot:
+            self._replica.merge(puts, on_commit)
+        elif self._ballots is None:
+            raise InvalidRequest("this node has no strong buckets")
+        elif refused := self._ballots.accept(puts, on_commit):
+            reply(refused)
+
+    def _take_hint(self, hand_off: HandOff, reply: OnReply) -> None:
+        """Store a hint's record, on disk before the reply: its holder drops it then."""
+        view = self._view()
+        if not view.is_primary(hand_off.partition, view.me):
+            raise WrongState("a hint is handed to a primary of its key; this node is none")
+
+        def on_commit(error: StorageError | None) -> None:
+            reply(error or Done())
+
+        partition, digest = hand_off.partition, hand_off.placement_digest
+        put = ReplicaPut(partition, hand_off.key, digest, hand_off.record)
+        self._replica.merge([put], on_commit, durable=True)
+
+    # --- pages and comparisons --------------------------------------------------------------------
+
+    def _get_page(self, get: GetPage, reply: OnReply) -> None:
+        if get.patient and self._exchanges:
+            # For background work of another node: it must not delay this node's clients.
+            self._exchanges.answer_later(partial(self._page, get), reply)
+        else:
+            reply(self._page(get))
+
+    def _count_keys(self, asked: CountKeys, reply: OnReply) -> None:
+        if asked.names_only or not self._exchanges:
+            reply(self._count(asked))  # No more work than a page of keys.
+        else:
+            self._exchanges.answer_later(partial(self._count, asked), reply)
+
+    def _page(self, get: GetPage) -> Message:
+        other = self._other_of((get,))
+        if other is not None:
+            return other
+        page = read_page(self._replica, get)
+        is_voting = self._voting_copies.is_voting(get.partition) and not page.damaged_keys
+        keys = keys_of(get).after(get.start).until(page.next_start)
+        undecided = [(key, each.number) for key, each in self._proposed(keys, get.partition)]
+        return Page(list(page.rows), page.next_start, list(page.damaged_keys), is_voting, undecided)
+
+    def _proposed(self, keys: KeyRange, partition: int | None) -> list[tuple[bytes, Proposal]]:
+        """What may have been acknowledged of strong keys, and is no copy here yet."""
+        return [] if self._ballots is None else self._ballots.proposals.among(keys, partition)
+
+    def _get_entries(self, asked: GetEntries, reply: OnReply) -> None:
+        assert self._index is not None
+        proposed = self._proposed(with_prefix(asked.bucket), None)
+        view = self._view()
+        oversized = self._index.oversized(
+            asked.bucket, lambda key: self._replica.copy_or_nothing(view.partition_of(key), key)
+        )
+        unindexed = [*oversized.records, *((key, each.record) for key, each in proposed)]
+        page = self._index.page(asked, unindexed)
+        unsearched = set(map(view.partition_of, oversized.unread))
+
+        def is_counted(partition: int) -> bool:
+            return partition not in unsearched and self._voting_copies.is_voting(partition)
+
+        voting: list[tuple[int, int]] | None = None
+        if asked.placement != view.placement.whole_digest or not all(
+            map(is_counted, view.placement.partitions_of(view.me))
+        ):
+            held = filter(is_counted, self._voting_copies.held())
+            voting = [(partition, view.placement.digest(partition)) for partition in held]
+        bucket = asked.bucket.rstrip(SEPARATOR).decode(errors="replace")
+        is_header = asked.field.startswith(HEADER_INDEX)
+        place = OF_HEADERS if is_header else (bucket, asked.field)
+        built = self._index.parts.built(place) if oversized.is_complete else 0
+        reply(Entries([key for key, _ in page.rows], page.next_start, built, voting))
+
+    def _count(self, asked: CountKeys) -> Message:
+        self._is_current(asked.partition, ANY_PLACEMENT)  # Raises if there is none such.
+        buckets = self._view().buckets
+        counted = count_keys(
+            self._replica,
+            asked,
+            has_one_winner=lambda key: is_last_write_wins(buckets.properties_of_key(key)),
+        )
+        is_voting = self._voting_copies.is_voting(asked.partition)
+        return msgspec.structs.replace(counted, complete=is_voting)
+
+    def _roots(self, asked: GetRoots, reply: OnReply) -> None:
+        assert self._exchanges is not None
+        reply(self._exchanges.roots(asked, self._is_current))
+
+    def _report_ballots(self, asked: GetBallots, reply: OnReply) -> None:
+        assert self._ballots is not None
+        reply(self._ballots.ballots(asked, self._is_current))
+
+    def _leaves(self, asked: GetLeaves, reply: OnReply) -> None:
+        assert self._exchanges is not None
+
+        def reply_if_still_here(answer: Message | DynamoError) -> None:
+            # Meanwhile the copy may have been given away and dropped.
+            reply(self._other_of((asked,)) or answer)
+
+        self._exchanges.leaves(asked, reply_if_still_here)
+
+    # --- placements -------------------------------------------------------------------------------
+
+    def _if_placed_so(self, handler: NodeHandler, message: Any, reply: OnReply) -> None:
+        """Answer a request that names one placement, if this node knows the same."""
+        other = self._other_of((message,))
+        if other is None:
+            handler(message, reply)
+        else:
+            reply(other)
+
+    def _other_of(self, requests: Sequence[Any]) -> OtherPlacement | None:
+        """The first placement that differs here from what one of the requests names."""
+        for request in requests:
+            if not self._is_current(request.partition, request.placement_digest):
+                entries = self._view().placement.deciding_entries(request.partition)
+                return OtherPlacement(entries)
+        return None
+
+    def _is_current(self, partition: int, digest: int) -> bool:
+        """Whether ``digest`` names this node's placement of ``partition``."""
+        placement = self._view().placement
+        if partition >= placement.partitions:
+            raise InvalidRequest(f"there is no partition {partition}")
+        return digest in (ANY_PLACEMENT, placement.digest(partition))

@@ -1,0 +1,106 @@
+"""What a node tells of its clients' requests, and when it measures them."""
+
+from __future__ import annotations
+
+import pytest
+
+from dynamo_py.coordinator.slow_requests import SLOW_S, Timeline
+from dynamo_py.errors import QuorumNotMet
+from dynamo_py.server.clients.activity import (
+    KEYS_MAX,
+    SHOWN_MAX,
+    WATCHED_S,
+    WINDOW_S,
+    ActivityMeter,
+)
+from dynamo_py.wire.client.activity import PAST_STEPS_MAX, KeyFigure
+from dynamo_py.wire.client.values import Fetched, Get, Put, Quorum, Stored
+
+GET = Get(b"b\0k", Quorum(), 0)
+PUT = Put(b"b\0k", b"value", b"", b"w" * 16, 0, Quorum(), 0)
+STORED = Stored(b"", [], [], False, 1, 0)
+FOUND = Fetched(b"record", 0, [], False, 0)
+
+
+class Clock:
+    now_s = 100.0
+
+    def __call__(self) -> float:
+        return self.now_s
+
+
+@pytest.fixture
+def clock() -> Clock:
+    return Clock()
+
+
+def test_requests_are_measured_only_while_someone_asks(clock):
+    meter = ActivityMeter(clock)
+    assert not meter.is_watched
+    meter.report("n1", 0)
+    assert meter.is_watched
+    clock.now_s += WATCHED_S + 1
+    meter.note(GET, FOUND, 0.001)
+    assert not meter.is_watched
+
+
+def test_figures_cover_the_present_window_and_the_one_before(clock):
+    meter = ActivityMeter(clock)
+    meter.report("n1", 0)
+    for _ in range(3):
+        clock.now_s += WINDOW_S
+        meter.note(GET, FOUND, 0.001)
+        (found,) = meter.report("n1", 2).nodes
+    assert (found.node, found.window_ms, found.in_flight) == ("n1", 2 * WINDOW_S * 1000, 2)
+    ((latency_us, count),) = found.gets
+    assert count == 2
+    assert latency_us == pytest.approx(1000, rel=0.1)
+    assert found.hot == [KeyFigure(GET.key, 2)]
+
+
+def test_the_largest_values_and_the_keys_with_most_values_come_first(clock):
+    meter = ActivityMeter(clock, conflicts={b"b\0two": 2, b"b\0many": 40})
+    meter.note(PUT, STORED, 0.1)
+    meter.note_size(b"b\0large", 300_000)
+    (found,) = meter.report("n1", 0).nodes
+    assert found.large == [KeyFigure(b"b\0large", 300_000), KeyFigure(PUT.key, 5)]
+    assert found.siblings == [KeyFigure(b"b\0many", 40), KeyFigure(b"b\0two", 2)]
+
+
+def test_errors_are_counted_by_kind_with_the_last_message(clock):
+    meter = ActivityMeter(clock)
+    for text in ("first", "last"):
+        meter.note_error(QuorumNotMet(text, required=2))
+    clock.now_s += 1
+    (error,) = meter.report("n1", 0).nodes[0].errors
+    assert error == ("QuorumNotMet", 2, "last", 1000)
+    assert meter.errors == 2
+
+
+def test_a_slow_request_is_shown_once_with_the_time_of_each_stage(clock):
+    meter = ActivityMeter(clock)
+    line = Timeline("put", clock)
+    clock.now_s += SLOW_S
+    line.mark("stored", b"\1")
+    clock.now_s += 1
+    line.mark("answered")
+    meter.slow.note([b"b\0k", b"b\0l"], line)
+    (found,) = meter.report("n1", 0).nodes[0].slow
+    assert found.stages == [("01 stored", 50_000), ("answered", 1_000_000)]
+
+
+def test_the_number_of_keys_and_slow_requests_is_bounded(clock):
+    meter = ActivityMeter(clock)
+    meter.report("n1", 0)
+    for number in range(KEYS_MAX + 10):
+        meter.note(Get(b"b\0%d" % number, Quorum(), 0), FOUND, 0.001)
+    meter._check()
+    assert len(meter.report("n1", 0).nodes[0].hot) == SHOWN_MAX
+
+
+def test_the_past_is_counted_also_while_nobody_asks(clock):
+    meter = ActivityMeter(clock)
+    for answered in range(PAST_STEPS_MAX + 2):
+        meter.note_answered(3 * answered, answered)
+    (found,) = meter.report("n1", 0).nodes
+    assert found.past == [(3, 1)] * PAST_STEPS_MAX

@@ -1,0 +1,56 @@
+"""Groups that are too large or too busy are named once, with what to do."""
+
+from __future__ import annotations
+
+import pytest
+
+from dynamo_py.server.clients.activity import LOOK_STEPS, ActivityMeter
+from dynamo_py.server.clients.group_warnings import ADVICE, BUSY_PER_S, LARGE_KEYS, GroupWarnings
+from dynamo_py.wire.client.activity import PAST_STEP_S
+from dynamo_py.wire.client.values import Fetched, Get, Quorum
+
+ANN = b"sorted/orders\0ann"
+
+
+@pytest.mark.parametrize(
+    ("keys", "per_s", "all_per_s", "named"),
+    [
+        (LARGE_KEYS - 1, BUSY_PER_S - 1, BUSY_PER_S, []),
+        (LARGE_KEYS, 0, BUSY_PER_S, ["a group is very large"]),
+        (1, BUSY_PER_S, BUSY_PER_S, ["a group has most requests of this node"]),
+        (1, BUSY_PER_S, 3 * BUSY_PER_S, []),
+    ],
+)
+def test_a_group_is_named_once_it_is_too_large_or_too_busy(caplog, keys, per_s, all_per_s, named):
+    warnings = GroupWarnings()
+    for _ in range(3):
+        warnings.look([(ANN, keys)], [(ANN, per_s)], all_per_s)
+    assert [what for what in named if what not in caplog.text] == []
+    assert len(caplog.records) == len(named)
+    assert (ADVICE in caplog.text) == bool(named)
+    assert warnings.metrics() == {
+        "largest_group_keys": keys,
+        "busiest_group_requests_per_second": per_s,
+    }
+
+
+def test_groups_are_counted_for_one_step_of_a_minute_though_nobody_asks(caplog):
+    now_s = 0.0
+    meter = ActivityMeter(lambda: now_s, largest_groups=lambda count: [(ANN, 9000)])
+    watched = []
+    for _ in range(2 * LOOK_STEPS + 1):
+        now_s += PAST_STEP_S
+        meter.note_answered(0, 0)
+        watched.append(meter.is_watched)
+        if meter.is_watched:
+            for number in range(BUSY_PER_S * PAST_STEP_S):
+                get = Get(ANN + b"/%d" % (number % 7), Quorum(), 0)
+                meter.note(get, Fetched(b"record", 0, [], False, 0), 0.001)
+    assert watched.count(True) < 6
+    assert meter.metrics() == {
+        "largest_group_keys": 9000,
+        "busiest_group_requests_per_second": BUSY_PER_S,
+    }
+    assert caplog.text.count("most requests") == 1
+    (found,) = meter.report("n1", 0).nodes
+    assert found.large_groups == [(ANN, 9000)]

@@ -1,0 +1,267 @@
+"""Frames from peers find their way: to the replica, to membership, or onward."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any, cast
+
+import msgspec
+import pytest
+
+from dynamo_py.errors import NodeUnavailable, ProtocolError, WrongState
+from dynamo_py.server.dispatch import OF_NODES
+from dynamo_py.server.peers.peer_requests import PeerRequests
+from dynamo_py.wire.client.activity import Activity, GetActivity
+from dynamo_py.wire.client.cluster import GetHints, GetSync, HintFigures, PairSync, Sync
+from dynamo_py.wire.client.members import DrainNode
+from dynamo_py.wire.client.settings import Config, GetConfig, SetConfig
+from dynamo_py.wire.client.values import Get, Put, Quorum
+from dynamo_py.wire.codec import encode_body
+from dynamo_py.wire.frames import Frame
+from dynamo_py.wire.messages import Done, Failure
+from dynamo_py.wire.peer.membership import (
+    AskProgress,
+    Audited,
+    ElectFounder,
+    GetNodeFacts,
+    GetTable,
+    Gossip,
+    Join,
+    NodeFacts,
+    Progress,
+    Table,
+)
+from dynamo_py.wire.peer.replicas import (
+    GetPage,
+    OtherPlacement,
+    ReplicaAck,
+    ReplicaAcks,
+    ReplicaGet,
+    ReplicaGets,
+    ReplicaPut,
+    ReplicaPuts,
+    ReplicaRecord,
+    ReplicaRecords,
+)
+from dynamo_py.wire.peer.tombstones import Flush
+
+NODE = b"n" * 16
+TABLE = Table("c", b"c" * 16, 1, 1, [], [])
+FACTS = NodeFacts("n1", 1, "t", "m", 1, 2, 3, 4, 5)
+HINTS = HintFigures([], 0, [], [])
+CONFIG = Config("n1", [])
+ACTIVITY = Activity([], ["n2"])
+SYNC = Sync([PairSync(1, "n1", "n2", 0, 0, "")], [])
+
+REPORTS = {
+    GetNodeFacts: lambda asked: FACTS,
+    GetHints: lambda asked: HINTS,
+    GetSync: lambda asked: SYNC if asked.compare else Sync([], []),
+    GetActivity: lambda asked: ACTIVITY,
+}
+
+
+def frame_of(kind: int, body: bytes) -> Frame:
+    """A frame as it comes from a peer."""
+    return Frame(kind, 0, request_id=1, wait_ms=1000, timestamp=0, body=body)
+
+
+class Room:
+    """`PeerRequests`, with all around it."""
+
+    def __init__(self) -> None:
+        self.replies: list[object] = []
+        self.replica: list[object] = []
+        self.answer: object = Done()
+        self.gossip: list[bytes] = []
+        self.tables: list[Table] = []
+        self.joins: list[Join] = []
+        self.forwarded: list[object] = []
+        self.latencies_s: list[float] = []
+        membership = SimpleNamespace(
+            receive=self.gossip.append,
+            receive_table=lambda table, **_: self.tables.append(table),
+            progress_of={NODE: 7}.__getitem__,
+            state=SimpleNamespace(message=lambda: TABLE),
+        )
+        elsewhere = {*REPORTS, GetTable, AskProgress, Gossip, Table, Audited, Flush, Join}
+        elsewhere |= {ElectFounder, GetConfig, SetConfig, Get, Put, DrainNode}
+        elsewhere |= {ReplicaGet, ReplicaPut}
+        replicas = SimpleNamespace(
+            answer=self._answer, handlers=dict.fromkeys(OF_NODES - elsewhere, self._answer)
+        )
+        self.requests = PeerRequests(
+            cast(Any, replicas),
+            cast(Any, membership),
+            reports=REPORTS,
+            config=self._config,
+            admit=lambda link, frame, join: self.joins.append(join),
+            forwarded=lambda link, frame, message: self.forwarded.append(message),
+            filling=lambda: [3],
+            monotonic=iter(range(1000)).__next__,
+            on_latency=self.latencies_s.append,
+        )
+
+    connection = None
+
+    def _config(self, message, is_unauthenticated) -> Config:
+        if isinstance(message, SetConfig):
+            raise WrongState("weight stays")
+        return CONFIG
+
+    def _answer(self, message, reply) -> None:
+        self.replica.append(message)
+        reply(self.answer)
+
+    def reply(self, frame, message) -> None:
+        self.replies.append(message)
+
+    reply_batched = reply
+
+    def send(self, message) -> None:
+        kind, body = encode_body(message)
+        self.requests.handle(cast(Any, self), frame_of(kind, body))
+
+
+@pytest.fixture
+def room() -> Room:
+    return Room()
+
+
+@pytest.mark.parametrize(
+    "message",
+    [
+        ReplicaPuts([ReplicaPut(0, b"b\0k", 0, b"")]),
+        ReplicaGets([ReplicaGet(0, b"b\0k", 0)]),
+        GetPage(0, 0, b"", b"", 1, True),
+    ],
+)
+def test_the_replicas_answer_is_the_reply(room, message):
+    room.send(message)
+    assert room.replica == [message]
+    assert room.replies == [Done()]
+
+
+PUT = ReplicaPut(0, b"b\0k", 0, b"")
+GET = ReplicaGet(0, b"b\0k", 0)
+
+
+@pytest.mark.parametrize("message", [PUT, GET, ReplicaPuts([PUT, PUT]), ReplicaGets([GET, GET])])
+def test_the_latency_of_gets_and_puts_of_peers_is_reported(room, message):
+    room.send(message)
+    assert room.latencies_s == [1]
+
+
+@pytest.mark.parametrize(
+    "message",
+    [msgspec.structs.replace(PUT, is_repair=True), GetPage(0, 0, b"", b"", 1, True)],
+)
+def test_the_latency_of_repairs_is_not_reported(room, message):
+    room.send(message)
+    assert room.replies == [Done()]
+    assert not room.latencies_s
+
+
+RECORD = ReplicaRecord(b"record", True, [])
+
+
+@pytest.mark.parametrize(
+    ("message", "batch", "answer", "reply"),
+    [
+        (PUT, ReplicaPuts([PUT]), ReplicaAcks(True, []), ReplicaAck(True)),
+        (PUT, ReplicaPuts([PUT]), ReplicaAcks(False, [0]), ReplicaAck(False, complete=False)),
+        (GET, ReplicaGets([GET]), ReplicaRecords([RECORD]), RECORD),
+        (GET, ReplicaGets([GET]), OtherPlacement([]), OtherPlacement([])),
+    ],
+)
+def test_what_an_earlier_release_sends_singly_is_answered_singly(
+    room, message, batch, answer, reply
+):
+    room.answer = answer
+    room.send(message)
+    assert room.replica == [batch]
+    assert room.replies == [reply]
+
+
+def test_an_earlier_release_gets_an_error_for_a_damaged_copy_and_never_nothing(room):
+    room.answer = ReplicaRecords([None])
+    room.send(GET)
+    assert room.replies[0].kind == "Damaged"
+
+
+def test_the_replicas_error_is_a_reply_too(room):
+    room.answer = NodeUnavailable("gone")
+    room.send(ReplicaGet(0, b"b\0k", 0))
+    (reply,) = room.replies
+    assert isinstance(reply, Failure)
+    assert reply.kind == "NodeUnavailable"
+
+
+def test_gossip_is_handed_over_and_not_answered(room):
+    room.send(Gossip(b"rumour"))
+    assert room.gossip == [b"rumour"]
+    assert room.replies == []
+
+
+def test_a_table_is_merged_when_sent_and_returned_when_asked_for(room):
+    room.send(TABLE)
+    room.send(GetTable())
+    assert room.tables == [TABLE]
+    assert room.replies == [Done(), TABLE]
+
+
+def test_a_node_answers_with_its_own_figures(room):
+    room.send(GetNodeFacts())
+    room.send(GetHints())
+    room.send(GetSync(True))
+    room.send(GetActivity())
+    assert room.replies == [FACTS, HINTS, SYNC, ACTIVITY]
+
+
+def test_a_node_answers_for_its_settings_and_refuses_in_words(room):
+    room.send(GetConfig(""))
+    room.send(SetConfig("", [("weight", "2")]))
+    assert room.replies == [CONFIG, Failure("WrongState", "weight stays", "not_applied", {})]
+
+
+def test_a_node_answers_how_far_it_knows_another_store_to_be(room):
+    room.send(AskProgress(NODE))
+    assert room.replies == [Progress(7, [3])]
+
+
+class OtherLink:
+    """A link that notes what had been replied when it was closed."""
+
+    def __init__(self, room: Room) -> None:
+        self.room = room
+        self.closed: list[list[object]] = []
+
+    def close(self, reason) -> None:
+        self.closed.append(list(self.room.replies))
+
+
+def test_a_flush_ends_the_older_links_of_its_node_before_it_is_answered(room):
+    older, other = OtherLink(room), OtherLink(room)
+    incoming_links = room.requests._incoming_links
+    incoming_links.add(cast(Any, older), NODE)
+    incoming_links.add(cast(Any, other), b"o" * 16)
+    incoming_links.add(cast(Any, room), NODE)
+    room.send(Flush())
+    assert (older.closed, other.closed) == ([[]], [])
+    assert room.replies == [Done()]
+
+
+def test_joins_and_forwarded_puts_are_passed_on(room):
+    join = Join(NODE, "n2", "", 1, "host:1")
+    put = Put(b"b\0k", b"v", b"", bytes(16), 0, Quorum(), 0)
+    for message in (join, put):
+        room.send(message)
+    assert room.joins == [join]
+    assert room.forwarded == [put]
+    assert room.replies == []
+
+
+def test_a_malformed_body_ends_the_link(room):
+    kind, _ = encode_body(GetTable())
+    with pytest.raises(ProtocolError):
+        room.requests.handle(cast(Any, room), frame_of(kind, b"garbage"))
