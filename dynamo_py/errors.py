@@ -308,7 +308,7 @@ class NodeRemoved(WrongState):
     """This node has left its cluster or was removed from it, which is final.
 
     Started on an empty directory it can join as a new node. ``standing`` is that of the node that
-    has refused this one (`dynamo_py.cluster.removal`), or empty.
+    has refused this one (`dynamo_py.cluster.joining.removal`), or empty.
     """
 
     def __init__(self, message: str, *, standing: str = "", outcome: Outcome | None = None) -> None:

@@ -25,7 +25,7 @@ from typing import Any, TypeVar, cast
 from msgspec.structs import replace
 
 from dynamo_py.errors import DynamoError
-from dynamo_py.http.exchange import (
+from dynamo_py.http.protocol.exchange import (
     Handler,
     HttpError,
     HttpRequest,
@@ -33,8 +33,8 @@ from dynamo_py.http.exchange import (
     PlainHandler,
     Respond,
 )
-from dynamo_py.http.failures import response_to
-from dynamo_py.http.routes import HttpRoute
+from dynamo_py.http.serving.failures import response_to
+from dynamo_py.http.serving.routes import HttpRoute
 from dynamo_py.net.links.link import OnReply
 from dynamo_py.observability import tracing
 from dynamo_py.server.clients.refusals import is_conflict

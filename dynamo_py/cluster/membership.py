@@ -26,7 +26,7 @@ import msgspec
 import trio
 
 from dynamo_py import gossip
-from dynamo_py.cluster.members import zone_of
+from dynamo_py.cluster.maps.members import zone_of
 from dynamo_py.cluster.state import ClusterState
 from dynamo_py.cluster.view import DOWN, DRAINED, SUSPECT, UP, ClusterView, NodeView, Placement
 from dynamo_py.errors import UNREADABLE, DynamoError, StorageError

@@ -12,11 +12,11 @@ from contextlib import suppress
 
 import msgspec
 
-from dynamo_py.cluster.access import AccessMap
-from dynamo_py.cluster.buckets import BucketMap
-from dynamo_py.cluster.buckets import stored_entries as stored_buckets
-from dynamo_py.cluster.members import MEMBER, REMOVED, MemberMap, stored_entries
-from dynamo_py.cluster.ownership import OwnershipTable
+from dynamo_py.cluster.maps.access import AccessMap
+from dynamo_py.cluster.maps.buckets import BucketMap
+from dynamo_py.cluster.maps.buckets import stored_entries as stored_buckets
+from dynamo_py.cluster.maps.members import MEMBER, REMOVED, MemberMap, stored_entries
+from dynamo_py.cluster.maps.ownership import OwnershipTable
 from dynamo_py.cluster.view import Placement
 from dynamo_py.errors import DynamoError, ProtocolError, StorageError
 from dynamo_py.replica.commits import commit

@@ -14,10 +14,10 @@ from itertools import islice
 
 import msgspec
 
-from dynamo_py.cluster.access import NOBODY, AccessMap
-from dynamo_py.cluster.buckets import NO_BUCKETS, BucketMap
-from dynamo_py.cluster.members import MemberMap, one_called
-from dynamo_py.cluster.ownership import OwnershipTable, digest_of
+from dynamo_py.cluster.maps.access import NOBODY, AccessMap
+from dynamo_py.cluster.maps.buckets import NO_BUCKETS, BucketMap
+from dynamo_py.cluster.maps.members import MemberMap, one_called
+from dynamo_py.cluster.maps.ownership import OwnershipTable, digest_of
 from dynamo_py.errors import InvalidRequest, NodeUnavailable, WrongState
 from dynamo_py.ring import (
     Change,

@@ -17,7 +17,7 @@ from itertools import repeat
 from typing import NamedTuple, Protocol, TypeAlias, TypeVar
 
 from dynamo_py.cluster.view import ClusterView
-from dynamo_py.coordinator.peers import Peers
+from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.coordinator.slow_requests import SlowRequests, Timeline
 from dynamo_py.errors import DynamoError
 from dynamo_py.net.links.link import OnReply

@@ -22,7 +22,11 @@ from dynamo_py.causality import EMPTY, decode_context, decode_record, encode_con
 from dynamo_py.causality.attempts import LANE_KEPT_MS
 from dynamo_py.causality.data_types import DATA_TYPES, END
 from dynamo_py.causality.write_ids import MARKER
-from dynamo_py.cluster.buckets import apply_put_defaults, apply_read_defaults, is_last_write_wins
+from dynamo_py.cluster.maps.buckets import (
+    apply_put_defaults,
+    apply_read_defaults,
+    is_last_write_wins,
+)
 from dynamo_py.cluster.view import ClusterView, Route
 from dynamo_py.config import (
     VALUE_BYTES_MAX,

@@ -12,12 +12,12 @@ while.
 
 from __future__ import annotations
 
-from dynamo_py.cluster.buckets import apply_read_defaults
+from dynamo_py.cluster.maps.buckets import apply_read_defaults
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.bucket_kinds import older_members
 from dynamo_py.coordinator.get import OwnCopies
-from dynamo_py.coordinator.quorum import needs_of_get
-from dynamo_py.replica.hash_tree import digest_of
+from dynamo_py.coordinator.replicas.quorum import needs_of_get
+from dynamo_py.replica.trees.hash_tree import digest_of
 from dynamo_py.ring import is_sorted
 from dynamo_py.wire.client.buckets import is_strong
 from dynamo_py.wire.client.values import Copy, GetCopy, Quorum

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dynamo_py.causality import decode_record
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.get import GetCoordinator, GetRequest
-from dynamo_py.coordinator.quorum import read_before_repeating
+from dynamo_py.coordinator.replicas.quorum import read_before_repeating
 from dynamo_py.errors import Damaged, NodeUnavailable, QuorumNotMet
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.replica.replica import Replica

@@ -8,7 +8,7 @@ from typing import NamedTuple
 import trio
 
 from dynamo_py.cluster.view import ClusterView
-from dynamo_py.coordinator.in_flight import InFlight
+from dynamo_py.coordinator.replicas.in_flight import InFlight
 from dynamo_py.errors import (
     DeadlineExceeded,
     DynamoError,

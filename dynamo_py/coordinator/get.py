@@ -23,8 +23,8 @@ from dynamo_py.causality import decode_record, encode_record, merge_all
 from dynamo_py.cluster.view import ClusterView, Route
 from dynamo_py.config import CoordinatorConfig
 from dynamo_py.coordinator.batch import Batch, Group, OnOutcome, Surroundings
-from dynamo_py.coordinator.hedging import Hedging
-from dynamo_py.coordinator.quorum import (
+from dynamo_py.coordinator.replicas.hedging import Hedging
+from dynamo_py.coordinator.replicas.quorum import (
     GetTally,
     Needs,
     because_of,

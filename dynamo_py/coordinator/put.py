@@ -28,7 +28,13 @@ from dynamo_py.causality import encode_context
 from dynamo_py.cluster.view import ClusterView, Route
 from dynamo_py.config import CoordinatorConfig
 from dynamo_py.coordinator.batch import Batch, Group, OnOutcome, Surroundings
-from dynamo_py.coordinator.quorum import Needs, PutTally, because_of, missing_nodes, needs_of_put
+from dynamo_py.coordinator.replicas.quorum import (
+    Needs,
+    PutTally,
+    because_of,
+    missing_nodes,
+    needs_of_put,
+)
 from dynamo_py.coordinator.retries import PlacementChanged
 from dynamo_py.coordinator.slow_requests import Timeline
 from dynamo_py.errors import DynamoError, QuorumNotMet, StorageError

@@ -25,12 +25,12 @@ from dynamo_py.causality import (
     encode_record,
 )
 from dynamo_py.causality.codec import number_of
-from dynamo_py.cluster.buckets import apply_read_defaults, is_last_write_wins
+from dynamo_py.cluster.maps.buckets import apply_read_defaults, is_last_write_wins
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.batch import Pace
-from dynamo_py.coordinator.hedging import Hedging
-from dynamo_py.coordinator.peers import Peers
-from dynamo_py.coordinator.quorum import Needs, because_of, missing_nodes, needs_of_get
+from dynamo_py.coordinator.replicas.hedging import Hedging
+from dynamo_py.coordinator.replicas.peers import Peers
+from dynamo_py.coordinator.replicas.quorum import Needs, because_of, missing_nodes, needs_of_get
 from dynamo_py.coordinator.retries import PlacementChanged
 from dynamo_py.errors import DynamoError, InvalidRequest, QuorumNotMet
 from dynamo_py.runtime.environment import Clock, NoPhases, Phases

@@ -8,12 +8,8 @@ from dynamo_py.http.console.files import StaticFiles
 from dynamo_py.http.console.members import Members
 from dynamo_py.http.console.objects import ObjectPage
 from dynamo_py.http.console.requests import RequestsPage
-from dynamo_py.http.guard import Guard
 from dynamo_py.http.health import Health
-from dynamo_py.http.logins import Logins
-from dynamo_py.http.node_api import NodeApi
 from dynamo_py.http.openapi import OpenApi
-from dynamo_py.http.resource import Resource
 from dynamo_py.http.riak.bucket_types import BucketTypes
 from dynamo_py.http.riak.counters import CounterRoutes
 from dynamo_py.http.riak.data_types import DataTypeRoutes
@@ -22,8 +18,12 @@ from dynamo_py.http.riak.lists import Lists
 from dynamo_py.http.riak.objects import Objects
 from dynamo_py.http.riak.properties import Properties
 from dynamo_py.http.root import Root
-from dynamo_py.http.routes import Routes
-from dynamo_py.http.server import HttpServer
+from dynamo_py.http.serving.guard import Guard
+from dynamo_py.http.serving.logins import Logins
+from dynamo_py.http.serving.node_api import NodeApi
+from dynamo_py.http.serving.resource import Resource
+from dynamo_py.http.serving.routes import Routes
+from dynamo_py.http.serving.server import HttpServer
 from dynamo_py.observability.tracing import recorder
 from dynamo_py.security.machine_names import machine_names
 
@@ -32,7 +32,7 @@ RESOURCES: tuple[type[Resource], ...] = (
     *(Objects, Lists, Indexes, Properties, BucketTypes, DataTypeRoutes, CounterRoutes),
     *(StaticFiles, ClusterPage, RequestsPage, Browser, ObjectPage, Members),
 )
-"""All that have routes (`dynamo_py.http.resource`)."""
+"""All that have routes (`dynamo_py.http.serving.resource`)."""
 
 
 def server_of(node: NodeApi) -> HttpServer:

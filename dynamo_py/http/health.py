@@ -10,10 +10,16 @@ from collections.abc import Callable
 
 import msgspec
 
-from dynamo_py.http.descriptions import PAGE, STATUS
-from dynamo_py.http.exchange import HttpRequest, HttpResponse, Respond, json_response, text_response
-from dynamo_py.http.resource import Resource, route
-from dynamo_py.http.rights import to_see_the_status
+from dynamo_py.http.protocol.exchange import (
+    HttpRequest,
+    HttpResponse,
+    Respond,
+    json_response,
+    text_response,
+)
+from dynamo_py.http.serving.descriptions import PAGE, STATUS
+from dynamo_py.http.serving.resource import Resource, route
+from dynamo_py.http.serving.rights import to_see_the_status
 from dynamo_py.observability import output
 from dynamo_py.observability.histogram import Histogram
 from dynamo_py.runtime import process_limits

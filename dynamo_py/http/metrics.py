@@ -14,8 +14,8 @@ from prometheus_client.core import (
 )
 from prometheus_client.registry import Collector
 
-from dynamo_py.http.exchange import HttpResponse
 from dynamo_py.http.metric_texts import METRIC_TEXTS
+from dynamo_py.http.protocol.exchange import HttpResponse
 from dynamo_py.observability.histogram import BOUNDS_S, Histogram
 
 PREFIX = "dynamo_"

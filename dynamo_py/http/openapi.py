@@ -7,7 +7,8 @@ from typing import Any
 
 import msgspec
 
-from dynamo_py.http.descriptions import (
+from dynamo_py.http.protocol.exchange import HttpRequest, HttpResponse, json_response
+from dynamo_py.http.serving.descriptions import (
     DOCUMENT,
     ERRORS,
     HEADERS,
@@ -18,9 +19,8 @@ from dynamo_py.http.descriptions import (
     as_json,
     schema_named,
 )
-from dynamo_py.http.exchange import HttpRequest, HttpResponse, json_response
-from dynamo_py.http.resource import Resource, RouteDeclaration, route
-from dynamo_py.http.routes import Routes
+from dynamo_py.http.serving.resource import Resource, RouteDeclaration, route
+from dynamo_py.http.serving.routes import Routes
 from dynamo_py.wire.client.cluster import NodeStatus, Status
 from dynamo_py.wire.levels import RELEASES
 

@@ -18,8 +18,8 @@ from dynamo_py.runtime.environment import Listening
 from dynamo_py.runtime.lifetimes import background
 
 if TYPE_CHECKING:
-    from dynamo_py.http.node_api import NodeApi
-    from dynamo_py.http.server import HttpServer
+    from dynamo_py.http.serving.node_api import NodeApi
+    from dynamo_py.http.serving.server import HttpServer
 
 START_S = 1.0
 """How long the start of a node may take before its port is served nevertheless."""

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from dynamo_py.http.console.files import file_response
-from dynamo_py.http.descriptions import DOCUMENT, PAGE, answer, as_json
-from dynamo_py.http.exchange import TEXT, HttpRequest, HttpResponse, Respond, json_response
-from dynamo_py.http.resource import Resource, route
-from dynamo_py.http.rights import to_see_the_status
+from dynamo_py.http.protocol.exchange import TEXT, HttpRequest, HttpResponse, Respond, json_response
+from dynamo_py.http.serving.descriptions import DOCUMENT, PAGE, answer, as_json
+from dynamo_py.http.serving.resource import Resource, route
+from dynamo_py.http.serving.rights import to_see_the_status
 
 RESOURCES = {
     "riak_kv_wm_bucket_type": "/types",

@@ -19,11 +19,11 @@ from dynamo_py.client.scans.scanned import Found, Scanned
 from dynamo_py.client.scans.scanning import BucketScan
 from dynamo_py.client.values.codecs import codec_named
 from dynamo_py.errors import UNREADABLE, DynamoError, InvalidRequest
-from dynamo_py.http.exchange import JSON, HttpError, HttpRequest, HttpResponse
-from dynamo_py.http.node_api import NodeApi
-from dynamo_py.http.parameters import timeout_s_of, whole_number
+from dynamo_py.http.protocol.exchange import JSON, HttpError, HttpRequest, HttpResponse
 from dynamo_py.http.riak.found import RiakValue, found_in
 from dynamo_py.http.riak.names import key_of, text_of, view_of
+from dynamo_py.http.serving.node_api import NodeApi
+from dynamo_py.http.serving.parameters import timeout_s_of, whole_number
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.runtime.lifetimes import in_parallel
 from dynamo_py.wire.client.buckets import BucketProperties

@@ -16,7 +16,7 @@ import trio
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.view import ClusterView, Placement
 from dynamo_py.config import NodeConfig
-from dynamo_py.coordinator.peers import Peers
+from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.maintenance.anti_entropy.exchange import AntiEntropy
 from dynamo_py.maintenance.anti_entropy.leaf_reader import LeafReader
 from dynamo_py.maintenance.anti_entropy.scheduler import ExchangeScheduler

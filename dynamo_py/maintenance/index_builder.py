@@ -12,15 +12,15 @@ from typing import NamedTuple
 
 import trio
 
-from dynamo_py.cluster.buckets import BucketMap
+from dynamo_py.cluster.maps.buckets import BucketMap
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.maintenance.pages import Pages
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.commits import commit
-from dynamo_py.replica.hash_tree import digest_of
-from dynamo_py.replica.index import ENTRIES, marker_of, split_row
-from dynamo_py.replica.index_parts import COMPLETE, IndexParts
+from dynamo_py.replica.index.index import ENTRIES, marker_of, split_row
+from dynamo_py.replica.index.index_parts import COMPLETE, IndexParts
 from dynamo_py.replica.stored_copies import StoredCopies
+from dynamo_py.replica.trees.hash_tree import digest_of
 from dynamo_py.storage.engine import ALL_KEYS, KeyRange, RowChange, Space, with_prefix
 from dynamo_py.wire.keys import SEPARATOR
 

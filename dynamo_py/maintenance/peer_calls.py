@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TypeVar, cast
 
 from dynamo_py.cluster.view import ClusterView
-from dynamo_py.coordinator.peers import PeerAsking
+from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.errors import NodeUnavailable
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.wire.messages import DECLARED, Message, Request

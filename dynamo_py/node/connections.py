@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING
 import trio
 
 from dynamo_py.causality import HybridClock
-from dynamo_py.cluster.handshakes import Handshakes
+from dynamo_py.cluster.joining.handshakes import Handshakes
+from dynamo_py.cluster.joining.ports import Ports
+from dynamo_py.cluster.joining.removal import Removal
+from dynamo_py.cluster.joining.second_cluster import SecondCluster
 from dynamo_py.cluster.membership import Membership
-from dynamo_py.cluster.ports import Ports
-from dynamo_py.cluster.removal import Removal
-from dynamo_py.cluster.second_cluster import SecondCluster
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.config import NodeConfig
 from dynamo_py.errors import NodeUnavailable, WrongState
@@ -40,7 +40,7 @@ from dynamo_py.wire.levels import LEVEL_WITH_ZONE_SPREAD
 from dynamo_py.wire.peer.membership import AskProgress
 
 if TYPE_CHECKING:
-    from dynamo_py.http.server import HttpServer
+    from dynamo_py.http.serving.server import HttpServer
 
 REFUSED_AFTER_S = 0.5
 """After a change of `security.mode` or of a credential, connections that have become invalid end

@@ -16,20 +16,20 @@ import trio
 
 from dynamo_py.causality import HybridClock
 from dynamo_py.client.routing.writes import Writes
-from dynamo_py.cluster.address_book import AddressBook
 from dynamo_py.cluster.cluster_clock import ClusterClock
-from dynamo_py.cluster.discovery import Discovery
-from dynamo_py.cluster.founder_election import Voter
-from dynamo_py.cluster.founding import FoundingContext, initial_cluster_state
-from dynamo_py.cluster.lasting_settings import ignored_settings
-from dynamo_py.cluster.members import JOINING, MEMBER
+from dynamo_py.cluster.joining.address_book import AddressBook
+from dynamo_py.cluster.joining.discovery import Discovery
+from dynamo_py.cluster.joining.founder_election import Voter
+from dynamo_py.cluster.joining.founding import FoundingContext, initial_cluster_state
+from dynamo_py.cluster.joining.lasting_settings import ignored_settings
+from dynamo_py.cluster.joining.second_cluster import SecondCluster
+from dynamo_py.cluster.joining.seeds import Seeds
+from dynamo_py.cluster.maps.members import JOINING, MEMBER
 from dynamo_py.cluster.membership import Membership
-from dynamo_py.cluster.second_cluster import SecondCluster
-from dynamo_py.cluster.seeds import Seeds
 from dynamo_py.cluster.state import ClusterState
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.config import NodeConfig
-from dynamo_py.coordinator.peers import Peers
+from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.errors import DynamoError, NodeUnavailable, without_frames
 from dynamo_py.http.port import serve_http
 from dynamo_py.maintenance.background import Background
@@ -42,7 +42,7 @@ from dynamo_py.observability.histogram import Histogram
 from dynamo_py.observability.log import get_logger, set_logging
 from dynamo_py.observability.tracing import recorder
 from dynamo_py.observability.unexpected_errors import UnexpectedErrors
-from dynamo_py.replica.index_parts import COMPLETE, OF_HEADERS
+from dynamo_py.replica.index.index_parts import COMPLETE, OF_HEADERS
 from dynamo_py.replica.stored_copies import StoredCopies
 from dynamo_py.replica.voting import VotingCopies
 from dynamo_py.runtime.environment import Environment, Listening

@@ -9,20 +9,20 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
-from dynamo_py.cluster.joining import Admissions
-from dynamo_py.cluster.lasting_settings import settings_in_force
+from dynamo_py.cluster.joining.joining import Admissions
+from dynamo_py.cluster.joining.lasting_settings import settings_in_force
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.config import NodeConfig
 from dynamo_py.coordinator.batch import Surroundings
 from dynamo_py.coordinator.coordinator import Coordinator
-from dynamo_py.coordinator.find import FindCoordinator
-from dynamo_py.coordinator.peers import Peers
+from dynamo_py.coordinator.multi_key.find import FindCoordinator
+from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.errors import NodeUnavailable
 from dynamo_py.maintenance.tombstones.barrier import Barriers
 from dynamo_py.net.links.trio_link import Link
 from dynamo_py.observability.histogram import Histogram
 from dynamo_py.observability.tracing import recorder
-from dynamo_py.replica.watermarks import Watermarks
+from dynamo_py.replica.tombstones.watermarks import Watermarks
 from dynamo_py.server.access.audit_sharing import AuditSharing
 from dynamo_py.server.admin.administration import Administration
 from dynamo_py.server.admin.cluster_status import spare_warning

@@ -42,7 +42,7 @@ class Recorder:
         return replicas
 
     def routes(self, routes: T) -> T:
-        """Observe requests over HTTP (`dynamo_py.http.routes.Routes`)."""
+        """Observe requests over HTTP (`dynamo_py.http.serving.routes.Routes`)."""
         return routes
 
 

@@ -33,11 +33,11 @@ from dynamo_py.errors import (
     DynamoError,
     without_frames,
 )
-from dynamo_py.replica.collection_candidates import is_gone_at, trimmed
 from dynamo_py.replica.conflicts import Conflicts
-from dynamo_py.replica.hash_tree import digest_of
 from dynamo_py.replica.hints import Hints
 from dynamo_py.replica.store import OnCommit, RowStore
+from dynamo_py.replica.tombstones.collection_candidates import is_gone_at, trimmed
+from dynamo_py.replica.trees.hash_tree import digest_of
 from dynamo_py.replica.write_mirror import WriteMirror
 from dynamo_py.replica.writes import RecordMaker, Write, Written
 from dynamo_py.runtime.process_limits import refusal_of

@@ -8,14 +8,14 @@ from collections.abc import Callable, Collection
 from dynamo_py.causality import HybridClock, Minter, Record, decode_record
 from dynamo_py.config import NodeConfig
 from dynamo_py.errors import DynamoError
-from dynamo_py.replica.collection_candidates import CollectionCandidates, is_gone_at
-from dynamo_py.replica.index import ENTRIES, Index, KnownBuckets
-from dynamo_py.replica.index_parts import IndexParts
-from dynamo_py.replica.inspections import Inspections
+from dynamo_py.replica.index.index import ENTRIES, Index, KnownBuckets
+from dynamo_py.replica.index.index_parts import IndexParts
 from dynamo_py.replica.lease_ages import LeaseAges
 from dynamo_py.replica.replica import Replica
 from dynamo_py.replica.store import PROPOSAL
-from dynamo_py.replica.trees import Trees
+from dynamo_py.replica.tombstones.collection_candidates import CollectionCandidates, is_gone_at
+from dynamo_py.replica.tombstones.inspections import Inspections
+from dynamo_py.replica.trees.trees import Trees
 from dynamo_py.ring import is_sorted
 from dynamo_py.runtime.environment import Environment
 from dynamo_py.runtime.subscribers import Subscribers

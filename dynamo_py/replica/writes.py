@@ -36,7 +36,6 @@ from dynamo_py.causality.attempts import attempt_of, with_one_more
 from dynamo_py.causality.data_types import END, TYPE_FIELD
 from dynamo_py.config import LARGE_VALUE_BYTES, SIBLINGS_BYTES_MAX, SIBLINGS_MAX, SIBLINGS_WARNING
 from dynamo_py.errors import ConditionFailed, DeadlineExceeded, InvalidRequest, TooManySiblings
-from dynamo_py.replica.collection_candidates import is_overgrown, trimmed
 from dynamo_py.replica.conflicts import SiblingWarnings
 from dynamo_py.replica.data_types import (
     amount_of,
@@ -45,7 +44,8 @@ from dynamo_py.replica.data_types import (
     kept,
     refuse_beside_data_type,
 )
-from dynamo_py.replica.hash_tree import digest_of
+from dynamo_py.replica.tombstones.collection_candidates import is_overgrown, trimmed
+from dynamo_py.replica.trees.hash_tree import digest_of
 
 
 class Write(msgspec.Struct, frozen=True, gc=False):

@@ -41,7 +41,7 @@ from dynamo_py.runtime.lifetimes import background
 from dynamo_py.storage.checkpoints import Checkpoints
 from dynamo_py.storage.disk_health import DiskHealth
 from dynamo_py.storage.engine import Engine, RowChange, Space
-from dynamo_py.storage.logged import LoggedEngine
+from dynamo_py.storage.engines.logged import LoggedEngine
 from dynamo_py.storage.pending import OnCommit, PendingBatch, call_back, copied
 from dynamo_py.storage.row_cache import RowCache
 from dynamo_py.storage.visible_rows import VisibleRows

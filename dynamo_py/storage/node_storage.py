@@ -20,7 +20,7 @@ from dynamo_py.runtime.environment import Environment, SyncFile
 from dynamo_py.storage.directory import DataDirectory
 from dynamo_py.storage.durable_files import SYSTEM_FILES, Files
 from dynamo_py.storage.engine import DamagedStore, Durability, Engine
-from dynamo_py.storage.logged import LoggedEngine
+from dynamo_py.storage.engines.logged import LoggedEngine
 
 log = get_logger(__name__)
 

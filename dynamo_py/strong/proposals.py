@@ -15,9 +15,9 @@ import msgspec
 from dynamo_py.causality import has_fields
 from dynamo_py.causality.codec import number_of
 from dynamo_py.errors import Damaged, DynamoError, StorageError
-from dynamo_py.replica.hash_tree import digest_of
 from dynamo_py.replica.replica import Place, Replica
 from dynamo_py.replica.store import PROPOSAL, OnCommit, RowStore
+from dynamo_py.replica.trees.hash_tree import digest_of
 from dynamo_py.storage.engine import KeyRange, RowChange, Space
 from dynamo_py.strong.acceptor import Acceptor, AcceptorUpdate
 from dynamo_py.strong.ballots import Promise, Proposal, ballot_of

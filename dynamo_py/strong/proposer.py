@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from enum import Enum, auto
 
-from dynamo_py.coordinator.quorum import majority
+from dynamo_py.coordinator.replicas.quorum import majority
 from dynamo_py.strong.ballots import COUNT_BITS, Promise
 
 COUNT_MAX = (1 << COUNT_BITS) - (1 << 20)

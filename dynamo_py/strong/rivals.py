@@ -21,8 +21,8 @@ from functools import partial
 import trio
 
 from dynamo_py.cluster.view import ClusterView
-from dynamo_py.coordinator.peers import Peers
-from dynamo_py.coordinator.quorum import majority
+from dynamo_py.coordinator.replicas.peers import Peers
+from dynamo_py.coordinator.replicas.quorum import majority
 from dynamo_py.coordinator.retries import OtherCoordinator
 from dynamo_py.errors import DynamoError
 from dynamo_py.strong.requests import AcceptorRequests

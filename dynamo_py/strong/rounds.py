@@ -14,7 +14,7 @@ from typing import NamedTuple
 from dynamo_py.causality import decode_record, encode_record, merge_all
 from dynamo_py.cluster.view import Route
 from dynamo_py.coordinator.batch import Batch, Group, OnOutcome
-from dynamo_py.coordinator.quorum import Needs, because_of, missing_nodes
+from dynamo_py.coordinator.replicas.quorum import Needs, because_of, missing_nodes
 from dynamo_py.coordinator.retries import BallotNeeded, PlacementChanged, RetryAlone
 from dynamo_py.coordinator.slow_requests import Timeline
 from dynamo_py.errors import DynamoError, Outcome, QuorumNotMet, StorageError

@@ -23,8 +23,8 @@ from functools import partial
 import trio
 
 from dynamo_py.cluster.view import ClusterView
-from dynamo_py.coordinator.peers import Peers
-from dynamo_py.coordinator.quorum import Needs, because_of, missing_nodes
+from dynamo_py.coordinator.replicas.peers import Peers
+from dynamo_py.coordinator.replicas.quorum import Needs, because_of, missing_nodes
 from dynamo_py.coordinator.retries import PlacementChanged
 from dynamo_py.errors import DeadlineExceeded, DynamoError, QuorumNotMet, StorageError
 from dynamo_py.runtime.environment import Clock

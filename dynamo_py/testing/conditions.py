@@ -11,7 +11,7 @@ import random
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from dynamo_py.testing.randomness import Streams
+from dynamo_py.testing.machines.randomness import Streams
 from dynamo_py.testing.report import StandardRun
 from dynamo_py.testing.scenarios import SCENARIOS, Scenario
 

@@ -27,7 +27,7 @@ import trio
 
 from dynamo_py.client.admin import Admin
 from dynamo_py.errors import DynamoError
-from dynamo_py.testing.hosts import Host
+from dynamo_py.testing.machines.hosts import Host
 from dynamo_py.testing.simulation import Simulation
 from dynamo_py.wire.levels import LEVEL, RELEASES
 

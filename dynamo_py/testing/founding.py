@@ -9,7 +9,7 @@ import random
 
 import trio
 
-from dynamo_py.testing.hosts import Host
+from dynamo_py.testing.machines.hosts import Host
 from dynamo_py.testing.simulation import Simulation
 
 CRASHES_MAX = 3

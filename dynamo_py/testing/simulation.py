@@ -28,18 +28,18 @@ import trio
 from dynamo_py.client.arguments import OPEN
 from dynamo_py.client.bucket import Store
 from dynamo_py.client.connecting import connect_in
-from dynamo_py.cluster.members import JOINING
+from dynamo_py.cluster.maps.members import JOINING
 from dynamo_py.config import NodeConfig, SecurityConfig
 from dynamo_py.maintenance.ownership_transfer.zone_switch import is_switch_due
 from dynamo_py.node.node import Node
 from dynamo_py.runtime.environment import Environment
 from dynamo_py.runtime.lifetimes import background
-from dynamo_py.testing.clocks import SimulatedClock
-from dynamo_py.testing.hosts import Host, World
-from dynamo_py.testing.network import Network
-from dynamo_py.testing.randomness import Streams
-from dynamo_py.testing.trace_hash import TraceHash, WithoutContents
-from dynamo_py.testing.virtual_time import Scheduler, run_in_virtual_time
+from dynamo_py.testing.machines.clocks import SimulatedClock
+from dynamo_py.testing.machines.hosts import Host, World
+from dynamo_py.testing.machines.network import Network
+from dynamo_py.testing.machines.randomness import Streams
+from dynamo_py.testing.machines.trace_hash import TraceHash, WithoutContents
+from dynamo_py.testing.machines.virtual_time import Scheduler, run_in_virtual_time
 
 T = TypeVar("T")
 
@@ -90,7 +90,7 @@ class Simulation:
         """How clients connect from now on."""
         if is_encrypted:
             # Here, since it takes long to load.
-            from dynamo_py.testing import encryption
+            from dynamo_py.testing.machines import encryption
 
             settings["security"] = SecurityConfig(directory=str(encryption.directory()))
             self.access = encryption.admins_access()

@@ -19,7 +19,7 @@ from typing import TypeAlias
 
 import trio
 
-from dynamo_py.coordinator.quorum import majority
+from dynamo_py.coordinator.replicas.quorum import majority
 from dynamo_py.errors import DynamoError, InvalidRequest
 from dynamo_py.runtime.lifetimes import in_parallel
 from dynamo_py.testing.checkers import ALWAYS, WITHIN_BOUNDS
@@ -42,11 +42,11 @@ from dynamo_py.testing.final_state import (
     zones_of,
 )
 from dynamo_py.testing.founding import start_with_crashes
+from dynamo_py.testing.machines.randomness import Streams
 from dynamo_py.testing.monitors.durability import DurabilityMonitor
 from dynamo_py.testing.monitors.ownership import OwnershipMonitor
 from dynamo_py.testing.monitors.reads import ReadMonitor
 from dynamo_py.testing.monitors.reserve import ReserveMonitor
-from dynamo_py.testing.randomness import Streams
 from dynamo_py.testing.report import Report, StandardRun
 from dynamo_py.testing.scenarios import SCENARIOS, Stalled, Testbed
 from dynamo_py.testing.simulation import Simulation

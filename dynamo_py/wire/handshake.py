@@ -42,7 +42,7 @@ class Identity(msgspec.Struct, frozen=True):
     process: str = ""
     """Differs for each start of the node."""
     standing: str = ""
-    """Stated to nodes that it refuses as removed, see `dynamo_py.cluster.removal`."""
+    """Stated to nodes that it refuses as removed, see `dynamo_py.cluster.joining.removal`."""
 
 
 class Login(NamedTuple):

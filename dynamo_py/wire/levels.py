@@ -72,7 +72,7 @@ class Terms(msgspec.Struct, frozen=True, omit_defaults=True):
     """Where other nodes reach the side that sends this."""
     standing: str = ""
     """The standing of a node that has removed the other side and was removed by it, see
-    `dynamo_py.cluster.removal`."""
+    `dynamo_py.cluster.joining.removal`."""
     credential: str = ""
     """The credential of a client's user: ``user:password`` or ``token:…``. Only sent over TLS."""
 

@@ -6,7 +6,7 @@ import pytest
 
 from dynamo_py.causality import timestamp_at
 from dynamo_py.cluster.cluster_clock import CONFIRMED_S, KEPT_S, TOLERATED_MS, ClusterClock
-from dynamo_py.testing.older_release import OlderClock
+from dynamo_py.testing.machines.older_release import OlderClock
 
 START_MS = 1_700_000_000_000
 HOUR_MS = 3_600_000

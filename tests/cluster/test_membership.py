@@ -9,8 +9,8 @@ from typing import Any, cast
 import pytest
 import trio
 
-from dynamo_py.cluster.access import first_admin
-from dynamo_py.cluster.members import MEMBER
+from dynamo_py.cluster.maps.access import first_admin
+from dynamo_py.cluster.maps.members import MEMBER
 from dynamo_py.cluster.membership import HINT_TARGETS_MAX, PROGRESS, Addresses, Membership
 from dynamo_py.cluster.state import ClusterState, founding_table
 from dynamo_py.cluster.view import DOWN, UP

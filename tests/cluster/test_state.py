@@ -6,7 +6,7 @@ import msgspec
 import pytest
 import trio
 
-from dynamo_py.cluster.members import MEMBER
+from dynamo_py.cluster.maps.members import MEMBER
 from dynamo_py.cluster.state import ClusterState, founding_table, load, save
 from dynamo_py.errors import Damaged, DiskFull, StorageError
 from dynamo_py.storage.engine import Space

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dynamo_py.cluster.members import MEMBER, MemberMap
-from dynamo_py.cluster.ownership import OwnershipTable
+from dynamo_py.cluster.maps.members import MEMBER, MemberMap
+from dynamo_py.cluster.maps.ownership import OwnershipTable
 from dynamo_py.cluster.view import DOWN, SUSPECT, UP, ClusterView, NodeView, Placement
 from dynamo_py.wire.peer.membership import TableEntry
 from ring import Ring

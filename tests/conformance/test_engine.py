@@ -22,12 +22,12 @@ from dynamo_py.storage.engine import (
     RowChange,
     Space,
 )
-from dynamo_py.storage.logged import LoggedEngine
-from dynamo_py.storage.memory import MemoryEngine
-from dynamo_py.storage.sqlite import APART_BYTES
-from dynamo_py.testing.disk import Disk
-from dynamo_py.testing.engine import SimulatedEngine
-from dynamo_py.testing.trace_hash import TraceHash
+from dynamo_py.storage.engines.logged import LoggedEngine
+from dynamo_py.storage.engines.memory import MemoryEngine
+from dynamo_py.storage.engines.sqlite import APART_BYTES
+from dynamo_py.testing.machines.disk import Disk
+from dynamo_py.testing.machines.engine import SimulatedEngine
+from dynamo_py.testing.machines.trace_hash import TraceHash
 
 Factory = Callable[[Path], Engine]
 

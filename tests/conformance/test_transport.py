@@ -12,8 +12,8 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 from dynamo_py.errors import InvalidRequest, NodeUnavailable, WrongState
 from dynamo_py.net.tcp.real_environment import TcpTransport
 from dynamo_py.runtime.environment import Connection, Listening, Transport
-from dynamo_py.testing.network import Network
-from dynamo_py.testing.trace_hash import TraceHash
+from dynamo_py.testing.machines.network import Network
+from dynamo_py.testing.machines.trace_hash import TraceHash
 
 ARRIVED_S = 0.02
 """How long data may take to arrive on the simulated network. Over loopback it arrives at once."""

@@ -29,13 +29,13 @@ from dynamo_py.causality import (
     encode_record,
     vector_of,
 )
-from dynamo_py.cluster.members import MEMBER, MemberMap
-from dynamo_py.cluster.ownership import OwnershipTable
+from dynamo_py.cluster.maps.members import MEMBER, MemberMap
+from dynamo_py.cluster.maps.ownership import OwnershipTable
 from dynamo_py.cluster.view import DOWN, UP, ClusterView, NodeView, Placement
 from dynamo_py.config import NodeConfig
 from dynamo_py.coordinator.batch import Surroundings
 from dynamo_py.coordinator.coordinator import Coordinator
-from dynamo_py.coordinator.in_flight import InFlight
+from dynamo_py.coordinator.replicas.in_flight import InFlight
 from dynamo_py.coordinator.slow_requests import SlowRequests
 from dynamo_py.errors import DeadlineExceeded, DynamoError, NodeUnavailable, StorageError
 from dynamo_py.observability.unexpected_errors import raise_again
@@ -43,7 +43,7 @@ from dynamo_py.replica.replica import Replica
 from dynamo_py.runtime.environment import NoPhases
 from dynamo_py.runtime.loop.timers import Timers
 from dynamo_py.storage.committer import Committer
-from dynamo_py.storage.memory import MemoryEngine
+from dynamo_py.storage.engines.memory import MemoryEngine
 from dynamo_py.wire.client.values import Copy, Get, GetCopy, Put, Quorum
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.membership import TableEntry

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from dynamo_py.cluster.buckets import BucketMap
+from dynamo_py.cluster.maps.buckets import BucketMap
 from dynamo_py.wire.client.buckets import BucketEntry, BucketProperties
 
 

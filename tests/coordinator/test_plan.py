@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dynamo_py.coordinator.quorum import (
+from dynamo_py.coordinator.replicas.quorum import (
     Needs,
     majority,
     needs_of_get,

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from dynamo_py.causality import Dot, Record, Sibling, decode_record, encode_record, vector_of
-from dynamo_py.cluster.buckets import BucketMap
+from dynamo_py.cluster.maps.buckets import BucketMap
 from dynamo_py.errors import InvalidRequest, QuorumNotMet, WrongState
 from dynamo_py.wire.client.buckets import BucketEntry, BucketProperties
 from dynamo_py.wire.client.values import ALL, Put, Quorum, Scan, Stored

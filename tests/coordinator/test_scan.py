@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dynamo_py.causality import Dot, Record, Sibling, encode_record, vector_of, with_fields
-from dynamo_py.cluster.buckets import NO_BUCKETS
+from dynamo_py.cluster.maps.buckets import NO_BUCKETS
 from dynamo_py.config import CoordinatorConfig
 from dynamo_py.coordinator.scan import (
     EMPTY_PAGES_MAX,

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from dynamo_py.errors import StorageError
-from dynamo_py.storage.logged import LoggedEngine
-from dynamo_py.storage.sqlite_file import FORMAT_WITH_LARGE_TABLE, PAGE_BYTES, version_of
+from dynamo_py.storage.engines.logged import LoggedEngine
+from dynamo_py.storage.engines.sqlite_file import FORMAT_WITH_LARGE_TABLE, PAGE_BYTES, version_of
 from dynamo_py.sync import open_node
 
 PAGE = Path(__file__).parents[2] / "docs" / "OPERATIONS.md"

@@ -23,7 +23,7 @@ from certificates import new_authority, write_node
 from dyn_cli.main import run
 from dynamo_py.coordinator import slow_requests
 from dynamo_py.errors import DynamoError, StorageError, WrongState
-from dynamo_py.http import connection
+from dynamo_py.http.protocol import connection
 from dynamo_py.security import node_security
 from dynamo_py.sync import EmbeddedNode, open_node
 

@@ -24,7 +24,7 @@ from dynamo_py.errors import (
 from dynamo_py.storage import disk_health
 from dynamo_py.storage.engine import DiskSpace, Space
 from dynamo_py.testing import Simulation
-from dynamo_py.testing.engine import SimulatedEngine
+from dynamo_py.testing.machines.engine import SimulatedEngine
 
 KEYS = [f"k{number}" for number in range(8)]
 DOWN_S = 10.0

@@ -20,7 +20,7 @@ from dynamo_py.backup import taking
 from dynamo_py.backup.format import BackupRow, bytes_of
 from dynamo_py.backup.places import Folder
 from dynamo_py.backup.reading import faults_in, read_manifest, rows_of
-from dynamo_py.backup.settings import saved_settings
+from dynamo_py.backup.restore.settings import saved_settings
 from dynamo_py.causality.data_types import TYPE_FIELD, decode_state
 from dynamo_py.client.values.codecs import value_of
 

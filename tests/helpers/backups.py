@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from contextlib import asynccontextmanager, closing
 
-from dynamo_py.backup.expected import ExpectedKeys
 from dynamo_py.backup.format import Scope
 from dynamo_py.backup.reading import read_manifest, settings_of
-from dynamo_py.backup.restoring import Restoration, Wanted
-from dynamo_py.backup.settings import Selection, apply_settings, saved_settings
+from dynamo_py.backup.restore.expected import ExpectedKeys
+from dynamo_py.backup.restore.restoring import Restoration, Wanted
+from dynamo_py.backup.restore.settings import Selection, apply_settings, saved_settings
 from dynamo_py.backup.taking import Backup
 
 ALL = Scope()

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from dynamo_py.replica.index import Index
-from dynamo_py.replica.index_parts import IndexParts
+from dynamo_py.replica.index.index import Index
+from dynamo_py.replica.index.index_parts import IndexParts
 from dynamo_py.replica.store import RowStore
 
 

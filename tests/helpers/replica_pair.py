@@ -21,10 +21,10 @@ from dynamo_py.causality import (
     Record,
     decode_record,
 )
-from dynamo_py.cluster.members import MEMBER, MemberMap
-from dynamo_py.cluster.ownership import OwnershipTable
+from dynamo_py.cluster.maps.members import MEMBER, MemberMap
+from dynamo_py.cluster.maps.ownership import OwnershipTable
 from dynamo_py.cluster.view import UP, ClusterView, NodeView, Placement
-from dynamo_py.coordinator.in_flight import InFlight
+from dynamo_py.coordinator.replicas.in_flight import InFlight
 from dynamo_py.errors import DynamoError, StorageError
 from dynamo_py.maintenance.anti_entropy.exchange import AntiEntropy, ExchangeOutcome
 from dynamo_py.maintenance.anti_entropy.leaf_reader import LeafReader
@@ -32,7 +32,7 @@ from dynamo_py.maintenance.anti_entropy.tree_builder import TreeBuilder
 from dynamo_py.maintenance.throttle import Throttle
 from dynamo_py.net.links.link import OnReply
 from dynamo_py.replica.replica import Replica
-from dynamo_py.replica.trees import Trees
+from dynamo_py.replica.trees.trees import Trees
 from dynamo_py.replica.voting import VotingCopies
 from dynamo_py.replica.writes import Write, Written
 from dynamo_py.ring import Ring
@@ -40,7 +40,7 @@ from dynamo_py.server.peers.exchange_requests import ExchangeRequests
 from dynamo_py.server.peers.replica_requests import ReplicaRequests
 from dynamo_py.storage.committer import Committer
 from dynamo_py.storage.engine import Space
-from dynamo_py.storage.memory import MemoryEngine
+from dynamo_py.storage.engines.memory import MemoryEngine
 from dynamo_py.wire.codec import decode_body, encode_body
 from dynamo_py.wire.levels import LEVEL
 from dynamo_py.wire.messages import Message
@@ -166,7 +166,7 @@ class ReplicaPair:
         wait_s: float,
         on_reply: OnReply,
     ) -> None:
-        """As `dynamo_py.coordinator.peers.Peers.ask`."""
+        """As `dynamo_py.coordinator.replicas.peers.Peers.ask`."""
         self.asked.append(message)
         self.on_request(message)
         error = self.error_for(message)

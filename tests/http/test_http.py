@@ -20,7 +20,7 @@ from dynamo_py.runtime.environment import Environment
 from dynamo_py.runtime.lifetimes import background
 from dynamo_py.runtime.loop.real_clock import RealClock
 from dynamo_py.storage.engine import DiskSpace
-from dynamo_py.storage.logged import LoggedEngine
+from dynamo_py.storage.engines.logged import LoggedEngine
 from dynamo_py.storage.node_storage import open_storage
 
 

@@ -12,8 +12,8 @@ import trio
 import trio.testing
 
 from dynamo_py.causality import Dot, HybridClock, Minter, Record, Sibling, encode_record, vector_of
-from dynamo_py.cluster.members import MEMBER, REMOVED, MemberMap
-from dynamo_py.cluster.ownership import OwnershipTable
+from dynamo_py.cluster.maps.members import MEMBER, REMOVED, MemberMap
+from dynamo_py.cluster.maps.ownership import OwnershipTable
 from dynamo_py.cluster.state import ClusterState, founding_table
 from dynamo_py.cluster.view import DOWN, UP, ClusterView, NodeView, Placement
 from dynamo_py.errors import StorageError
@@ -22,10 +22,10 @@ from dynamo_py.maintenance.ownership_transfer.sender import TransferSender
 from dynamo_py.maintenance.ownership_transfer.target_ring import TargetRing
 from dynamo_py.maintenance.throttle import Throttle
 from dynamo_py.replica.replica import Replica
-from dynamo_py.replica.trees import Trees
+from dynamo_py.replica.trees.trees import Trees
 from dynamo_py.replica.voting import VotingCopies
 from dynamo_py.storage.committer import Committer
-from dynamo_py.storage.memory import MemoryEngine
+from dynamo_py.storage.engines.memory import MemoryEngine
 from dynamo_py.wire.peer.membership import MemberEntry, TableEntry
 from dynamo_py.wire.peer.replicas import ReplicaAcks
 from dynamo_py.wire.peer.transfers import ConfirmCopy, CopyConfirmed, CopyPartition, CopyProgress

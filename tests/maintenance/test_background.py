@@ -9,13 +9,13 @@ from typing import Any, cast
 import pytest
 
 from dynamo_py.config import NodeConfig
-from dynamo_py.coordinator.in_flight import InFlight
+from dynamo_py.coordinator.replicas.in_flight import InFlight
 from dynamo_py.errors import StorageError
 from dynamo_py.maintenance.background import Background
 from dynamo_py.maintenance.recovery.discard import discard_all
 from dynamo_py.maintenance.recovery.progress import OwnProgress
-from dynamo_py.replica.collection_candidates import CollectionCandidates
-from dynamo_py.replica.trees import Trees
+from dynamo_py.replica.tombstones.collection_candidates import CollectionCandidates
+from dynamo_py.replica.trees.trees import Trees
 from dynamo_py.replica.voting import VotingCopies
 from dynamo_py.runtime.loop.signal import Signal
 from dynamo_py.runtime.subscribers import Subscribers

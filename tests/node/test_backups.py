@@ -9,12 +9,13 @@ from shutil import copytree
 import pytest
 
 from backups import back_up, backup_to, restore, survey
-from dynamo_py.backup import restoring, taking
-from dynamo_py.backup.comparing import KeyStatus
+from dynamo_py.backup import taking
 from dynamo_py.backup.format import Scope
 from dynamo_py.backup.places import Folder
 from dynamo_py.backup.reading import faults_in, read_manifest, rows_of
-from dynamo_py.backup.settings import saved_settings
+from dynamo_py.backup.restore import restoring
+from dynamo_py.backup.restore.comparing import KeyStatus
+from dynamo_py.backup.restore.settings import saved_settings
 from dynamo_py.causality import timestamp_at
 from dynamo_py.errors import WrongState
 from dynamo_py.wire.client.backups import (

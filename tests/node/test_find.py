@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from dynamo_py.errors import InvalidRequest
-from dynamo_py.replica.index_parts import COMPLETE
+from dynamo_py.replica.index.index_parts import COMPLETE
 from dynamo_py.wire.client.finding import Find
 
 BUCKET = "people"

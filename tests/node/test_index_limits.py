@@ -14,8 +14,8 @@ from backups import back_up, restore
 from dynamo_py.backup.places import Folder
 from dynamo_py.causality import Dot, Sibling
 from dynamo_py.client.scans.finding import find_message
-from dynamo_py.replica import index
-from dynamo_py.replica.index import ENTRIES, ENTRIES_MAX, marker_of, split_entry
+from dynamo_py.replica.index import index
+from dynamo_py.replica.index.index import ENTRIES, ENTRIES_MAX, marker_of, split_entry
 from dynamo_py.storage.engine import Space
 from dynamo_py.wire.client.finding import Find
 from dynamo_py.wire.client.values import Put, Quorum

@@ -4,9 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from dynamo_py.backup import settings
 from dynamo_py.backup.format import BackupFile, BucketSettings, Manifest, SavedSettings, Scope
-from dynamo_py.backup.settings import Selection, SettingsReport, apply_settings, saved_settings
+from dynamo_py.backup.restore import settings
+from dynamo_py.backup.restore.settings import (
+    Selection,
+    SettingsReport,
+    apply_settings,
+    saved_settings,
+)
 from dynamo_py.errors import WrongState
 from dynamo_py.wire.client.buckets import SetBucket
 

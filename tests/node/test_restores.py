@@ -8,12 +8,13 @@ from itertools import permutations
 import pytest
 
 from backups import back_up, restoration, restore, survey
-from dynamo_py.backup import restoring, taking
-from dynamo_py.backup.comparing import Comparison, KeyStatus
+from dynamo_py.backup import taking
 from dynamo_py.backup.format import BackupRow, BucketSettings, SavedSettings, Scope, Value
 from dynamo_py.backup.places import Folder
 from dynamo_py.backup.reading import rows_of
-from dynamo_py.backup.values import ValueChooser
+from dynamo_py.backup.restore import restoring
+from dynamo_py.backup.restore.comparing import Comparison, KeyStatus
+from dynamo_py.backup.restore.values import ValueChooser
 from dynamo_py.causality import Context, encode_context, timestamp_at
 from dynamo_py.causality.write_ids import original_timestamp_of, restored_write_id
 from dynamo_py.wire.client.backups import RestoreMany, SavedKey, SavedValue

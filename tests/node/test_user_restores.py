@@ -7,9 +7,14 @@ import json
 import pytest
 
 import dynamo_py
-from dynamo_py.backup import users
 from dynamo_py.backup.format import BackupFile, Manifest, SavedSettings, Scope
-from dynamo_py.backup.settings import Selection, SettingsReport, apply_settings, saved_settings
+from dynamo_py.backup.restore import users
+from dynamo_py.backup.restore.settings import (
+    Selection,
+    SettingsReport,
+    apply_settings,
+    saved_settings,
+)
 from dynamo_py.client.routing.requests import ask_for
 from dynamo_py.config import SecurityConfig
 from dynamo_py.errors import PermissionDenied

@@ -9,7 +9,7 @@ import pytest
 
 import dynamo_py
 from dyn_cli.security.files import SecurityFiles
-from dynamo_py.cluster.access import first_admin
+from dynamo_py.cluster.maps.access import first_admin
 from dynamo_py.config import SecurityConfig
 from dynamo_py.errors import DynamoError, InvalidRequest, Locked, PermissionDenied
 from dynamo_py.security import node_security

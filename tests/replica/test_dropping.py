@@ -6,7 +6,7 @@ import pytest
 
 from dynamo_py.causality import NOTHING_SEEN, Context, Record, decode_record
 from dynamo_py.errors import DiskFull
-from dynamo_py.replica.hash_tree import digest_of
+from dynamo_py.replica.trees.hash_tree import digest_of
 from dynamo_py.replica.writes import Write, Written
 from dynamo_py.storage.engine import Space
 from single_steps import merge_one, write_one

@@ -10,7 +10,7 @@ import trio
 import trio.testing
 
 from dynamo_py.coordinator.coordinator import KeyRequest
-from dynamo_py.coordinator.in_flight import InFlight
+from dynamo_py.coordinator.replicas.in_flight import InFlight
 from dynamo_py.replica.lease_ages import LeaseAges
 from dynamo_py.runtime.environment import NoPhases
 from dynamo_py.runtime.loop.timers import Timers

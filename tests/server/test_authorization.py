@@ -17,7 +17,7 @@ from msgspec.structs import replace
 import dynamo_py
 from certificates import new_authority, write_node
 from dyn_cli.main import cli
-from dynamo_py.cluster.access import NOBODY, AccessMap
+from dynamo_py.cluster.maps.access import NOBODY, AccessMap
 from dynamo_py.errors import DynamoError, PermissionDenied
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.node.node import Node

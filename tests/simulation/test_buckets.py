@@ -11,7 +11,7 @@ import trio
 from dynamo_py import BucketProperties
 from dynamo_py.causality import decode_record
 from dynamo_py.client.bucket import Store
-from dynamo_py.cluster.versioned_map import GONE_MAX
+from dynamo_py.cluster.maps.versioned_map import GONE_MAX
 from dynamo_py.errors import SiblingsFound
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.client.buckets import SetBucket

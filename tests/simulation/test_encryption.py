@@ -19,7 +19,7 @@ from dynamo_py.net.tls.connection import TlsTransport
 from dynamo_py.net.tls.core import TlsSession, connecting_context
 from dynamo_py.security.authority import Authority
 from dynamo_py.testing import Simulation
-from dynamo_py.testing.encryption import NODE_NAME, admins_access, directory
+from dynamo_py.testing.machines.encryption import NODE_NAME, admins_access, directory
 from dynamo_py.testing.simulation import CLIENT_PORT, PEER_PORT
 from dynamo_py.wire.handshake import hello_from_client, hello_from_peer
 

@@ -11,7 +11,7 @@ import trio
 
 from dynamo_py.errors import DynamoError, QuorumNotMet, WrongState
 from dynamo_py.testing import Simulation
-from dynamo_py.testing.hosts import Host
+from dynamo_py.testing.machines.hosts import Host
 from dynamo_py.testing.simulation import CLIENT_PORT
 
 SEEDS = range(2)

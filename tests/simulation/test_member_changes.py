@@ -6,7 +6,7 @@ import msgspec
 import pytest
 import trio
 
-from dynamo_py.cluster.members import JOINING, MEMBER
+from dynamo_py.cluster.maps.members import JOINING, MEMBER
 from dynamo_py.cluster.state import save
 from dynamo_py.errors import NodeRemoved, WrongState
 from dynamo_py.testing import Simulation

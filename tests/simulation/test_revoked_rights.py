@@ -9,7 +9,8 @@ import trio
 
 from dynamo_py.client.arguments import access_of
 from dynamo_py.errors import PermissionDenied
-from dynamo_py.testing import Simulation, encryption
+from dynamo_py.testing import Simulation
+from dynamo_py.testing.machines import encryption
 from dynamo_py.wire.keys import routing_key
 from dynamo_py.wire.locks import LOCKS
 

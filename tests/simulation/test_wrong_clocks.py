@@ -6,8 +6,8 @@ import pytest
 import trio
 
 from dynamo_py.storage.engine import Space
-from dynamo_py.testing.clocks import EPOCH_MS
 from dynamo_py.testing.faults import RESERVE_BYTES
+from dynamo_py.testing.machines.clocks import EPOCH_MS
 from dynamo_py.testing.simulation import Simulation
 
 DAY_S = 86_400.0

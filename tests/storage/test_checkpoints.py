@@ -23,7 +23,7 @@ from dynamo_py.storage.checkpoints import (
     Checkpoints,
 )
 from dynamo_py.storage.engine import STEP_ROWS
-from dynamo_py.storage.memory import MemoryEngine
+from dynamo_py.storage.engines.memory import MemoryEngine
 
 T = TypeVar("T")
 

@@ -20,10 +20,10 @@ from dynamo_py.storage.checkpoints import CHECKPOINT_AFTER_S, LOG_BYTES_MAX
 from dynamo_py.storage.committer import Committer
 from dynamo_py.storage.disk_health import MEASURED_BYTES, PROBE_INTERVAL_S
 from dynamo_py.storage.engine import STEP_ROWS, DiskSpace, Durability, RowChange, Space
-from dynamo_py.storage.memory import MemoryEngine
-from dynamo_py.testing.disk import Disk
-from dynamo_py.testing.engine import SimulatedEngine
-from dynamo_py.testing.trace_hash import TraceHash
+from dynamo_py.storage.engines.memory import MemoryEngine
+from dynamo_py.testing.machines.disk import Disk
+from dynamo_py.testing.machines.engine import SimulatedEngine
+from dynamo_py.testing.machines.trace_hash import TraceHash
 
 T = TypeVar("T")
 

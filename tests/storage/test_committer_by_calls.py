@@ -16,11 +16,11 @@ import trio.testing
 
 from dynamo_py.errors import StorageError, SyncFailed
 from dynamo_py.runtime.environment import NoPhases
-from dynamo_py.storage import commit_log
 from dynamo_py.storage import committer as committer_module
 from dynamo_py.storage.committer import Committer
 from dynamo_py.storage.engine import Durability, RowChange, Space
-from dynamo_py.storage.logged import LoggedEngine
+from dynamo_py.storage.engines import commit_log
+from dynamo_py.storage.engines.logged import LoggedEngine
 
 T = TypeVar("T")
 

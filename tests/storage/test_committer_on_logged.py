@@ -14,10 +14,10 @@ import trio
 import trio.testing
 
 from dynamo_py.errors import StorageError
-from dynamo_py.storage.commit_log import CommitLog
 from dynamo_py.storage.committer import Committer
 from dynamo_py.storage.engine import RowChange, Space
-from dynamo_py.storage.logged import LoggedEngine
+from dynamo_py.storage.engines.commit_log import CommitLog
+from dynamo_py.storage.engines.logged import LoggedEngine
 
 WRITER = """
 import os, sys, trio
@@ -25,7 +25,7 @@ from dynamo_py.runtime.environment import by_thread
 from dynamo_py.runtime.loop.uring import syncing_by_uring
 from dynamo_py.storage.committer import Committer
 from dynamo_py.storage.engine import RowChange, Space
-from dynamo_py.storage.logged import LoggedEngine
+from dynamo_py.storage.engines.logged import LoggedEngine
 
 async def main(sync_file):
     engine = LoggedEngine(sys.argv[1])

@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 from dynamo_py.errors import StorageError
 from dynamo_py.storage import pending as pending_module
 from dynamo_py.storage.engine import ABOVE_ALL, ALL_KEYS, KeyRange, RowChange, RowPage, Space
-from dynamo_py.storage.memory import MemoryEngine
-from dynamo_py.storage.memtable import Memtable
+from dynamo_py.storage.engines.memory import MemoryEngine
+from dynamo_py.storage.engines.memtable import Memtable
 from dynamo_py.storage.overlay import cut, overlaid
 from dynamo_py.storage.pending import PendingChanges
 

@@ -20,7 +20,7 @@ import pytest
 
 from dynamo_py.causality import HybridClock, decode_record
 from dynamo_py.causality.codec import number_of
-from dynamo_py.cluster import majorities
+from dynamo_py.cluster.changes import majorities
 from dynamo_py.replica.writes import Write
 from dynamo_py.strong.acceptor import Acceptor, AcceptorUpdate
 from dynamo_py.strong.ballots import Promise, Proposal

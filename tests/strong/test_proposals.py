@@ -21,7 +21,7 @@ from dynamo_py.causality.version_vector import ORDERED
 from dynamo_py.errors import Damaged, DiskFull, StorageError
 from dynamo_py.replica.replica import Replica
 from dynamo_py.storage.engine import Space
-from dynamo_py.storage.memory import MemoryEngine
+from dynamo_py.storage.engines.memory import MemoryEngine
 from dynamo_py.strong.ballots import COUNT_BITS, Promise
 from dynamo_py.strong.proposals import Proposals
 from dynamo_py.strong.requests import AcceptorRequests

@@ -32,7 +32,7 @@ from dynamo_py.errors import (
     is_settled,
     with_final_outcome,
 )
-from dynamo_py.replica.collection_candidates import is_gone_at, trimmed
+from dynamo_py.replica.tombstones.collection_candidates import is_gone_at, trimmed
 from dynamo_py.replica.writes import Write
 from dynamo_py.strong import receipts
 from dynamo_py.strong.ballots import Promise

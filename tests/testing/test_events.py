@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import trio
 
-from dynamo_py.testing.network import Events
+from dynamo_py.testing.machines.network import Events
 
 
 async def test_calls_are_made_when_due_and_equal_ones_in_the_order_added(autojump_clock):

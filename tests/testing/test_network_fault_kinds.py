@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from dynamo_py.testing.faults import KINDS, FaultInjector
-from dynamo_py.testing.network import Network
+from dynamo_py.testing.machines.network import Network
 
 CLIENTS = ("c1", "c2", "c3")
 injected: Any = FaultInjector  # The tests pass a stand-in for a simulation.

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dynamo_py.testing.network import Network
+from dynamo_py.testing.machines.network import Network
 
 HOSTS = ("n1", "n2", "n3")
 PAIRS = [(one, two) for one in HOSTS for two in HOSTS if one != two]

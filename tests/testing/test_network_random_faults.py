@@ -11,10 +11,10 @@ from hypothesis import strategies as st
 
 from dynamo_py.errors import NodeUnavailable
 from dynamo_py.runtime.environment import Connection
-from dynamo_py.testing import network as network_module
-from dynamo_py.testing.network import Network
-from dynamo_py.testing.trace_hash import TraceHash
-from dynamo_py.testing.virtual_time import Scheduler, run_in_virtual_time
+from dynamo_py.testing.machines import network as network_module
+from dynamo_py.testing.machines.network import Network
+from dynamo_py.testing.machines.trace_hash import TraceHash
+from dynamo_py.testing.machines.virtual_time import Scheduler, run_in_virtual_time
 
 HOSTS = ("n1", "n2")
 

@@ -14,8 +14,8 @@ from dynamo_py.errors import DynamoError
 from dynamo_py.storage.engine import Space
 from dynamo_py.testing import Simulation
 from dynamo_py.testing import faults as faults_module
-from dynamo_py.testing.clocks import EPOCH_MS
 from dynamo_py.testing.faults import KINDS, FaultInjector
+from dynamo_py.testing.machines.clocks import EPOCH_MS
 from dynamo_py.testing.monitors.reserve import ReserveMonitor
 from dynamo_py.testing.standard import OUTDATED_S_MIN
 from dynamo_py.wire.levels import RELEASES

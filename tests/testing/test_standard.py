@@ -10,13 +10,13 @@ from dynamo_py.replica.replica import Replica
 from dynamo_py.testing import standard
 from dynamo_py.testing.faults import KINDS, FaultInjector, FaultKind
 from dynamo_py.testing.final_state import ownership_of
+from dynamo_py.testing.machines.network import Network
+from dynamo_py.testing.machines.trace_hash import TraceHash
 from dynamo_py.testing.monitors.durability import DurabilityMonitor
 from dynamo_py.testing.monitors.ownership import OwnershipMonitor
 from dynamo_py.testing.monitors.reads import ReadMonitor
-from dynamo_py.testing.network import Network
 from dynamo_py.testing.report import StandardRun
 from dynamo_py.testing.standard import FAULT_KINDS, OUTDATED_S_MIN, run_standard
-from dynamo_py.testing.trace_hash import TraceHash
 from dynamo_py.testing.workloads import standard_mix
 from dynamo_py.testing.workloads.locks import Locks
 from dynamo_py.testing.workloads.strong import StrongRegisters

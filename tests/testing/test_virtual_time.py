@@ -16,8 +16,8 @@ import trio
 from trio._core import _run
 from trio._core._traps import WaitTaskRescheduled
 
-from dynamo_py.testing.trace_hash import TraceHash
-from dynamo_py.testing.virtual_time import Scheduler, Stuck, run_in_virtual_time
+from dynamo_py.testing.machines.trace_hash import TraceHash
+from dynamo_py.testing.machines.virtual_time import Scheduler, Stuck, run_in_virtual_time
 
 SEEDS = range(20)
 

@@ -24,10 +24,10 @@ from dyn_cli.node_settings import config_of
 from dynamo_py.config import SETTINGS
 from dynamo_py.config.values import parsed, written
 from dynamo_py.errors import DynamoError, InvalidRequest, ProtocolError
-from dynamo_py.http.exchange import HttpError
-from dynamo_py.http.identification import path_of
-from dynamo_py.http.logins import credential_in
-from dynamo_py.http.parser import RequestParser, Stage
+from dynamo_py.http.protocol.exchange import HttpError
+from dynamo_py.http.protocol.identification import path_of
+from dynamo_py.http.protocol.parser import RequestParser, Stage
+from dynamo_py.http.serving.logins import credential_in
 from dynamo_py.net.links.handshake import FirstMessage, hello_frame
 from dynamo_py.net.tls.core import HANDSHAKE, TlsSession, accepting_context, connecting_context
 from dynamo_py.security.authority import Authority

@@ -179,7 +179,7 @@ async def _take(
     from datetime import UTC, datetime
 
     from dynamo_py import __version__
-    from dynamo_py.backup.settings import saved_settings
+    from dynamo_py.backup.restore.settings import saved_settings
     from dynamo_py.backup.taking import Backup
 
     requests = store.low_level.requests

@@ -17,15 +17,15 @@ from dyn_cli.connection import with_store_in_trio
 from dyn_cli.failures import AnswerIsNo, Refused
 from dyn_cli.output import Answer, counted, note, table_text
 from dyn_cli.terminal import progress_line
-from dynamo_py.backup.comparing import Comparison, KeyStatus
-from dynamo_py.backup.expected import ExpectedKeys, as_os_errors
 from dynamo_py.backup.fencing import raise_tokens_after
 from dynamo_py.backup.format import Manifest, Scope
 from dynamo_py.backup.jobs import ResumableJob, digest_of, state_folder
 from dynamo_py.backup.places import BackupPlace, place_of
 from dynamo_py.backup.reading import read_manifest, settings_of
-from dynamo_py.backup.restoring import UNREADABLE_FILE, Restoration, Wanted
-from dynamo_py.backup.settings import Selection, SettingsReport, apply_settings
+from dynamo_py.backup.restore.comparing import Comparison, KeyStatus
+from dynamo_py.backup.restore.expected import ExpectedKeys, as_os_errors
+from dynamo_py.backup.restore.restoring import UNREADABLE_FILE, Restoration, Wanted
+from dynamo_py.backup.restore.settings import Selection, SettingsReport, apply_settings
 from dynamo_py.client.bucket import Store
 from dynamo_py.client.routing.requests import TIMEOUT_S, Requests, ask_for
 from dynamo_py.errors import DynamoError

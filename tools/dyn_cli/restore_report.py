@@ -6,9 +6,9 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from dyn_cli.failures import ExitStatus
 from dyn_cli.output import Answer, TextTable, counted, note
-from dynamo_py.backup.comparing import Comparison, KeyStatus
-from dynamo_py.backup.restoring import Restoration
-from dynamo_py.backup.settings import SettingsReport
+from dynamo_py.backup.restore.comparing import Comparison, KeyStatus
+from dynamo_py.backup.restore.restoring import Restoration
+from dynamo_py.backup.restore.settings import SettingsReport
 from dynamo_py.wire.keys import split_routing_key, text_or_bytes
 
 _KINDS = {

@@ -13,12 +13,12 @@ import trio
 
 from dynamo_py.errors import InvalidRequest
 from dynamo_py.http.console.requests import place_of
-from dynamo_py.http.descriptions import DOCUMENT
-from dynamo_py.http.exchange import HttpRequest, HttpResponse, json_response
-from dynamo_py.http.node_api import NodeApi
-from dynamo_py.http.resource import Resource, route
+from dynamo_py.http.protocol.exchange import HttpRequest, HttpResponse, json_response
 from dynamo_py.http.riak.names import key_of as key_bytes
-from dynamo_py.http.server import HttpServer
+from dynamo_py.http.serving.descriptions import DOCUMENT
+from dynamo_py.http.serving.node_api import NodeApi
+from dynamo_py.http.serving.resource import Resource, route
+from dynamo_py.http.serving.server import HttpServer
 from dynamo_py.runtime.lifetimes import in_parallel
 from dynamo_py.wire.client.buckets import CountKeys, KeyCounts
 from dynamo_py.wire.client.values import Quorum, Scan, ScanPage

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any
 
-from dynamo_py.cluster.changes import staged_changes
+from dynamo_py.cluster.changes.staging import staged_changes
 from dynamo_py.http.console.page import ConsolePage
 from dynamo_py.http.console.summary import (
     NO_HINTS,
@@ -19,9 +19,9 @@ from dynamo_py.http.console.summary import (
     summarize,
 )
 from dynamo_py.http.console.words import counted
-from dynamo_py.http.descriptions import DOCUMENT
-from dynamo_py.http.exchange import HttpRequest, HttpResponse, json_response
-from dynamo_py.http.resource import route
+from dynamo_py.http.protocol.exchange import HttpRequest, HttpResponse, json_response
+from dynamo_py.http.serving.descriptions import DOCUMENT
+from dynamo_py.http.serving.resource import route
 from dynamo_py.maintenance.anti_entropy.scheduler import NOT_COMPARED
 from dynamo_py.wire.client.cluster import (
     GetHints,

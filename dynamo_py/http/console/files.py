@@ -7,9 +7,9 @@ from functools import cache
 from importlib.resources import files
 from typing import NamedTuple
 
-from dynamo_py.http.descriptions import DONE, answer
-from dynamo_py.http.exchange import HttpError, HttpRequest, HttpResponse
-from dynamo_py.http.resource import Resource, route
+from dynamo_py.http.protocol.exchange import HttpError, HttpRequest, HttpResponse
+from dynamo_py.http.serving.descriptions import DONE, answer
+from dynamo_py.http.serving.resource import Resource, route
 
 _TYPES = {
     "html": "text/html; charset=utf-8",

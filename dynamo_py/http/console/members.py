@@ -6,9 +6,9 @@ from typing import Any
 
 import msgspec
 
-from dynamo_py.http.descriptions import DOCUMENT
-from dynamo_py.http.exchange import HttpRequest, HttpResponse, body_of, json_response
-from dynamo_py.http.resource import Resource, route
+from dynamo_py.http.protocol.exchange import HttpRequest, HttpResponse, body_of, json_response
+from dynamo_py.http.serving.descriptions import DOCUMENT
+from dynamo_py.http.serving.resource import Resource, route
 from dynamo_py.wire.client.members import (
     REMOVE,
     REPLACE,

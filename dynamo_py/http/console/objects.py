@@ -22,18 +22,18 @@ from dynamo_py.causality.data_types import (
 from dynamo_py.causality.hlc import milliseconds
 from dynamo_py.client.results import dot_text
 from dynamo_py.client.values.codecs import RAW, Codec, codec_named
-from dynamo_py.cluster.buckets import is_last_write_wins
+from dynamo_py.cluster.maps.buckets import is_last_write_wins
 from dynamo_py.config import LAST_WRITE_WINS
 from dynamo_py.errors import InvalidRequest, WrongState
 from dynamo_py.http.console import data_types
-from dynamo_py.http.descriptions import DOCUMENT
-from dynamo_py.http.exchange import HttpRequest, HttpResponse, body_of, json_response
-from dynamo_py.http.resource import Resource, route
+from dynamo_py.http.protocol.exchange import HttpRequest, HttpResponse, body_of, json_response
 from dynamo_py.http.riak.bucket_types import data_type_in
 from dynamo_py.http.riak.fields import CONTENT_ENCODING, CONTENT_TYPE
 from dynamo_py.http.riak.names import path_of, routing_key_of
 from dynamo_py.http.riak.operations import IN_STORE
-from dynamo_py.http.rights import check_key
+from dynamo_py.http.serving.descriptions import DOCUMENT
+from dynamo_py.http.serving.resource import Resource, route
+from dynamo_py.http.serving.rights import check_key
 from dynamo_py.resolve import named as resolver_named
 from dynamo_py.wire.client.buckets import BucketProperties
 from dynamo_py.wire.client.cluster import Explain, Explanation

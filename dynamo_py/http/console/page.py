@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import TypeVar
 
-from dynamo_py.http.exchange import HttpRequest
-from dynamo_py.http.node_api import NodeApi
-from dynamo_py.http.resource import Resource
-from dynamo_py.http.server import HttpServer
+from dynamo_py.http.protocol.exchange import HttpRequest
+from dynamo_py.http.serving.node_api import NodeApi
+from dynamo_py.http.serving.resource import Resource
+from dynamo_py.http.serving.server import HttpServer
 from dynamo_py.wire.messages import Message
 
 KEPT_MAX = 64

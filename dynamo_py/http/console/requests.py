@@ -16,9 +16,9 @@ from dynamo_py.client.activity import (
     took_us,
 )
 from dynamo_py.http.console.page import ConsolePage
-from dynamo_py.http.descriptions import DOCUMENT
-from dynamo_py.http.exchange import HttpRequest, HttpResponse, json_response
-from dynamo_py.http.resource import route
+from dynamo_py.http.protocol.exchange import HttpRequest, HttpResponse, json_response
+from dynamo_py.http.serving.descriptions import DOCUMENT
+from dynamo_py.http.serving.resource import route
 from dynamo_py.wire.client.activity import PAST_STEP_S, Activity, GetActivity, NodeActivity
 from dynamo_py.wire.keys import SEPARATOR
 

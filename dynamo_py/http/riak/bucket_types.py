@@ -10,14 +10,14 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from dynamo_py.cluster.buckets import BucketMap
-from dynamo_py.http.descriptions import DONE, PROPERTIES, SET_PROPERTIES
-from dynamo_py.http.exchange import HttpError, HttpRequest, HttpResponse, json_response
-from dynamo_py.http.resource import Resource, route
+from dynamo_py.cluster.maps.buckets import BucketMap
+from dynamo_py.http.protocol.exchange import HttpError, HttpRequest, HttpResponse, json_response
 from dynamo_py.http.riak.names import DEFAULT_TYPE, FIRST_TYPES, bucket_of, require_type, view_of
 from dynamo_py.http.riak.operations import IN_STORE
 from dynamo_py.http.riak.properties import change_of, document_of, kept_in, wanted_in
-from dynamo_py.http.rights import check_as, check_bucket
+from dynamo_py.http.serving.descriptions import DONE, PROPERTIES, SET_PROPERTIES
+from dynamo_py.http.serving.resource import Resource, route
+from dynamo_py.http.serving.rights import check_as, check_bucket
 from dynamo_py.wire.client.buckets import TYPE_END, SetBucket
 from dynamo_py.wire.messages import Message
 

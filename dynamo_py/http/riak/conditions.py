@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from datetime import UTC
 from email.utils import parsedate_to_datetime
 
-from dynamo_py.http.responses import GZIP_TAG
+from dynamo_py.http.protocol.responses import GZIP_TAG
 
 CONDITIONS = ("if-match", "if-none-match", "if-unmodified-since", "if-modified-since")
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 import re
 
 from dynamo_py.causality.data_types import AMOUNT_MAX, Operation, encode_change
-from dynamo_py.cluster.buckets import is_last_write_wins
-from dynamo_py.http.descriptions import COUNT, DONE, NUMBER, READ, WRITE
-from dynamo_py.http.exchange import TEXT, HttpError, HttpRequest, HttpResponse
-from dynamo_py.http.parameters import check_choices, is_chosen
-from dynamo_py.http.resource import Resource, route
+from dynamo_py.cluster.maps.buckets import is_last_write_wins
+from dynamo_py.http.protocol.exchange import TEXT, HttpError, HttpRequest, HttpResponse
 from dynamo_py.http.riak.data_types import state_in
 from dynamo_py.http.riak.names import key_of, place_of
-from dynamo_py.http.rights import check_key
+from dynamo_py.http.serving.descriptions import COUNT, DONE, NUMBER, READ, WRITE
+from dynamo_py.http.serving.parameters import check_choices, is_chosen
+from dynamo_py.http.serving.resource import Resource, route
+from dynamo_py.http.serving.rights import check_key
 from dynamo_py.wire.keys import routing_key
 
 _COUNTER = "counter"

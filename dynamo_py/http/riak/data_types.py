@@ -6,9 +6,19 @@ from urllib.parse import quote
 
 from dynamo_py.causality import decode_record
 from dynamo_py.causality.data_types import TypeState, data_type_of, encode_change, merged_state
-from dynamo_py.cluster.buckets import is_last_write_wins
+from dynamo_py.cluster.maps.buckets import is_last_write_wins
 from dynamo_py.errors import DynamoError, WrongState
-from dynamo_py.http.descriptions import (
+from dynamo_py.http.protocol.exchange import (
+    JSON,
+    HttpError,
+    HttpRequest,
+    HttpResponse,
+    json_response,
+)
+from dynamo_py.http.riak.bucket_types import data_type_in
+from dynamo_py.http.riak.names import DEFAULT_TYPE, key_of, place_of
+from dynamo_py.http.riak.operations import IN_STORE, change_in, document_of
+from dynamo_py.http.serving.descriptions import (
     DATA_TYPE,
     DONE,
     MADE,
@@ -18,13 +28,9 @@ from dynamo_py.http.descriptions import (
     READ,
     WRITE,
 )
-from dynamo_py.http.exchange import JSON, HttpError, HttpRequest, HttpResponse, json_response
-from dynamo_py.http.parameters import check_choices, is_chosen
-from dynamo_py.http.resource import Resource, route
-from dynamo_py.http.riak.bucket_types import data_type_in
-from dynamo_py.http.riak.names import DEFAULT_TYPE, key_of, place_of
-from dynamo_py.http.riak.operations import IN_STORE, change_in, document_of
-from dynamo_py.http.rights import check_key
+from dynamo_py.http.serving.parameters import check_choices, is_chosen
+from dynamo_py.http.serving.resource import Resource, route
+from dynamo_py.http.serving.rights import check_key
 from dynamo_py.wire.client.values import Fetched
 from dynamo_py.wire.keys import routing_key
 

@@ -14,10 +14,10 @@ from dynamo_py.causality.data_types import data_type_of, merged_state
 from dynamo_py.causality.hlc import milliseconds, timestamp_at
 from dynamo_py.client.results import dot_text
 from dynamo_py.client.values.codecs import value_of
-from dynamo_py.cluster.buckets import is_last_write_wins
+from dynamo_py.cluster.maps.buckets import is_last_write_wins
 from dynamo_py.errors import UNREADABLE
-from dynamo_py.http.exchange import TEXT, HttpRequest, HttpResponse
-from dynamo_py.http.responses import GZIP_TAG, clean, http_date, weights_in
+from dynamo_py.http.protocol.exchange import TEXT, HttpRequest, HttpResponse
+from dynamo_py.http.protocol.responses import GZIP_TAG, clean, http_date, weights_in
 from dynamo_py.http.riak import dates, fields
 from dynamo_py.http.riak.conditions import has_conditions, refusal
 from dynamo_py.wire.client.buckets import BucketProperties

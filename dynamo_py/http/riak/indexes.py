@@ -1,9 +1,9 @@
 """Secondary indexes: ``/buckets/B/index/F/V`` and ``…/V1/V2``, in bucket types as well.
 
 The nodes derive an index from the fields that a value was stored with
-(`dynamo_py.replica.index`). While this one builds its own, a query reads every key of the bucket.
-By ``$key`` and ``$bucket`` it reads keys in their order alone, and no more of them than it returns,
-about.
+(`dynamo_py.replica.index.index`). While this one builds its own, a query reads every key of the
+bucket. By ``$key`` and ``$bucket`` it reads keys in their order alone, and no more of them than it
+returns, about.
 """
 
 from __future__ import annotations
@@ -21,17 +21,23 @@ import msgspec
 from dynamo_py.causality import SiblingWithFields, decode_record
 from dynamo_py.client.routing.requests import expected
 from dynamo_py.errors import UNREADABLE, DynamoError
-from dynamo_py.http.descriptions import FOUND
-from dynamo_py.http.exchange import JSON, HttpError, HttpRequest, HttpResponse, json_response
-from dynamo_py.http.parameters import check_choices, is_chosen, timeout_s_of, whole_number
-from dynamo_py.http.resource import route
+from dynamo_py.http.protocol.exchange import (
+    JSON,
+    HttpError,
+    HttpRequest,
+    HttpResponse,
+    json_response,
+)
 from dynamo_py.http.riak import fields
 from dynamo_py.http.riak.lists import LIST_S, Lists
 from dynamo_py.http.riak.names import key_of, place_of, text_of
 from dynamo_py.http.riak.term_regex import TermRegex
-from dynamo_py.http.rights import check_as
+from dynamo_py.http.serving.descriptions import FOUND
+from dynamo_py.http.serving.parameters import check_choices, is_chosen, timeout_s_of, whole_number
+from dynamo_py.http.serving.resource import route
+from dynamo_py.http.serving.rights import check_as
 from dynamo_py.net.links.awaited_reply import AwaitedReply
-from dynamo_py.replica.index import entry_of, header_texts
+from dynamo_py.replica.index.index import entry_of, header_texts
 from dynamo_py.wire.client.finding import Find, FoundPage
 from dynamo_py.wire.client.values import Quorum, Scan, ScanPage
 from dynamo_py.wire.keys import bucket_prefix, split_routing_key

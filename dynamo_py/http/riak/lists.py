@@ -11,10 +11,13 @@ import msgspec
 from dynamo_py.client.routing.requests import expected
 from dynamo_py.errors import DynamoError
 from dynamo_py.http import scans
-from dynamo_py.http.descriptions import BUCKETS, KEYS
-from dynamo_py.http.exchange import JSON, HttpError, HttpRequest, HttpResponse, json_response
-from dynamo_py.http.parameters import timeout_s_of
-from dynamo_py.http.resource import Resource, route
+from dynamo_py.http.protocol.exchange import (
+    JSON,
+    HttpError,
+    HttpRequest,
+    HttpResponse,
+    json_response,
+)
 from dynamo_py.http.riak.names import (
     DEFAULT_TYPE,
     place_of,
@@ -23,7 +26,10 @@ from dynamo_py.http.riak.names import (
     types_in,
     view_of,
 )
-from dynamo_py.http.rights import check_as
+from dynamo_py.http.serving.descriptions import BUCKETS, KEYS
+from dynamo_py.http.serving.parameters import timeout_s_of
+from dynamo_py.http.serving.resource import Resource, route
+from dynamo_py.http.serving.rights import check_as
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.wire.client.buckets import TYPE_END, CountKeys, KeyCounts, type_of
 from dynamo_py.wire.client.values import Quorum, Scan, ScanPage

@@ -13,9 +13,9 @@ from urllib.parse import quote
 
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.errors import InvalidRequest, NodeUnavailable
-from dynamo_py.http.exchange import HttpError, HttpRequest
-from dynamo_py.http.node_api import NodeApi
-from dynamo_py.http.rights import check_bucket
+from dynamo_py.http.protocol.exchange import HttpError, HttpRequest
+from dynamo_py.http.serving.node_api import NodeApi
+from dynamo_py.http.serving.rights import check_bucket
 from dynamo_py.wire.client.buckets import LAST_ALONE, SORTED, STRONG, TYPE_END
 from dynamo_py.wire.keys import bucket_prefix, routing_key
 

@@ -17,7 +17,19 @@ from dynamo_py.errors import (
     InvalidRequest,
     WrongState,
 )
-from dynamo_py.http.descriptions import (
+from dynamo_py.http.protocol.exchange import (
+    HttpError,
+    HttpRequest,
+    HttpResponse,
+    Respond,
+    json_response,
+)
+from dynamo_py.http.riak.conditions import CONDITIONS, has_write_conditions, unmodified_since_s
+from dynamo_py.http.riak.dates import delay_s
+from dynamo_py.http.riak.found import RiakObject, found_in
+from dynamo_py.http.riak.names import key_of, path_of, place_of, view_of
+from dynamo_py.http.riak.written import fields_of
+from dynamo_py.http.serving.descriptions import (
     CHANGED,
     CREATED,
     DONE,
@@ -29,8 +41,7 @@ from dynamo_py.http.descriptions import (
     VALUE_BODY,
     WRITE,
 )
-from dynamo_py.http.exchange import HttpError, HttpRequest, HttpResponse, Respond, json_response
-from dynamo_py.http.parameters import (
+from dynamo_py.http.serving.parameters import (
     ANY,
     TIMEOUT_S,
     check_choices,
@@ -39,13 +50,8 @@ from dynamo_py.http.parameters import (
     read_quorum,
     timeout_s_of,
 )
-from dynamo_py.http.resource import Resource, route
-from dynamo_py.http.riak.conditions import CONDITIONS, has_write_conditions, unmodified_since_s
-from dynamo_py.http.riak.dates import delay_s
-from dynamo_py.http.riak.found import RiakObject, found_in
-from dynamo_py.http.riak.names import key_of, path_of, place_of, view_of
-from dynamo_py.http.riak.written import fields_of
-from dynamo_py.http.rights import check_key
+from dynamo_py.http.serving.resource import Resource, route
+from dynamo_py.http.serving.rights import check_key
 from dynamo_py.wire.client.buckets import is_strong
 from dynamo_py.wire.client.cluster import Explain, Explanation
 from dynamo_py.wire.client.values import Fetched, Get

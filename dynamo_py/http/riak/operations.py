@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from dynamo_py.causality.data_types import AMOUNT_MAX, DEPTH_MAX, WITHIN, Operation, TypeState
 from dynamo_py.errors import UNREADABLE
-from dynamo_py.http.exchange import HttpError
+from dynamo_py.http.protocol.exchange import HttpError
 
 IN_STORE = {"counter": "counter", "set": "set", "gset": "set", "map": "map"}
 """Riak's data types, and what each is in the store: a gset is a set that only grows."""

@@ -11,16 +11,16 @@ from typing import Any
 
 import msgspec
 
-from dynamo_py.cluster.buckets import BucketMap, check_quorum, is_last_write_wins
+from dynamo_py.cluster.maps.buckets import BucketMap, check_quorum, is_last_write_wins
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.config import LAST_WRITE_WINS, REPLICAS_MAX
 from dynamo_py.errors import UNREADABLE
-from dynamo_py.http.descriptions import DONE, PROPERTIES, SET_PROPERTIES
-from dynamo_py.http.exchange import HttpError, HttpRequest, HttpResponse, json_response
-from dynamo_py.http.resource import Resource, route
+from dynamo_py.http.protocol.exchange import HttpError, HttpRequest, HttpResponse, json_response
 from dynamo_py.http.riak.lists import Lists
 from dynamo_py.http.riak.names import DATA_TYPES, place_of, to_read_the_bucket, view_of
-from dynamo_py.http.rights import check_as
+from dynamo_py.http.serving.descriptions import DONE, PROPERTIES, SET_PROPERTIES
+from dynamo_py.http.serving.resource import Resource, route
+from dynamo_py.http.serving.rights import check_as
 from dynamo_py.wire.client.buckets import INDEX, TYPE_END, BucketProperties, SetBucket, type_of
 from dynamo_py.wire.client.values import ALL, MAJORITY
 from dynamo_py.wire.messages import Message

@@ -11,7 +11,7 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
-from dynamo_py.http.exchange import HttpError
+from dynamo_py.http.protocol.exchange import HttpError
 
 LENGTH_MAX = 50
 TERM_LENGTH_MAX = 256

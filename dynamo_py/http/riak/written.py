@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from dynamo_py.http.exchange import HttpError, HttpRequest
+from dynamo_py.http.protocol.exchange import HttpError, HttpRequest
 from dynamo_py.http.riak import fields
 from dynamo_py.http.riak.indexes import terms_in
 

@@ -12,8 +12,8 @@ The node that starts an exchange does all the work; its peer only answers:
 
 So the bytes sent grow with the difference, not with the partition (docs/design/anti-entropy.md).
 Large copies compare digests of ranges of keys in place of leaves, so that neither is read whole
-(`dynamo_py.replica.range_digests`). A copy without records reads the peer's page by page instead of
-steps 2 to 5. `dynamo_py.replica.repair_plan` decides which record goes where.
+(`dynamo_py.replica.trees.range_digests`). A copy without records reads the peer's page by page
+instead of steps 2 to 5. `dynamo_py.replica.trees.repair_plan` decides which record goes where.
 (DeCandia et al. 2007, section 4.7)
 
 When `AntiEntropy.exchange` returns, every fetched record is committed here, and every pushed one
@@ -34,7 +34,7 @@ from dynamo_py.causality import decode_record
 from dynamo_py.causality.hlc import AHEAD_MS_MAX
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.config import LARGE_VALUE_BYTES
-from dynamo_py.coordinator.peers import PeerAsking
+from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.errors import Damaged, NodeUnavailable, StorageError
 from dynamo_py.maintenance.anti_entropy.leaf_reader import LeafRange, read_leaves
 from dynamo_py.maintenance.anti_entropy.tree_builder import TreeBuilder
@@ -43,16 +43,16 @@ from dynamo_py.maintenance.throttle import Throttle
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.commits import Commits
-from dynamo_py.replica.hash_tree import FANOUT, LEAVES, digest_of
-from dynamo_py.replica.range_digests import (
+from dynamo_py.replica.replica import Replica
+from dynamo_py.replica.trees.hash_tree import FANOUT, LEAVES, digest_of
+from dynamo_py.replica.trees.range_digests import (
     LARGE_COPY_KEYS,
     RANGES_MAX,
     KeysAfter,
     adjoined,
     differing_ranges,
 )
-from dynamo_py.replica.repair_plan import differing, newest_ms, plan_repair, reused_dots
-from dynamo_py.replica.replica import Replica
+from dynamo_py.replica.trees.repair_plan import differing, newest_ms, plan_repair, reused_dots
 from dynamo_py.runtime.environment import Clock
 from dynamo_py.wire.codec import encode_body
 from dynamo_py.wire.frames import HEAD

@@ -18,8 +18,8 @@ from dynamo_py.errors import DynamoError, Overloaded
 from dynamo_py.maintenance.throttle import Throttle
 from dynamo_py.net.links.link import OnReply
 from dynamo_py.observability.unexpected_errors import OnUnexpected, raise_again, refusal
-from dynamo_py.replica.hash_tree import LEAVES, digest_of, leaf_of
 from dynamo_py.replica.replica import Replica
+from dynamo_py.replica.trees.hash_tree import LEAVES, digest_of, leaf_of
 from dynamo_py.storage.engine import ALL_KEYS
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.anti_entropy import GetLeaves, LeafRow, Leaves

@@ -5,8 +5,8 @@ from __future__ import annotations
 import trio
 
 from dynamo_py.maintenance.throttle import Throttle
-from dynamo_py.replica.hash_tree import HashTree
-from dynamo_py.replica.trees import Trees
+from dynamo_py.replica.trees.hash_tree import HashTree
+from dynamo_py.replica.trees.trees import Trees
 from dynamo_py.runtime.loop.signal import Signal
 
 RENEW_S = 7 * 24 * 3600.0

@@ -30,7 +30,7 @@ import msgspec
 import trio
 
 from dynamo_py.cluster.view import ClusterView
-from dynamo_py.coordinator.peers import Peers
+from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.errors import DynamoError, StorageError
 from dynamo_py.maintenance.hinted_handoff.flow_control import Rate, Window
 from dynamo_py.maintenance.pages import Pages

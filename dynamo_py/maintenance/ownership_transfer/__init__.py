@@ -1,7 +1,7 @@
 """Ownership transfer: how a token changes its owner, and the data of its partition with it.
 
-The owner of each token is in the ownership table (`dynamo_py.cluster.ownership`). When members join
-or leave, a token's present owner gives it away:
+The owner of each token is in the ownership table (`dynamo_py.cluster.maps.ownership`). When members
+join or leave, a token's present owner gives it away:
 
     1. target     every node computes who should own each token           target_ring.py
     2. copy       the nodes that will be primaries copy the partitions    sender.py, receiver.py

@@ -15,7 +15,7 @@ from collections.abc import Callable
 
 import trio
 
-from dynamo_py.cluster.members import LEAVING, REMOVED
+from dynamo_py.cluster.maps.members import LEAVING, REMOVED
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.errors import DynamoError
 from dynamo_py.maintenance.peer_calls import ANSWER_S

@@ -9,7 +9,8 @@ Only a token's present owner does that, in these steps:
 
 A new owner can make a third node a primary as well, so the nodes that need a copy are found by
 comparing the preference lists before and after. A copy may vote immediately only if it replaces
-this node's copy (`dynamo_py.cluster.majorities`). Otherwise it gets its vote later (`Bootstrap`).
+this node's copy (`dynamo_py.cluster.changes.majorities`). Otherwise it gets its vote later
+(`Bootstrap`).
 
 Tokens that are copied at about the same time are transferred in one batch, because each new ring
 makes all nodes recompute their placement at the same moment, which clients notice. A batch that
@@ -27,7 +28,7 @@ from typing import NamedTuple
 import trio
 
 from dynamo_py import ring
-from dynamo_py.cluster.majorities import is_replacement
+from dynamo_py.cluster.changes.majorities import is_replacement
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.state import ClusterState
 from dynamo_py.cluster.view import ClusterView, Placement

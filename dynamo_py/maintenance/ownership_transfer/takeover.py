@@ -18,7 +18,7 @@ from collections.abc import Callable
 
 import trio
 
-from dynamo_py.cluster import namesakes
+from dynamo_py.cluster.changes import namesakes
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.maintenance.ownership_transfer.target_ring import (
     ORPHANED_S,

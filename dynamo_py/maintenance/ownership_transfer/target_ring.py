@@ -18,8 +18,8 @@ from functools import partial
 from typing import NamedTuple
 
 from dynamo_py import ring
-from dynamo_py.cluster.changes import claimants, owners_for_claim
-from dynamo_py.cluster.members import MemberMap
+from dynamo_py.cluster.changes.staging import claimants, owners_for_claim
+from dynamo_py.cluster.maps.members import MemberMap
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.state import ClusterState
 from dynamo_py.runtime.environment import Offload

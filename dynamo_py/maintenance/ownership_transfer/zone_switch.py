@@ -22,7 +22,7 @@ import trio
 
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.view import UP, ClusterView
-from dynamo_py.coordinator.peers import PeerAsking
+from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.errors import DynamoError
 from dynamo_py.maintenance.peer_calls import ask
 from dynamo_py.observability.log import get_logger

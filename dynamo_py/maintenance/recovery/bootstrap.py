@@ -1,12 +1,12 @@
 """Fills this node's non-voting copies from the other replicas, until they may vote.
 
 A copy becomes non-voting when this node gains a partition, when records of it are lost, and when so
-many primaries go that a majority of the rest could miss a write (`dynamo_py.cluster.majorities`).
-It may vote again once it was exchanged with each of its *sources*, their records are committed, and
-that fact is on disk. After a change of the placement, the sources are the primaries before and
-after the change: all of them, since a single change may give the partition more than one new
-primary. A source that is non-voting itself counts like any other; records that it has lost are not
-waited for.
+many primaries go that a majority of the rest could miss a write
+(`dynamo_py.cluster.changes.majorities`). It may vote again once it was exchanged with each of its
+*sources*, their records are committed, and that fact is on disk. After a change of the placement,
+the sources are the primaries before and after the change: all of them, since a single change may
+give the partition more than one new primary. A source that is non-voting itself counts like any
+other; records that it has lost are not waited for.
 
 `dynamo_py.replica.voting` keeps the list of sources.
 """
@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import trio
 
-from dynamo_py.cluster.majorities import must_catch_up
+from dynamo_py.cluster.changes.majorities import must_catch_up
 from dynamo_py.cluster.view import Placement
 from dynamo_py.errors import DynamoError
 from dynamo_py.maintenance.anti_entropy.exchange import AntiEntropy

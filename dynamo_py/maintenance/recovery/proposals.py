@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 
 from dynamo_py.cluster.view import ClusterView
-from dynamo_py.coordinator.peers import PeerAsking
+from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.errors import NodeUnavailable
 from dynamo_py.maintenance.peer_calls import ask
 from dynamo_py.replica.commits import Commits

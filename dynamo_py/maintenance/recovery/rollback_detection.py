@@ -9,9 +9,9 @@ asks them for that number at its start:
 2. If a member has recorded more than was found in the directory, all copies lose their vote until
    they are filled again from the other replicas (`dynamo_py.maintenance.recovery.bootstrap`).
 3. If the directory is even older than the last tombstone collection in which this node took part
-   (`dynamo_py.replica.watermarks`), it may hold deleted values as if they were new. Then all
-   records and hints are discarded, except where no other member has a whole copy. A member that is
-   down may be lost for good, so one with a whole copy must have answered, or each of the others
+   (`dynamo_py.replica.tombstones.watermarks`), it may hold deleted values as if they were new. Then
+   all records and hints are discarded, except where no other member has a whole copy. A member that
+   is down may be lost for good, so one with a whole copy must have answered, or each of the others
    must have answered or been removed. The directory's ownership table is old as well, so a majority
    is asked for theirs first: by the old one this node would keep, as the only holder, partitions
    that it has given away since.
@@ -31,7 +31,7 @@ import trio
 
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.view import ClusterView
-from dynamo_py.coordinator.peers import Peers
+from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.maintenance.recovery.progress import OwnProgress
 from dynamo_py.observability.log import get_logger

@@ -17,7 +17,7 @@ from collections.abc import Callable
 from functools import partial
 
 from dynamo_py.cluster.view import ClusterView
-from dynamo_py.coordinator.peers import PeerAsking
+from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.maintenance.peer_calls import ANSWER_S
 from dynamo_py.net.links.link import OnReply

@@ -13,8 +13,8 @@ No tombstone goes by its age alone. An expired value goes by the same rules. A r
 value is trimmed of what only older writes could need, once all of its primaries have the same copy.
 
 The collector of a partition is the first of its primaries that is up. It takes up to `KEYS_MAX` of
-its candidates (`dynamo_py.replica.collection_candidates`) at a time through four rounds; each
-begins when all answers to the one before are there:
+its candidates (`dynamo_py.replica.tombstones.collection_candidates`) at a time through four rounds;
+each begins when all answers to the one before are there:
 
     InspectKeys  to every member   what is on your disk? watch these keys from now on
     Barrier      to every member   finish the work that has begun; what it sent has arrived
@@ -37,19 +37,19 @@ import trio
 
 from dynamo_py.causality import decode_record
 from dynamo_py.cluster.view import ClusterView
-from dynamo_py.coordinator.peers import PeerAsking
+from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.errors import Damaged, DynamoError, StorageError
 from dynamo_py.maintenance.peer_calls import ANSWER_S, M, send, wait_reply
 from dynamo_py.maintenance.throttle import Throttle
 from dynamo_py.observability.log import get_logger
-from dynamo_py.replica.collection_candidates import (
+from dynamo_py.replica.replica import Replica
+from dynamo_py.replica.tombstones.collection_candidates import (
     CollectionCandidates,
     is_gone_at,
     is_overgrown,
     trimmed,
 )
-from dynamo_py.replica.hash_tree import digest_of
-from dynamo_py.replica.replica import Replica
+from dynamo_py.replica.trees.hash_tree import digest_of
 from dynamo_py.runtime.environment import Clock
 from dynamo_py.strong.floor import RetryFloor
 from dynamo_py.strong.receipts import floor_after_collection

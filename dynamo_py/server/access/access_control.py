@@ -16,7 +16,7 @@ from functools import partial
 from pathlib import Path
 from random import Random
 
-from dynamo_py.cluster.access import NOBODY, PASSWORD, AccessMap, first_admin
+from dynamo_py.cluster.maps.access import NOBODY, PASSWORD, AccessMap, first_admin
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.config import NodeConfig, SecurityConfig
 from dynamo_py.errors import (

@@ -21,7 +21,7 @@ from pathlib import Path
 import msgspec
 import trio
 
-from dynamo_py.cluster.access import PASSWORD, TOKEN, USER
+from dynamo_py.cluster.maps.access import PASSWORD, TOKEN, USER
 from dynamo_py.observability.log import get_logger
 from dynamo_py.observability.printable import printable_json
 from dynamo_py.observability.repeated_lines import RepeatedLines

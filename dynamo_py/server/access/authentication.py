@@ -26,7 +26,7 @@ from random import Random
 
 import trio
 
-from dynamo_py.cluster.access import AccessMap
+from dynamo_py.cluster.maps.access import AccessMap
 from dynamo_py.config import NAME_CHARACTERS_MAX
 from dynamo_py.errors import Overloaded, PermissionDenied
 from dynamo_py.runtime.environment import Certificate, Offload

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 
 from dynamo_py.cluster.membership import Membership
-from dynamo_py.coordinator.peers import Peers
+from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.coordinator.slow_requests import SlowRequests
 from dynamo_py.errors import InvalidRequest, WrongState
 from dynamo_py.net.links.links import Links

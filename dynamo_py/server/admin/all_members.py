@@ -13,7 +13,7 @@ from typing import TypeVar, cast
 import trio
 
 from dynamo_py.cluster.view import ClusterView
-from dynamo_py.coordinator.peers import PeerAsking
+from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.errors import DynamoError
 from dynamo_py.maintenance.peer_calls import ask
 from dynamo_py.wire.messages import DECLARED, Message, Request

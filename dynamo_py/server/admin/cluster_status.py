@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 
-from dynamo_py.cluster.changes import staged_waits
-from dynamo_py.cluster.members import LEAVING, MEMBER
+from dynamo_py.cluster.changes.namesakes import namesake_waits
+from dynamo_py.cluster.changes.staging import staged_waits
+from dynamo_py.cluster.maps.members import LEAVING, MEMBER
 from dynamo_py.cluster.membership import Membership
-from dynamo_py.cluster.namesakes import namesake_waits
 from dynamo_py.cluster.view import DRAINED, ClusterView, NodeView
-from dynamo_py.coordinator.peers import PeerAsking
+from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.server.admin.all_members import stats_of_all
 from dynamo_py.wire.client.cluster import NodeStatus, Status
 from dynamo_py.wire.levels import release_of

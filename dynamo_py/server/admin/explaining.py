@@ -9,7 +9,7 @@ import trio
 
 from dynamo_py.causality import Record, decode_record
 from dynamo_py.cluster.view import ClusterView
-from dynamo_py.coordinator.peers import PeerAsking
+from dynamo_py.coordinator.replicas.peers import PeerAsking
 from dynamo_py.errors import DynamoError
 from dynamo_py.maintenance.peer_calls import ask
 from dynamo_py.observability.printable import printable

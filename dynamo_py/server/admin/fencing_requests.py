@@ -14,8 +14,8 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from dynamo_py.cluster.view import ClusterView
-from dynamo_py.coordinator.peers import PeerAsking
-from dynamo_py.coordinator.quorum import majority
+from dynamo_py.coordinator.replicas.peers import PeerAsking
+from dynamo_py.coordinator.replicas.quorum import majority
 from dynamo_py.errors import DynamoError, InvalidRequest, QuorumNotMet, WrongState
 from dynamo_py.maintenance.peer_calls import send
 from dynamo_py.runtime.lifetimes import for_each

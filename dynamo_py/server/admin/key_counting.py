@@ -7,7 +7,7 @@ from collections.abc import Callable
 import msgspec
 
 from dynamo_py.cluster.view import ClusterView
-from dynamo_py.coordinator.peers import Peers
+from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.errors import DynamoError, InvalidRequest
 from dynamo_py.maintenance.peer_calls import ask
 from dynamo_py.wire.client.buckets import CountKeys, KeyCounts

@@ -1,7 +1,7 @@
 """Answers operators' requests about members: changes, and what they would move or lose.
 
 A change is refused if it may lose data, by the status that all members have just reported
-(`dynamo_py.cluster.changes`). Once it is committed, the nodes transfer tokens by themselves
+(`dynamo_py.cluster.changes.staging`). Once it is committed, the nodes transfer tokens by themselves
 (`dynamo_py.maintenance.ownership_transfer`).
 
 A node that has started serves once a majority of the members has answered it. Where most are lost
@@ -18,13 +18,13 @@ from itertools import chain
 import trio
 
 from dynamo_py import ring
-from dynamo_py.cluster import changes
-from dynamo_py.cluster.changes import MemberStatus, StateRequest
-from dynamo_py.cluster.loss import loss_without
-from dynamo_py.cluster.members import LEAVING, MEMBER, REMOVED, MemberMap
+from dynamo_py.cluster.changes import staging as changes
+from dynamo_py.cluster.changes.loss import loss_without
+from dynamo_py.cluster.changes.planning import ClusterLayout, plan_of
+from dynamo_py.cluster.changes.staging import MemberStatus, StateRequest
+from dynamo_py.cluster.maps.members import LEAVING, MEMBER, REMOVED, MemberMap
 from dynamo_py.cluster.membership import Membership
-from dynamo_py.cluster.planning import ClusterLayout, plan_of
-from dynamo_py.coordinator.peers import Peers
+from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.errors import InvalidRequest, WrongState
 from dynamo_py.observability.log import get_logger
 from dynamo_py.runtime.environment import Offload

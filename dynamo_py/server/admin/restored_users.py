@@ -5,7 +5,8 @@ has never withdrawn it. It changes and removes nothing. An entry is left out in 
 
 1. The cluster has a tombstone for it, or another password for the user.
 2. The backup is of this cluster. All its entries were here once, so a missing one was withdrawn.
-3. The cluster has purged tombstones (`dynamo_py.cluster.versioned_map`), and cannot tell any more.
+3. The cluster has purged tombstones (`dynamo_py.cluster.maps.versioned_map`), and cannot tell any
+more.
 4. Users were restored here from another backup, unless that one is of the same cluster and ended
    before this one began. Otherwise an entry that only this backup has may have been withdrawn in
    between, possibly in a cluster that was itself restored. An entry of the kind `RESTORED` records
@@ -27,7 +28,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from dynamo_py.cluster.access import (
+from dynamo_py.cluster.maps.access import (
     ENTRIES_MAX,
     KEPT_MAX,
     NOBODY,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import trio
 
-from dynamo_py.cluster.access import PASSWORD, TOKEN, AccessMap
+from dynamo_py.cluster.maps.access import PASSWORD, TOKEN, AccessMap
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.errors import InvalidRequest, NodeUnavailable, WrongState
 from dynamo_py.server.access.access_control import AccessControl

@@ -19,11 +19,11 @@ import msgspec
 import trio
 
 from dynamo_py.config import LARGE_VALUE_BYTES
-from dynamo_py.coordinator.bulk import BulkWriter
 from dynamo_py.coordinator.coordinator import Coordinator, KeyRequest
-from dynamo_py.coordinator.find import FindCoordinator
-from dynamo_py.coordinator.in_flight import InFlight
-from dynamo_py.coordinator.restoring import Restorer
+from dynamo_py.coordinator.multi_key.bulk import BulkWriter
+from dynamo_py.coordinator.multi_key.find import FindCoordinator
+from dynamo_py.coordinator.multi_key.restoring import Restorer
+from dynamo_py.coordinator.replicas.in_flight import InFlight
 from dynamo_py.coordinator.retries import Retry
 from dynamo_py.errors import (
     DeadlineExceeded,

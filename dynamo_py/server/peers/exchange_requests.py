@@ -11,10 +11,10 @@ from collections.abc import Callable
 
 from dynamo_py.errors import Damaged, InvalidRequest
 from dynamo_py.maintenance.anti_entropy.leaf_reader import LeafReader
-from dynamo_py.replica.hash_tree import FANOUT, LEAF_LEVEL
-from dynamo_py.replica.range_digests import RANGES_MAX
 from dynamo_py.replica.replica import Replica
-from dynamo_py.replica.trees import Trees
+from dynamo_py.replica.trees.hash_tree import FANOUT, LEAF_LEVEL
+from dynamo_py.replica.trees.range_digests import RANGES_MAX
+from dynamo_py.replica.trees.trees import Trees
 from dynamo_py.server.dispatch import NodeHandlers
 from dynamo_py.wire.peer.anti_entropy import (
     GetRangeSums,

@@ -16,7 +16,7 @@ from typing import Any
 
 import msgspec
 
-from dynamo_py.cluster.buckets import is_last_write_wins
+from dynamo_py.cluster.maps.buckets import is_last_write_wins
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.errors import (
     Damaged,
@@ -27,8 +27,8 @@ from dynamo_py.errors import (
     WrongState,
 )
 from dynamo_py.net.links.link import OnReply
-from dynamo_py.replica.index import Index
-from dynamo_py.replica.index_parts import OF_HEADERS
+from dynamo_py.replica.index.index import Index
+from dynamo_py.replica.index.index_parts import OF_HEADERS
 from dynamo_py.replica.paging import count_keys, keys_of, read_page
 from dynamo_py.replica.replica import Replica
 from dynamo_py.replica.voting import VotingCopies

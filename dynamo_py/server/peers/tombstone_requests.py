@@ -14,9 +14,9 @@ from dynamo_py.cluster.view import ClusterView
 from dynamo_py.errors import DynamoError, InvalidRequest, StorageError, WrongState
 from dynamo_py.maintenance.tombstones.barrier import Barriers
 from dynamo_py.net.links.link import OnReply
-from dynamo_py.replica.inspections import KEYS_MAX, Inspections
 from dynamo_py.replica.replica import Replica
-from dynamo_py.replica.watermarks import Watermarks
+from dynamo_py.replica.tombstones.inspections import KEYS_MAX, Inspections
+from dynamo_py.replica.tombstones.watermarks import Watermarks
 from dynamo_py.server.dispatch import NodeHandlers
 from dynamo_py.strong.floor import RetryFloor
 from dynamo_py.wire.peer.tombstones import (

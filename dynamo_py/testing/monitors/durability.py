@@ -19,8 +19,8 @@ from dynamo_py.node.node import Node
 from dynamo_py.replica.hints import decode_hint
 from dynamo_py.ring import partition_of, position_of
 from dynamo_py.storage.engine import Space
-from dynamo_py.testing.disk import Corrupt
-from dynamo_py.testing.hosts import Host
+from dynamo_py.testing.machines.disk import Corrupt
+from dynamo_py.testing.machines.hosts import Host
 from dynamo_py.testing.simulation import Simulation
 from dynamo_py.testing.workloads.history_workload import HistoryWorkload, write_of
 from dynamo_py.wire.keys import routing_key

@@ -13,8 +13,8 @@ from contextlib import suppress
 from dynamo_py.cluster.state import KEY, decode_row
 from dynamo_py.errors import StorageError
 from dynamo_py.storage.engine import Space
-from dynamo_py.testing.disk import Corrupt
-from dynamo_py.testing.hosts import Host
+from dynamo_py.testing.machines.disk import Corrupt
+from dynamo_py.testing.machines.hosts import Host
 from dynamo_py.testing.simulation import Simulation
 from dynamo_py.wire.peer.membership import Table, TableEntry
 

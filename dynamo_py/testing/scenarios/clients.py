@@ -10,7 +10,7 @@ import trio
 
 from dynamo_py.runtime.lifetimes import background
 from dynamo_py.testing.faults import STALL_S_MAX
-from dynamo_py.testing.hosts import Host
+from dynamo_py.testing.machines.hosts import Host
 from dynamo_py.testing.scenarios.testbed import Testbed, concurrently
 from dynamo_py.testing.workloads import Client
 from dynamo_py.testing.workloads.history_workload import Seen

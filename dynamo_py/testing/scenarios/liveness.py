@@ -9,7 +9,7 @@ import trio
 
 from dynamo_py.runtime.lifetimes import background
 from dynamo_py.testing.checkers.locks import check_tokens_are_steady
-from dynamo_py.testing.hosts import Host
+from dynamo_py.testing.machines.hosts import Host
 from dynamo_py.testing.scenarios.testbed import Testbed, concurrently
 from dynamo_py.testing.workloads import Client, Workload
 from dynamo_py.testing.workloads.locks import BRIEFLY, Locks

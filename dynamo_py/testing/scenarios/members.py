@@ -9,7 +9,7 @@ import msgspec
 import trio
 
 from dynamo_py.testing.final_state import proposals_of
-from dynamo_py.testing.hosts import Host
+from dynamo_py.testing.machines.hosts import Host
 from dynamo_py.testing.scenarios.testbed import Testbed, concurrently
 from dynamo_py.testing.simulation import seed_of
 from dynamo_py.testing.workloads import Client

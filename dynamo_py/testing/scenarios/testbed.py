@@ -12,7 +12,7 @@ from typing import TypeVar
 import trio
 
 from dynamo_py.runtime.lifetimes import for_each
-from dynamo_py.testing.hosts import Host
+from dynamo_py.testing.machines.hosts import Host
 from dynamo_py.testing.simulation import Simulation
 from dynamo_py.testing.workloads import Client, Workload
 

@@ -211,8 +211,8 @@ class ElectFounder(Request[FounderVote], frozen=True):
     """Nodes that have no cluster yet ask for a vote on which of them founds it.
 
     A ballot is the pair of ``round`` and ``proposer``; the higher pair is the later one. A node
-    that has a cluster answers with a `Failure`. `dynamo_py.cluster.founder_election` says why two
-    nodes are never elected.
+    that has a cluster answers with a `Failure`. `dynamo_py.cluster.joining.founder_election` says
+    why two nodes are never elected.
     """
 
     round: Counter

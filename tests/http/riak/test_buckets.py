@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from dynamo_py.errors import DeadlineExceeded
-from dynamo_py.http.exchange import HttpRequest
+from dynamo_py.http.protocol.exchange import HttpRequest
 from dynamo_py.http.riak.lists import Lists
 
 

@@ -8,7 +8,7 @@ from email import message_from_bytes
 
 import pytest
 
-from dynamo_py.replica.index import ENTRIES_MAX
+from dynamo_py.replica.index.index import ENTRIES_MAX
 
 PATH = "/buckets/people/index"
 AGES = {"al": 9, "bo": 40, "cy": -3, "di": 40, "ed": 100}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dynamo_py.http.exchange import HttpError, HttpRequest
+from dynamo_py.http.protocol.exchange import HttpError, HttpRequest
 from dynamo_py.http.riak.written import fields_of
 
 

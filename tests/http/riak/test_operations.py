@@ -7,7 +7,7 @@ import json
 import pytest
 
 from dynamo_py.causality.data_types import AMOUNT_MAX, TypeState
-from dynamo_py.http.exchange import HttpError
+from dynamo_py.http.protocol.exchange import HttpError
 from dynamo_py.http.riak.operations import change_in, document_of
 
 MAP = {

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dynamo_py.http.exchange import HttpError
+from dynamo_py.http.protocol.exchange import HttpError
 from dynamo_py.http.riak.term_regex import TermRegex
 
 CHARACTERS = st.sampled_from(["a", "b", ".", "[ab]", "[^a]", r"\.", r"\w", "-"])

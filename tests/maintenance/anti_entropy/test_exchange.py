@@ -33,8 +33,8 @@ from dynamo_py.maintenance.anti_entropy.exchange import (
     RootComparison,
     _portions,
 )
-from dynamo_py.replica.range_digests import LARGE_COPY_KEYS
 from dynamo_py.replica.replica import Replica
+from dynamo_py.replica.trees.range_digests import LARGE_COPY_KEYS
 from dynamo_py.storage.engine import RowPage, Space
 from dynamo_py.storage.row_cache import RowCache
 from dynamo_py.wire.levels import LEVEL_WITH_RANGE_SUMS
@@ -184,7 +184,7 @@ def test_copies_become_the_union_of_both_by_ranges_of_keys(seed, is_read, mine, 
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("dynamo_py.maintenance.anti_entropy.exchange.LARGE_COPY_KEYS", 0)
-        patch.setattr("dynamo_py.replica.trees.LARGE_COPY_KEYS", 0)
+        patch.setattr("dynamo_py.replica.trees.trees.LARGE_COPY_KEYS", 0)
         play(test)
 
 

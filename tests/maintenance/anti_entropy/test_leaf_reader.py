@@ -17,7 +17,7 @@ from dynamo_py.maintenance.anti_entropy.leaf_reader import (
 )
 from dynamo_py.maintenance.throttle import Throttle
 from dynamo_py.net.links.awaited_reply import AwaitedReply
-from dynamo_py.replica.hash_tree import LEAVES, digest_of, leaf_of
+from dynamo_py.replica.trees.hash_tree import LEAVES, digest_of, leaf_of
 from dynamo_py.wire.messages import Done, Message
 from dynamo_py.wire.peer.anti_entropy import GetLeaves, Leaves
 from single_steps import merge_one

@@ -7,7 +7,7 @@ import trio
 
 from dynamo_py.maintenance.anti_entropy.tree_builder import RENEW_S, TreeBuilder
 from dynamo_py.maintenance.throttle import Throttle
-from dynamo_py.replica.trees import PAGE_ROWS, Trees
+from dynamo_py.replica.trees.trees import PAGE_ROWS, Trees
 from single_steps import merge_one
 
 WAIT_S = 10

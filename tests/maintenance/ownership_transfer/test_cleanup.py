@@ -16,7 +16,7 @@ from dynamo_py.maintenance.anti_entropy.tree_builder import TreeBuilder
 from dynamo_py.maintenance.ownership_transfer import cleanup
 from dynamo_py.maintenance.ownership_transfer.cleanup import CHECK_S, REMOVED_ROWS, RETRY_S, Cleanup
 from dynamo_py.maintenance.throttle import Throttle
-from dynamo_py.replica.trees import Trees
+from dynamo_py.replica.trees.trees import Trees
 from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.storage.engine import RowPage, Space
 from dynamo_py.storage.row_cache import RowCache

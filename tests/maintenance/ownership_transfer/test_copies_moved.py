@@ -6,7 +6,7 @@ import dataclasses
 
 import trio
 
-from dynamo_py.cluster.ownership import OwnershipTable
+from dynamo_py.cluster.maps.ownership import OwnershipTable
 from dynamo_py.cluster.view import Placement
 from dynamo_py.maintenance.ownership_transfer.cleanup import Cleanup
 from dynamo_py.maintenance.ownership_transfer.receiver import KEEP_S, TransferReceiver

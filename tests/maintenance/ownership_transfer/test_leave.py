@@ -9,7 +9,7 @@ import pytest
 import trio
 import trio.testing
 
-from dynamo_py.cluster.members import LEAVING, MEMBER, REMOVED
+from dynamo_py.cluster.maps.members import LEAVING, MEMBER, REMOVED
 from dynamo_py.cluster.state import load
 from dynamo_py.errors import NodeUnavailable
 from dynamo_py.maintenance.ownership_transfer.leave import Departure

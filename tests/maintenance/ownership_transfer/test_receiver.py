@@ -20,7 +20,7 @@ from dynamo_py.maintenance.ownership_transfer.receiver import (
 )
 from dynamo_py.maintenance.throttle import Throttle
 from dynamo_py.net.links.awaited_reply import AwaitedReply
-from dynamo_py.replica.trees import Trees
+from dynamo_py.replica.trees.trees import Trees
 from dynamo_py.wire.client.cluster import TransferFigures
 from dynamo_py.wire.peer.transfers import ConfirmCopy, CopyConfirmed, CopyPartition, CopyProgress
 from proposals import NO_PROPOSALS

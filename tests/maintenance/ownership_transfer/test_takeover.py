@@ -9,7 +9,7 @@ import pytest
 import trio
 import trio.testing
 
-from dynamo_py.cluster.members import LEAVING, REMOVED
+from dynamo_py.cluster.maps.members import LEAVING, REMOVED
 from dynamo_py.maintenance.ownership_transfer.takeover import Takeover
 from dynamo_py.maintenance.ownership_transfer.target_ring import ORPHANED_S, TargetRing
 from dynamo_py.wire.peer.membership import TableEntry

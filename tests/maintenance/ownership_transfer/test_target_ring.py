@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import trio
 
-from dynamo_py.cluster.members import LEAVING, REMOVED
+from dynamo_py.cluster.maps.members import LEAVING, REMOVED
 from dynamo_py.maintenance.ownership_transfer.target_ring import STALLED_S, TargetRing
 from dynamo_py.wire.peer.membership import TableEntry
 

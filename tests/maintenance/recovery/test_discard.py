@@ -10,7 +10,7 @@ import pytest
 
 from dynamo_py.errors import StorageError
 from dynamo_py.maintenance.recovery.discard import ROWS_AT_ONCE, discard_all
-from dynamo_py.replica.trees import Trees
+from dynamo_py.replica.trees.trees import Trees
 from dynamo_py.storage.engine import RowChange, RowPage, Space
 from indexes import empty_index
 from proposals import NO_PROPOSALS

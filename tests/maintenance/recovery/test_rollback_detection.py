@@ -9,7 +9,7 @@ from typing import Any, cast
 import pytest
 import trio
 
-from dynamo_py.cluster.members import MEMBER
+from dynamo_py.cluster.maps.members import MEMBER
 from dynamo_py.cluster.view import DOWN, UP
 from dynamo_py.errors import DiskFull, NodeUnavailable, StorageError
 from dynamo_py.maintenance.recovery.progress import OwnProgress

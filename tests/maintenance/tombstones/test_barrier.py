@@ -7,7 +7,7 @@ from typing import Any, cast
 
 import pytest
 
-from dynamo_py.coordinator.in_flight import InFlight
+from dynamo_py.coordinator.replicas.in_flight import InFlight
 from dynamo_py.errors import DeadlineExceeded, NodeUnavailable
 from dynamo_py.maintenance.tombstones.barrier import Barriers
 from dynamo_py.wire.messages import Done

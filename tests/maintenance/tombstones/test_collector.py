@@ -26,28 +26,28 @@ from dynamo_py.causality import (
     decode_record,
     merge_all,
 )
-from dynamo_py.cluster.members import MEMBER, MemberMap
-from dynamo_py.cluster.ownership import OwnershipTable
+from dynamo_py.cluster.maps.members import MEMBER, MemberMap
+from dynamo_py.cluster.maps.ownership import OwnershipTable
 from dynamo_py.cluster.view import DOWN, UP, ClusterView, NodeView, Placement
-from dynamo_py.coordinator.in_flight import InFlight
-from dynamo_py.coordinator.peers import Peers
+from dynamo_py.coordinator.replicas.in_flight import InFlight
+from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.errors import DeadlineExceeded, DynamoError, NodeUnavailable
 from dynamo_py.maintenance.throttle import Throttle
 from dynamo_py.maintenance.tombstones.barrier import Barriers
 from dynamo_py.maintenance.tombstones.collector import TombstoneCollector, _obstacle
 from dynamo_py.net.links.link import OnReply
-from dynamo_py.replica.collection_candidates import UNNEEDED_MAX, CollectionCandidates
-from dynamo_py.replica.hash_tree import digest_of
-from dynamo_py.replica.inspections import Inspections
 from dynamo_py.replica.replica import Replica
+from dynamo_py.replica.tombstones.collection_candidates import UNNEEDED_MAX, CollectionCandidates
+from dynamo_py.replica.tombstones.inspections import Inspections
+from dynamo_py.replica.tombstones.watermarks import Watermarks
+from dynamo_py.replica.trees.hash_tree import digest_of
 from dynamo_py.replica.voting import VotingCopies
-from dynamo_py.replica.watermarks import Watermarks
 from dynamo_py.replica.writes import Write, Written
 from dynamo_py.server.peers.replica_requests import ReplicaRequests
 from dynamo_py.server.peers.tombstone_requests import TombstoneRequests
 from dynamo_py.storage.committer import Committer
 from dynamo_py.storage.engine import Space
-from dynamo_py.storage.memory import MemoryEngine
+from dynamo_py.storage.engines.memory import MemoryEngine
 from dynamo_py.strong.floor import RetryFloor
 from dynamo_py.wire.codec import decode_body, encode_body
 from dynamo_py.wire.messages import Done, Message

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import trio
 
-from dynamo_py.cluster.access import NOBODY, TOKEN, AccessMap
+from dynamo_py.cluster.maps.access import NOBODY, TOKEN, AccessMap
 from dynamo_py.errors import NodeUnavailable, PermissionDenied
 from dynamo_py.runtime.environment import Certificate
 from dynamo_py.server.access.access_control import AccessControl, KnownUsers

@@ -11,7 +11,7 @@ from random import Random
 import pytest
 import trio
 
-from dynamo_py.cluster.access import NOBODY, TOKEN, AccessMap
+from dynamo_py.cluster.maps.access import NOBODY, TOKEN, AccessMap
 from dynamo_py.errors import Overloaded, PermissionDenied
 from dynamo_py.runtime.environment import Certificate
 from dynamo_py.server.access import authentication

@@ -8,7 +8,7 @@ from typing import Any, cast
 import pytest
 import trio
 
-from dynamo_py.cluster.buckets import BucketMap
+from dynamo_py.cluster.maps.buckets import BucketMap
 from dynamo_py.errors import InvalidRequest, StorageError
 from dynamo_py.server.admin.bucket_requests import BucketRequests
 from dynamo_py.wire.client.buckets import (

@@ -9,7 +9,7 @@ from typing import Any, TypeVar, cast
 import pytest
 import trio
 
-from dynamo_py.cluster.members import JOINING, LEAVING, MEMBER, REMOVED
+from dynamo_py.cluster.maps.members import JOINING, LEAVING, MEMBER, REMOVED
 from dynamo_py.cluster.state import ClusterState, founding_table
 from dynamo_py.errors import InvalidRequest, NodeUnavailable, WrongState
 from dynamo_py.server.admin import member_requests

@@ -6,8 +6,8 @@ from random import Random
 
 import pytest
 
-from dynamo_py.cluster import versioned_map
-from dynamo_py.cluster.access import (
+from dynamo_py.cluster.maps import versioned_map
+from dynamo_py.cluster.maps.access import (
     ENTRIES_MAX,
     PASSWORD,
     TOKEN,

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import trio
 
-from dynamo_py.cluster.access import NOBODY, AccessMap
+from dynamo_py.cluster.maps.access import NOBODY, AccessMap
 from dynamo_py.errors import WrongState
 from dynamo_py.server.access.authentication import Authentication
 from dynamo_py.server.admin.user_requests import UserRequests

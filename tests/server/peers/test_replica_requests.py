@@ -19,8 +19,8 @@ from dynamo_py.causality import (
     encode_record,
     vector_of,
 )
-from dynamo_py.cluster.members import MemberMap
-from dynamo_py.cluster.ownership import OwnershipTable
+from dynamo_py.cluster.maps.members import MemberMap
+from dynamo_py.cluster.maps.ownership import OwnershipTable
 from dynamo_py.cluster.view import ClusterView, Placement
 from dynamo_py.errors import (
     Damaged,
@@ -39,7 +39,7 @@ from dynamo_py.server.peers.replica_requests import ANY_PLACEMENT, ReplicaReques
 from dynamo_py.server.peers.tombstone_requests import TombstoneRequests
 from dynamo_py.server.peers.transfer_requests import TransferRequests
 from dynamo_py.storage.engine import EngineStats, RowChange, RowPage, Space
-from dynamo_py.storage.memory import MemoryEngine
+from dynamo_py.storage.engines.memory import MemoryEngine
 from dynamo_py.wire.client.cluster import GetTransfers
 from dynamo_py.wire.messages import Done, Message
 from dynamo_py.wire.peer.anti_entropy import (

@@ -7,7 +7,7 @@ import random
 import pytest
 import trio
 
-from dynamo_py.coordinator.quorum import GetTally
+from dynamo_py.coordinator.replicas.quorum import GetTally
 from dynamo_py.replica.replica import Replica
 from dynamo_py.replica.voting import VotingCopies
 from dynamo_py.storage.engine import RowChange, Space

@@ -17,7 +17,7 @@ from dyn_cli.files.ledger import Ledger
 from dyn_cli.files.plans import FileSource, Wishes, find_plan
 from dyn_cli.output import Answer, counted, note
 from dyn_cli.terminal import progress_line
-from dynamo_py.backup.expected import as_os_errors
+from dynamo_py.backup.restore.expected import as_os_errors
 from dynamo_py.client.bucket import Store
 
 

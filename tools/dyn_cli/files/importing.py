@@ -16,10 +16,10 @@ from dyn_cli.files.rows import ImportedKey, SourceRow
 from dyn_cli.files.saved import UNREADABLE_ROW, Saved, check_readable, loss_of, values_of
 from dyn_cli.files.storing import expected_key, store_entries
 from dyn_cli.key_options import DEFAULT_BUCKET
-from dynamo_py.backup.comparing import Comparison, KeyStatus, prefixes_for
-from dynamo_py.backup.expected import ExpectedKeys
+from dynamo_py.backup.restore.comparing import Comparison, KeyStatus, prefixes_for
+from dynamo_py.backup.restore.expected import ExpectedKeys
+from dynamo_py.backup.restore.values import with_merged_states
 from dynamo_py.backup.sending import check_may_write, hybrid_time
-from dynamo_py.backup.values import with_merged_states
 from dynamo_py.causality.data_types import TYPE_FIELD
 from dynamo_py.causality.hlc import milliseconds
 from dynamo_py.client.bucket import Store

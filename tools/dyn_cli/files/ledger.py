@@ -20,8 +20,8 @@ import msgspec
 from dyn_cli.files.plans import ReadingPlan
 from dyn_cli.files.rows import SourceRow
 from dynamo_py import __version__
-from dynamo_py.backup.expected import ExpectedKey, ExpectedKeys
 from dynamo_py.backup.jobs import ResumableJob, state_folder
+from dynamo_py.backup.restore.expected import ExpectedKey, ExpectedKeys
 
 REASONS_MAX = 20
 OTHERS = "other reasons"

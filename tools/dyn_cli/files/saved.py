@@ -29,7 +29,7 @@ from dyn_cli.files.json_values import cbor_of, check_decodable, check_width, is_
 from dyn_cli.files.readable import is_readable, is_utf_8, may_expand
 from dyn_cli.files.stream import ROW_BYTES_MAX
 from dynamo_py.backup.format import Base64, Data, bytes_of, data_of
-from dynamo_py.backup.values import with_merged_states
+from dynamo_py.backup.restore.values import with_merged_states
 from dynamo_py.causality import decode_record
 from dynamo_py.causality.data_types import (
     DATA_TYPES,
@@ -302,7 +302,7 @@ def made_by(change: Operation, kind: str) -> SavedValue:
 
 def _state_of(kind: str, value: Any) -> bytes:
     """The state of a new counter, set or map; raises `InvalidRequest`."""
-    from dynamo_py.http.exchange import HttpError
+    from dynamo_py.http.protocol.exchange import HttpError
     from dynamo_py.http.riak.operations import change_in
 
     operation = _encode(_operation(kind, value))

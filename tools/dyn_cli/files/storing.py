@@ -12,7 +12,7 @@ from itertools import groupby
 from operator import attrgetter
 
 from dyn_cli.files.rows import ImportedKey
-from dynamo_py.backup.expected import ANY_EXPIRY, ExpectedKey, fingerprint_of
+from dynamo_py.backup.restore.expected import ANY_EXPIRY, ExpectedKey, fingerprint_of
 from dynamo_py.backup.sending import MESSAGE_S, restore_keys, until_done
 from dynamo_py.client.bucket import Bucket, Store
 from dynamo_py.client.routing.requests import Requests

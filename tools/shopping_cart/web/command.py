@@ -13,9 +13,9 @@ import trio
 from dyn_cli.dev.temporary import until_signal
 from dyn_cli.failures import Failed
 from dynamo_py import WrongState
-from dynamo_py.http.guard import Guard
-from dynamo_py.http.routes import Routes
-from dynamo_py.http.server import HttpServer
+from dynamo_py.http.serving.guard import Guard
+from dynamo_py.http.serving.routes import Routes
+from dynamo_py.http.serving.server import HttpServer
 from dynamo_py.net.tcp.real_environment import real_environment
 from dynamo_py.runtime.environment import Listening
 from dynamo_py.runtime.lifetimes import background

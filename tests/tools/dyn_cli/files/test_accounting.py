@@ -15,7 +15,7 @@ import pytest
 from dyn_cli.failures import ExitStatus
 from dyn_cli.files import exporting, importing
 from dyn_cli.files.ledger import Ledger
-from dynamo_py.backup.expected import ExpectedKeys
+from dynamo_py.backup.restore.expected import ExpectedKeys
 from dynamo_py.backup.sending import restore_keys
 from dynamo_py.causality.data_types import TypeState, encode_state
 from dynamo_py.http.riak.operations import change_in

@@ -14,7 +14,7 @@ from dyn_cli.failures import ExitStatus
 from dynamo_py.backup.format import MANIFEST, Scope, document
 from dynamo_py.backup.places import Folder
 from dynamo_py.backup.reading import read_manifest
-from dynamo_py.backup.restoring import Restoration
+from dynamo_py.backup.restore.restoring import Restoration
 
 KEYS = dict.fromkeys(("same", "changed", "deleted"), b"old")
 

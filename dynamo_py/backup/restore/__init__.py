@@ -1,0 +1,1 @@
+"""Restores the keys, bucket properties and users of a backup, and verifies the result."""

@@ -1,0 +1,264 @@
+"""Decides which bucket properties a restore sets. Pure: `dynamo_py.backup.restore.settings` applies
+them.
+
+Properties are handled one by one, as a dict without the unset ones, so that a property that this
+cluster rejects does not affect the others. ``index`` is an item of its own here, although nodes
+store it inside ``http``.
+
+A bucket type is shared by all its buckets. A partial restore therefore leaves the type alone, and
+gives the restored bucket the properties that it inherited at the time of the backup.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from typing import Any, NamedTuple
+
+import msgspec
+
+from dynamo_py.backup.format import SavedSettings
+from dynamo_py.client.properties import QUORUMS, properties_from
+from dynamo_py.cluster.maps.buckets import NO_BUCKETS, check_index
+from dynamo_py.config import REPLICAS_MAX
+from dynamo_py.errors import InvalidRequest
+from dynamo_py.wire.client.buckets import (
+    FIRST_PROPERTIES,
+    INDEX,
+    NO_PROPERTIES,
+    TYPE_END,
+    BucketProperties,
+    SetBucket,
+    is_strong,
+    type_of,
+)
+
+Properties = dict[str, Any]
+
+HTTP = "http"
+_NOT_INHERITED = (HTTP, INDEX)
+_SHOWN_CHARACTERS_MAX = 80
+
+
+class BucketPlan(NamedTuple):
+    """The change to one bucket or bucket type."""
+
+    bucket: str
+    before: Properties
+    after: Properties
+    failures: list[str]
+    """Properties of the backup that are invalid."""
+    notes: list[str]
+    """Properties of the backup that are left out on purpose."""
+
+    @property
+    def changed(self) -> list[str]:
+        """The names of the properties that change, with the codec before the index."""
+        names = (*BucketProperties._fields, INDEX)
+        return [name for name in names if self.before.get(name) != self.after.get(name)]
+
+
+class Planner:
+    """Compares a backup's bucket properties with the cluster's current properties."""
+
+    def __init__(
+        self, saved: SavedSettings, current: Mapping[str, BucketProperties], *, replicas: int
+    ) -> None:
+        known = {**FIRST_PROPERTIES, **current}
+        self._current = {name: split(each) for name, each in known.items()}
+        self._replicas = replicas
+        self._saved = {name: split(each) for name, each in FIRST_PROPERTIES.items()}
+        self._unreadable: dict[str, dict[str, str]] = {}
+        """For each bucket, the saved properties that cannot be parsed, with the reason."""
+        for each in saved.buckets:
+            self._saved[each.bucket], self._unreadable[each.bucket] = _parse(each.properties)
+
+    def everything(self, *, replaces: bool) -> list[BucketPlan]:
+        """Plan a restore of everything. Types come first, because an index needs their codec."""
+        names = sorted(self._saved.keys() | self._current.keys())
+        types = {
+            name: self._plan(name, name, self._saved.get(name, {}), {}, replaces=replaces)
+            for name in names
+            if name.endswith(TYPE_END)
+        }
+        # Buckets that lose their properties make room for the others.
+        buckets = sorted((name for name in names if name not in types), key=self._is_saved)
+        plans = list(types.values())
+        for name in buckets:
+            inherited = types[type_of(name)].after if type_of(name) in types else {}
+            wanted = self._saved.get(name, {})
+            plans.append(self._plan(name, name, wanted, inherited, replaces=replaces))
+        return plans
+
+    def missing_types(self, buckets: Mapping[str, str]) -> set[str]:
+        """Return the types of ``buckets`` that have properties in the backup but not here."""
+        kept = {type_of(old) for old, new in buckets.items() if type_of(old) == type_of(new)}
+        return {name for name in kept if name and self._is_saved(name) and not self._is_set(name)}
+
+    def selected(
+        self, buckets: Mapping[str, str], own_types: Collection[str], *, replaces: bool
+    ) -> list[BucketPlan]:
+        """Plan a partial restore. ``buckets`` maps names in the backup to names in the cluster.
+
+        ``own_types`` are the `missing_types` that no other bucket has, which are restored too.
+        """
+        types = {
+            name: self._plan(name, name, self._saved[name], {}, replaces=replaces)
+            for name in sorted(own_types)
+        }
+        plans = list(types.values())
+        for old, new in sorted(buckets.items()):
+            old_type, new_type = type_of(old), type_of(new)
+            saved_type = self._saved.get(old_type, {}) if old_type else {}
+            inherited = self._current.get(new_type, {}) if new_type else {}
+            if new_type in types:
+                inherited = types[new_type].after
+            wanted = self._saved.get(old, {})
+            # As for a bucket, a merge respects the properties that its type has been given since.
+            if replaces or old_type != new_type or not self._is_set(new_type):
+                wanted = _not_in(inherited, saved_type) | wanted
+            plan = self._plan(old, new, wanted, inherited, replaces=replaces)
+            if new_type not in types:
+                plan.failures.extend(self._unreadable_lines(old_type, old_type))
+                was = saved_type | self._saved.get(old, {})
+                plan.notes.extend(_type_notes(plan, was, inherited))
+                if old_type == new_type and saved_type.get(HTTP) != inherited.get(HTTP):
+                    plan.notes.append(
+                        f"{title(new_type)}: its properties for HTTP clients differ from the"
+                        " backup, and are kept because other buckets share the type"
+                    )
+            plans.append(plan)
+        return plans
+
+    def _is_saved(self, name: str) -> bool:
+        return bool(self._saved.get(name) or self._unreadable.get(name))
+
+    def _is_set(self, name: str) -> bool:
+        """Return whether a bucket's properties differ from the defaults of a new cluster."""
+        return self._current.get(name, {}) != split(FIRST_PROPERTIES.get(name, NO_PROPERTIES))
+
+    def _unreadable_lines(self, source: str, bucket: str) -> list[str]:
+        return [
+            f"{title(bucket)}: property {shown(name)} is not restored: {reason}"
+            for name, reason in self._unreadable.get(source, {}).items()
+        ]
+
+    def _plan(
+        self, source: str, bucket: str, wanted: Properties, inherited: Properties, *, replaces: bool
+    ) -> BucketPlan:
+        before = self._current.get(bucket, {})
+        plan = BucketPlan(bucket, before, dict(before), self._unreadable_lines(source, bucket), [])
+        unreadable = self._unreadable.get(source, {})
+        names = [name for name in plan._replace(after=wanted).changed if name not in unreadable]
+        if self._is_set(bucket) and not replaces:
+            if names and wanted:
+                plan.notes.append(
+                    f"{title(bucket)} keeps its properties ({listed(before, names)}); --replace"
+                    f" sets the backup's properties ({listed(wanted, names)})"
+                )
+            return plan
+        for name in names:
+            if name in wanted:
+                self._add(plan, name, wanted[name], inherited)
+            elif name != INDEX or HTTP not in unreadable:
+                del plan.after[name]
+        return plan
+
+    def _add(self, plan: BucketPlan, name: str, value: Any, inherited: Properties) -> None:
+        """Add a property to ``plan``, or the reason why this cluster would reject it."""
+        bucket = plan.bucket
+        left_out = f"{title(bucket)}: {listed({name: value}, [name])} is not restored"
+        if is_strong(bucket.encode()) and name in (*QUORUMS, "resolver"):
+            plan.notes.append(f"{left_out}: strong buckets have no quorums and no resolver")
+        elif name in QUORUMS and self._replicas < value <= REPLICAS_MAX:
+            plan.notes.append(f"{left_out}: this cluster keeps fewer replicas ({self._replicas})")
+        elif name == INDEX and "codec" not in inherited | plan.after:
+            plan.failures.append(f"{left_out}: an index needs a codec, and the bucket has none")
+        else:
+            try:
+                if name == INDEX:
+                    check_index(bucket, value)
+                else:
+                    NO_BUCKETS.changed(SetBucket(bucket, **{name: value}), replicas=self._replicas)
+            except InvalidRequest as error:
+                plan.failures.append(f"{left_out}: {error.message}")
+            else:
+                plan.after[name] = value
+
+
+def _not_in(inherited: Properties, saved_type: Properties) -> Properties:
+    """Return the properties of ``saved_type`` that a bucket no longer gets from its type."""
+    return {
+        name: value
+        for name, value in saved_type.items()
+        if name not in _NOT_INHERITED and inherited.get(name) != value
+    }
+
+
+def _type_notes(plan: BucketPlan, was: Properties, inherited: Properties) -> Iterator[str]:
+    """Name the properties that a bucket inherits now, and that had other values in the backup."""
+    names = [name for name in _not_in(was, inherited) if name not in plan.after]
+    if names:
+        yield (
+            f"{title(plan.bucket)} inherits {listed(inherited, names)} from its type (the backup"
+            f" has {listed(was, names)}); a partial restore does not change a shared type"
+        )
+
+
+def _parse(saved: Mapping[str, object]) -> tuple[Properties, dict[str, str]]:
+    """Return the properties that have a known name and type, and the reason for each other one."""
+    properties: Properties = {}
+    unreadable = {}
+    for name, value in saved.items():
+        if value is None:
+            continue
+        if name not in BucketProperties._fields:
+            unreadable[name] = "this release does not know it"
+            continue
+        fields = list((NO_PROPERTIES._asdict() | {name: value}).values())
+        try:
+            properties |= split(msgspec.convert(fields, BucketProperties))
+        except msgspec.MsgspecError:
+            unreadable[name] = f"{shown(repr(value))} is not a valid value"
+    return properties, unreadable
+
+
+def split(properties: BucketProperties) -> Properties:
+    """Return the properties that are set. Raises `msgspec.MsgspecError` for an invalid ``http``."""
+    index = properties.indexed
+    rest = properties.with_indexed("") if index else properties
+    return {name: value for name, value in (rest._asdict() | {INDEX: index}).items() if value}
+
+
+def change_message(bucket: str, properties: Properties, names: Collection[str]) -> SetBucket:
+    """Return the message that gives the properties ``names`` their values in ``properties``."""
+    index = properties.get(INDEX, "")
+    own = {name: value for name, value in properties.items() if name != INDEX}
+    whole = BucketProperties(**own)
+    change = {name: getattr(whole, name) for name in names if name != INDEX}
+    if HTTP in names or INDEX in names:
+        change |= {HTTP: whole.http, "indexed": index or None}
+    return SetBucket(bucket, **change)
+
+
+def title(bucket: str) -> str:
+    """Return how messages refer to a bucket or bucket type."""
+    return f"bucket {'type ' if bucket.endswith(TYPE_END) else ''}{shown(bucket)}"
+
+
+def listed(properties: Properties, names: Collection[str]) -> str:
+    """Return the properties ``names`` in the notation of ``dyn-cli bucket set``."""
+    return " ".join(_assignment(name, properties.get(name)) for name in names)
+
+
+def _assignment(name: str, value: Any) -> str:
+    if name == "ttl_ms":
+        name, value = "ttl", value and f"{value / 1000:.3f}".rstrip("0").removesuffix(".")
+    elif name in QUORUMS and value:
+        value = getattr(properties_from(BucketProperties(**{name: value})), name)
+    return f"{name}={shown(str(value or 'none'))}"
+
+
+def shown(text: str) -> str:
+    """Return text from a backup in a form that is safe to print on one line."""
+    text = text if text.isprintable() and text else repr(text)
+    return text if len(text) <= _SHOWN_CHARACTERS_MAX else f"{text[:_SHOWN_CHARACTERS_MAX]}…"

@@ -1,0 +1,217 @@
+"""Compares the keys of a cluster with the keys that it should have.
+
+A restore compares twice: first to find the keys that it has to write or delete, and at the end to
+verify the result. An import compares before it resumes. The cluster is read from a majority of each
+key's replicas, either by a scan, or key by key. Only a scan can find extra keys.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Sequence
+from enum import IntEnum
+from functools import partial
+
+from dynamo_py.backup.restore.expected import (
+    ANY_EXPIRY,
+    FINGERPRINT,
+    ExpectedKey,
+    ExpectedKeys,
+    fingerprint_of,
+)
+from dynamo_py.backup.sending import MESSAGE_S, until_answered
+from dynamo_py.causality import EMPTY, Record, SiblingWithFields, decode_record, encode_context
+from dynamo_py.causality.write_ids import original_timestamp_of
+from dynamo_py.client.routing.requests import Requests, ask_for
+from dynamo_py.client.scans.partition_walk import PartitionWalk, WalkedRange
+from dynamo_py.client.scans.whole_buckets import MAJORITY, RecordPages
+from dynamo_py.config import LAST_WRITE_WINS
+from dynamo_py.wire.client.buckets import is_strong
+from dynamo_py.wire.client.values import Fetched, Get, Quorum
+from dynamo_py.wire.keys import split_routing_key
+
+CONCURRENT_PAGES = 4
+CONCURRENT_GETS = 16
+LARGE_RECORD_BYTES = 1024 * 1024
+"""After a record of this size, keys are read one at a time, to bound the memory."""
+BUCKETS_MAX = 16
+"""With more buckets, one scan of all keys is faster than a scan of each bucket."""
+SCANNED_PER_GET = 5
+"""Number of keys that a scan reads in the time of one get."""
+EXAMPLES_MAX = 5
+STRONG_EXPIRY_ERROR_MS = 10_000
+"""Nodes of release 0.3 restore the expiry time of a strong key only approximately."""
+
+
+class KeyStatus(IntEnum):
+    """How a key in the cluster compares with the source."""
+
+    SAME = 1
+    SAME_BUT_OLDER = 2
+    """The values are equal, but the source's were written later. A restore updates their time."""
+    MISSING = 3
+    OLDER = 4
+    """The values differ, and the cluster's were not written later."""
+    NEWER = 5
+    EXPIRED = 6
+    """All values in the source have expired."""
+    EXTRA = 7
+    """The cluster has a value, and the source has none."""
+
+
+class Comparison:
+    """One comparison, and its result."""
+
+    def __init__(
+        self,
+        requests: Requests,
+        expected: ExpectedKeys,
+        on_key: Callable[[ExpectedKey, KeyStatus, Record], object] = lambda key, status, record: (
+            None
+        ),
+        on_progress: Callable[[int], object] = lambda keys: None,
+        *,
+        wait_s: float,
+    ) -> None:
+        """Replicas that are down are waited for until ``wait_s`` seconds pass without progress."""
+        self._requests = requests
+        self._expected = expected
+        self._wait_s = wait_s
+        self._on_key = on_key
+        self._on_progress = on_progress
+        self.counts: Counter[KeyStatus] = Counter()
+        self.examples: defaultdict[KeyStatus, list[bytes]] = defaultdict(list)
+        """Up to `EXAMPLES_MAX` routing keys for each status."""
+        self.same_by_restore = 0
+        """Number of equal keys that a restore has written."""
+        self.latest_timestamp = 0
+        """The highest timestamp of a value that differs from the source."""
+        self.is_degraded = False
+        """Whether acknowledged writes may have been overlooked, because replicas were behind."""
+
+    @property
+    def same(self) -> int:
+        """The number of keys that have the source's values."""
+        return self.counts[KeyStatus.SAME] + self.counts[KeyStatus.SAME_BUT_OLDER]
+
+    async def scan(
+        self,
+        prefixes: Sequence[bytes],
+        is_wanted: Callable[[bytes], bool],
+        *,
+        saves_extra_until: float = -1,
+    ) -> None:
+        """Compare by scanning ``prefixes``, which must cover all expected keys.
+
+        Other keys are extra if they are ``is_wanted``. They are added to the table unless they were
+        written after the hybrid time ``saves_extra_until``.
+        """
+        pages = RecordPages(self._requests, wait_s=self._wait_s, is_background=False)
+
+        async def compare_page(part: WalkedRange, start: bytes) -> bytes | None:
+            page = await pages.read(part.partition, part.prefix, start)
+            found = dict(zip(page.keys, page.records, strict=True))
+            for each in self._expected.between(part.partition, part.prefix, start, page.next_start):
+                record = decode_record(found[each.key]) if each.key in found else EMPTY
+                if self._compare(each, record, page.now_ms) is not KeyStatus.EXPIRED:
+                    found.pop(each.key, None)
+            for key in filter(is_wanted, found):
+                self._count(key, KeyStatus.EXTRA)
+                if saves_extra_until >= 0:
+                    context = decode_record(found[key]).context()
+                    if context.timestamp <= saves_extra_until:
+                        self._expected.add_extra(key, encode_context(context))
+            self._on_progress(self.counts.total())
+            return page.next_start
+
+        walk = PartitionWalk(self._requests, prefixes, concurrency=CONCURRENT_PAGES)
+        await walk.run(compare_page)
+        self.is_degraded = pages.is_degraded
+
+    async def look_up(self) -> None:
+        """Compare by reading each expected key. This needs no right on any other key."""
+        keys, largest_bytes = self._expected.everything(), 0
+
+        async def look_up_in_turn(*, is_last: bool = False) -> None:
+            nonlocal largest_bytes
+            for each in keys:
+                fetched = await self._get(each.key)
+                self.is_degraded |= fetched.degraded
+                self._compare(each, self._visible(each.key, fetched), fetched.now_ms)
+                self._on_progress(self.counts.total())
+                largest_bytes = max(largest_bytes, len(fetched.record or b""))
+                if largest_bytes >= LARGE_RECORD_BYTES and not is_last:
+                    return
+
+        await self._requests.in_parallel(look_up_in_turn, CONCURRENT_GETS)
+        await look_up_in_turn(is_last=True)
+
+    async def _get(self, key: bytes) -> Fetched:
+        get = Get(key, Quorum() if is_strong(key) else MAJORITY, self._requests.ring_digest)
+        ask = partial(ask_for, self._requests, get, timeout_s=MESSAGE_S)
+        return await until_answered(self._requests, ask, wait_s=self._wait_s)
+
+    def _visible(self, key: bytes, fetched: Fetched) -> Record:
+        """Return the record, unless a later delete hides its values from readers."""
+        record = EMPTY if fetched.record is None else decode_record(fetched.record)
+        resolver = self._requests.properties_of(split_routing_key(key)[0]).resolver
+        is_hidden = resolver == LAST_WRITE_WINS and record.winner(fetched.now_ms) is None
+        return EMPTY if is_hidden else record
+
+    def _compare(self, expected: ExpectedKey, record: Record, now_ms: int) -> KeyStatus:
+        status = status_of(expected, record, now_ms)
+        if status is KeyStatus.SAME:
+            self.same_by_restore += original_timestamp_of(record.siblings[0].write_id) > 0
+        elif record.siblings:
+            self.latest_timestamp = max(self.latest_timestamp, record.timestamp())
+        self._count(expected.key, status)
+        self._on_key(expected, status, record)
+        return status
+
+    def _count(self, key: bytes, status: KeyStatus) -> None:
+        self.counts[status] += 1
+        if self.counts[status] <= EXAMPLES_MAX:
+            self.examples[status].append(key)
+
+
+def prefixes_for(of_buckets: Sequence[bytes]) -> Sequence[bytes]:
+    """Return the prefixes of the fastest scan that covers these, one for each bucket."""
+    return of_buckets if len(of_buckets) <= BUCKETS_MAX else [b""]
+
+
+def status_of(expected: ExpectedKey, record: Record, now_ms: int) -> KeyStatus:
+    """Return how ``record`` compares with the expected values that are alive at ``now_ms``."""
+    wanted = [
+        (digest, expires_ms)
+        for digest, expires_ms in FINGERPRINT.iter_unpack(expected.fingerprint)
+        if not 0 < expires_ms <= now_ms
+    ]
+    values = record.values(now_ms)
+    if not wanted:
+        return KeyStatus.EXPIRED
+    if not values:
+        return KeyStatus.MISSING
+    found = [
+        FINGERPRINT.unpack(
+            fingerprint_of(
+                each.value or b"",
+                each.expires_ms,
+                each.fields if isinstance(each, SiblingWithFields) else (),
+            )
+        )
+        for each in values
+    ]
+    written = max(each.original_timestamp for each in values)
+    if found == wanted or _differ_only_in_inexact_expiry(expected.key, found, wanted):
+        return KeyStatus.SAME_BUT_OLDER if written < expected.timestamp else KeyStatus.SAME
+    return KeyStatus.NEWER if written > expected.timestamp else KeyStatus.OLDER
+
+
+def _differ_only_in_inexact_expiry(
+    key: bytes, found: list[tuple[bytes, int]], wanted: list[tuple[bytes, int]]
+) -> bool:
+    error_ms = STRONG_EXPIRY_ERROR_MS if is_strong(key) else 0
+    return len(found) == len(wanted) and all(
+        digest == wanted_digest and (wanted_ms == ANY_EXPIRY or abs(ms - wanted_ms) <= error_ms)
+        for (digest, ms), (wanted_digest, wanted_ms) in zip(found, wanted, strict=True)
+    )

@@ -1,0 +1,343 @@
+"""Restores the keys of a backup into a running cluster of any size and partition count.
+
+1. `Restoration.read` checks every file, and sorts the wanted keys into a table.
+2. `Restoration.survey` compares the cluster with that table, and changes nothing.
+3. `Restoration.write` sends the keys that differ. The nodes decide on each of them again
+   (`dynamo_py.coordinator.multi_key.restoring`), because clients may write meanwhile.
+4. `Restoration.verify` compares once more. Only this comparison decides the result.
+
+No step depends on an earlier run. After an interruption, the survey finds the keys that are already
+there, and they are not sent again.
+"""
+
+from __future__ import annotations
+
+import errno
+import math
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from itertools import islice
+from typing import NamedTuple
+
+import trio
+
+from dynamo_py.backup.format import BackupFile, Manifest, SavedSettings, Scope, bytes_of
+from dynamo_py.backup.places import BackupPlace
+from dynamo_py.backup.reading import DamagedBackupFile, FileFault, rows_of, settings_of
+from dynamo_py.backup.restore.comparing import SCANNED_PER_GET, Comparison, KeyStatus, prefixes_for
+from dynamo_py.backup.restore.expected import ExpectedKey, ExpectedKeys, fingerprint_of
+from dynamo_py.backup.restore.values import ValueChooser
+from dynamo_py.backup.sending import (
+    MESSAGE_S,
+    check_may_write,
+    hybrid_time,
+    in_batches,
+    restore_keys,
+    until_answered,
+)
+from dynamo_py.causality import Record
+from dynamo_py.causality.hlc import milliseconds
+from dynamo_py.client.routing.bulk import IN_FLIGHT_MAX
+from dynamo_py.client.routing.requests import Requests
+from dynamo_py.client.scans.whole_buckets import PAGE_KEYS, delete_each
+from dynamo_py.errors import DynamoError, PermissionDenied
+from dynamo_py.wire.client.backups import SavedKey
+from dynamo_py.wire.keys import routing_key
+
+ROWS_PER_STEP = 1024
+UNREADABLE_FILE = "unreadable"
+"""Starts the fault of a file that may be intact, but that the disk or store refuses to read."""
+FAILURES_MAX = 100
+"""Maximum number of rejected keys that are named."""
+
+_EQUAL = (KeyStatus.SAME, KeyStatus.SAME_BUT_OLDER)
+_ERRORS_OF_ONE_FILE = (errno.EIO, errno.EACCES, errno.EPERM, errno.ELOOP, errno.EISDIR)
+"""Errors of one file. Any other error, such as a lost connection, may go away by itself."""
+_AHEAD = 0x80
+"""Added to a key's status if its value is dated after the start of the survey."""
+
+
+class Wanted(NamedTuple):
+    """The keys to restore, their target, and whether they replace newer values."""
+
+    scope: Scope
+    replaces: bool = False
+    """Whether newer values are replaced, and other keys deleted. Otherwise they stay."""
+    rename_to: str = ""
+    """The bucket into which the only bucket of ``scope`` is restored."""
+
+
+class Restoration:
+    """One run of a restore. Call its steps in order."""
+
+    def __init__(
+        self,
+        requests: Requests,
+        place: BackupPlace,
+        manifest: Manifest,
+        wanted: Wanted,
+        expected: ExpectedKeys,
+        *,
+        wait_s: float,
+        on_progress: Callable[[str, int], object] = lambda step, keys: None,
+    ) -> None:
+        """``expected`` is an empty table.
+
+        Nodes that are down are waited for until ``wait_s`` seconds pass without progress. Raises
+        `BackupError` if the backup was taken of less than is wanted.
+        """
+        self._requests = requests
+        self._place = place
+        self._manifest = manifest
+        self._wanted = wanted
+        self.replaces = wanted.replaces
+        self._expected = expected
+        self._wait_s = wait_s
+        self._on_progress = on_progress
+        self.scope = scope = manifest.scope.narrowed(wanted.scope)
+        self._target = Scope((wanted.rename_to,), scope.prefix) if wanted.rename_to else scope
+        self._files: list[tuple[BackupFile, range]] = []
+        """The sound files, each with the numbers of its wanted rows."""
+        self._statuses = bytearray()
+        """By row number: the `KeyStatus` that the survey has found. 0 for a repeated key."""
+        self._bounds: dict[str, tuple[bytes, bytes]] = {}
+        self._chooser = ValueChooser(SavedSettings(), 0)
+        self._survey: Comparison | None = None
+        self._counts_all = False
+        self._began = 0
+        """The hybrid time at the start of the survey."""
+        self.faults: list[FileFault] = []
+        self.failures: dict[bytes, str] = {}
+        """Routing keys that the cluster has rejected, and why."""
+        self.restored = self.deleted = 0
+        self.has_seen_all_buckets = True
+        """False if the user may not look for extra keys in buckets that the backup lacks."""
+
+    @property
+    def buckets(self) -> dict[str, str]:
+        """The buckets that are restored: their names in the backup, and in the cluster."""
+        return {name: self._wanted.rename_to or name for name in self.scope.buckets or self._bounds}
+
+    @property
+    def has_all_keys(self) -> bool:
+        """Whether no file of records is damaged."""
+        return len(self._files) == len(self._manifest.records)
+
+    @property
+    def is_exact(self) -> bool:
+        """Whether the cluster should have no keys other than those that were read."""
+        return self.replaces and self.has_all_keys
+
+    @property
+    def has_counted_all_keys(self) -> bool:
+        """Whether the survey has counted every key that a replace would delete."""
+        is_wide = self.is_exact or self._counts_all or bool(self._target.buckets)
+        return is_wide and self.has_seen_all_buckets
+
+    def differences(self, comparison: Comparison) -> dict[KeyStatus, int]:
+        """Return the numbers of keys that are not as this restore should leave them."""
+        wrong = [KeyStatus.MISSING, KeyStatus.OLDER]
+        wrong += [KeyStatus.NEWER] if self.replaces else []
+        wrong += [KeyStatus.EXTRA] if self.is_exact else []
+        return {status: count for status in wrong if (count := comparison.counts[status])}
+
+    # --- reading the backup -----------------------------------------------------------------------
+
+    async def read(self, *, skips_unreadable: bool = False) -> int:
+        """Check every file, set `faults`, and return the number of wanted rows.
+
+        ``skips_unreadable`` also counts a file as damaged if the disk refuses to read it.
+        """
+        settings = SavedSettings()
+        with self._noting_faults(self._manifest.settings, skips_unreadable):
+            settings = settings_of(self._place, self._manifest)
+        self._chooser = ValueChooser(settings, milliseconds(await hybrid_time(self._requests)))
+        count = 0
+        for file in self._manifest.records:
+            first = sound = count
+            keys = (self._expected_key(*each) for each in enumerate(self._keys(file), first))
+            with self._noting_faults(file, skips_unreadable):
+                while step := list(islice(keys, ROWS_PER_STEP)):
+                    self._expected.add(step)
+                    count += len(step)
+                    self._on_progress("checked", count)
+                    await trio.lowlevel.checkpoint()
+                self._files.append((file, range(first, count)))
+                sound = count
+            self._expected.remove_from(count := sound)
+        self._statuses, self._bounds = bytearray(count), self._expected.bounds()
+        return count
+
+    @contextmanager
+    def _noting_faults(self, file: BackupFile, skips_unreadable: bool) -> Iterator[None]:
+        try:
+            yield
+        except DamagedBackupFile as error:
+            self.faults.append(error.fault)
+        except OSError as error:
+            if not skips_unreadable or error.errno not in _ERRORS_OF_ONE_FILE:
+                raise
+            self.faults.append(
+                FileFault(file.name, f"{UNREADABLE_FILE}: {error.strerror}", file.keys)
+            )
+
+    def _keys(self, file: BackupFile) -> Iterator[SavedKey]:
+        """Yield the wanted keys of a file as they are to be restored, without write ids."""
+        is_all, rename_to = self.scope == self._manifest.scope, self._wanted.rename_to
+        for row in rows_of(self._place, file, self._manifest.scope):
+            key = row.routing_key
+            if is_all or self.scope.has(key):
+                key = routing_key(rename_to, bytes_of(row.key)) if rename_to else key
+                timestamp, values = self._chooser.choose(row, key)
+                yield SavedKey(key, timestamp, b"", values)
+
+    def _expected_key(self, number: int, saved: SavedKey) -> ExpectedKey:
+        values = [fingerprint_of(v.value, v.expires_ms, v.fields.items()) for v in saved.values]
+        partition = self._requests.partition_of(saved.key)
+        return ExpectedKey(number, partition, saved.key, saved.timestamp, b"".join(values))
+
+    async def check_rights(self) -> None:
+        """Raise `PermissionDenied` unless the user may write each bucket's first and last key."""
+        keys = {key for bounds in self._bounds.values() for key in bounds}
+        await check_may_write(self._requests, sorted(keys))
+
+    # --- comparing --------------------------------------------------------------------------------
+
+    async def survey(self, *, counts_all: bool = False) -> Comparison:
+        """Compare the cluster with the backup, and remember what `write` has to change.
+
+        ``counts_all`` also counts the keys in buckets that the backup lacks, as a replace does.
+        """
+        self._counts_all = counts_all
+        began = self._began = await hybrid_time(self._requests)
+
+        def remember(key: ExpectedKey, status: KeyStatus, record: Record) -> None:
+            is_ahead = bool(record.siblings) and record.timestamp() > began
+            self._statuses[key.number] = status + _AHEAD * is_ahead
+
+        until = math.inf if self.is_exact else -1
+        self._survey = await self._compare("compared", remember, saves_extra_until=until)
+        return self._survey
+
+    async def survey_again(self) -> None:
+        """Update the survey after a resolver has changed, which can reveal or hide old values.
+
+        Values that were written after the first survey are left as that survey has planned.
+        """
+
+        def remember(key: ExpectedKey, status: KeyStatus, record: Record) -> None:
+            if not record.siblings or record.timestamp() <= self._began:
+                self._statuses[key.number] = status
+
+        until = self._began if self.is_exact else -1
+        await self._compare("compared", remember, saves_extra_until=until)
+
+    async def verify(self) -> Comparison:
+        """Compare the cluster with the backup again, and set `restored`."""
+        assert self._survey is not None, "the survey comes first"
+        restored = bytearray(len(self._statuses))
+
+        def mark(key: ExpectedKey, status: KeyStatus, record: Record) -> None:
+            before = self._statuses[key.number] & ~_AHEAD
+            restored[key.number] = status in _EQUAL and before not in _EQUAL
+
+        is_sparse = self._survey.counts[KeyStatus.EXTRA] > SCANNED_PER_GET * len(self._statuses)
+        result = await self._compare("verified", mark, scans=self.is_exact or not is_sparse)
+        self.restored = restored.count(1)
+        return result
+
+    async def _compare(
+        self,
+        step: str,
+        on_key: Callable[[ExpectedKey, KeyStatus, Record], object],
+        *,
+        scans: bool = True,
+        saves_extra_until: float = -1,
+    ) -> Comparison:
+        """Compare by the widest scan that is needed and permitted; otherwise key by key."""
+
+        def new() -> Comparison:
+            def report(keys: int) -> None:
+                self._on_progress(step, keys)
+
+            return Comparison(self._requests, self._expected, on_key, report, wait_s=self._wait_s)
+
+        denied = None
+        for prefixes in self._scans() if scans else ():
+            try:
+                result = new()
+                await result.scan(prefixes, self._target.has, saves_extra_until=saves_extra_until)
+            except PermissionDenied as error:
+                denied, self.has_seen_all_buckets = error, bool(self._target.buckets)
+            else:
+                return result
+        if denied is not None and self.is_exact:
+            raise denied  # Only a scan can find the keys that the backup does not have.
+        await (result := new()).look_up()
+        return result
+
+    def _scans(self) -> list[Sequence[bytes]]:
+        """Return the prefixes of the scans to try, the widest first."""
+        target = self._target
+        if target.buckets:
+            return [sorted(set(target.prefixes))]
+        own = Scope(tuple(self._bounds), target.prefix).prefixes if self._bounds else []
+        widest = [b""] if self.is_exact or self._counts_all else prefixes_for(own)
+        return [widest] if widest == own else [widest, own]
+
+    # --- writing ----------------------------------------------------------------------------------
+
+    async def write(self) -> None:
+        """Write the keys that the survey has found to differ, and delete the extra ones."""
+        assert self._survey is not None, "the survey comes first"
+        due = {KeyStatus.MISSING, KeyStatus.OLDER, KeyStatus.SAME_BUT_OLDER}
+        if not self.replaces:
+            await self._send({*due, *(each + _AHEAD for each in due)}, since=0)
+            return
+        # Values that were written after the survey stay, because the user has not agreed to replace
+        # them. A value that the survey has seen must go even if a wrong clock has dated it ahead.
+        due.add(KeyStatus.NEWER)
+        since = self._began
+        await self._send({*due}, since=since)
+        ahead = {each + _AHEAD for each in due}
+        await self._send(ahead, since=max(since, self._survey.latest_timestamp))
+        await self._delete_extra()
+
+    async def _send(self, statuses: set[int], *, since: int) -> None:
+        requests, sent = self._requests, 0
+        batches = in_batches(requests, self._saved(statuses))
+
+        async def send_in_turn() -> None:
+            nonlocal sent
+            for batch in batches:
+                outcomes = await restore_keys(requests, batch, since=since, wait_s=self._wait_s)
+                for key, outcome in outcomes.items():
+                    if isinstance(outcome, DynamoError) and len(self.failures) < FAILURES_MAX:
+                        self.failures[key] = outcome.message
+                sent += len(batch)
+                self._on_progress("written", sent)
+
+        await requests.in_parallel(send_in_turn, IN_FLIGHT_MAX)
+
+    def _saved(self, statuses: set[int]) -> Iterator[SavedKey]:
+        """Yield the keys for which the survey has found one of these statuses."""
+        for file, numbers in self._files:
+            found = self._statuses[numbers.start : numbers.stop]
+            if statuses.isdisjoint(found):
+                continue
+            for status, saved in zip(found, self._keys(file), strict=True):
+                if status in statuses:
+                    yield saved._replace(write_id=self._requests.write_id())
+
+    async def _delete_extra(self) -> None:
+        requests, extra = self._requests, self._expected.extra()
+
+        async def delete_in_turn() -> None:
+            while keys := list(islice(extra, PAGE_KEYS)):
+                delete = partial(delete_each, requests, keys, MESSAGE_S, if_unchanged=True)
+                deleted = await until_answered(requests, delete, wait_s=self._wait_s)
+                self.deleted += deleted
+                self._on_progress("deleted", self.deleted)
+
+        await requests.in_parallel(delete_in_turn, IN_FLIGHT_MAX)

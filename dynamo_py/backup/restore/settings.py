@@ -1,0 +1,227 @@
+"""Saves and restores the settings of a cluster: bucket properties, users and rights."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from dynamo_py.backup.format import BucketSettings, Manifest, SavedSettings, Scope
+from dynamo_py.backup.restore.bucket_plans import BucketPlan, Planner, change_message, listed, title
+from dynamo_py.backup.restore.users import all_left_out, has_security, restore_users
+from dynamo_py.client.routing.requests import TIMEOUT_S, Requests, ask_for
+from dynamo_py.client.scans.whole_buckets import count_buckets
+from dynamo_py.errors import InvalidRequest, PermissionDenied, ProtocolError, WrongState
+from dynamo_py.wire.client.backups import GetAccess
+from dynamo_py.wire.client.buckets import (
+    FIRST_PROPERTIES,
+    INDEX,
+    NO_PROPERTIES,
+    BucketEntry,
+    BucketProperties,
+    GetBuckets,
+    SetBucket,
+    type_of,
+)
+from dynamo_py.wire.client.cluster import GetRing
+
+SPREAD_S = 5.0
+"""Maximum time to wait until the codec of a restored bucket type has reached another node."""
+SPREAD_PAUSE_S = 0.1
+
+_REJECTIONS = (InvalidRequest, WrongState, ProtocolError)
+
+
+class Selection(NamedTuple):
+    """The part of a backup that is restored."""
+
+    buckets: Mapping[str, str]
+    """Maps the name in the backup to the name in the cluster, for each bucket that has selected
+    keys or was named by ``--bucket``."""
+    is_everything: bool
+    """Whether neither the backup nor the restore was narrowed to buckets or a prefix."""
+    replaces: bool
+
+
+class SettingsReport(NamedTuple):
+    """The result of `apply_settings`, as lines for the user."""
+
+    changes: list[str]
+    """The changes that were made, or that a dry run would make."""
+    failures: list[str]
+    """The settings that should have been applied and could not be."""
+    notes: list[str]
+    """The settings that are left out on purpose, or for lack of rights or replicas."""
+    differences: list[str]
+    """The bucket properties that differ from the backup at the end, and that ``--replace`` would
+    set."""
+
+
+async def saved_settings(requests: Requests, scope: Scope) -> tuple[SavedSettings, bool]:
+    """Return the properties of the buckets in ``scope`` and of their types.
+
+    A backup of everything also gets the users and their rights. The second result is true if those
+    are left out because the caller may not read them.
+    """
+    known = await _properties(requests)
+    named = {*scope.buckets, *map(type_of, scope.buckets)}
+    wanted = [
+        BucketSettings(name, {key: value for key, value in each._asdict().items() if value})
+        for name, each in known.items()
+        if each != FIRST_PROPERTIES.get(name, NO_PROPERTIES) and (not named or name in named)
+    ]
+    if scope.buckets or scope.prefix:
+        return SavedSettings(wanted), False
+    try:
+        access = await ask_for(requests, GetAccess(), timeout_s=TIMEOUT_S)
+    except PermissionDenied:
+        return SavedSettings(wanted), True
+    return SavedSettings(wanted, access.entries), False
+
+
+async def apply_settings(
+    requests: Requests,
+    saved: SavedSettings,
+    manifest: Manifest,
+    selection: Selection,
+    *,
+    is_dry_run: bool,
+) -> SettingsReport:
+    """Restore the properties of the selected buckets, and with everything also the users.
+
+    A setting that the cluster rejects is reported, and does not stop the others. Raises a
+    `DynamoError` if the cluster does not answer; calling this function again is safe.
+    """
+    report = SettingsReport([], [], [], [])
+    await _PropertyRestore(requests, saved, selection, report).run(is_dry_run=is_dry_run)
+    if saved.access and selection.is_everything:
+        users = await restore_users(requests, saved.access, manifest, is_dry_run=is_dry_run)
+        report.changes.extend(users.changes)
+        report.failures.extend(users.failures)
+        report.notes.extend(users.notes)
+    elif saved.access:
+        report.notes.append(all_left_out(saved.access, "only a restore of everything adds users"))
+    elif selection.is_everything and await has_security(requests):
+        report.notes.append("this backup has no users: only an admin of everything can save them")
+    return report
+
+
+class _PropertyRestore:
+    """Applies the plans of a `Planner`, and adds the results to a report."""
+
+    def __init__(
+        self, requests: Requests, saved: SavedSettings, selection: Selection, report: SettingsReport
+    ) -> None:
+        self._requests = requests
+        self._saved = saved
+        self._selection = selection
+        self._report = report
+        self._written: dict[str, BucketEntry] = {}
+        """The entries that nodes have returned for the changes of this restore."""
+
+    async def run(self, *, is_dry_run: bool) -> None:
+        """Apply the properties, then read them again and compare."""
+        report, selection = self._report, self._selection
+        planner = await self._planner()
+        own_types = set() if selection.is_everything else await self._own_types(planner)
+
+        def plans(planner: Planner, replaces: bool) -> list[BucketPlan]:
+            if selection.is_everything:
+                return planner.everything(replaces=replaces)
+            return planner.selected(selection.buckets, own_types, replaces=replaces)
+
+        for plan in plans(planner, selection.replaces):
+            report.failures.extend(each for each in plan.failures if each not in report.failures)
+            report.notes.extend(each for each in plan.notes if each not in report.notes)
+            if names := plan.changed if is_dry_run else await self._apply(plan):
+                report.changes.append(
+                    f"{title(plan.bucket)}: set {listed(plan.after, names)}"
+                    f" (before: {listed(plan.before, names)})"
+                )
+        report.differences.extend(
+            f"{title(plan.bucket)} has {listed(plan.before, plan.changed)}, but the backup has"
+            f" {listed(plan.after, plan.changed)}"
+            for plan in plans(await self._planner(), True)
+            if plan.changed
+        )
+
+    async def _planner(self) -> Planner:
+        ring = await ask_for(self._requests, GetRing(), timeout_s=TIMEOUT_S)
+        entries = {each.bucket: each for each in ring.buckets}
+        # The node that answers may not have received the latest changes yet.
+        for name, written in self._written.items():
+            if name not in entries or entries[name].version < written.version:
+                entries[name] = written
+        current = {name: each.properties for name, each in entries.items()}
+        return Planner(self._saved, current, replicas=min(ring.replicas, len(set(ring.owners))))
+
+    async def _own_types(self, planner: Planner) -> set[str]:
+        """Return the types without properties that only the restored buckets have."""
+        missing = planner.missing_types(self._selection.buckets)
+        if not missing:
+            return missing
+        sizes = await count_buckets(
+            self._requests, timeout_s=TIMEOUT_S, names_only=True, on_progress=None
+        )
+        if sizes.uncounted_partitions:
+            return set()
+        known = await _properties(self._requests)
+        used = {*sizes.by_bucket, *(name for name in known if known[name] != NO_PROPERTIES)}
+        return missing - {type_of(name) for name in used - {*self._selection.buckets.values()}}
+
+    async def _apply(self, plan: BucketPlan) -> list[str]:
+        """Change the properties of one bucket, and return the names of those that were changed."""
+        if not plan.changed:
+            return []
+        try:
+            # One message if possible: a merge that is run again skips a bucket with properties.
+            await self._set(change_message(plan.bucket, plan.after, plan.changed), plan)
+        except PermissionDenied:
+            self._report.notes.append(
+                f"{title(plan.bucket)}: the properties {listed(plan.after, plan.changed)} are not"
+                " restored: that needs an admin of the bucket"
+            )
+            return []
+        except _REJECTIONS:
+            return await self._apply_singly(plan)
+        return plan.changed
+
+    async def _apply_singly(self, plan: BucketPlan) -> list[str]:
+        applied: list[str] = []
+        properties = plan.before
+        for name in plan.changed:
+            after = {key: value for key, value in properties.items() if key != name}
+            if name in plan.after:
+                after[name] = plan.after[name]
+            try:
+                await self._set(change_message(plan.bucket, after, [name]), plan)
+            except (*_REJECTIONS, PermissionDenied) as error:
+                self._report.failures.append(
+                    f"{title(plan.bucket)}: {listed(after, [name])} is not restored:"
+                    f" {error.message}"
+                )
+            else:
+                applied.append(name)
+                properties = after
+        return applied
+
+    async def _set(self, change: SetBucket, plan: BucketPlan) -> None:
+        requests = self._requests
+        # Each request may go to another node, which rejects an index until it has the type's codec.
+        needs_type = INDEX in plan.after and type_of(plan.bucket) in self._written
+        deadline_s = requests.monotonic() + SPREAD_S
+        while True:
+            try:
+                (entry,) = (await ask_for(requests, change, timeout_s=TIMEOUT_S)).entries
+            except InvalidRequest:
+                if not needs_type or requests.monotonic() > deadline_s:
+                    raise
+                await requests.pause(SPREAD_PAUSE_S)
+            else:
+                self._written[entry.bucket] = entry
+                requests.bucket_set(entry)
+                return
+
+
+async def _properties(requests: Requests) -> dict[str, BucketProperties]:
+    known = await ask_for(requests, GetBuckets(), timeout_s=TIMEOUT_S)
+    return {each.bucket: each.properties for each in known.entries}

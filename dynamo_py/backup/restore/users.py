@@ -1,0 +1,128 @@
+"""Asks a node to restore the users of a backup, and puts the result into words.
+
+The node decides what is added (`dynamo_py.server.admin.restored_users`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from datetime import UTC, datetime
+from typing import NamedTuple
+
+from dynamo_py.backup.format import Manifest
+from dynamo_py.backup.restore.bucket_plans import shown
+from dynamo_py.client.routing.requests import TIMEOUT_S, Requests, ask_for
+from dynamo_py.cluster.maps.access import PASSWORD, TOKEN, USER
+from dynamo_py.config import NAME_CHARACTERS_MAX
+from dynamo_py.errors import NodeUnavailable, PermissionDenied, ProtocolError, WrongState
+from dynamo_py.wire.client.backups import AccessOutcome, GetAccess, RestoreUsers
+from dynamo_py.wire.client.users import TOKEN_ID_CHARACTERS, GetUsers
+from dynamo_py.wire.keys import SEPARATOR
+from dynamo_py.wire.peer.membership import AccessEntry
+from dynamo_py.wire.rights import ROLE
+
+NAMES_MAX = 20
+"""Maximum number of users that one line names."""
+
+
+class UsersReport(NamedTuple):
+    """Lines for the user, as in `dynamo_py.backup.restore.settings.SettingsReport`."""
+
+    changes: list[str]
+    failures: list[str]
+    notes: list[str]
+
+
+async def has_security(requests: Requests) -> bool:
+    """Return whether the cluster has users."""
+    try:
+        await ask_for(requests, GetUsers(), timeout_s=TIMEOUT_S)
+    except (WrongState, ProtocolError):
+        return False
+    except PermissionDenied:
+        pass
+    return True
+
+
+async def restore_users(
+    requests: Requests, saved: list[AccessEntry], manifest: Manifest, *, is_dry_run: bool
+) -> UsersReport:
+    """Add the users, credentials and rights in ``saved`` that the cluster has never withdrawn."""
+    if not await has_security(requests):
+        reason = "this cluster runs without security; turn it on, then restore again with --merge"
+        return UsersReport([], [], [all_left_out(saved, reason)])
+    source = manifest.cluster_id[:NAME_CHARACTERS_MAX] or None
+    message = RestoreUsers(saved, source, _ms(manifest.began), _ms(manifest.ended), is_dry_run)
+    try:
+        try:
+            outcomes = (await ask_for(requests, message, timeout_s=TIMEOUT_S)).outcomes
+        except ProtocolError:
+            outcomes = await _missing_in_older_cluster(requests, saved, manifest)
+    except PermissionDenied:
+        return UsersReport([], [], [all_left_out(saved, "that needs an admin of everything")])
+    except (WrongState, NodeUnavailable) as error:
+        return UsersReport([], [all_left_out(saved, error.message)], [])
+    report = UsersReport([], [], [])
+    for each in outcomes:
+        if each.reason:
+            lines = report.failures if each.is_failure else report.notes
+            lines.append(f"{_subject(each)} is not restored: {each.reason}")
+        else:
+            report.changes.append(f"{_subject(each)}: added")
+    return report
+
+
+def all_left_out(saved: Iterable[AccessEntry], reason: str) -> str:
+    """Return the line which says that no user of a backup is restored."""
+    names = sorted({shown(entry.user) for entry in saved})
+    more = f" and {len(names) - NAMES_MAX} more" if len(names) > NAMES_MAX else ""
+    return f"the backup's users ({', '.join(names[:NAMES_MAX])}{more}) are not restored: {reason}"
+
+
+async def _missing_in_older_cluster(
+    requests: Requests, saved: list[AccessEntry], manifest: Manifest
+) -> list[AccessOutcome]:
+    """Name the entries that a cluster of release 0.3 lacks.
+
+    Its nodes are never asked to add them, because they would also add withdrawn ones.
+    """
+    given = (await ask_for(requests, GetAccess(), timeout_s=TIMEOUT_S)).entries
+    here = {(entry.user, entry.kind, entry.scope) for entry in given}
+    is_failure = manifest.cluster_id != requests.cluster_id
+    reason = (
+        "that needs a node of release 0.4; upgrade, then restore again with --merge"
+        if is_failure
+        else "removed from this cluster since the backup"
+    )
+    return [
+        AccessOutcome(entry.user, entry.kind, entry.scope, reason, is_failure)
+        for entry in saved
+        if (entry.user, entry.kind, entry.scope) not in here
+        and (entry.kind == USER or (entry.user, USER, b"") in here)
+    ]
+
+
+def _ms(text: str) -> int:
+    """Return a time of the manifest in milliseconds since 1970, or 0 if it is not valid."""
+    try:
+        time = datetime.fromisoformat(text)
+    except ValueError:
+        return 0
+    return max(0, round(time.replace(tzinfo=time.tzinfo or UTC).timestamp() * 1000))
+
+
+def _subject(outcome: AccessOutcome) -> str:
+    user, kind, scope = f"user {shown(outcome.user)}", outcome.kind, outcome.scope
+    if kind == USER:
+        return user
+    if kind == PASSWORD:
+        return f"password of {user}"
+    if kind == TOKEN:
+        return f"token {scope.hex()[:TOKEN_ID_CHARACTERS]} of {user}"
+    bucket, _, prefix = (each.decode(errors="replace") for each in scope.partition(SEPARATOR))
+    if kind == ROLE:
+        return f"role {shown(bucket)} of {user}"
+    where = f"bucket {shown(bucket)}" if scope else "everything"
+    if prefix:
+        where += f", prefix {shown(prefix)},"
+    return f"right {shown(kind)} on {where} of {user}"

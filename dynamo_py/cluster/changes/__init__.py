@@ -1,0 +1,1 @@
+"""Membership changes: staging them, planning them, and checking that they are safe."""

@@ -1,0 +1,1 @@
+"""How a node founds, finds, joins and leaves a cluster."""

@@ -1,0 +1,83 @@
+"""Where a member looks for the others: at their addresses, where they were before, at the seeds."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+
+import trio
+
+from dynamo_py.cluster.joining.address_book import AddressBook
+from dynamo_py.cluster.joining.handshakes import Handshakes
+from dynamo_py.cluster.joining.ports import Ports
+from dynamo_py.cluster.joining.removal import Removal
+from dynamo_py.cluster.joining.seeds import Seeds, nodes_at
+from dynamo_py.cluster.membership import Membership
+from dynamo_py.cluster.view import ClusterView
+from dynamo_py.errors import NodeUnavailable
+from dynamo_py.net.links.links import Links
+
+LOOK_UP_S = 5.0
+"""How often names are looked up while members are missing."""
+
+
+class Discovery:
+    """Keeps links to all places where members may be."""
+
+    def __init__(
+        self,
+        seeds: Seeds,
+        book: AddressBook,
+        ports: Ports,
+        links: Links,
+        handshakes: Handshakes,
+        removal: Removal,
+    ) -> None:
+        self._seeds = seeds
+        self._book = book
+        self._ports = ports
+        self._links = links
+        self._handshakes = handshakes
+        self._removal = removal
+
+    @property
+    def addresses(self) -> tuple[str, ...]:
+        """Where gossip looks for members of which none is up."""
+        return tuple(self._others((*self._seeds.addresses, *self._book.addresses.values())))
+
+    def _others(self, addresses: Iterable[str]) -> dict[str, None]:
+        """Those that are not this node's own, each once and in order, to look up."""
+        is_own = self._ports.is_own_peer_address
+        return dict.fromkeys(each for each in addresses if not is_own(each))
+
+    def on_view(self, view: ClusterView) -> None:
+        """Link to the members of another view, and keep their addresses for the next start."""
+        self._keep_links(view)
+        self._book.keep(view.peer_addresses)
+
+    def _keep_links(self, view: ClusterView) -> None:
+        book, is_removed = self._book.addresses, self._removal.is_removed
+        before = [book[node] for node in book if not is_removed(node)]
+        kept = self._others([*view.peer_addresses.values(), *self._seeds.addresses, *before])
+        for each in (self._links, self._handshakes, self._removal):
+            each.keep(kept)
+
+    async def run(self, membership: Membership) -> None:
+        """Look names up again, since they may lead elsewhere by now, until cancelled.
+
+        Those of the seeds, while some lead nowhere or members are missing; this node's own, while
+        others know another address.
+        """
+        while True:
+            if name := self._ports.doubted_name:
+                with suppress(NodeUnavailable):
+                    found = nodes_at(await self._seeds.look_up(name))
+                    self._ports.judge_name(is_shared=len(found) > 1)
+                    membership.set_addresses(self._ports.published)
+            if self._seeds.reasons or len(membership.view.up) < len(membership.view.nodes):
+                before = self._seeds.addresses
+                await self._seeds.refresh()
+                if self._seeds.addresses != before:
+                    membership.set_seeds(self.addresses)
+                    self._keep_links(membership.view)
+            await trio.sleep(LOOK_UP_S)

@@ -1,0 +1,224 @@
+"""Elects the node that founds the cluster, where all nodes are started with the same seeds.
+
+There may be a seed for each node, or one name that stands for all
+(`dynamo_py.cluster.joining.seeds`).
+
+The nodes at the seeds' addresses vote. Each of them proposes itself, until one is elected or has a
+cluster that the others can join:
+
+    1. the proposer asks for promises to ignore earlier ballots
+    2. once ``expect`` nodes have promised, it asks them to vote for a founder: the one that the
+       latest earlier vote was for, else itself
+    3. a founder that ``expect`` nodes voted for is elected, and founds the cluster
+
+This is Paxos for a single value (Lamport 2001, "Paxos Made Simple"). ``expect`` is more than half
+of the nodes, so any two elections share a voter, and have the same result. Votes are on disk before
+they are sent, so that crashes do not change them.
+"""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from collections.abc import Callable, Collection, Sequence
+
+import msgspec
+import trio
+
+from dynamo_py.cluster.joining.seeds import Seeds
+from dynamo_py.cluster.state import save_row
+from dynamo_py.errors import DynamoError, NodeUnavailable
+from dynamo_py.net.links.links import Links
+from dynamo_py.net.links.trio_link import Link
+from dynamo_py.observability.log import get_logger
+from dynamo_py.replica.store import RowStore
+from dynamo_py.storage.engine import Space
+from dynamo_py.wire.codec import decode_body
+from dynamo_py.wire.frames import Frame
+from dynamo_py.wire.peer.membership import ElectFounder, FounderVote
+
+VOTE_S = 2.0
+"""How long a node may take to vote: it writes its vote to disk first."""
+PAUSE_S = 0.5
+"""The longest pause after a ballot without a result. It is random, so that one proposer wins."""
+FOUND_S = 60.0
+"""How long one name for all nodes may take to lead to each of them."""
+_KEY = b"founder_vote"
+_AT_ONCE = "several nodes want to found the cluster at once"
+
+log = get_logger(__name__)
+
+
+class Voter:
+    """This node's vote, and its answers to other nodes while it has no cluster."""
+
+    def __init__(self, store: RowStore, node: bytes, name: str) -> None:
+        self.node = node
+        self._store = store
+        self._name = name
+        self._lock = trio.Lock()
+
+    def handle(self, nursery: trio.Nursery, link: Link, frame: Frame) -> None:
+        """Answer a request of a node: only with a vote, since this node has no cluster yet."""
+        message = decode_body(frame.number, frame.body)
+        if isinstance(message, ElectFounder):
+            nursery.start_soon(self._answer, link, frame, message)
+        else:
+            link.fail(
+                frame,
+                NodeUnavailable(
+                    f"node {self._name} has no cluster yet: start one node without a seed, or all"
+                    " of them with the same seeds and --expect",
+                    outcome="not_applied",
+                ),
+            )
+
+    async def _answer(self, link: Link, frame: Frame, message: ElectFounder) -> None:
+        try:
+            link.reply(frame, await self.vote(message))
+        except DynamoError as error:
+            link.fail(frame, error)
+
+    async def vote(self, asked: ElectFounder) -> FounderVote:
+        """Vote as ``asked`` if nothing that was promised forbids it; the vote is on disk."""
+        async with self._lock:
+            row = self._store.get(Space.META, 0, _KEY)
+            before = FounderVote(self.node) if row is None else _decoder.decode(row)
+            after = vote_after(before, asked)
+            if after != before:
+                await save_row(self._store, _KEY, msgspec.msgpack.encode(after))
+            return after
+
+
+_decoder = msgspec.msgpack.Decoder(FounderVote)
+
+
+def vote_after(vote: FounderVote, asked: ElectFounder) -> FounderVote:
+    """The vote of a node that had ``vote`` and is asked for another one."""
+    if (asked.round, asked.proposer) < (vote.promised_round, vote.promised_to):
+        return vote
+    vote = msgspec.structs.replace(vote, promised_round=asked.round, promised_to=asked.proposer)
+    if not asked.founder:
+        return vote
+    return msgspec.structs.replace(
+        vote, accepted_round=asked.round, accepted_from=asked.proposer, founder=asked.founder
+    )
+
+
+def elected_by(votes: Sequence[FounderVote], needed: int) -> bytes:
+    """The founder for which ``needed`` nodes have voted in one ballot; empty if there is none."""
+    ballots = Counter((v.accepted_round, v.accepted_from, v.founder) for v in votes if v.founder)
+    return next((ballot[2] for ballot, count in ballots.items() if count >= needed), b"")
+
+
+class FounderElection:
+    """Holds ballots among the nodes at the seeds' addresses."""
+
+    def __init__(
+        self,
+        voter: Voter,
+        links: Links,
+        seeds: Seeds,
+        expect: int,
+        *,
+        is_own: Callable[[str], bool],
+        random_: random.Random,
+    ) -> None:
+        """``is_own`` returns whether an address is this node's."""
+        self._voter = voter
+        self._links = links
+        self._seeds = seeds
+        self._expect = expect
+        self._is_own = is_own
+        self._random = random_
+        self._round = 0
+        self._missing_since_s: dict[bytes, float] = {}
+        """When an elected founder was missing for the first time."""
+
+    async def is_founder(self) -> bool:
+        """Hold a ballot; returns whether this node is elected.
+
+        Raises `NodeUnavailable` if too few nodes vote, or another one is elected.
+        """
+        addresses = self._seeds.addresses
+        if not any(map(self._is_own, addresses)):
+            raise _undecided("no seed has led to this node itself yet, so that it can only join")
+        if len(addresses) >= 2 * self._expect:
+            raise _undecided(
+                f"the seeds stand for {len(addresses)} nodes, and --expect {self._expect} is not"
+                " more than half of them"
+            )
+        try:
+            founder = await self._ballot(addresses)
+        except DynamoError as error:
+            failure = error
+        else:
+            if founder != self._voter.node:
+                raise _undecided(f"node {founder.hex()} is elected to found the cluster")
+            return True
+        # Nodes that hold ballots at the same moment hinder each other.
+        await trio.sleep(PAUSE_S * self._random.random())
+        raise failure
+
+    async def _ballot(self, addresses: Sequence[str]) -> bytes:
+        """The founder that is elected. Raises `NodeUnavailable` if none is."""
+        me = self._voter.node
+        self._round += 1
+        ballot = (self._round, me)
+        votes = await self._ask(addresses, ElectFounder(*ballot))
+        self._round = max(self._round, *(vote.promised_round for vote in votes))
+        voters = {vote.voter for vote in votes}
+        elected = elected_by(votes, self._expect)
+        is_complete = len(votes) == len(addresses) and self._are_all(elected, voters)
+        # Also if this ballot comes too late: else a busy proposer could keep the founder waiting.
+        if elected in voters or (elected and not is_complete):
+            return elected
+        promises = [v for v in votes if (v.promised_round, v.promised_to) == ballot]
+        needed = self._expect
+        if len(votes) < needed:
+            raise _undecided(f"{len(votes)} of the {needed} expected nodes are there to found it")
+        if len(promises) < needed:
+            raise _undecided(_AT_ONCE)
+        latest = max(promises, key=lambda vote: (vote.accepted_round, vote.accepted_from))
+        founder = latest.founder or me
+        if is_complete and founder not in voters:  # It has lost its disk.
+            founder, needed = me, len(votes)
+        votes = await self._ask(addresses, ElectFounder(*ballot, founder))
+        if sum((v.accepted_round, v.accepted_from) == ballot for v in votes) < needed:
+            raise _undecided(_AT_ONCE)
+        return founder
+
+    def _are_all(self, elected: bytes, voters: Collection[bytes]) -> bool:
+        """Whether there are no nodes but these, so that a founder who is missing is lost.
+
+        A name may not lead to all nodes yet. So it has `FOUND_S` to lead to the elected founder.
+        """
+        if not self._seeds.are_shared:
+            return True
+        if not elected or elected in voters:
+            return False
+        now_s = trio.current_time()
+        return now_s >= self._missing_since_s.setdefault(elected, now_s) + FOUND_S
+
+    async def _ask(self, addresses: Sequence[str], message: ElectFounder) -> list[FounderVote]:
+        """The votes of all nodes that answer, this one included, each once."""
+        # This node first: after a crash it must not use the same ballot for another founder.
+        votes = {self._voter.node: await self._voter.vote(message)}
+
+        async def ask(seed: str) -> None:
+            try:
+                reply = await self._links.ask(seed, message, wait_s=VOTE_S)
+            except DynamoError:
+                return  # It is down, or has a cluster, which this node joins next.
+            if isinstance(reply, FounderVote):
+                votes[reply.voter] = reply
+
+        async with trio.open_nursery() as nursery:
+            for seed in addresses:
+                if not self._is_own(seed):
+                    nursery.start_soon(ask, seed)
+        return list(votes.values())
+
+
+def _undecided(reason: str) -> NodeUnavailable:
+    return NodeUnavailable(reason, outcome="not_applied")

@@ -1,0 +1,1 @@
+"""The immutable maps that make up the cluster state. Nodes merge them entry by entry."""

@@ -1,0 +1,240 @@
+"""The properties of buckets: defaults for requests that leave a value open.
+
+They are set on any node and merged bucket by bucket: the higher version wins, then the content, so
+all nodes come to the same map. A bucket whose properties are all unset again keeps its entry for a
+while (`dynamo_py.cluster.maps.versioned_map`): an older entry that arrives late would win
+otherwise.
+
+A bucket type (`dynamo_py.wire.client.buckets`) has an entry as well, which holds for its buckets.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import mmh3
+import msgspec
+
+from dynamo_py.cluster.maps.versioned_map import Limit, VersionedMap
+from dynamo_py.config import BUCKET_CODECS, BUCKET_RESOLVERS, BUCKETS_MAX, LAST_WRITE_WINS
+from dynamo_py.errors import InvalidRequest
+from dynamo_py.wire.client.buckets import (
+    FIRST_PROPERTIES,
+    LAST_ALONE,
+    NO_PROPERTIES,
+    TYPE_END,
+    BucketEntry,
+    BucketProperties,
+    SetBucket,
+    is_strong,
+    properties_by_bucket,
+)
+from dynamo_py.wire.client.values import ALL, MAJORITY, Put, Quorum
+from dynamo_py.wire.keys import SEPARATOR, bucket_prefix
+from dynamo_py.wire.rights import ADMIN_OF_ALL, Scopes
+from dynamo_py.wire.terms import HEADER_INDEX
+
+KEPT_MAX = 4 * BUCKETS_MAX
+"""Entries kept at most, also of buckets without properties. Those go once all members are up."""
+HTTP_PROPERTIES_BYTES_MAX = 1024
+"""How long the properties may be that only HTTP clients use. Each `Ring` message has those of all
+buckets."""
+_TYPE_END = TYPE_END.encode()
+_LAST_ALONE = LAST_ALONE.encode()
+_QUORUMS = ("r", "w", "dw", "pr", "pw")
+_NAMES = {"resolver": BUCKET_RESOLVERS, "codec": BUCKET_CODECS}
+
+_WITH_PROPERTIES = Limit(
+    BUCKETS_MAX,
+    f"{BUCKETS_MAX} buckets have properties, which is the limit: unset those of one, or give the"
+    " values with each request",
+)
+_KEPT = Limit(
+    KEPT_MAX,
+    f"{KEPT_MAX} buckets have had properties since all members were up, which is the limit: start"
+    " those that are down, or remove them",
+)
+_encode = msgspec.msgpack.Encoder().encode
+
+
+def stored_entries(entries: Iterable[BucketEntry]) -> list[BucketEntry]:
+    """The entries without an empty ``http``, as release 0.1 encodes them.
+
+    So both releases compute the same digests, and 0.1 can read what this one has stored.
+    """
+    return [
+        entry if entry.properties.http else entry._replace(properties=entry.properties[:-1])  # type: ignore[arg-type]
+        for entry in entries
+    ]
+
+
+class BucketMap(VersionedMap[str, BucketEntry]):
+    """An immutable map of bucket name to `BucketEntry`; a change makes another map."""
+
+    __slots__ = ("_properties", "digest")
+
+    FLOOR = "\0"
+    """In place of a bucket's name, which has no NUL. The entry holds the floor as ``ttl_ms``."""
+
+    def __init__(self, entries: Iterable[BucketEntry] = ()) -> None:
+        super().__init__(sorted(entries))
+        self._properties = {
+            name.encode(): each for name, each in properties_by_bucket(self.entries).items()
+        }
+        data = _encode(stored_entries(self.whole))
+        self.digest = mmh3.hash64(data, signed=False)[0] if self._by_key else 0
+        """64 bits, equal for equal maps; 0 for an empty one."""
+
+    def _key(self, entry: BucketEntry) -> str:
+        return entry.bucket
+
+    def _precedence(self, entry: BucketEntry) -> tuple[int, bytes]:
+        return (entry.version, _encode(entry))
+
+    def _is_gone(self, entry: BucketEntry) -> bool:
+        """Whether a bucket has no properties, as without an entry. A type is there without any."""
+        return entry.properties == NO_PROPERTIES and not entry.bucket.endswith(TYPE_END)
+
+    def _scope(self, entry: BucketEntry) -> bytes:
+        return entry.bucket.encode() + SEPARATOR
+
+    def _floor_of(self, entry: BucketEntry) -> int:
+        return entry.properties.ttl_ms
+
+    def _floor_entry(self, version: int, floor: int) -> BucketEntry:
+        return BucketEntry(self.FLOOR, version, BucketProperties(ttl_ms=floor))
+
+    def get(self, bucket: str) -> BucketEntry | None:
+        """The entry of ``bucket``, if it has ever had properties."""
+        return self._by_key.get(bucket)
+
+    def properties_of_key(self, key: bytes) -> BucketProperties:
+        """The properties of the bucket in which a routing key, or a prefix of one, lies."""
+        if not self._by_key and key[: len(_LAST_ALONE)] != _LAST_ALONE:
+            return NO_PROPERTIES  # The usual case, on the path of every request.
+        name, separator, _ = key.partition(SEPARATOR)
+        if not separator:
+            return NO_PROPERTIES
+        found = self._properties.get(name)
+        if found is None:
+            found = self._properties.get(name[: name.find(_TYPE_END) + 1])
+        return NO_PROPERTIES if found is None else found
+
+    def properties_of(self, bucket: str) -> BucketProperties:
+        """The properties of a bucket; those that it leaves open come from its type."""
+        return self.properties_of_key(bucket.encode() + SEPARATOR)
+
+    def indexed(self) -> dict[tuple[str, str], str]:
+        """The codec of each field that the properties of a bucket have indexed."""
+        return {
+            (name.decode(), field): properties.codec
+            for name, properties in self._properties.items()
+            if properties.indexed
+            for field in properties.indexed.split(",")
+        }
+
+    def changed(
+        self, change: SetBucket, *, replicas: int, within: Scopes = ADMIN_OF_ALL
+    ) -> BucketEntry:
+        """The entry that ``change`` makes; the present one if it changes nothing.
+
+        ``replicas`` is how many are in force. ``within`` says where the one who asks is an admin.
+        Raises `InvalidRequest` for a name or value that is not allowed, and `WrongState` if too
+        many buckets have properties.
+        """
+        bucket_prefix(change.bucket)  # Raises if the name is not allowed.
+        first = FIRST_PROPERTIES.get(change.bucket, NO_PROPERTIES)
+        held = self._by_key.get(change.bucket) or BucketEntry(change.bucket, 0, first)
+        given = {
+            name: value
+            for name in BucketProperties._fields
+            if (value := getattr(change, name)) is not None
+        }
+        properties = held.properties._replace(**given)
+        if change.indexed is not None:
+            check_index(change.bucket, change.indexed)
+            properties = properties.with_indexed(change.indexed)
+            _check_property("http", properties.http, replicas)
+        for name, value in given.items():
+            _check_property(name, value, replicas)
+            if value and is_strong(change.bucket.encode()) and name in (*_QUORUMS, "resolver"):
+                raise InvalidRequest(f"a majority decides in a strong bucket: leave {name} unset")
+        if properties.indexed and not (properties.codec or self.properties_of(change.bucket).codec):
+            raise InvalidRequest(
+                f"index={properties.indexed}: say how the values are written as well: codec=json"
+            )
+        if properties == held.properties:
+            return held
+        entry = BucketEntry(change.bucket, self._next_version(), properties)
+        if self._is_gone(held) and not self._is_gone(entry):
+            self._refuse_one_more(entry, within, _WITH_PROPERTIES, _KEPT)
+        return entry
+
+    def _check(self) -> None:
+        assert list(self._by_key) == sorted(self._by_key), "by name"
+        assert all(name == entry.bucket for name, entry in self._by_key.items())
+
+
+NO_BUCKETS = BucketMap()
+
+
+def apply_put_defaults(properties: BucketProperties, put: Put) -> Put:
+    """``put`` with the bucket's values where it leaves them open."""
+    if properties is NO_PROPERTIES:
+        return put
+    quorum = apply_write_defaults(properties, put.quorum)
+    ttl_ms = put.ttl_ms if put.value is None else put.ttl_ms or properties.ttl_ms
+    return msgspec.structs.replace(put, quorum=quorum, ttl_ms=ttl_ms)
+
+
+def apply_write_defaults(properties: BucketProperties, asked: Quorum) -> Quorum:
+    """The quorum of a write, with the bucket's values where the request leaves them open."""
+    if properties is NO_PROPERTIES:
+        return asked
+    return Quorum(
+        asked.answers or properties.w,
+        asked.durable or properties.dw,
+        asked.primaries or properties.pw,
+    )
+
+
+def apply_read_defaults(properties: BucketProperties, asked: Quorum) -> Quorum:
+    """The quorum of a read, with the bucket's values where the request leaves them open."""
+    if properties is NO_PROPERTIES:
+        return asked
+    return Quorum(asked.answers or properties.r, asked.durable, asked.primaries or properties.pr)
+
+
+def is_last_write_wins(properties: BucketProperties) -> bool:
+    """Whether readers of the bucket see only the latest write."""
+    return properties.resolver == LAST_WRITE_WINS
+
+
+def check_quorum(name: str, value: int, replicas: int) -> None:
+    """Raise `InvalidRequest` for a default that no request could meet with so many replicas."""
+    if value not in (0, ALL, MAJORITY) and not 0 < value <= replicas:
+        raise InvalidRequest(f"{name}={value}: it can be 1 to {replicas}, the replicas in force")
+
+
+def check_index(bucket: str, index: str) -> None:
+    """Raise `InvalidRequest` unless these are names of fields, and there is such a bucket."""
+    names = index.split(",") if index else []
+    if names and bucket.endswith(TYPE_END):
+        raise InvalidRequest(f"index: {bucket} is a bucket type: name each of its buckets")
+    for name in names:
+        if not name or name != name.strip() or "\0" in name or name.startswith(HEADER_INDEX):
+            raise InvalidRequest(f"index: names of fields with commas between them, not {index!r}")
+    if len(set(names)) < len(names):
+        raise InvalidRequest(f"index: {index} names a field twice")
+
+
+def _check_property(name: str, value: int | str, replicas: int) -> None:
+    if name in _QUORUMS:
+        check_quorum(name, int(value), replicas)
+    elif name in _NAMES and value and value not in _NAMES[name]:
+        raise InvalidRequest(f"there is no {name} {value!r}: use {', '.join(_NAMES[name])}")
+    elif name == "http" and len(str(value)) > HTTP_PROPERTIES_BYTES_MAX:
+        raise InvalidRequest(
+            f"{len(str(value))} characters of properties that only HTTP clients use: at most"
+            f" {HTTP_PROPERTIES_BYTES_MAX} can be kept for a bucket"
+        )

@@ -1,0 +1,316 @@
+"""Writes many keys at once. Those of a partition go together, from the look for their copies on.
+
+Where this node's own copy is all that a get would ask for, the values replace what it holds in the
+same step. Else a batch of gets comes first.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from hashlib import blake2b
+from typing import NamedTuple
+
+import msgspec
+
+from dynamo_py.causality import NOTHING_SEEN, Context, decode_record, encode_context
+from dynamo_py.cluster.maps.buckets import apply_read_defaults
+from dynamo_py.cluster.view import ClusterView
+from dynamo_py.config import VALUE_BYTES_MAX
+from dynamo_py.coordinator.batch import OnOutcome, Outcomes
+from dynamo_py.coordinator.bucket_kinds import check_sorted
+from dynamo_py.coordinator.coordinator import ALONE_AT_ONCE, Coordinator
+from dynamo_py.coordinator.put import PutRequest
+from dynamo_py.coordinator.replicas.quorum import needs_of_get
+from dynamo_py.coordinator.retries import Retry
+from dynamo_py.errors import (
+    DeadlineExceeded,
+    DynamoError,
+    InvalidRequest,
+    Overloaded,
+    StorageError,
+    with_final_outcome,
+    without_frames,
+)
+from dynamo_py.replica.writes import Write
+from dynamo_py.ring import is_sorted, partition_of, position_of
+from dynamo_py.runtime.lifetimes import for_each
+from dynamo_py.wire.client.buckets import is_strong
+from dynamo_py.wire.client.values import (
+    VALUES_MAX,
+    Fetched,
+    Get,
+    NewValue,
+    OverwriteMany,
+    Put,
+    Quorum,
+    Scan,
+    ScanPage,
+    Stored,
+    StoredMany,
+)
+from dynamo_py.wire.failures import to_message
+from dynamo_py.wire.keys import SEPARATOR, split_routing_key
+from dynamo_py.wire.messages import Message
+
+Outcome = Message | DynamoError
+
+
+class _Portion(NamedTuple):
+    """The values for one partition and bucket, by their numbers in the message."""
+
+    partition: int
+    put: Put
+    """That of the first of them."""
+    numbers: list[int]
+
+
+def raise_if_refused(outcomes: Iterable[object]) -> None:
+    """Raise the first outcome if this node has too much to do for all, or cannot use its disk.
+
+    The client sends them once more then, perhaps to another node, and not one by one.
+    """
+    first = None
+    for outcome in outcomes:
+        if not isinstance(outcome, Overloaded | StorageError):
+            return
+        first = first or outcome
+    if first is not None:
+        raise first
+
+
+class BulkWriter:
+    """Carries out `OverwriteMany`, and deletes the pages of scans."""
+
+    def __init__(self, coordinator: Coordinator) -> None:
+        self._coordinator = coordinator
+        self._deletes = 0
+        """How many pages of keys were deleted."""
+
+    async def overwrite(self, message: OverwriteMany, *, deadline: float) -> StoredMany:
+        """Write each value; one that fails keeps no other from being written.
+
+        Raises why all were refused, as `raise_if_refused`.
+        """
+        values = message.values
+        if len(values) > VALUES_MAX:
+            raise InvalidRequest(f"{len(values)} values at once: at most {VALUES_MAX}")
+        portions = list(_portions(self._coordinator.view, message))
+        found = await self._read(message, portions, deadline)
+        if not self._coordinator.left_s(deadline):
+            raise DeadlineExceeded("the time was up before anything was written")
+        outcomes = await self._write(message, portions, found, deadline)
+        stored: list[Stored | None] = [
+            each for _, each in sorted(outcomes.items()) if isinstance(each, Stored)
+        ]
+        if len(stored) == len(values):
+            return StoredMany(stored, [])
+        if len(outcomes) == len(values):
+            raise_if_refused(outcomes.values())
+        interrupted = {n for n, each in outcomes.items() if isinstance(each, Retry)}
+        alone = [n for n in range(len(values)) if n not in outcomes or n in interrupted]
+
+        async def overwrite_alone(number: int) -> None:
+            # A change of the placement may have left the record on some replica.
+            put = _put(message, values[number], message.attempt + (number in interrupted))
+            outcomes[number] = await self._overwrite_alone(put, deadline)
+
+        if alone:
+            await for_each(alone, overwrite_alone, at_once=ALONE_AT_ONCE)
+        for number, outcome in outcomes.items():
+            if isinstance(outcome, DynamoError) and (message.attempt or number in interrupted):
+                outcomes[number] = with_final_outcome(outcome, has_earlier_attempt=True)
+        return _answer(outcomes[number] for number in range(len(values)))
+
+    async def delete(self, scan: Scan, page: ScanPage, *, deadline: float) -> ScanPage:
+        """Delete the keys of a page of ``scan``; returns the page with those that were left.
+
+        Those are all of a strong bucket, of which each is decided by itself, and all of a scan
+        through several buckets, which differ in that and in their properties.
+        """
+        if is_strong(scan.prefix) or SEPARATOR not in scan.prefix:
+            return page
+        self._deletes += 1
+        # Another attempt at the same page must not look like a repetition of these writes.
+        salt = struct.pack(">QQ", self._coordinator.boot, self._deletes)
+        keys = page.keys
+        written = Outcomes(len(keys))
+        deletes = self._requests(
+            scan.partition,
+            Put(keys[0], None, b"", b"", 0, scan.quorum, scan.ring),
+            [(key, None, blake2b(key, digest_size=16, salt=salt).digest()) for key in keys],
+            page.contexts,
+            written.answers(range(len(keys))),
+        )
+        self._begin(deletes, deadline)
+        await written.wait()
+        left = [n for n in range(len(keys)) if not isinstance(written[n], Stored)]
+        return ScanPage(
+            [keys[n] for n in left],
+            page.next_start,
+            [page.contexts[n] for n in left],
+            deleted=len(keys) - len(left),
+            degraded=page.degraded,
+        )
+
+    def _requests(
+        self,
+        partition: int,
+        put: Put,
+        values: Iterable[tuple[bytes, bytes | None, bytes]],
+        contexts: Iterable[Context | bytes | None],
+        answers: Sequence[OnOutcome],
+    ) -> list[PutRequest]:
+        """Requests that differ from one for ``put`` in their `NewValue` and context alone.
+
+        None in place of a value deletes the key.
+        """
+        coordinator = self._coordinator
+        _, _, one, quorum, _ = coordinator.put_request(coordinator.view, partition, put, answers[0])
+        retried, expires_ms = one.retried, one.expires_ms
+        begun_ms, is_last = one.begun_ms, one.is_last_alone
+        return [
+            PutRequest(
+                partition,
+                key,
+                Write(context, data, write_id, retried, expires_ms, begun_ms, is_last),
+                quorum,
+                answer,
+            )
+            for (key, data, write_id), context, answer in zip(
+                values, contexts, answers, strict=True
+            )
+        ]
+
+    def _begin(self, puts: Sequence[PutRequest], deadline: float) -> None:
+        coordinator = self._coordinator
+        coordinator.puts.begin(coordinator.view, puts, wait_s=coordinator.left_s(deadline))
+
+    def _suffices_alone(self, portion: _Portion) -> bool:
+        """Whether this node's own copy is all that a get of these keys asks for."""
+        view = self._coordinator.view
+        primaries = view.route(portion.partition).primaries
+        bucket = view.buckets.properties_of_key(portion.put.key)
+        needs = needs_of_get(apply_read_defaults(bucket, Quorum()), len(primaries))
+        is_voting = self._coordinator.is_voting(portion.partition)
+        return view.me in primaries and max(needs) == 1 and is_voting
+
+    async def _read(
+        self, message: OverwriteMany, portions: Sequence[_Portion], deadline: float
+    ) -> dict[int, Outcome]:
+        """What a quorum has of the keys for which this node's own copy does not suffice."""
+        asked = [n for each in portions if not self._suffices_alone(each) for n in each.numbers]
+        gets = [Get(message.values[number].key, Quorum(), message.ring) for number in asked]
+        found = await self._coordinator.get_all(gets, deadline=deadline)
+        return dict(zip(asked, found, strict=True))
+
+    async def _write(
+        self,
+        message: OverwriteMany,
+        portions: Sequence[_Portion],
+        found: dict[int, Outcome],
+        deadline: float,
+    ) -> dict[int, Outcome]:
+        """Write the values in place of what was ``found``; returns their outcomes.
+
+        Those that cannot go with others are missing.
+        """
+        failed = {n: each for n, each in found.items() if isinstance(each, DynamoError)}
+        written = Outcomes(sum(len(portion.numbers) for portion in portions) - len(failed))
+        puts: list[PutRequest] = []
+        for partition, put, numbers in portions:
+            if to_write := [n for n in numbers if n not in failed] if failed else numbers:
+                values = [message.values[n] for n in to_write]
+                contexts = [_seen(found.get(n)) for n in to_write]
+                answers = written.answers(to_write)
+                puts += self._requests(partition, put, values, contexts, answers)
+        self._begin(puts, deadline)
+        await written.wait()
+        return failed | written
+
+    async def _overwrite_alone(self, put: Put, deadline: float) -> Outcome:
+        try:
+            if is_strong(put.key):
+                put = msgspec.structs.replace(put, replaces_all=True)
+                return await self._coordinator.carry_out(put, deadline=deadline)
+            get = Get(put.key, Quorum(), put.ring)
+            seen = _seen(await self._coordinator.carry_out(get, deadline=deadline))
+            assert seen is not None, "it was read"
+            put = msgspec.structs.replace(put, context=encode_context(seen))
+            return await self._coordinator.carry_out(put, deadline=deadline)
+        except DynamoError as error:
+            return without_frames(error)
+
+
+def _portions(view: ClusterView, message: OverwriteMany) -> Iterator[_Portion]:
+    """The values that can go with others.
+
+    Those that will be refused go alone, and those of strong buckets.
+    """
+    values = message.values
+    if len({value.key for value in values}) < len(values):
+        return
+    partitions = view.ring.partitions
+    places: dict[tuple[int, bytes], list[int]] = defaultdict(list)
+    for number, (key, _, _) in enumerate(values):
+        bucket = key.partition(SEPARATOR)[0]
+        places[partition_of(position_of(key), partitions), bucket].append(number)
+    for (partition, _), numbers in places.items():
+        primaries = view.route(partition).primaries
+        # What may have been written before is looked for on other replicas, if there are any.
+        if is_strong(values[numbers[0]].key):
+            continue
+        if view.me in primaries and (not message.attempt or len(primaries) == 1):
+            put = _put(message, values[numbers[0]], message.attempt)
+            if _are_valid([values[number] for number in numbers], view):
+                yield _Portion(partition, put, numbers)
+
+
+def _are_valid(values: Sequence[NewValue], view: ClusterView) -> bool:
+    """Whether these values of one bucket may be stored."""
+    keys = sorted((value.key for value in values), key=len)
+    try:
+        split_routing_key(keys[0])
+        split_routing_key(keys[-1])
+        if is_sorted(keys[0]):
+            for key in keys:
+                check_sorted(key, view, is_new=True)
+    except DynamoError:
+        return False
+    return max(len(value.value) for value in values) <= VALUE_BYTES_MAX
+
+
+def _seen(found: Outcome | None) -> Context | None:
+    """The context of what a get has found; None if there was none."""
+    if found is None:
+        return None
+    assert isinstance(found, Fetched), "a get is answered by nothing else"
+    return NOTHING_SEEN if found.record is None else decode_record(found.record).context()
+
+
+def _put(message: OverwriteMany, value: NewValue, attempt: int) -> Put:
+    return Put(
+        value.key,
+        value.value,
+        b"",
+        value.write_id,
+        attempt,
+        Quorum(),
+        message.ring,
+        ttl_ms=message.ttl_ms,
+        age_ms=message.age_ms,
+    )
+
+
+def _answer(outcomes: Iterable[Outcome]) -> StoredMany:
+    stored: list[Stored | None] = []
+    failures = []
+    for outcome in outcomes:
+        if isinstance(outcome, Stored):
+            stored.append(outcome)
+        else:
+            assert isinstance(outcome, DynamoError), "a put is answered by nothing else"
+            stored.append(None)
+            failures.append(to_message(outcome))
+    return StoredMany(stored, failures)

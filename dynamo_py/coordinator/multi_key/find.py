@@ -1,0 +1,285 @@
+"""Finds records by a field, in the indexes of a quorum of every partition.
+
+Each node is asked once for its entries, whatever their partitions. All entries up to the end of the
+shortest page are known then. Each is compared with the merged record of its key: a replica may have
+missed the last change. Where indexes are not built yet, or a node is of an older release, all
+records of a partition are read in their place, which is slow, and gives the same. So are
+partitions with more oversized records than their replicas search (`dynamo_py.replica.index.index`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import NamedTuple
+
+import msgspec
+import trio
+
+from dynamo_py.causality import decode_record
+from dynamo_py.cluster.maps.buckets import apply_read_defaults, is_last_write_wins
+from dynamo_py.cluster.view import ClusterView
+from dynamo_py.coordinator.coordinator import Coordinator
+from dynamo_py.coordinator.replicas.peers import Peers
+from dynamo_py.coordinator.replicas.quorum import needs_of_get
+from dynamo_py.errors import DeadlineExceeded, DynamoError, InvalidRequest
+from dynamo_py.replica.conflicts import shown_key
+from dynamo_py.replica.index.index import EntrySearch, indexed_fields, split_entry
+from dynamo_py.storage.engine import KeyRange
+from dynamo_py.wire.client.buckets import BucketProperties
+from dynamo_py.wire.client.finding import Find, FoundPage
+from dynamo_py.wire.client.values import Get, Scan, ScanPage
+from dynamo_py.wire.keys import SEPARATOR, split_routing_key
+from dynamo_py.wire.levels import LEVEL_WITH_INDEX
+from dynamo_py.wire.messages import Message
+from dynamo_py.wire.peer.index import Entries, GetEntries
+from dynamo_py.wire.terms import HEADER_INDEX
+
+LIMIT_MAX = 128
+"""Records of one page."""
+SCANNED_KEYS = 200
+"""Keys read at a time where there is no index yet."""
+READ_TOGETHER = 32
+"""Records read at a time, before their sizes are known."""
+PAGE_BYTES_MAX = 4 * 1024 * 1024
+EMPTY_PAGES_MAX = 16
+"""How many further pages are read for one answer, while no record has what is wanted."""
+
+
+class _Source(NamedTuple):
+    """Entries in order, and the last one that was looked at; None: there are no more."""
+
+    entries: Sequence[bytes]
+    end: bytes | None
+    degraded: bool
+    """Whether it may lack acknowledged writes."""
+
+
+class _Answers:
+    """The answers of all nodes, until they are a quorum of every partition."""
+
+    def __init__(self, view: ClusterView, bucket: bytes, required: int) -> None:
+        """``required`` says how many replicas of a partition have to answer."""
+        self._view = view
+        self._hinted = view.lacking_hints(bucket)
+        self._required = required
+        self._waiting = 0
+        self._votes = [0] * view.ring.partitions
+        """By partition."""
+        self.sources: list[_Source] = []
+        self.lacking = set(range(view.ring.partitions))
+        """The partitions of which no quorum has answered."""
+        self.decided = trio.Event()
+
+    def ask(self, peers: Peers, message: GetEntries, *, wait_s: float) -> None:
+        """Ask every node that is up and has an index."""
+        nodes = [
+            each.node
+            for each in self._view.nodes.values()
+            if self._view.is_up(each.node) and each.level >= LEVEL_WITH_INDEX
+        ]
+        self._waiting = len(nodes)
+        for node in nodes:
+            on_reply = partial(self._on_reply, node)
+            peers.ask(self._view, node, message, wait_s=wait_s, on_reply=on_reply)
+
+    def _on_reply(self, node: bytes, reply: Message | DynamoError) -> None:
+        self._waiting -= 1
+        if isinstance(reply, Entries):
+            is_hinted = node in self._hinted
+            self.sources.append(_Source(reply.entries, reply.next_start, is_hinted))
+            for partition in self._counted(node, reply):
+                self._votes[partition] += 1
+                if self._votes[partition] == self._required:
+                    self.lacking.discard(partition)
+        if not self._waiting or not self.lacking:
+            self.decided.set()
+
+    def _counted(self, node: bytes, answer: Entries) -> frozenset[int]:
+        """The partitions of which the node's index counts."""
+        placement = self._view.placement
+        counted = placement.partitions_of(node)
+        if answer.voting is not None:
+            known = ((each, digest == placement.digest(each)) for each, digest in answer.voting)
+            counted &= {each for each, is_same in known if is_same}
+        if answer.built >= self._view.ring.partitions:
+            return counted
+        return frozenset(each for each in counted if each < answer.built)
+
+
+class FindCoordinator:
+    """Answers `Find` on one node."""
+
+    def __init__(self, peers: Peers, coordinator: Coordinator) -> None:
+        """``coordinator`` carries out gets and scans."""
+        self._peers = peers
+        self._wall_ms = coordinator.wall_ms
+        self._coordinator = coordinator
+
+    async def find(self, asked: Find, *, deadline: float) -> FoundPage:
+        """A page of records; raises `QuorumNotMet`."""
+        view = self._coordinator.view
+        properties = view.buckets.properties_of_key(asked.bucket)
+        _check(view, asked, properties)
+        asked = msgspec.structs.replace(asked, limit=max(1, min(asked.limit, LIMIT_MAX)))
+        left_s = partial(self._coordinator.left_s, deadline)
+        page = await self._page(view, asked, _Match(asked, properties, left_s), deadline)
+        for _ in range(EMPTY_PAGES_MAX):
+            if page.keys or page.next_start is None:
+                break
+            asked = msgspec.structs.replace(asked, start=page.next_start, limit=LIMIT_MAX)
+            was_degraded = page.degraded
+            page = await self._page(view, asked, _Match(asked, properties, left_s), deadline)
+            page = msgspec.structs.replace(page, degraded=was_degraded or page.degraded)
+        return page
+
+    async def _page(
+        self, view: ClusterView, asked: Find, match: _Match, deadline: float
+    ) -> FoundPage:
+        sources = await self._sources(view, asked, match, deadline)
+        ends = [source.end for source in sources if source.end is not None]
+        end = (max if asked.reverse else min)(ends, default=None)
+        seen = KeyRange(is_reversed=asked.reverse).until(end)
+        entries = {entry for source in sources for entry in source.entries if entry in seen}
+        first: dict[bytes, bytes] = {}
+        for entry in sorted(entries, reverse=asked.reverse):
+            first.setdefault(split_entry(entry)[1], entry)
+        waiting = list(first)
+        found: list[tuple[bytes, bytes, bytes]] = []
+        now_ms, is_degraded = self._wall_ms(), any(source.degraded for source in sources)
+        for begin in range(0, len(waiting), READ_TOGETHER):
+            if len(found) >= asked.limit or sum(len(each[2]) for each in found) >= PAGE_BYTES_MAX:
+                end = first[waiting[begin - 1]]
+                break
+            some = waiting[begin : begin + READ_TOGETHER]
+            gets = [Get(asked.bucket + key, asked.quorum, 0) for key in some]
+            outcomes = await self._coordinator.get_all(gets, deadline=deadline)
+            for get, fetched in zip(gets, outcomes, strict=True):
+                if isinstance(fetched, DynamoError):
+                    raise fetched
+                is_degraded |= fetched.degraded
+                if fetched.record:
+                    positions = await match.positions(get.key, fetched.record, now_ms)
+                    found += ((position, get.key, fetched.record) for position in positions)
+        page = match.left.until(end)
+        shown = sorted((each for each in found if each[0] in page), reverse=asked.reverse)
+        if asked.each_term and (count := _fitting(shown)) < len(shown):
+            del shown[count:]
+            end = shown[-1][0]
+        return FoundPage(
+            [key for _, key, _ in shown],
+            [record for _, _, record in shown],
+            [position for position, _, _ in shown],
+            end,
+            now_ms,
+            is_degraded,
+        )
+
+    async def _sources(
+        self, view: ClusterView, asked: Find, match: _Match, deadline: float
+    ) -> list[_Source]:
+        """What the nodes' indexes have, and what else there is in partitions without."""
+        required = needs_of_get(match.quorum, view.ring.replicas_in_force).answers
+        answers = _Answers(view, asked.bucket, required)
+        message = GetEntries(
+            asked.bucket,
+            asked.field,
+            asked.low,
+            asked.high,
+            asked.start,
+            asked.limit,
+            asked.reverse,
+            view.placement.whole_digest,
+            asked.each_term,
+        )
+        wait_s = self._coordinator.left_s(deadline)
+        answers.ask(self._peers, message, wait_s=wait_s / 2)
+        with trio.move_on_after(wait_s / 2):
+            await answers.decided.wait()
+        sources = answers.sources
+        for partition in sorted(answers.lacking):
+            sources.append(await self._read_all(partition, asked, match, deadline))
+        return sources
+
+    async def _read_all(
+        self, partition: int, asked: Find, match: _Match, deadline: float
+    ) -> _Source:
+        """The next entries of a partition, from all of its records."""
+        entries: list[bytes] = []
+        start: bytes | None = b""
+        is_cut = is_degraded = False
+        while start is not None:
+            scan = Scan(partition, asked.bucket, start, SCANNED_KEYS, asked.quorum, 0)
+            scan = msgspec.structs.replace(scan, with_records=True)
+            page = await self._coordinator.carry_out(scan, deadline=deadline)
+            assert isinstance(page, ScanPage)
+            is_degraded |= page.degraded
+            for key, record in zip(page.keys, page.records, strict=True):
+                if positions := await match.positions(key, record, page.now_ms):
+                    entries += positions
+                    entries.sort(reverse=asked.reverse)
+                    is_cut = is_cut or len(entries) > asked.limit
+                    del entries[asked.limit :]
+            start = page.next_start
+        return _Source(entries, entries[-1] if is_cut else None, is_degraded)
+
+
+class _Match:
+    """What is looked for."""
+
+    def __init__(
+        self, asked: Find, properties: BucketProperties, left_s: Callable[[], float]
+    ) -> None:
+        """``left_s`` returns the time until the request's deadline."""
+        self._left_s = left_s
+        self._search = EntrySearch(indexed_fields(properties), asked)
+        self.left = self._search.left
+        self._has_one_winner = is_last_write_wins(properties)
+        self.quorum = apply_read_defaults(properties, asked.quorum)
+
+    async def positions(self, key: bytes, record: bytes, now_ms: int) -> Sequence[bytes]:
+        """Return the next entries at which to return a record, judged by its visible values.
+
+        They come from the record and not from the indexes, because it may have changed meanwhile.
+        There is one more than fits on a page, so that the caller notices that the page is full.
+        """
+        decoded = decode_record(record)
+        seen = decoded.values(now_ms)
+        if self._has_one_winner:
+            winner = decoded.winner(now_ms)
+            seen = (winner,) if winner else ()
+        steps = self._search.steps(split_routing_key(key)[1], seen, limit=LIMIT_MAX + 1)
+        found = next(steps)
+        for step in steps:  # Only a very long list takes more than one step.
+            if not self._left_s():  # Otherwise the client's retries would pile up.
+                raise DeadlineExceeded(
+                    f"searching the long list in {shown_key(key)} takes longer than the timeout"
+                )
+            await trio.lowlevel.checkpoint()
+            found = step
+        return found
+
+
+def _fitting(found: Sequence[tuple[bytes, bytes, bytes]]) -> int:
+    """Return how many of these results fit on a page that repeats a record for each term."""
+    size_bytes = 0
+    for count, result in enumerate(found, 1):
+        size_bytes += sum(map(len, result))
+        if count >= LIMIT_MAX or size_bytes >= PAGE_BYTES_MAX:
+            return count
+    return len(found)
+
+
+def _check(view: ClusterView, asked: Find, properties: BucketProperties) -> None:
+    """Refuse what cannot be found, with what makes it possible."""
+    # More would pass for a prefix that its user may read, and lead into the entries of any key.
+    if asked.bucket.find(SEPARATOR) != len(asked.bucket) - 1:
+        raise InvalidRequest("a find names a whole bucket: its name, and a byte 0")
+    if asked.field.startswith(HEADER_INDEX) or asked.field in indexed_fields(properties).names:
+        return
+    bucket = asked.bucket.rstrip(SEPARATOR).decode(errors="replace")
+    names = ",".join((*indexed_fields(properties).names, asked.field))
+    codec = "" if properties.codec else " codec=json"
+    raise InvalidRequest(
+        f"{bucket} has no index of {asked.field}: dyn-cli bucket set {bucket}{codec} index={names}"
+    )

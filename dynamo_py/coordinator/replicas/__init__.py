@@ -1,0 +1,1 @@
+"""Chooses the replicas to ask, sends them requests, and counts their answers."""

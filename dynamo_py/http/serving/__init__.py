@@ -1,0 +1,1 @@
+"""The HTTP server, and the parts that all routes share."""

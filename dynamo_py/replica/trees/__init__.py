@@ -1,0 +1,1 @@
+"""Merkle trees and range digests, with which two replicas find their differences."""

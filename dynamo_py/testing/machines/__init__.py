@@ -1,0 +1,1 @@
+"""Simulated machines: virtual time, clocks, disks, the network, and the hosts that use them."""

@@ -1,0 +1,584 @@
+"""A machine's disk, simulated in memory: what its process sees, and what a crash leaves.
+
+`Disk` outlives the processes. `DiskFiles` is the file system as one process sees it, behind the
+interface of `dynamo_py.storage.durable_files`.
+
+Each file, file of rows and directory has a synced state and a list of unsynced changes, each of
+which is on disk as a whole or not at all:
+
+    write, create, rename --> unsynced --a sync succeeds--> synced
+                                 |-------a crash----------> some first changes stay, or none
+                                 +-------a sync fails-----> no later sync of this process proves
+                                                            anything; some first changes turn out
+                                                            to be on disk when the process ends
+
+The last case is that of Rebello et al. 2020, "Can Applications Recover from fsync Failures?"
+A file and the directory that names it are synced separately: a file whose name was not synced can
+be lost with its content, and a name can survive whose content was not synced.
+
+Invariants: synced data is lost only by `Disk.wipe`, `Disk.roll_back` and corruption. A batch of
+rows is on disk as a whole or not at all. Once a process has ended, none of its calls changes
+anything and none fails, except that it finds no file to read.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import random
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Generic, Literal, TypeAlias, TypeVar
+
+from dynamo_py.storage.durable_files import WritableFile
+from dynamo_py.storage.engine import Address, DiskSpace, RowChange, Space
+from dynamo_py.storage.engines.memory import MemoryEngine
+from dynamo_py.testing.machines.trace_hash import TraceHash
+
+Batch: TypeAlias = Sequence[RowChange]
+S = TypeVar("S")
+C = TypeVar("C")
+
+SECTOR_BYTES = 64
+"""A crash can tear a write between sectors. They are small because the node's files are."""
+RESERVE_BYTES_MIN = 1024
+"""A full disk that has no more left has room for nothing."""
+LOGGED_MAX = 100
+"""With more batches in the commit log, they are moved into the tables."""
+
+
+# --- what is stored -----------------------------------------------------------------------------
+
+
+class Corrupt(bytes):
+    """A value that fails its checksum."""
+
+
+class Contents(Generic[S, C]):
+    """A synced state, and the unsynced changes since."""
+
+    def __init__(self, synced: S) -> None:
+        self.synced = synced
+        self.unsynced: list[C] = []
+        self.has_failed_sync = False
+        """After a failed sync nobody knows which of the unsynced changes are on disk."""
+
+    def copied(self, state: S) -> S:
+        """A copy of ``state``."""
+        raise NotImplementedError
+
+    def apply(self, state: S, change: C) -> None:
+        """Applies ``change`` to ``state``, in place."""
+        raise NotImplementedError
+
+    def current(self) -> S:
+        """What a process reads. O(state)."""
+        state = self.copied(self.synced)
+        for change in self.unsynced:
+            self.apply(state, change)
+        return state
+
+    def keep(self, count: int) -> None:
+        """The first ``count`` unsynced changes are on disk from now on; the rest is lost."""
+        for change in self.unsynced[:count]:
+            self.apply(self.synced, change)
+        self.unsynced.clear()
+        self.has_failed_sync = False
+
+
+class File(Contents[bytearray, bytes | None]):
+    """Bytes. A change appends some, or empties the file where it is None."""
+
+    def copied(self, state: bytearray) -> bytearray:
+        return bytearray(state)
+
+    def apply(self, state: bytearray, change: bytes | None) -> None:
+        if change is None:
+            state.clear()
+        else:
+            state += change
+
+
+class RowFile(Contents[dict[Address, bytes], Batch]):
+    """The rows of an engine. A change is a batch."""
+
+    in_memory: MemoryEngine | None = None
+    """What the process that has the file open reads."""
+    synced_sequence = 0
+    """How many batches the synced state consists of."""
+    is_damaged = False
+    """Whether no engine can open it."""
+
+    def __init__(self, synced: dict[Address, bytes]) -> None:
+        super().__init__(synced)
+        self._checkpoint()
+
+    @property
+    def sequence(self) -> int:
+        """How many batches the current state consists of. Empty batches do not count."""
+        return self.synced_sequence + sum(1 for batch in self.unsynced if batch)
+
+    def keep(self, count: int) -> None:
+        batches = [batch for batch in self.unsynced[:count] if batch]
+        self.synced_sequence += len(batches)
+        super().keep(count)
+        self._log += batches
+        if len(self._log) > LOGGED_MAX:
+            self._checkpoint()
+
+    def _checkpoint(self) -> None:
+        """Moves the commit log into the tables."""
+        self._tables = dict(self.synced)
+        self._log: list[Batch] = []
+
+    def needed(self) -> list[int]:
+        """The numbers of the batches in the commit log with a record that no later one replaces."""
+        seen: set[Address] = set()
+        numbers = []
+        for before, batch in enumerate(reversed(self._log)):
+            records = {(r.space, r.partition, r.key) for r in batch if r.space is Space.RECORDS}
+            if records - seen:
+                numbers.append(self.synced_sequence - before)
+            seen |= records
+        return numbers[::-1]
+
+    def lose(self, number: int) -> None:
+        """Damages a batch of the commit log. The batches behind it stay.
+
+        The file has then come no further than to the batch before, as in
+        `dynamo_py.storage.engines.logged`.
+        """
+        index = number - 1 - (self.synced_sequence - len(self._log))
+        self.synced = self._tables
+        for batch in self._log[:index] + self._log[index + 1 :]:
+            self.apply(self.synced, batch)
+        self._checkpoint()
+        self.synced_sequence = number - 1
+
+    def damage(self) -> None:
+        """Makes the file unreadable as a whole."""
+        self.synced.clear()
+        self.is_damaged = True
+
+    def copied(self, state: dict[Address, bytes]) -> dict[Address, bytes]:
+        return dict(state)
+
+    def apply(self, state: dict[Address, bytes], change: Batch) -> None:
+        for row in change:
+            address = (row.space, row.partition, row.key)
+            if row.value is None:
+                state.pop(address, None)
+            else:
+                state[address] = row.value
+
+    def open(self) -> MemoryEngine:
+        """Loads the rows for a new process. O(rows log rows)."""
+        self.in_memory = MemoryEngine()
+        self.in_memory.apply(
+            [RowChange(*address, value) for address, value in self.current().items()]
+        )
+        return self.in_memory
+
+    def corrupt(self, address: Address) -> bool:
+        """Corrupts all versions of a row that a crash may leave. Returns False if there is none."""
+        if address not in self.current():
+            return False
+        if address in self.synced:
+            self.synced[address] = Corrupt(self.synced[address])
+            self._checkpoint()
+        self.unsynced = [
+            [_corrupted_at(address, change) for change in batch] for batch in self.unsynced
+        ]
+        value = None if self.in_memory is None else self.in_memory.get(*address)
+        if self.in_memory is not None and value is not None:
+            self.in_memory.apply([RowChange(*address, Corrupt(value))])
+        return True
+
+
+class Directory(Contents["dict[str, Entry]", "Mapping[str, Entry | None]"]):
+    """Names. A change sets some of them at once, or removes those that are None."""
+
+    def copied(self, state: dict[str, Entry]) -> dict[str, Entry]:
+        return dict(state)
+
+    def apply(self, state: dict[str, Entry], change: Mapping[str, Entry | None]) -> None:
+        for name, entry in change.items():
+            if entry is None:
+                state.pop(name, None)
+            else:
+                state[name] = entry
+
+
+Entry: TypeAlias = File | RowFile | Directory
+
+
+def descendants(entry: Entry) -> Iterator[Entry]:
+    """``entry``, then everything below it.
+
+    A directory is read only after the caller has handled it, since that may remove names.
+    """
+    yield entry
+    if isinstance(entry, Directory):
+        for _, child in sorted(entry.current().items(), key=lambda item: item[0]):
+            yield from descendants(child)
+
+
+def synced_copy(directory: Directory) -> Directory:
+    """A copy of what is synced in ``directory`` and below it."""
+    copies: dict[str, Entry] = {}
+    for name, entry in directory.synced.items():
+        if isinstance(entry, Directory):
+            copies[name] = synced_copy(entry)
+        elif isinstance(entry, RowFile):
+            copies[name] = copied = RowFile(dict(entry.synced))
+            copied.synced_sequence = entry.synced_sequence
+            copied.is_damaged = entry.is_damaged
+        else:
+            copies[name] = File(bytearray(entry.synced))
+    return Directory(copies)
+
+
+def _corrupted_at(address: Address, change: RowChange) -> RowChange:
+    if change.value is None or (change.space, change.partition, change.key) != address:
+        return change
+    return RowChange(*address, Corrupt(change.value))
+
+
+# --- the disk -----------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class Snapshot:
+    """What was synced on a disk at some moment. It never changes."""
+
+    _root: Directory
+
+
+class Disk:
+    """One machine's disk. At most one process uses it at a time, from `boot` on.
+
+    ``random_`` decides what a crash leaves; ``name`` identifies the disk in the trace.
+    ``on_change`` is called after each sync that has changed what is on disk.
+    """
+
+    def __init__(
+        self,
+        random_: random.Random,
+        trace: TraceHash,
+        *,
+        name: str,
+        on_change: Callable[[], None] | None = None,
+    ) -> None:
+        self.name = name
+        self.full = False
+        """Whether writes fail with ENOSPC."""
+        self.reserve_bytes = 0
+        """What a full disk still has room for, once a write has found it full (`fill`)."""
+        self.in_reserve: list[Batch] = []
+        """The batches that were written there."""
+        self.has_lost = False
+        """Whether synced data was ever lost: by a wipe, a rollback or corruption."""
+        self._boots = 0
+        self._random = random_
+        self._trace = trace
+        self._on_change = on_change or _ignore
+        self._root = Directory({})
+        self._process: DiskFiles | None = None
+        self._is_next_sync_failing = False
+        self._is_found_full = False
+
+    # --- processes ------------------------------------------------------------------------
+
+    def boot(self) -> DiskFiles:
+        """The file system for a new process. The one before must have ended."""
+        assert self._process is None, "one process at a time"
+        self._boots += 1
+        self._note("boot", self._boots)
+        for entry in descendants(self._root):
+            if entry.has_failed_sync:
+                self._lose(entry, "some")
+        self._process = DiskFiles(self, self._boots)
+        return self._process
+
+    def crash(self, *, lose: Literal["all", "some"]) -> None:
+        """Ends the process, and loses unsynced changes.
+
+        With "all", every unsynced change is lost. With "some", the first ones of each file and
+        directory stay; how many is drawn.
+        """
+        self._note("crash", lose)
+        if self._process is not None:
+            self._process.close()
+        for entry in descendants(self._root):
+            self._lose(entry, lose)
+
+    def _lose(self, entry: Entry, lose: Literal["all", "some"]) -> None:
+        changes = len(entry.unsynced)
+        if changes:
+            kept = self._random.randint(0, changes) if lose == "some" else 0
+            self._note("lost", changes - kept, changes)
+            entry.keep(kept)
+        entry.has_failed_sync = False
+
+    # --- faults ---------------------------------------------------------------------------
+
+    def fill(self, *, reserve_bytes: int) -> None:
+        """Fills the disk. The next write fails; those after it find ``reserve_bytes`` in all."""
+        self.full, self.reserve_bytes = True, reserve_bytes
+        self._is_found_full = False
+
+    def empty(self) -> None:
+        """Ends what `fill` began: there is room again."""
+        self.full, self.reserve_bytes = False, 0
+
+    def fail_next_sync(self) -> None:
+        """The running process's next sync, of any file or directory, fails with EIO."""
+        self._is_next_sync_failing = True
+
+    def rows(self, path: Path) -> RowFile:
+        """The file of rows at ``path``; an empty one if there is none."""
+        entry = self._at(path)
+        return entry if isinstance(entry, RowFile) else RowFile({})
+
+    def damaged(self, path: Path, what: str, *facts: str | int | bytes) -> RowFile:
+        """As `rows`, for who is about to destroy something that is synced there."""
+        self._note(what, str(path), *facts)
+        self.has_lost = True
+        return self.rows(path)
+
+    def corrupt_row(self, path: Path, address: Address) -> bool:
+        """Corrupts a row until it is written again. Returns False if there is none."""
+        return self.damaged(path, "corrupt row", *address).corrupt(address)
+
+    def addresses(self, path: Path, space: Space) -> list[Address]:
+        """The addresses of a space's rows, sorted. O(rows log rows)."""
+        return sorted(address for address in self.rows(path).current() if address[0] is space)
+
+    def wipe(self) -> None:
+        """Removes everything, as if the disk were new. No process may be running."""
+        assert self._process is None, "a process runs"
+        self._note("wipe")
+        self.has_lost = True
+        self._root = Directory({})
+
+    def snapshot(self) -> Snapshot:
+        """A copy of what is synced now."""
+        return Snapshot(synced_copy(self._root))
+
+    def roll_back(self, snapshot: Snapshot) -> None:
+        """Restores what was synced at the time of ``snapshot``. No process may be running."""
+        assert self._process is None, "a process runs"
+        self._note("roll back")
+        self.has_lost = True
+        self._root = synced_copy(snapshot._root)
+
+    # --- for the process ------------------------------------------------------------------
+
+    def _at(self, path: Path) -> Entry | None:
+        entry: Entry | None = self._root
+        for part in path.parts[1:]:  # Without the root.
+            if not isinstance(entry, Directory):
+                return None
+            entry = entry.current().get(part)
+        return entry
+
+    def _directory(self, path: Path) -> Directory:
+        entry = self._at(path)
+        if entry is None:
+            raise _failure(errno.ENOENT, path)
+        if not isinstance(entry, Directory):
+            raise _failure(errno.ENOTDIR, path)
+        return entry
+
+    def _check_space(self, path: Path | None = None) -> None:
+        if self.full:
+            raise _failure(errno.ENOSPC, path)
+
+    def _check_space_for(self, batch: Batch) -> None:
+        """As `_check_space`, but the batch may go into the reserve."""
+        size_bytes = sum(len(change.key) + len(change.value or b"") for change in batch)
+        if self.full and self._is_found_full and size_bytes < self.reserve_bytes:
+            self.reserve_bytes -= size_bytes
+            self.in_reserve.append(batch)
+        else:
+            self._is_found_full = self.full
+            self._check_space()
+
+    def _sync(self, entry: Entry) -> None:
+        self._note("sync", len(entry.unsynced))
+        if self._is_next_sync_failing:
+            self._is_next_sync_failing = False
+            entry.has_failed_sync = True
+            raise _failure(errno.EIO)
+        if not entry.has_failed_sync:
+            is_changed = any(entry.unsynced)  # A batch may be empty.
+            entry.keep(len(entry.unsynced))
+            if is_changed:
+                self._on_change()
+
+    def _note(self, what: str, *facts: str | int | bytes) -> None:
+        self._trace.note("disk", self.name, what, *facts)
+
+    def _end(self, process: DiskFiles) -> None:
+        assert process is self._process
+        self._process = None
+        self._is_next_sync_failing = False
+        for entry in descendants(self._root):
+            if isinstance(entry, RowFile):
+                entry.in_memory = None
+
+
+class DiskFiles:
+    """The file system of a `Disk` as one process sees it. Once that has ended, calls do nothing."""
+
+    def __init__(self, disk: Disk, number: int) -> None:
+        """For `Disk.boot` alone. ``number`` is the process id in lock files."""
+        self._disk = disk
+        self._number = number
+        self.has_ended = False
+        self._locked: set[Path] = set()
+
+    def close(self) -> None:
+        """Ends the process. What it wrote stays, synced or not. Safe to call more than once."""
+        if not self.has_ended:
+            self.has_ended = True
+            self._disk._end(self)
+
+    # --- `dynamo_py.storage.durable_files.Files` ------------------------------------------
+
+    def is_directory(self, path: Path) -> bool:
+        # True after the end of the process, so that it does not try to make one.
+        return self.has_ended or isinstance(self._disk._at(path), Directory)
+
+    def make_private(self, path: Path, beginnings: tuple[str, ...]) -> None:
+        """Do nothing: there is one user."""
+
+    def make_directory(self, path: Path) -> None:
+        if self.has_ended:
+            return
+        self._disk._check_space(path)
+        if self._disk._at(path) is not None:
+            raise _failure(errno.EEXIST, path)
+        if self._disk._at(path.parent) is None:
+            self.make_directory(path.parent)
+        self._disk._directory(path.parent).unsynced.append({path.name: Directory({})})
+
+    def names(self, path: Path) -> list[str]:
+        return [] if self.has_ended else list(self._disk._directory(path).current())
+
+    def read(self, path: Path) -> bytes:
+        entry = None if self.has_ended else self._disk._at(path)
+        if entry is None:
+            raise _failure(errno.ENOENT, path)
+        if not isinstance(entry, File):
+            raise _failure(errno.EISDIR, path)
+        return bytes(entry.current())
+
+    @contextmanager
+    def writing(self, path: Path) -> Iterator[WritableFile]:
+        if self.has_ended:
+            yield _Writing(self, File(bytearray()))
+            return
+        yield _Writing(self, self._emptied(path))
+
+    def _emptied(self, path: Path) -> File:
+        file = self._disk._at(path)
+        if file is None:
+            file = File(bytearray())
+            self._disk._directory(path.parent).unsynced.append({path.name: file})
+        elif not isinstance(file, File):
+            raise _failure(errno.EISDIR, path)
+        if file.has_failed_sync:
+            # The whole file is written again, so that its next sync proves something again.
+            self._disk._lose(file, "some")
+        file.unsynced.append(None)
+        return file
+
+    def rename(self, path: Path, new_path: Path) -> None:
+        if self.has_ended:
+            return
+        assert path.parent == new_path.parent, "only within a directory"
+        directory = self._disk._directory(path.parent)
+        entry = directory.current().get(path.name)
+        if entry is None:
+            raise _failure(errno.ENOENT, path)
+        self._disk._note("rename", str(path), str(new_path))
+        directory.unsynced.append({path.name: None, new_path.name: entry})
+
+    def sync_directory(self, path: Path) -> None:
+        if not self.has_ended:
+            self._disk._sync(self._disk._directory(path))
+
+    def lock(self, path: Path) -> Callable[[], None]:
+        if self.has_ended:
+            return _ignore
+        if path in self._locked:
+            raise _failure(errno.EAGAIN, path)
+        # Even a full disk has room to overwrite a few bytes.
+        self._emptied(path).unsynced.append(b"%d\n" % self._number)
+        self._locked.add(path)
+        return lambda: self._locked.discard(path)
+
+    # --- for an engine --------------------------------------------------------------------
+
+    def open_rows(self, path: Path) -> RowFile:
+        """A file of rows. Creates it if there is none, without syncing its name."""
+        if self.has_ended:
+            return RowFile({})
+        file = self._disk._at(path)
+        if file is None:
+            self._disk._check_space(path)
+            file = RowFile({})
+            self._disk._directory(path.parent).unsynced.append({path.name: file})
+        elif not isinstance(file, RowFile):
+            raise _failure(errno.EINVAL, path)
+        return file
+
+    def disk_space(self) -> DiskSpace:
+        """What the disk has room for."""
+        if self.has_ended or not self._disk.full:
+            return DiskSpace.ALL
+        return (
+            DiskSpace.DELETES if self._disk.reserve_bytes > RESERVE_BYTES_MIN else DiskSpace.NOTHING
+        )
+
+    def write_rows(self, file: RowFile, batch: Batch) -> None:
+        """Writes a batch, unsynced. Raises `OSError` with ENOSPC on a full disk."""
+        if not self.has_ended:
+            self._disk._check_space_for(batch)
+            file.unsynced.append(batch)
+
+    def sync_rows(self, file: RowFile) -> None:
+        """Syncs the batches so far. Raises `OSError` with EIO if the sync fails."""
+        if not self.has_ended:
+            self._disk._sync(file)
+
+
+class _Writing:
+    """A file that a process is writing."""
+
+    def __init__(self, files: DiskFiles, file: File) -> None:
+        self._files = files
+        self._file = file
+
+    def write(self, content: bytes) -> None:
+        if self._files.has_ended:
+            return
+        self._files._disk._check_space()
+        for start in range(0, len(content), SECTOR_BYTES):
+            self._file.unsynced.append(content[start : start + SECTOR_BYTES])
+
+    def sync(self) -> None:
+        if not self._files.has_ended:
+            self._files._disk._sync(self._file)
+
+
+def _failure(number: int, path: Path | None = None) -> OSError:
+    """The exception that the operating system raises for this errno."""
+    return OSError(number, os.strerror(number), None if path is None else str(path))
+
+
+def _ignore() -> None:
+    """Does nothing."""

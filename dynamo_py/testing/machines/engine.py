@@ -1,0 +1,158 @@
+"""A storage engine on the simulated disk, with the promises of `LoggedEngine` and no others.
+
+The rows are in memory for reading, and in a file of rows. A batch is written to the file, synced if
+the durability says so, and only then applied in memory. So a batch whose sync failed is not read,
+but may be there when the engine is opened again.
+
+After the end of its process an engine still reads what it had in memory, and changes nothing.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from dynamo_py.errors import Damaged, DiskFull, StorageError, SyncFailed
+from dynamo_py.storage.durable_files import sync_directory
+from dynamo_py.storage.engine import (
+    ALL_KEYS,
+    STEP_ROWS,
+    DamagedStore,
+    DiskSpace,
+    Durability,
+    EngineStats,
+    KeyRange,
+    RowChange,
+    RowPage,
+    Space,
+)
+from dynamo_py.testing.machines.disk import Corrupt, DiskFiles
+
+
+class SimulatedEngine:
+    """An engine over one file of rows, which it creates if there is none.
+
+    Raises `DamagedStore` if the file is damaged, and another `StorageError` if it cannot be opened:
+    `DiskFull` too, since opening writes.
+    """
+
+    log_bytes = 0
+    """This engine has no log."""
+
+    def __init__(self, files: DiskFiles, path: Path, durability: Durability = "commit") -> None:
+        self._files = files
+        self._path = path
+        self._durability = durability
+        try:
+            self._file = files.open_rows(path)
+        except OSError as error:
+            raise self._translated(error) from error
+        if self._file.is_damaged:
+            raise DamagedStore(f"{path} is damaged")
+        self._write((), is_synced=True)
+        # The file may be new, and then its name is not synced yet.
+        sync_directory(path.parent, files=files)
+        self._rows = self._file.open()
+        self._sequence = self._file.sequence
+
+    @property
+    def durability(self) -> Durability:
+        return self._durability
+
+    def disk_space(self, more_bytes: int = 0) -> DiskSpace:
+        return self._files.disk_space()
+
+    @property
+    def sequence(self) -> int:
+        return self._sequence
+
+    @property
+    def hint_bytes(self) -> int:
+        return self._rows.hint_bytes
+
+    # --- reading --------------------------------------------------------------------------
+
+    def get(self, space: Space, partition: int, key: bytes) -> bytes | None:
+        value = self._rows.get(space, partition, key)
+        if type(value) is Corrupt:
+            raise _damaged(space, key)
+        return value
+
+    def stored_among(self, space: Space, partition: int, keys: Sequence[bytes]) -> set[bytes]:
+        return self._rows.stored_among(space, partition, keys)
+
+    def scan(
+        self,
+        space: Space,
+        partition: int,
+        start: bytes,
+        limit: int,
+        within: KeyRange = ALL_KEYS,
+    ) -> RowPage:
+        page = self._rows.scan(space, partition, start, limit, within)
+        damaged = tuple(key for key, value in page.rows if type(value) is Corrupt)
+        if not damaged:
+            return page
+        sound = tuple(row for row in page.rows if type(row[1]) is not Corrupt)
+        return RowPage(sound, damaged, page.next_start)
+
+    def is_empty(self, space: Space) -> bool:
+        return self._rows.is_empty(space)
+
+    def stats(self) -> EngineStats:
+        return self._rows.stats()
+
+    # --- writing --------------------------------------------------------------------------
+
+    def apply(self, batch: Sequence[RowChange]) -> None:
+        if not batch or self._files.has_ended:
+            return
+        self._write(tuple(batch), is_synced=self._durability == "commit")
+        self._rows.apply(batch)
+        self._sequence += 1
+
+    def sync(self) -> None:
+        if self._durability != "commit" and not self._files.has_ended:
+            self._write((), is_synced=True)
+
+    def _write(self, batch: Sequence[RowChange], *, is_synced: bool) -> None:
+        try:
+            self._files.write_rows(self._file, batch)
+            if is_synced:
+                self._files.sync_rows(self._file)
+        except OSError as error:
+            raise self._translated(error) from error
+
+    def _translated(self, error: OSError) -> StorageError:
+        if error.errno == errno.ENOSPC:
+            return DiskFull(f"no room left to write {self._path}: free some space on its disk")
+        if error.errno == errno.EIO:
+            return SyncFailed(f"{self._path} could not be synced to disk: restart the node")
+        return StorageError(f"{self._path} could not be read or written ({error.strerror})")
+
+    def checkpoint(self, rows: int = STEP_ROWS) -> bool:
+        """Does nothing: there is no log."""
+        return False
+
+    def close(self) -> None:
+        if not self._files.has_ended:
+            # SQLite syncs when it closes too, and ignores a failure.
+            with suppress(OSError):
+                self._files.sync_rows(self._file)
+            self._file.in_memory = None
+
+    def _check(self) -> None:
+        """Asserts that the rows in memory are those of the file. O(rows)."""
+        self._rows._check()
+        if self._file.in_memory is self._rows and not self._file.has_failed_sync:
+            on_disk = self._file.current()
+            assert self.stats().bytes == sum(
+                len(key) + len(value) for (_, _, key), value in on_disk.items()
+            )
+            assert self._sequence == self._file.sequence
+
+
+def _damaged(space: Space, key: bytes) -> Damaged:
+    return Damaged(f"a row of {space.name.lower()} fails its checksum: {key!r:.80}")

@@ -1,0 +1,185 @@
+"""A node of an earlier release, as far as others can tell: it knows a lower level of messages.
+
+It runs the code of today. But it states its own level in its handshakes, takes others for no newer,
+and publishes it to members, so all sides have to treat it as `dynamo_py.wire.levels` says. Its
+gossip has hybrid timestamps, which never go back. What its release could not read is a bug of the
+sender, and ends the simulation.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+
+from dynamo_py.causality import HybridClock, timestamp_at
+from dynamo_py.config import NodeConfig
+from dynamo_py.errors import ProtocolError
+from dynamo_py.node.node import Node
+from dynamo_py.replica.index.index import ENTRIES
+from dynamo_py.runtime.environment import Environment
+from dynamo_py.runtime.large_values import Segments
+from dynamo_py.storage.engine import ALL_KEYS, KeyRange, RowPage, Space
+from dynamo_py.storage.node_storage import NodeStorage
+from dynamo_py.testing.machines.engine import SimulatedEngine
+from dynamo_py.wire.codec import decode_body, encode_body
+from dynamo_py.wire.frames import FRAME_BYTES_MAX, Frame, FrameDecoder, encode_frame
+from dynamo_py.wire.levels import release_of, terms_at
+from dynamo_py.wire.messages import DECLARED, Hello, Welcome
+
+_PROMISE = b"ballot"  # Names on disk: they do not change.
+_PROPOSAL = b"proposal/"
+"""The key of a promise and the prefix of proposals in `Space.META`, as release 0.3 stores them."""
+
+
+class EngineWithoutBallots(SimulatedEngine):
+    """The engine of a release without strong buckets, which never reads promises or proposals.
+
+    The rows stay on the disk, so the node neither hands them over nor deletes them.
+    """
+
+    def get(self, space: Space, partition: int, key: bytes) -> bytes | None:
+        return None if _is_hidden(space, partition, key) else super().get(space, partition, key)
+
+    def scan(
+        self, space: Space, partition: int, start: bytes, limit: int, within: KeyRange = ALL_KEYS
+    ) -> RowPage:
+        page = super().scan(space, partition, start, limit, within)
+        rows = tuple(row for row in page.rows if not _is_hidden(space, partition, row[0]))
+        damaged = tuple(key for key in page.damaged_keys if not _is_hidden(space, partition, key))
+        return RowPage(rows, damaged, page.next_start)
+
+
+def _is_hidden(space: Space, partition: int, key: bytes) -> bool:
+    is_of_ring = space is Space.META and partition != ENTRIES
+    return is_of_ring and (key == _PROMISE or key.startswith(_PROPOSAL))
+
+
+class OlderClock(HybridClock):
+    """A hybrid clock that never goes back, and is sent in place of the machine's clock."""
+
+    def now(self) -> int:
+        """A timestamp higher than all before."""
+        self._last = max(timestamp_at(self._own_wall_ms()), self._last + 1)
+        return self._last
+
+    own = now
+
+
+class OlderNode(Node):
+    """A node of the release that had ``level``."""
+
+    clock_type = OlderClock
+
+    def __init__(
+        self, config: NodeConfig, environment: Environment, storage: NodeStorage, *, level: int
+    ) -> None:
+        transport = OlderTransport(environment.transport, level)
+        super().__init__(config, msgspec.structs.replace(environment, transport=transport), storage)
+        self.ports.level = level
+
+
+class _Older:
+    """Does all that ``inner`` does, and something more."""
+
+    def __init__(self, inner: Any, level: int) -> None:
+        self._inner = inner
+        self._level = level
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._inner, name)
+
+
+class OlderTransport(_Older):
+    """The transport of such a node."""
+
+    async def connect(self, address: str) -> Any:
+        """As `Transport.connect`."""
+        return _OlderConnection(await self._inner.connect(address), self._level)
+
+    async def listen(self, address: str) -> Any:
+        """As `Transport.listen`."""
+        return _OlderListening(await self._inner.listen(address), self._level)
+
+
+class _OlderListening(_Older):
+    async def accept(self) -> Any:
+        return _OlderConnection(await self._inner.accept(), self._level)
+
+
+class _OlderConnection(_Older):
+    """Lowers the level in both messages of the handshake, and checks what comes after them."""
+
+    def __init__(self, inner: Any, level: int) -> None:
+        super().__init__(inner, level)
+        self._received = FrameDecoder(frame_bytes_max=FRAME_BYTES_MAX)
+        self._has_sent = self._has_received = False
+
+    async def send_all(self, data: bytes | bytearray | memoryview) -> None:
+        if not self._has_sent:
+            self._has_sent = True
+            data = _at_level(bytes(data), self._level)
+        await self._inner.send_all(data)
+
+    async def receive_some(self, max_bytes: int) -> bytes:
+        data: bytes = await self._inner.receive_some(max_bytes)
+        if self._has_received:
+            self._check(data)
+            return data
+        self._has_received = True
+        return _at_level(data, self._level)
+
+    async def receive_each(
+        self, take: Callable[[bytes | memoryview], None], max_bytes: int
+    ) -> None:
+        def take_checked(data: bytes | memoryview) -> None:
+            self._check(data)
+            take(data)
+
+        await self._inner.receive_each(take_checked, max_bytes)
+
+    def _check(self, data: bytes | memoryview) -> None:
+        for frame in self._received.feed(data):
+            check_known(frame, self._level)
+
+
+def _at_level(data: bytes, level: int) -> bytes:
+    """A message of the handshake as the release of ``level`` sends it; other data as it is."""
+    frames = FrameDecoder(frame_bytes_max=FRAME_BYTES_MAX).feed(data)
+    if not frames:
+        return data
+    frame = frames[0]
+    message = decode_body(frame.number, frame.body)
+    if isinstance(message, Hello):
+        message = msgspec.structs.replace(message, proof=terms_at(message.proof, level))
+    elif isinstance(message, Welcome):
+        message = msgspec.structs.replace(message, challenge=terms_at(message.challenge, level))
+    else:
+        return data
+    number, body = encode_body(message, level=level)
+    return encode_frame(
+        number,
+        body,
+        flags=frame.flags,
+        request_id=frame.request_id,
+        wait_ms=frame.wait_ms,
+        timestamp=frame.timestamp,
+        sent_ms=frame.sent_ms,
+    )
+
+
+def check_known(frame: Frame, level: int) -> None:
+    """Asserts that the release of ``level`` can read a message."""
+    message = decode_body(frame.number, frame.body)
+    name, release = type(message).__name__, release_of(level)
+    since = DECLARED[type(message)].since
+    assert since <= level, f"release {release} was sent {name}, which it does not know"
+    # The sender may be of a yet earlier release.
+    known = []
+    for each in range(since, level + 1):
+        with suppress(ProtocolError):  # That release cannot express it: a strong key, for example.
+            known.append(encode_body(message, level=each)[1])
+    sent = frame.body.joined() if isinstance(frame.body, Segments) else frame.body
+    assert sent in known, f"release {release} was sent fields of {name} that it does not know"

@@ -1,0 +1,84 @@
+"""Who may write over HTTP: this machine, others if it is allowed, and no other site."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+
+from dynamo_py.http.protocol.exchange import HttpError, HttpRequest
+from dynamo_py.http.serving.guard import Guard
+
+HERE, ELSEWHERE = "127.0.0.1:5", "10.1.2.3:5"
+PAGE = {"host": "127.0.0.1:7702", "origin": "http://127.0.0.1:7702"}
+
+
+def is_served(method, remote=HERE, *, writable=False, closed=False, encrypted=False, **headers):
+    guard = Guard(
+        is_writable=lambda: writable,
+        is_read_only=lambda: closed,
+        names=lambda: ("db.example.com",),
+    )
+    request = HttpRequest(method, ("k",), headers=headers, remote=remote)
+    try:
+        guard.check(request, SimpleNamespace(is_encrypted=encrypted))
+    except HttpError as error:
+        return error.status != 403
+    return True
+
+
+def test_other_machines_read_and_write_only_if_that_is_allowed():
+    assert is_served("GET", ELSEWHERE)
+    assert not is_served("PUT", ELSEWHERE)
+    assert is_served("PUT", ELSEWHERE, writable=True)
+    for remote in (HERE, "[::1]:5", "[::ffff:127.0.0.1]:5"):
+        assert is_served("DELETE", remote)
+        assert not is_served("DELETE", remote, **{"x-forwarded-for": "10.1.2.3"})
+
+
+def test_nobody_writes_to_a_node_that_is_read_only():
+    """A proxy on its machine may tell nobody that it is one."""
+    for remote in (HERE, ELSEWHERE):
+        assert is_served("GET", remote, closed=True)
+        assert not is_served("PUT", remote, closed=True, writable=True)
+
+
+@pytest.mark.parametrize(
+    "other",
+    [
+        {"origin": "http://evil.example"},
+        {"origin": "null"},
+        {"origin": "http://127.0.0.1:8000"},
+        {"origin": "", "referer": "http://evil.example/page", "user-agent": "Mozilla/5.0"},
+        {"origin": "", "referer": "http://evil.example/page"},
+    ],
+)
+def test_only_a_page_of_the_node_itself_may_write(other):
+    assert is_served("PUT", **PAGE)
+    assert not is_served("PUT", **PAGE | other)
+
+
+@pytest.mark.parametrize("agent", ["Mozilla/5.0", "curl/8"])
+def test_nobody_is_served_by_a_name_that_a_public_site_may_have(agent):
+    """A page that has it sends what it likes as its `User-Agent`."""
+
+    def asks_by(host, **more):
+        return is_served("GET", **{"host": host, "user-agent": agent}, **more)
+
+    names = ["localhost", "node1", "127.0.0.1", "10.1.2.3", "[::1]", "n1.svc.internal"]
+    for name in (*names, "db.example.com", "DB.Example.Com", "db.example.com."):
+        assert asks_by(name), name
+        assert asks_by(f"{name}:7702"), name
+    for name in ("evil.example", "127.0.0.1.evil.example", "localhost.evil.example.", "1.2.3.4.5"):
+        assert not asks_by(name), name
+        assert not asks_by(f"{name}:7702"), name
+        assert asks_by(name, encrypted=True)  # The browser has checked the certificate.
+    assert is_served("GET"), "HTTP/1.0 has no Host"
+
+
+def test_the_refusal_names_the_setting_that_lets_a_name_in():
+    guard = Guard(is_writable=lambda: True, names=set)
+    request = HttpRequest("GET", ("k",), headers={"host": "db.example.com:7702"}, remote=HERE)
+    with pytest.raises(HttpError) as caught:
+        guard.check(request, SimpleNamespace(is_encrypted=False))
+    assert "set http.names=db.example.com" in caught.value.text

@@ -1,0 +1,178 @@
+"""The server's bounds, and what it does with the answers of handlers."""
+
+from __future__ import annotations
+
+import gzip
+from contextlib import AsyncExitStack, asynccontextmanager
+
+import pytest
+import trio
+import trio.testing
+
+from dynamo_py.errors import Overloaded
+from dynamo_py.http.protocol.exchange import HttpError, HttpResponse, text_response
+from dynamo_py.http.protocol.responses import is_compressible
+from dynamo_py.http.serving.routes import Routes
+from dynamo_py.http.serving.server import SWEEP_S, SWEPT_AT_ONCE, HttpServer
+from dynamo_py.net.tcp.real_environment import TcpTransport, in_thread
+from dynamo_py.runtime.loop.real_clock import RealClock
+
+REQUEST = b"GET /%b HTTP/1.1\r\nHost: localhost\r\n%b\r\n"
+LARGE = b"a" * 100_000
+
+
+async def handle(request):
+    match request.segments:
+        case ["error"]:
+            raise HttpError(418, "no coffee")
+        case ["busy"]:
+            raise Overloaded("too much", retry_after=2.5)
+        case ["broken"]:
+            raise ValueError("oops")
+        case ["large"]:
+            return HttpResponse(200, LARGE, {"ETag": '"a"'})
+        case ["endless"]:
+            return HttpResponse(200, bytes(32 * 1024 * 1024))
+    return text_response("hello")
+
+
+@asynccontextmanager
+async def serving(**options):
+    """A server, and a function that connects to it."""
+    routes = Routes()
+    routes.add("GET", "/{page}", handle)
+    routes.add("GET", "/", lambda request, respond: respond(text_response("plain")))
+    server = HttpServer(routes, clock=RealClock(), offload=in_thread, **options)
+    listening = await TcpTransport().listen("127.0.0.1:0")
+    host, port = listening.address.split(":")
+    async with AsyncExitStack() as clients, trio.open_nursery() as nursery:
+
+        async def connect() -> trio.SocketStream:
+            return await clients.enter_async_context(await trio.open_tcp_stream(host, int(port)))
+
+        nursery.start_soon(server.run, listening)
+        yield server, connect
+        nursery.cancel_scope.cancel()
+    await listening.aclose()
+
+
+async def answer_to(client: trio.SocketStream, page: bytes, headers: bytes = b"") -> bytes:
+    await client.send_all(REQUEST % (page, headers))
+    head = b""
+    while b"\r\n\r\n" not in head:
+        head += await client.receive_some()
+    length = int(head.partition(b"Content-Length: ")[2].partition(b"\r\n")[0])
+    while len(head.partition(b"\r\n\r\n")[2]) < length:
+        head += await client.receive_some()
+    return head
+
+
+async def test_each_answer_of_a_handler_becomes_a_response(caplog):
+    async with serving() as (_, connect):
+        client = await connect()
+        assert (await answer_to(client, b"any")).endswith(b"hello\n")
+        assert (await answer_to(client, b"")).endswith(b"plain\n")
+        assert (await answer_to(client, b"error")).startswith(b"HTTP/1.1 418 ")
+        busy = await answer_to(client, b"busy")
+        assert busy.startswith(b"HTTP/1.1 503 ")
+        assert b"Retry-After: 3\r\n" in busy
+        broken = await answer_to(client, b"broken")
+        assert broken.startswith(b"HTTP/1.1 500 ")
+        assert b"oops" not in broken
+        assert "ValueError: oops" in caplog.text
+        assert (await answer_to(client, b"no/page")).startswith(b"HTTP/1.1 404 ")
+
+
+async def test_a_response_and_the_log_have_the_id_of_the_request(caplog):
+    async with serving() as (_, connect):
+        client = await connect()
+        busy = await answer_to(client, b"busy", b"X-Request-Id: mine-1\r\n")
+        assert b"\r\nX-Request-Id: mine-1\r\n" in busy
+        assert "request=mine-1 method=GET path=/busy status=503" in caplog.text
+        ids = [
+            (await answer_to(client, b"any", header)).partition(b"X-Request-Id: ")[2].split()[0]
+            for header in (b"", b"", b"X-Request-Id: %b\r\n" % (b"a" * 129))
+        ]
+        assert len(set(ids)) == 3
+        assert all(len(each) < 30 for each in ids)
+
+
+async def test_a_large_body_is_compressed_for_clients_that_ask_for_it():
+    async with serving() as (_, connect):
+        client = await connect()
+        packed = await answer_to(client, b"large", b"Accept-Encoding: br, gzip;q=0.5\r\n")
+        head, _, body = packed.partition(b"\r\n\r\n")
+        assert b'ETag: "a-gzip"' in head
+        assert gzip.decompress(body) == LARGE
+        for refused in (b"", b"Accept-Encoding: gzip;q=0\r\n", b"Accept-Encoding: br\r\n"):
+            plain = await answer_to(client, b"large", refused)
+            assert plain.endswith(LARGE)
+            assert b"Vary: Accept-Encoding" in plain
+
+
+@pytest.mark.parametrize(
+    ("header", "expected"),
+    [
+        ("Content-Type: text/html", True),
+        ("Content-Type: image/svg+xml", True),
+        ("Content-Type: application/octet-stream", True),
+        ("content-type: image/png", False),
+        ("Content-Type: application/zip", False),
+        ("Content-Encoding: br", False),
+    ],
+)
+def test_compressed_content_is_not_compressed_again(header, expected):
+    name, _, value = header.partition(": ")
+    assert is_compressible(HttpResponse(200, b"", {name: value})) is expected
+
+
+async def test_silent_connections_do_not_keep_a_probe_waiting():
+    async with serving(connections_max=3) as (server, connect):
+        busy = await connect()
+        await answer_to(busy, b"any")
+        silent = [await connect() for _ in range(2)]
+        while server.metrics()["http_connections"] < 3:  # noqa: ASYNC110  It has no event.
+            await trio.sleep(0.001)
+        assert b"200" in await answer_to(await connect(), b"any")
+        assert await silent[0].receive_some() == b""
+        assert b"200" in await answer_to(busy, b"any")
+        assert server.metrics()["http_connections_closed_total"] == 1
+
+
+async def test_many_connections_are_looked_at_one_after_the_other_within_a_second(autojump_clock):
+    looked_at = []
+
+    class Idle:
+        sweep_at_s = 0.0
+
+        def sweep(self, now_s):
+            looked_at.append(trio.current_time())
+
+    server = HttpServer(Routes(), clock=RealClock(), offload=in_thread)
+    server._open = {Idle(): 0 for _ in range(4 * SWEPT_AT_ONCE)}
+    async with trio.open_nursery() as nursery:
+        began_s = trio.current_time()
+        nursery.start_soon(server._sweep)
+        await trio.sleep(SWEEP_S + 0.01)
+        nursery.cancel_scope.cancel()
+    assert len(looked_at) == 4 * SWEPT_AT_ONCE
+    assert len(set(looked_at)) == 4
+    assert looked_at[-1] == pytest.approx(began_s + SWEEP_S)
+
+
+async def test_the_connection_that_holds_most_is_closed_where_all_hold_too_much():
+    async with serving() as (server, connect):
+        reader, stuck = await connect(), await connect()
+        await stuck.send_all(REQUEST % (b"endless", b""))
+        while server.metrics()["http_connection_bytes"] < 1 << 20:  # noqa: ASYNC110  No event.
+            await trio.sleep(0.001)
+        server.bound_bytes(1 << 20)
+        assert server.metrics()["http_connection_bytes"] == 0
+        assert b"200" in await answer_to(reader, b"any")
+
+
+async def test_a_client_that_reads_no_answer_does_not_hold_up_the_stop():
+    async with serving() as (server, connect):
+        await (await connect()).send_all(REQUEST % (b"endless", b""))
+        while not server.metrics()["http_connection_bytes"]:  # noqa: ASYNC110  It has no event.
+            await trio.sleep(0.001)
