@@ -14,7 +14,7 @@ def test_programs_do_not_import_what_they_do_not_use() -> None:
 import sys
 import dynamo_py.aio, dynamo_py.sync, dyn_cli.main
 dyn_cli.main.run(["get", "key", "--node", sys.argv[1]])
-unused = {"trio", "rich", "opentelemetry", "sqlite3", "dyn_cli.cluster", "dyn_cli.bench"}
+unused = {"trio", "rich", "opentelemetry", "sqlite3", "dyn_cli.cluster.commands", "dyn_cli.bench"}
 print(sorted(unused & set(sys.modules)))
 """
     with socket.socket() as silent:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from msgspec import NODEFAULT
 
-from dyn_cli.setting_options import explanations
+from dyn_cli.node.setting_options import explanations
 from dynamo_py.config import SETTINGS
 from dynamo_py.config.values import Setting, choices_of
 from dynamo_py.config.values import written as as_in_toml

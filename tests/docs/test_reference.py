@@ -11,9 +11,9 @@ import click
 
 import dynamo_py
 import setting_tables
-from dyn_cli.failures import ExitStatus
+from dyn_cli.framework.failures import ExitStatus
 from dyn_cli.main import cli
-from dyn_cli.node_run import run as node_run
+from dyn_cli.node.run import run as node_run
 from dynamo_py import errors
 from dynamo_py.client.properties import BucketProperties
 

@@ -9,8 +9,8 @@ import pytest
 import trio
 
 import dynamo_py
+from dyn_cli.cluster.waiting import CONVERGED, SYNC, TRANSFERS
 from dyn_cli.dev.processes import ProcessState, wait_state
-from dyn_cli.waiting import CONVERGED, SYNC, TRANSFERS
 from dynamo_py.runtime.lifetimes import in_parallel
 from studies.checked_load import CheckedLoad, Size
 

@@ -28,7 +28,7 @@ TOPS = {"dynamo_py", "dyn_cli", "shopping_cart", "dynamo_py.pth"}
 PACKAGES = ("dynamo_py", "ring", "gossip", "dyn_cli", "shopping_cart")
 NEED_AN_EXTRA = {
     "dynamo_py.opentelemetry": "opentelemetry",
-    "dyn_cli.files.parquet_cells": "parquet",
+    "dyn_cli.files.parquet.cells": "parquet",
     **{f"dynamo_py.caches.{extra}": extra for extra in ("cachelib", "django", "dogpile")},
 }
 COMMAND_TIMEOUT_S = 60

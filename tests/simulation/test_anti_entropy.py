@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import trio
 
-from dyn_cli.in_sync import InSync
+from dyn_cli.cluster.in_sync import InSync
 from dynamo_py.node.node import Node
 from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.testing.simulation import Simulation

@@ -13,8 +13,8 @@ import yaml
 from click.testing import CliRunner
 
 from dyn_cli.main import cli
-from dyn_cli.node_run import run
-from dyn_cli.node_settings import config_of
+from dyn_cli.node.run import run
+from dyn_cli.node.settings import config_of
 from dynamo_py.security.certificates import hosts_of, read_certificates
 from dynamo_py.security.node_security import WARNED_DAYS
 

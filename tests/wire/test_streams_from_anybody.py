@@ -20,7 +20,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dyn_cli.node_settings import config_of
+from dyn_cli.node.settings import config_of
 from dynamo_py.config import SETTINGS
 from dynamo_py.config.values import parsed, written
 from dynamo_py.errors import DynamoError, InvalidRequest, ProtocolError

@@ -33,7 +33,7 @@ from dyn_cli.bench.servers import cpu_s, servers_of
 from dyn_cli.bench.workloads import WORKLOADS
 from dyn_cli.dev.cluster import DevCluster
 from dyn_cli.dev.temporary import temporary_cluster, until_signal
-from dyn_cli.failures import ExitStatus
+from dyn_cli.framework.failures import ExitStatus
 
 RATE_PER_S = 200.0
 """Gets and puts of others, while backups are taken."""

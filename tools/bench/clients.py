@@ -23,8 +23,8 @@ import trio
 from bench.programs import Program, running
 from dyn_cli.bench.servers import cpu_s, servers_of
 from dyn_cli.dev.temporary import temporary_cluster, until_signal
-from dyn_cli.failures import Failed
-from dyn_cli.output import print_table
+from dyn_cli.framework.failures import Failed
+from dyn_cli.framework.output import print_table
 
 LOADS = {
     **{each: (each, 1, 1) for each in ("get", "put", "update", "overwrite", "add")},

@@ -19,9 +19,9 @@ import click
 import trio
 
 from dyn_cli.bench.servers import used
+from dyn_cli.cluster.waiting import CONVERGED, TRANSFERS
 from dyn_cli.dev.cluster import DevCluster
 from dyn_cli.dev.temporary import temporary_cluster, until_signal, wait_until
-from dyn_cli.waiting import CONVERGED, TRANSFERS
 from dynamo_py.client.bucket import Bucket, Store
 from dynamo_py.client.connecting import connect
 from dynamo_py.errors import DynamoError

@@ -14,7 +14,7 @@ import trio
 
 from bench.peers.loadgen import LoadResult
 from dyn_cli.dev.cluster import python_path
-from dyn_cli.failures import Failed, TimedOut
+from dyn_cli.framework.failures import Failed, TimedOut
 
 READY_S = 30.0
 """How long a program may take to start and to put its records."""

@@ -18,7 +18,7 @@ from dyn_cli.bench.results import ResultRow, Results, show, summary, this_machin
 from dyn_cli.bench.servers import servers_of
 from dyn_cli.bench.workloads import WORKLOADS
 from dyn_cli.dev.temporary import temporary_cluster, until_signal
-from dyn_cli.output import print_text
+from dyn_cli.framework.output import print_text
 from dynamo_py.runtime.loop.event_loop import run_alone
 
 WARM_UP_S = 0.5

@@ -12,8 +12,8 @@ from collections.abc import Sequence
 
 import click
 
-from dyn_cli.command import CommandGroup, LazyCommands
-from dyn_cli.failures import (
+from dyn_cli.framework.command import CommandGroup, LazyCommands
+from dyn_cli.framework.failures import (
     ExitStatus,
     OutputClosed,
     OutputFailed,
@@ -21,10 +21,10 @@ from dyn_cli.failures import (
     message_of,
     status_of,
 )
-from dyn_cli.options import separated
-from dyn_cli.output import PROGRAM, close_output, note, print_json, speaker
+from dyn_cli.framework.options import separated
+from dyn_cli.framework.output import PROGRAM, close_output, note, print_json, speaker
 
-_NODE = {"run": "dyn_cli.node_run:run"}  # Its many options are made when it is used.
+_NODE = {"run": "dyn_cli.node.run:run"}  # Its many options are made when it is used.
 _SECURITY = {
     "init": "dyn_cli.security.certificates:init",
     "renew": "dyn_cli.security.certificates:renew",
@@ -37,28 +37,28 @@ COMMANDS = LazyCommands(
     {
         "dev": "dyn_cli.dev.commands:dev_commands",
         "node": CommandGroup("node", commands=LazyCommands(_NODE), help="Run a node of a cluster."),
-        "set": "dyn_cli.keys:set_value",
-        "get": "dyn_cli.keys:get",
-        "put": "dyn_cli.keys:put",
-        "delete": "dyn_cli.keys:delete",
-        "scan": "dyn_cli.keys:scan",
-        "find": "dyn_cli.find:find",
+        "set": "dyn_cli.data.keys:set_value",
+        "get": "dyn_cli.data.keys:get",
+        "put": "dyn_cli.data.keys:put",
+        "delete": "dyn_cli.data.keys:delete",
+        "scan": "dyn_cli.data.keys:scan",
+        "find": "dyn_cli.data.find:find",
         "export": "dyn_cli.files.commands:export",
         "import": "dyn_cli.files.commands:import_",
-        "incr": "dyn_cli.data_types:incr",
-        "sadd": "dyn_cli.data_types:sadd",
-        "srem": "dyn_cli.data_types:srem",
+        "incr": "dyn_cli.data.data_types:incr",
+        "sadd": "dyn_cli.data.data_types:sadd",
+        "srem": "dyn_cli.data.data_types:srem",
         "lock": "dyn_cli.lock.command:lock",
-        "explain": "dyn_cli.explain:explain",
-        "bucket": "dyn_cli.buckets:bucket_commands",
-        "backup": "dyn_cli.backup:backup",
-        "restore": "dyn_cli.restore:restore",
-        "top": "dyn_cli.top:top",
-        "hints": "dyn_cli.hints:hints",
-        "repair": "dyn_cli.repair:repair",
-        "check": "dyn_cli.repair:check",
-        "cluster": "dyn_cli.cluster:cluster_commands",
-        "config": "dyn_cli.config:config_commands",
+        "explain": "dyn_cli.data.explain:explain",
+        "bucket": "dyn_cli.data.buckets:bucket_commands",
+        "backup": "dyn_cli.backups.backup:backup",
+        "restore": "dyn_cli.backups.restore:restore",
+        "top": "dyn_cli.cluster.top:top",
+        "hints": "dyn_cli.cluster.hints:hints",
+        "repair": "dyn_cli.cluster.repair:repair",
+        "check": "dyn_cli.cluster.repair:check",
+        "cluster": "dyn_cli.cluster.commands:cluster_commands",
+        "config": "dyn_cli.cluster.config:config_commands",
         "security": CommandGroup(
             "security",
             commands=LazyCommands(_SECURITY),

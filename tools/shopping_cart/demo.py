@@ -14,7 +14,7 @@ import trio
 import dynamo_py
 from dyn_cli.dev.cluster import DevCluster
 from dyn_cli.dev.temporary import temporary_cluster, until_signal, wait_until
-from dyn_cli.failures import Failed
+from dyn_cli.framework.failures import Failed
 from dynamo_py import carts
 from shopping_cart.shop import BUCKET, Shop
 

@@ -9,10 +9,10 @@ from collections.abc import Sequence
 import click
 
 from dyn_cli import main as dyn_cli
-from dyn_cli.command import CommandGroup, Settings
-from dyn_cli.failures import AnswerIsNo
-from dyn_cli.options import Number
-from dyn_cli.output import Answer
+from dyn_cli.framework.command import CommandGroup, Settings
+from dyn_cli.framework.failures import AnswerIsNo
+from dyn_cli.framework.options import Number
+from dyn_cli.framework.output import Answer
 from dynamo_py import Store, carts
 from shopping_cart.shop import Shop
 

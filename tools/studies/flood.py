@@ -13,7 +13,7 @@ import socket
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 
-from dyn_cli.failures import Failed
+from dyn_cli.framework.failures import Failed
 from dynamo_py.net.links.handshake import FirstMessage, hello_frame
 from dynamo_py.net.links.transit_delay import moment_ms
 from dynamo_py.net.tcp.sockets import split_address

@@ -18,12 +18,12 @@ from typing import Any, NamedTuple
 
 import cbor2
 
-from dyn_cli.failures import Refused
 from dyn_cli.files.columns import Columns, choose_columns, key_and_value
 from dyn_cli.files.plans import ReadingPlan, Wishes, find_plan, read_plan
 from dyn_cli.files.rows import Fields, SourceRow
 from dyn_cli.files.saved import UNREADABLE_ROW, Saved, values_of
 from dyn_cli.files.stream import open_text
+from dyn_cli.framework.failures import Refused
 from studies.file_checks import Checks, Violation, command_for
 
 SHAPES = ("lines", "consecutive", "pretty", "compact array", "array of lines", "pretty array")

@@ -17,7 +17,7 @@ import trio
 from dyn_cli.bench.servers import servers_of, used
 from dyn_cli.dev.cluster import DevCluster
 from dyn_cli.dev.temporary import temporary_cluster
-from dyn_cli.failures import Failed
+from dyn_cli.framework.failures import Failed
 from dynamo_py.client.bucket import Store
 from dynamo_py.client.connecting import connect
 from dynamo_py.runtime.lifetimes import in_parallel

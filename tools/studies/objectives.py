@@ -14,8 +14,8 @@ from typing import NamedTuple
 import click
 
 from dyn_cli.dev.temporary import until_signal
-from dyn_cli.failures import Failed
-from dyn_cli.output import print_table, print_text
+from dyn_cli.framework.failures import Failed
+from dyn_cli.framework.output import print_table, print_text
 from dynamo_py.errors import DynamoError
 from dynamo_py.runtime.loop.event_loop import run_alone
 

@@ -24,9 +24,9 @@ from tempfile import TemporaryDirectory
 import click
 import trio
 
-from dyn_cli.output import print_table
-from dyn_cli.transfers import pending_changes
-from dyn_cli.waiting import Waiting
+from dyn_cli.cluster.transfers import pending_changes
+from dyn_cli.cluster.waiting import Waiting
+from dyn_cli.framework.output import print_table
 from dynamo_py.client.connecting import connect
 from dynamo_py.config import NodeConfig
 from dynamo_py.errors import DynamoError

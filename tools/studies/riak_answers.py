@@ -23,7 +23,7 @@ from typing import NamedTuple, TypeVar
 
 import click
 
-from dyn_cli.files.riak_answers import (
+from dyn_cli.files.riak.answers import (
     BadAnswer,
     body_pieces,
     listed_keys,

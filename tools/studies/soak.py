@@ -28,13 +28,13 @@ import click
 import trio
 
 from dyn_cli.bench.servers import Server, named_numbers, servers_of, used
+from dyn_cli.cluster.waiting import CONVERGED, HINTS, SYNC, TRANSFERS
 from dyn_cli.dev import REPLICAS
 from dyn_cli.dev.cluster import DevCluster
 from dyn_cli.dev.processes import ProcessState
 from dyn_cli.dev.temporary import stopped_afterwards, temporary_cluster
-from dyn_cli.failures import Failed, TimedOut
-from dyn_cli.output import print_table
-from dyn_cli.waiting import CONVERGED, HINTS, SYNC, TRANSFERS
+from dyn_cli.framework.failures import Failed, TimedOut
+from dyn_cli.framework.output import print_table
 from dynamo_py.client.bucket import Store
 from dynamo_py.client.connecting import connect
 from dynamo_py.client.results import Fetched

@@ -36,7 +36,7 @@ import trio
 
 from dyn_cli.dev.cluster import DevCluster
 from dyn_cli.dev.temporary import temporary_cluster
-from dyn_cli.failures import Failed
+from dyn_cli.framework.failures import Failed
 from dynamo_py.client.bucket import Bucket
 from dynamo_py.client.connecting import connect
 from dynamo_py.errors import DynamoError, NodeUnavailable

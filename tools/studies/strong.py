@@ -25,9 +25,9 @@ import click
 import msgspec
 import trio
 
+from dyn_cli.cluster.waiting import CONVERGED, TRANSFERS
 from dyn_cli.dev.cluster import DevCluster
 from dyn_cli.dev.temporary import temporary_cluster
-from dyn_cli.waiting import CONVERGED, TRANSFERS
 from dynamo_py.client.bucket import Store
 from dynamo_py.client.connecting import connect
 from dynamo_py.client.results import Fetched

@@ -15,7 +15,7 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from dyn_cli.failures import Refused
+from dyn_cli.framework.failures import Refused
 from dyn_cli.lock import guard
 from dyn_cli.lock.job import LockedJob
 from dyn_cli.lock.signals import held_signals

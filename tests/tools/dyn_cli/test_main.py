@@ -11,7 +11,7 @@ import click
 import pytest
 
 from dyn_cli import main
-from dyn_cli.failures import (
+from dyn_cli.framework.failures import (
     AnswerIsNo,
     OutputClosed,
     OutputFailed,
@@ -21,8 +21,8 @@ from dyn_cli.failures import (
     document_of,
     status_of,
 )
+from dyn_cli.framework.suggestions import SUGGESTIONS
 from dyn_cli.main import run
-from dyn_cli.suggestions import SUGGESTIONS
 from dynamo_py import errors
 from dynamo_py.client.backends.on_threads import ThreadedRequests
 

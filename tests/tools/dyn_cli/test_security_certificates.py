@@ -10,7 +10,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from certificates import new_authority
-from dyn_cli.failures import ExitStatus
+from dyn_cli.framework.failures import ExitStatus
 from dyn_cli.main import run
 from dynamo_py.client.arguments import access_of
 from dynamo_py.security.authority import Authority

@@ -9,7 +9,7 @@ import signal
 import pytest
 import trio
 
-from dyn_cli.failures import Refused
+from dyn_cli.framework.failures import Refused
 from dynamo_py.errors import NodeUnavailable
 from studies.objectives import INTERRUPTED, MET, MISSED, Objective, run_study
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dyn_cli.failures import Failed
+from dyn_cli.framework.failures import Failed
 from studies.soak import Sample, Usage, objectives
 
 

@@ -27,7 +27,7 @@ from bench.programs import Program, running
 from dyn_cli.bench.results import this_machine, write
 from dyn_cli.bench.servers import cpu_s
 from dyn_cli.dev.temporary import until_signal
-from dyn_cli.failures import Failed
+from dyn_cli.framework.failures import Failed
 
 IN_C: dict[str, dict[str, int]] = {
     "64 in flight": {"connections": 1, "in_flight": 64},

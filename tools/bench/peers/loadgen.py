@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 import trio
 
-from dyn_cli.failures import Refused
+from dyn_cli.framework.failures import Refused
 
 SOURCES = Path(__file__).with_name("generator")
 FLAGS = ("-std=c11", "-O2", "-Wall", "-Wextra", "-Wconversion", "-Wshadow", "-Werror")

@@ -12,8 +12,8 @@ from pathlib import Path
 
 from bench.peers.results import Figure, Load, Run, figure, loads, ratio
 from dyn_cli.bench.results import number
-from dyn_cli.failures import Refused
-from dyn_cli.output import counted
+from dyn_cli.framework.failures import Refused
+from dyn_cli.framework.output import counted
 
 SYSTEMS = ("store", "etcd", "valkey")
 ROOT = Path(__file__).parents[3]

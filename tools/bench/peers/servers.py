@@ -26,7 +26,7 @@ from dyn_cli.bench.servers import Server, metric, metrics_page, servers_of
 from dyn_cli.dev.processes import ProcessState, send, spawn, state_of, terminate, wait_state
 from dyn_cli.dev.state import PORT_STEP, ProcessEntry
 from dyn_cli.dev.temporary import free_base_port, listens, temporary_cluster, wait_until
-from dyn_cli.failures import Refused
+from dyn_cli.framework.failures import Refused
 from dynamo_py.net.tcp.sockets import split_address
 
 NODES = 3

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import trio
 
 from dyn_cli.bench.records import RECORDS_MAX, Contexts, Values, in_partition_order, key_of
-from dyn_cli.failures import Refused
+from dyn_cli.framework.failures import Refused
 from dynamo_py.client.routing.bulk import IN_FLIGHT_MAX
 from dynamo_py.errors import DynamoError, SomeFailed
 from dynamo_py.ring import partition_of, position_of

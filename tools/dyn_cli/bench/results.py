@@ -17,8 +17,8 @@ from typing import Literal
 import msgspec
 
 from dyn_cli.bench.loops import OperationLatencies
-from dyn_cli.failures import Refused
-from dyn_cli.output import counted, note, print_table, print_text
+from dyn_cli.framework.failures import Refused
+from dyn_cli.framework.output import counted, note, print_table, print_text
 
 PERCENTS = (50.0, 75.0, 90.0, 95.0, 99.0, 99.5, 99.9, 99.99)
 

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import trio
 
 from dyn_cli.bench.results import ServerCost
-from dyn_cli.failures import Refused
+from dyn_cli.framework.failures import Refused
 
 if TYPE_CHECKING:
     from dyn_cli.dev.cluster import DevCluster

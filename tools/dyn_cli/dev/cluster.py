@@ -28,7 +28,7 @@ from dyn_cli.dev.state import (
     NodeEntry,
     ProcessEntry,
 )
-from dyn_cli.failures import Refused, TimedOut
+from dyn_cli.framework.failures import Refused, TimedOut
 from dyn_cli.security.files import ADMIN, SecurityFiles
 
 if TYPE_CHECKING:
@@ -230,7 +230,7 @@ class DevCluster:
 
         An answer costs all nodes some work, which clients notice if ``poll_s`` is small.
         """
-        from dyn_cli.waiting import CONDITIONS, Waiting
+        from dyn_cli.cluster.waiting import CONDITIONS, Waiting
         from dynamo_py.client.connecting import connect
 
         begun = [CONDITIONS[each].begin() for each in conditions]

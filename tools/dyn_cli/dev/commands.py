@@ -10,11 +10,18 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from dyn_cli.command import CommandGroup, Settings, usage_error
 from dyn_cli.dev import BASE_PORT, DIRECTORY, NODES, PARTITIONS, REPLICAS
-from dyn_cli.failures import ExitStatus, Refused
-from dyn_cli.options import Number, Type
-from dyn_cli.output import Answer, TextTable, counted, print_answer, print_json, print_text
+from dyn_cli.framework.command import CommandGroup, Settings, usage_error
+from dyn_cli.framework.failures import ExitStatus, Refused
+from dyn_cli.framework.options import Number, Type
+from dyn_cli.framework.output import (
+    Answer,
+    TextTable,
+    counted,
+    print_answer,
+    print_json,
+    print_text,
+)
 
 if TYPE_CHECKING:
     from dyn_cli.dev.cluster import DevCluster

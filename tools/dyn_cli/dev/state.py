@@ -17,7 +17,7 @@ from pathlib import Path
 
 import msgspec
 
-from dyn_cli.failures import Refused
+from dyn_cli.framework.failures import Refused
 from dynamo_py.security.private_files import write_private
 from dynamo_py.storage.durable_files import SYSTEM_FILES
 

@@ -19,7 +19,7 @@ import trio
 from dyn_cli.dev import PARTITIONS, REPLICAS
 from dyn_cli.dev.cluster import DevCluster
 from dyn_cli.dev.state import PORT_STEP, PORTS_PER_NODE, DevDirectory, new_cluster
-from dyn_cli.failures import Refused, TimedOut
+from dyn_cli.framework.failures import Refused, TimedOut
 from dynamo_py.net.tcp.sockets import split_address
 from dynamo_py.runtime.lifetimes import background
 

@@ -8,16 +8,16 @@ from pathlib import Path
 
 import trio
 
-from dyn_cli.command import usage_error
 from dyn_cli.dev import BASE_PORT, NODES, PARTITIONS, REPLICAS
 from dyn_cli.dev.cluster import DevCluster, dir_option
 from dyn_cli.dev.processes import ProcessState
 from dyn_cli.dev.state import ClusterEntry, DevDirectory, last_port, new_cluster
 from dyn_cli.dev.temporary import until_signal
-from dyn_cli.failures import ExitStatus, Refused
-from dyn_cli.node_settings import config_of
-from dyn_cli.options import PORT_MAX
-from dyn_cli.output import note
+from dyn_cli.framework.command import usage_error
+from dyn_cli.framework.failures import ExitStatus, Refused
+from dyn_cli.framework.options import PORT_MAX
+from dyn_cli.framework.output import note
+from dyn_cli.node.settings import config_of
 from dynamo_py.observability.output import write_in_threads
 
 WATCH_S = 0.3

@@ -16,10 +16,9 @@ from typing import Any, NamedTuple
 import msgspec
 from msgspec import UNSET, Raw
 
-from dyn_cli.failures import Refused
-from dyn_cli.files.csv_layout import NO_HEADER_ADVICE
-from dyn_cli.files.json_annotations import DYNAMODB_TYPES, ITEM
-from dyn_cli.files.json_layout import SAMPLED_BYTES_MAX, SAMPLED_ROWS_MAX, WHOLE_ROW
+from dyn_cli.files.csv.layout import NO_HEADER_ADVICE
+from dyn_cli.files.json.layout import SAMPLED_BYTES_MAX, SAMPLED_ROWS_MAX, WHOLE_ROW
+from dyn_cli.files.json.type_annotations import DYNAMODB_TYPES, ITEM
 from dyn_cli.files.json_values import (
     REPEATED,
     cbor_of,
@@ -31,6 +30,7 @@ from dyn_cli.files.json_values import (
 from dyn_cli.files.plans import ReadingPlan, Wishes, read_plan
 from dyn_cli.files.rows import Fields
 from dyn_cli.files.saved import check_readable
+from dyn_cli.framework.failures import Refused
 from dynamo_py.client.values.codecs import codec_named
 from dynamo_py.errors import InvalidRequest
 

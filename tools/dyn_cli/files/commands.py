@@ -8,13 +8,13 @@ from typing import Any
 
 import click
 
-from dyn_cli.bulk_options import DEGRADED, WAIT_S
-from dyn_cli.command import Settings, command, usage_error
-from dyn_cli.connection import with_store
-from dyn_cli.failures import AnswerIsNo, Refused
-from dyn_cli.key_options import bucket_option, checked_bucket_if_any
-from dyn_cli.output import Answer, counted, note
-from dyn_cli.terminal import progress_line
+from dyn_cli.framework.bulk_options import DEGRADED, WAIT_S
+from dyn_cli.framework.command import Settings, command, usage_error
+from dyn_cli.framework.connection import with_store
+from dyn_cli.framework.failures import AnswerIsNo, Refused
+from dyn_cli.framework.key_options import bucket_option, checked_bucket_if_any
+from dyn_cli.framework.output import Answer, counted, note
+from dyn_cli.framework.terminal import progress_line
 
 FORMATS = ("jsonl", "csv", "parquet")
 _NOT_FOR_FILES = ("idna", "punycode", "unicode-escape", "raw-unicode-escape", "utf-7")

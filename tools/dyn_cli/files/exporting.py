@@ -18,11 +18,12 @@ from pathlib import Path
 
 import msgspec
 
-from dyn_cli.failures import OutputFailed
-from dyn_cli.files import csv_export, parquet_file
+from dyn_cli.files.csv import export as csv_export
+from dyn_cli.files.parquet import file as parquet_file
 from dyn_cli.files.plans import Format, delimiter_of
 from dyn_cli.files.saved import from_line, saved_key, to_line
-from dyn_cli.output import counted, note
+from dyn_cli.framework.failures import OutputFailed
+from dyn_cli.framework.output import counted, note
 from dynamo_py import __version__
 from dynamo_py.backup.jobs import ResumableJob
 from dynamo_py.client.bucket import Store

@@ -7,16 +7,16 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-from dyn_cli.bulk_options import WAIT_S
-from dyn_cli.command import Settings, usage_error
-from dyn_cli.connection import with_store
-from dyn_cli.failures import AnswerIsNo, ExitStatus
 from dyn_cli.files.columns import Columns, choose_columns
 from dyn_cli.files.importing import Importer, RowSource
 from dyn_cli.files.ledger import Ledger
 from dyn_cli.files.plans import FileSource, Wishes, find_plan
-from dyn_cli.output import Answer, counted, note
-from dyn_cli.terminal import progress_line
+from dyn_cli.framework.bulk_options import WAIT_S
+from dyn_cli.framework.command import Settings, usage_error
+from dyn_cli.framework.connection import with_store
+from dyn_cli.framework.failures import AnswerIsNo, ExitStatus
+from dyn_cli.framework.output import Answer, counted, note
+from dyn_cli.framework.terminal import progress_line
 from dynamo_py.backup.restore.expected import as_os_errors
 from dynamo_py.client.bucket import Store
 
@@ -59,11 +59,11 @@ def import_server(settings: Settings, scheme: str, url: str, bucket: str | None)
     """Import the keys of Redis or Riak."""
     server: Any
     if scheme in ("redis", "rediss"):
-        from dyn_cli.files.redis_server import RedisServer
+        from dyn_cli.files.redis.server import RedisServer
 
         server = RedisServer(url)
     elif scheme == "riak":
-        from dyn_cli.files.riak_server import RiakServer
+        from dyn_cli.files.riak.server import RiakServer
 
         server = RiakServer(url, bucket)
     else:

@@ -15,7 +15,7 @@ from dyn_cli.files.ledger import ImportProgress, Ledger, ReadRow
 from dyn_cli.files.rows import ImportedKey, SourceRow
 from dyn_cli.files.saved import UNREADABLE_ROW, Saved, check_readable, loss_of, values_of
 from dyn_cli.files.storing import expected_key, store_entries
-from dyn_cli.key_options import DEFAULT_BUCKET
+from dyn_cli.framework.key_options import DEFAULT_BUCKET
 from dynamo_py.backup.restore.comparing import Comparison, KeyStatus, prefixes_for
 from dynamo_py.backup.restore.expected import ExpectedKeys
 from dynamo_py.backup.restore.values import with_merged_states

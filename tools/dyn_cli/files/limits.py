@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 
-from dyn_cli.failures import Refused
+from dyn_cli.framework.failures import Refused
 
 VARIABLE = "DYN_IMPORT_LIMITS"
 FACTOR_MAX = 100

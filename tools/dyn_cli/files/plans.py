@@ -9,12 +9,12 @@ from typing import Literal, NamedTuple, get_args
 
 import msgspec
 
-from dyn_cli.failures import Refused
-from dyn_cli.files import csv_file, parquet_file
-from dyn_cli.files.csv_layout import CsvLayout, CsvOptions, find_layout
-from dyn_cli.files.csv_records import Quoting
-from dyn_cli.files.csv_survey import survey
-from dyn_cli.files.json_layout import JsonLayout, find_json_layout, read_json_rows
+from dyn_cli.files.csv import reader as csv_file
+from dyn_cli.files.csv.layout import CsvLayout, CsvOptions, find_layout
+from dyn_cli.files.csv.records import Quoting
+from dyn_cli.files.csv.survey import survey
+from dyn_cli.files.json.layout import JsonLayout, find_json_layout, read_json_rows
+from dyn_cli.files.parquet import file as parquet_file
 from dyn_cli.files.rows import SourceRow
 from dyn_cli.files.saved import Saved, are_exported
 from dyn_cli.files.stream import (
@@ -26,6 +26,7 @@ from dyn_cli.files.stream import (
     first_bytes,
     open_text,
 )
+from dyn_cli.framework.failures import Refused
 
 Format = Literal["jsonl", "csv", "parquet"]
 FORMATS: tuple[Format, ...] = get_args(Format)

@@ -18,9 +18,9 @@ from typing import Any, BinaryIO
 
 import msgspec
 
-from dyn_cli.failures import Refused
 from dyn_cli.files.limits import ADVICE, limits_factor
-from dyn_cli.output import PROGRAM
+from dyn_cli.framework.failures import Refused
+from dyn_cli.framework.output import PROGRAM
 
 ROW_BYTES_MAX = 48 * 1024 * 1024 * limits_factor()
 """Maximum size of a row in UTF-8, including its line break.

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING
 
 import click
 
-from dyn_cli.command import Settings, command
-from dyn_cli.options import Type, seconds
-from dyn_cli.output import note
+from dyn_cli.framework.command import Settings, command
+from dyn_cli.framework.options import Type, seconds
+from dyn_cli.framework.output import note
 
 if TYPE_CHECKING:
     from dynamo_py.sync.calls import Lease

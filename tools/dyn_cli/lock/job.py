@@ -15,10 +15,10 @@ from collections.abc import Collection, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from dyn_cli.failures import Refused
+from dyn_cli.framework.failures import Refused
+from dyn_cli.framework.output import note
 from dyn_cli.lock import guard
 from dyn_cli.lock.signals import Received, next_signal, suspend
-from dyn_cli.output import note
 
 if TYPE_CHECKING:
     from dynamo_py.sync.calls import Lease

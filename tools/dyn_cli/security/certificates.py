@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING
 
 import click
 
-from dyn_cli.command import Settings, command
-from dyn_cli.output import Answer
+from dyn_cli.framework.command import Settings, command
+from dyn_cli.framework.output import Answer
 
 if TYPE_CHECKING:
     from dyn_cli.security.files import SecurityFiles

@@ -19,7 +19,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from dyn_cli.failures import Refused
+from dyn_cli.framework.failures import Refused
 
 if TYPE_CHECKING:
     from dynamo_py.security.authority import Authority, Signed

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from dyn_cli.command import CommandGroup, Settings, command, usage_error
-from dyn_cli.connection import ask
-from dyn_cli.failures import Refused
-from dyn_cli.output import PROGRAM, Answer, TextTable, is_terminal, note, typed
+from dyn_cli.framework.command import CommandGroup, Settings, command, usage_error
+from dyn_cli.framework.connection import ask
+from dyn_cli.framework.failures import Refused
+from dyn_cli.framework.output import PROGRAM, Answer, TextTable, is_terminal, note, typed
 
 if TYPE_CHECKING:
     from dynamo_py.client.admin import Admin

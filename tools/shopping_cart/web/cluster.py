@@ -13,7 +13,7 @@ import trio
 
 import dynamo_py
 from dyn_cli.dev.temporary import free_base_port, wait_until
-from dyn_cli.failures import Failed
+from dyn_cli.framework.failures import Failed
 from dynamo_py.runtime.lifetimes import background
 from shopping_cart.web.network import CuttableNetwork
 from shopping_cart.web.sides import NODES, PORTS_PER_NODE, Place, places

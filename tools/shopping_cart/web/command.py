@@ -11,7 +11,7 @@ from tempfile import TemporaryDirectory
 import trio
 
 from dyn_cli.dev.temporary import until_signal
-from dyn_cli.failures import Failed
+from dyn_cli.framework.failures import Failed
 from dynamo_py import WrongState
 from dynamo_py.http.serving.guard import Guard
 from dynamo_py.http.serving.routes import Routes

@@ -13,7 +13,7 @@ import sys
 import time
 from pathlib import Path
 
-from dyn_cli.node_run import run_nodes
+from dyn_cli.node.run import run_nodes
 from dynamo_py.observability.log import log_to_stderr
 from shopping_cart.web.sides import config_of, places
 

@@ -13,13 +13,13 @@ from typing import NamedTuple
 
 import msgspec
 
-from dyn_cli.failures import Refused
-from dyn_cli.files import csv_export
-from dyn_cli.files.csv_layout import CsvLayout
+from dyn_cli.files.csv import export as csv_export
+from dyn_cli.files.csv.layout import CsvLayout
 from dyn_cli.files.plans import ReadingPlan, Wishes, delimiter_of, find_plan, read_plan
 from dyn_cli.files.rows import Fields, SourceRow
 from dyn_cli.files.saved import UNREADABLE_ROW, Saved, values_of
 from dyn_cli.files.stream import open_text
+from dyn_cli.framework.failures import Refused
 from studies.csv_files.tables import Cell, GeneratedTable
 from studies.file_checks import Violation
 

@@ -6,8 +6,8 @@ from contextlib import suppress
 from pathlib import Path
 from random import Random
 
-from dyn_cli.failures import Refused
 from dyn_cli.files.plans import Wishes
+from dyn_cli.framework.failures import Refused
 from studies.csv_files.checks import check_file, exported
 from studies.csv_files.tables import generate_keys, generate_table
 

@@ -8,7 +8,7 @@ from random import Random
 
 from msgspec import Raw
 
-from dyn_cli.files.csv_records import Quoting
+from dyn_cli.files.csv.records import Quoting
 from dyn_cli.files.plans import Wishes
 from dyn_cli.files.saved import Saved
 from dynamo_py.backup.format import data_of

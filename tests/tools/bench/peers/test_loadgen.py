@@ -13,7 +13,7 @@ import pytest
 import trio
 
 from bench.peers import loadgen
-from dyn_cli.failures import Refused
+from dyn_cli.framework.failures import Refused
 from dynamo_py.wire.client.values import Fetched, Get, Put, Stored
 from dynamo_py.wire.codec import decode_body, encode_body
 from dynamo_py.wire.frames import REPLY, FrameDecoder, encode_frame

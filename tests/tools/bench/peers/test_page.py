@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from bench.peers.page import HEADLINES, PERFORMANCE, README, ROOT, table, update_pages
 from bench.peers.results import Load, Measurement, Run, figure, ratio
 from dyn_cli.bench.results import this_machine
-from dyn_cli.failures import Refused
+from dyn_cli.framework.failures import Refused
 
 PUTS = Load("C", "64 in flight", "put")
 

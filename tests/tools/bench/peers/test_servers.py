@@ -9,7 +9,7 @@ import pytest
 
 from bench.peers.servers import _running, _wait_listening, program_in
 from dyn_cli.dev.processes import ProcessState, state_of
-from dyn_cli.failures import Refused
+from dyn_cli.framework.failures import Refused
 
 
 async def test_a_server_stops_with_the_body(tmp_path):

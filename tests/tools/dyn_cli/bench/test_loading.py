@@ -17,7 +17,7 @@ from dyn_cli.bench.loading import (
     scan_starts,
 )
 from dyn_cli.bench.records import Contexts, Values, key_of
-from dyn_cli.failures import Refused
+from dyn_cli.framework.failures import Refused
 from dynamo_py.client.bucket import Store
 from dynamo_py.errors import InvalidRequest, NodeUnavailable
 from dynamo_py.wire.keys import routing_key

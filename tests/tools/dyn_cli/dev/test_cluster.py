@@ -11,7 +11,7 @@ import pytest
 from dyn_cli.dev.cluster import DevCluster
 from dyn_cli.dev.processes import ProcessState
 from dyn_cli.dev.up import open_or_create
-from dyn_cli.failures import Refused
+from dyn_cli.framework.failures import Refused
 from dyn_cli.main import run
 
 

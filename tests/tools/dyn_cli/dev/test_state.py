@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from dyn_cli.dev.state import DevDirectory, ProcessEntry, last_port, new_cluster
-from dyn_cli.failures import Refused
+from dyn_cli.framework.failures import Refused
 
 
 def cluster(nodes: int = 3):

@@ -6,7 +6,7 @@ import pytest
 
 from dyn_cli.dev.cluster import DevCluster
 from dyn_cli.dev.temporary import free_base_port, temporary_cluster
-from dyn_cli.failures import Refused
+from dyn_cli.framework.failures import Refused
 
 
 def test_base_ports_are_in_their_range_wherever_the_search_begins():

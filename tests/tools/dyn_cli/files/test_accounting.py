@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from dyn_cli.failures import ExitStatus
 from dyn_cli.files import exporting, importing
 from dyn_cli.files.ledger import Ledger
+from dyn_cli.framework.failures import ExitStatus
 from dynamo_py.backup.restore.expected import ExpectedKeys
 from dynamo_py.backup.sending import restore_keys
 from dynamo_py.causality.data_types import TypeState, encode_state

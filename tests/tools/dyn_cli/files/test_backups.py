@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from dyn_cli.failures import ExitStatus
+from dyn_cli.framework.failures import ExitStatus
 from dynamo_py.backup.format import MANIFEST, document
 from dynamo_py.backup.places import Folder
 from dynamo_py.backup.reading import read_manifest

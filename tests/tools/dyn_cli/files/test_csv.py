@@ -12,12 +12,12 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from dyn_cli.failures import Refused
-from dyn_cli.files import csv_records
-from dyn_cli.files.csv_numbers import NumberFinder
-from dyn_cli.files.csv_records import Dialect, RecordReader
+from dyn_cli.files.csv import records as csv_records
+from dyn_cli.files.csv.numbers import NumberFinder
+from dyn_cli.files.csv.records import Dialect, RecordReader
 from dyn_cli.files.plans import Wishes, find_plan, read_plan
 from dyn_cli.files.stream import ROW_TOO_LARGE
+from dyn_cli.framework.failures import Refused
 
 MIB = 1024 * 1024
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from dyn_cli.failures import ExitStatus
+from dyn_cli.framework.failures import ExitStatus
 
 ROWS = 20_000
 

@@ -12,13 +12,14 @@ from random import Random
 import cbor2
 import pytest
 
-from dyn_cli.failures import Refused
-from dyn_cli.files import json_file, json_values
+from dyn_cli.files import json_values
 from dyn_cli.files.columns import choose_columns, key_and_value
-from dyn_cli.files.json_file import CUT_OFF, MORE_PAGES, Shape, Splitter
+from dyn_cli.files.json import reader as json_file
+from dyn_cli.files.json.reader import CUT_OFF, MORE_PAGES, Shape, Splitter
 from dyn_cli.files.plans import Wishes, find_plan, read_plan
 from dyn_cli.files.saved import UNREADABLE_ROW, Saved, values_of
 from dyn_cli.files.stream import ROW_TOO_LARGE
+from dyn_cli.framework.failures import Refused
 from dynamo_py.errors import InvalidRequest
 from studies import json_files
 

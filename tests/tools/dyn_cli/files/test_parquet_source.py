@@ -15,12 +15,13 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from dyn_cli.failures import Refused
-from dyn_cli.files import parquet_cells, parquet_file
 from dyn_cli.files.columns import Columns, choose_columns, key_and_value
-from dyn_cli.files.json_layout import WHOLE_ROW
+from dyn_cli.files.json.layout import WHOLE_ROW
+from dyn_cli.files.parquet import cells as parquet_cells
+from dyn_cli.files.parquet import file as parquet_file
 from dyn_cli.files.plans import FileSource, Wishes, find_plan
 from dyn_cli.files.saved import Saved
+from dyn_cli.framework.failures import Refused
 
 EPOCH = datetime(1970, 1, 1)
 LAST_SECOND = 253_402_300_799

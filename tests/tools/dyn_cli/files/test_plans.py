@@ -7,10 +7,10 @@ import json
 
 import pytest
 
-from dyn_cli.failures import Refused
 from dyn_cli.files.columns import choose_columns
 from dyn_cli.files.plans import Wishes, find_plan, read_plan
 from dyn_cli.files.rows import Fields
+from dyn_cli.framework.failures import Refused
 
 ORDERS = """id,customer,price,zip,date
 A1,Müller,12.50,01067,2024-03-01

@@ -10,7 +10,7 @@ import pytest
 import zstandard
 from msgspec.structs import replace
 
-from dyn_cli.failures import ExitStatus
+from dyn_cli.framework.failures import ExitStatus
 from dynamo_py.backup.format import MANIFEST, Scope, document
 from dynamo_py.backup.places import Folder
 from dynamo_py.backup.reading import read_manifest

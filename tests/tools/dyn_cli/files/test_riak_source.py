@@ -11,10 +11,11 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 
 import pytest
 
-from dyn_cli.failures import Refused
-from dyn_cli.files import riak_listings, riak_server
-from dyn_cli.files.riak_answers import BadAnswer, Head, listed_keys, siblings_in
-from dyn_cli.files.riak_server import RiakServer
+from dyn_cli.files.riak import listings as riak_listings
+from dyn_cli.files.riak import server as riak_server
+from dyn_cli.files.riak.answers import BadAnswer, Head, listed_keys, siblings_in
+from dyn_cli.files.riak.server import RiakServer
+from dyn_cli.framework.failures import Refused
 from studies.riak_answers import BOUNDARY, SentValue, check, header_lines, multipart
 
 PLAIN = [(b"Content-Type", b"text/plain")]

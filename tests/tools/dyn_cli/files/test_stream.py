@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from dyn_cli.failures import Refused
 from dyn_cli.files.stream import EXCERPT_BYTES, find_encoding, first_bytes, open_text, read_line
+from dyn_cli.framework.failures import Refused
 
 MIB = 1024 * 1024
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from dyn_cli.failures import ExitStatus
 from dyn_cli.files import columns
+from dyn_cli.framework.failures import ExitStatus
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,86 @@
+"""`top`."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from dyn_cli.main import run
+from dynamo_py.errors import NodeUnavailable, PermissionDenied
+from dynamo_py.wire.client.activity import Activity, KeyFigure, NodeActivity, SlowRequest
+
+SLOW = SlowRequest("put", b"carts\0new\nline", 4000, [("stored here", 2000), ("on disk", 61_000)])
+BUSY = NodeActivity(
+    *("n1", 2000, [(900, 7), (12_000, 1)], [], 3, []),
+    hot=[KeyFigure(b"carts\0alice", 8)],
+    large=[KeyFigure(b"carts\0\xff", 4096)],
+    siblings=[],
+    slow=[SLOW],
+    hot_groups=[KeyFigure(b"sorted/orders\0ann", 6)],
+    large_groups=[KeyFigure(b"sorted/orders\0bob", 1_000_192)],
+)
+IDLE = NodeActivity("n2", 0, [], [], 0, [], [], [], [], [])
+
+
+@pytest.fixture(autouse=True)
+def answers(admin):
+    admin.answers["activity"] = [Activity([IDLE], []), Activity([BUSY, IDLE], ["n3"])]
+
+
+def test_it_prints_once_what_was_measured_since_the_first_question(capsys):
+    assert run(["top"]) == 0
+    lines = capsys.readouterr().out.splitlines()
+    assert lines[2].split() == ["n1", "4.0", "0.9", "ms", "12", "ms", "0", "-", "-", "3"]
+    assert lines[3].split() == ["n2", "?", "-", "-", "?", "-", "-", "0"]
+    assert lines[5].split() == ["n3", "no", "answer"]
+    assert "4.0         carts   alice" in lines
+    assert "3.0         sorted/orders  ann" in lines
+    assert "1,000,192  sorted/orders  bob" in lines
+    assert lines[-1].startswith("63 ms  4 s  n1    put      carts   $'new\\nline'  on disk, 61 ms")
+
+
+def test_on_a_terminal_it_goes_on_also_while_no_node_answers(admin, capsys, monkeypatch):
+    monkeypatch.setattr("dyn_cli.cluster.top.is_terminal", lambda stream: True)
+    monkeypatch.setenv("FORCE_COLOR", "1")
+    found = admin.answers["activity"]
+    admin.answers["activity"] = [
+        *found,
+        NodeUnavailable("all down"),
+        found[1],
+        PermissionDenied(""),
+    ]
+    assert run(["top"]) == 5
+    assert len(admin.asked) == 5
+    assert "busiest keys" in capsys.readouterr().out
+
+
+def test_json_has_every_figure_and_null_for_what_is_not_known(capsys):
+    assert run(["top", "--json"]) == 0
+    found = json.loads(capsys.readouterr().out)
+    unknown = {"per_second": None, "p50_ms": None, "p99_ms": None}
+    busy = {"per_second": 4.0, "p50_ms": 0.9, "p99_ms": 12.0}
+    idle = {**unknown, "per_second": 0.0}
+    assert found == {
+        "nodes": [
+            {"name": "n1", "in_flight": 3, "gets": busy, "puts": idle},
+            {"name": "n2", "in_flight": 0, "gets": unknown, "puts": unknown},
+        ],
+        "busiest": [{"bucket": "carts", "key": "alice", "per_second": 4.0}],
+        "largest": [{"bucket": "carts", "key": {"base64": "/w=="}, "bytes": 4096}],
+        "siblings": [],
+        "busiest_groups": [{"bucket": "sorted/orders", "group": "ann", "per_second": 3.0}],
+        "largest_groups": [{"bucket": "sorted/orders", "group": "bob", "keys": 1_000_192}],
+        "slow": [
+            {
+                "node": "n1",
+                "what": "put",
+                "bucket": "carts",
+                "key": "new\nline",
+                "ms": 63.0,
+                "age_s": 4.0,
+                "stages": [{"stage": "stored here", "ms": 2.0}, {"stage": "on disk", "ms": 61.0}],
+            }
+        ],
+        "silent": ["n3"],
+    }

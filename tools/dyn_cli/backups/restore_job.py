@@ -1,0 +1,221 @@
+"""Runs the steps of a restore, a dry run or a verification, and asks before replacing keys."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Awaitable, Callable
+from contextlib import closing, suppress
+from functools import partial
+from typing import NamedTuple, TypeVar
+
+import click
+
+from dyn_cli.backups import restore_report
+from dyn_cli.framework.bulk_options import DEGRADED, WAIT_S, describe_faults
+from dyn_cli.framework.command import Settings, usage_error
+from dyn_cli.framework.connection import with_store_in_trio
+from dyn_cli.framework.failures import AnswerIsNo, Refused
+from dyn_cli.framework.output import Answer, counted, note, table_text
+from dyn_cli.framework.terminal import progress_line
+from dynamo_py.backup.fencing import raise_tokens_after
+from dynamo_py.backup.format import Manifest, Scope
+from dynamo_py.backup.jobs import ResumableJob, digest_of, state_folder
+from dynamo_py.backup.places import BackupPlace, place_of
+from dynamo_py.backup.reading import read_manifest, settings_of
+from dynamo_py.backup.restore.comparing import Comparison, KeyStatus
+from dynamo_py.backup.restore.expected import ExpectedKeys, as_os_errors
+from dynamo_py.backup.restore.restoring import UNREADABLE_FILE, Restoration, Wanted
+from dynamo_py.backup.restore.settings import Selection, SettingsReport, apply_settings
+from dynamo_py.client.bucket import Store
+from dynamo_py.client.routing.requests import TIMEOUT_S, Requests, ask_for
+from dynamo_py.errors import DynamoError
+from dynamo_py.wire.client.buckets import GetBuckets
+from dynamo_py.wire.client.cluster import GetStatus
+from dynamo_py.wire.levels import LEVEL_WITH_ORIGINAL_TIMES, RELEASES
+
+T = TypeVar("T")
+NAMED_BUCKETS_MAX = 20
+
+
+class Flags(NamedTuple):
+    """The switches of the command."""
+
+    merge: bool
+    replace: bool
+    skip_damaged: bool
+    force: bool
+    dry_run: bool
+    verify: bool
+
+
+def run_restore(
+    settings: Settings, directory: str, scope: Scope, rename_to: str, flags: Flags
+) -> Answer:
+    """Restore or compare the keys in ``scope``, and return the summary."""
+    place = place_of(directory)
+    manifest = read_manifest(place)
+    if missing := [bucket for bucket in scope.buckets if bucket not in manifest.keys]:
+        known = ", ".join(list(manifest.keys)[:NAMED_BUCKETS_MAX]) or "nothing"
+        raise Refused(f"this backup has no keys of bucket {missing[0]}: it has {known}")
+    if manifest.degraded:
+        note(f"this backup is degraded: {DEGRADED}")
+    wanted = Wanted(scope, flags.replace or (flags.verify and not flags.merge), rename_to)
+
+    async def run(store: Store) -> Answer:
+        requests = store.low_level.requests
+        with as_os_errors(), closing(ExpectedKeys()) as expected:
+            return await _Run(settings, flags, requests, place, manifest, wanted, expected).run()
+
+    return with_store_in_trio(settings, run, timeout_s=None)
+
+
+class _Run:
+    """The part of the command that needs the cluster."""
+
+    def __init__(
+        self,
+        settings: Settings,
+        flags: Flags,
+        requests: Requests,
+        place: BackupPlace,
+        manifest: Manifest,
+        wanted: Wanted,
+        expected: ExpectedKeys,
+    ) -> None:
+        self._is_json = settings.is_json
+        self._flags = flags
+        self._requests = requests
+        self._place = place
+        self._manifest = manifest
+        self._wanted = wanted
+        self._wait_s = settings.timeout_s or WAIT_S
+        self._show: Callable[[str], None] = lambda text: None
+        self._restoration = Restoration(
+            requests,
+            place,
+            manifest,
+            wanted,
+            expected,
+            wait_s=self._wait_s,
+            on_progress=lambda step, keys: self._show(f"{counted(keys, 'key')} {step}"),
+        )
+        arguments = (requests.cluster_id, manifest.cluster_id, manifest.began, wanted)
+        self._note_path = state_folder() / f"restoring-{digest_of(arguments)}.json"
+        self._job = ResumableJob(self._note_path, arguments, bool)
+        """Says only that a run was interrupted, so that its keys need no --merge."""
+
+    async def run(self) -> Answer:
+        """Carry out the steps that the flags ask for."""
+        restoration, flags = self._restoration, self._flags
+        await self._read()
+        await self._warn_of_older_nodes()
+        if not flags.verify:
+            await restoration.check_rights()
+        compare = partial(restoration.survey, counts_all=flags.dry_run)
+        survey = await self._step("comparing the cluster with the backup", compare)
+        if flags.verify:
+            settings = await self._apply_settings(is_dry_run=True)
+            return restore_report.of_verification(restoration, survey, settings)
+        needs_choice = self._needs_choice(survey)
+        if flags.dry_run:
+            settings = await self._apply_settings(is_dry_run=True)
+            return restore_report.of_dry_run(restoration, survey, settings, needs_choice)
+        self._agree(survey, needs_choice)
+        if warning := await raise_tokens_after(
+            self._manifest, self._requests, self._requests.cluster_id, wait_s=self._wait_s
+        ):
+            note(warning)
+        with suppress(OSError):
+            self._note_path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self._job.save(True)
+        resolvers = await self._resolvers()
+        settings = await self._apply_settings(is_dry_run=False)
+        for line in settings.changes:  # Now, because an interrupted run would never show them.
+            note(line)
+        if await self._resolvers() != resolvers:  # They decide which values a delete hides.
+            await self._step("comparing the cluster with the backup", restoration.survey_again)
+        await self._step("restoring", restoration.write)
+        result = await self._step("verifying", restoration.verify)
+        if not restoration.differences(result):
+            self._job.finish()
+        return restore_report.of_restore(restoration, result, settings)
+
+    async def _resolvers(self) -> dict[str, str]:
+        known = await ask_for(self._requests, GetBuckets(), timeout_s=self._wait_s)
+        return {each.bucket: name for each in known.entries if (name := each.properties.resolver)}
+
+    async def _warn_of_older_nodes(self) -> None:
+        with suppress(DynamoError):  # It needs the right to read everything.
+            status = await ask_for(self._requests, GetStatus(), timeout_s=TIMEOUT_S)
+            if status.release in RELEASES[:LEVEL_WITH_ORIGINAL_TIMES]:
+                note(
+                    "a node runs a release before 0.4: values that it restores count as newer than"
+                    " any backup in a later --merge, and strong keys may get their bucket's ttl"
+                )
+
+    async def _step(self, text: str, step: Callable[[], Awaitable[T]]) -> T:
+        with progress_line(text) as self._show:
+            return await step()
+
+    async def _read(self) -> None:
+        """Check the backup, and raise unless it has something to restore."""
+        read = partial(self._restoration.read, skips_unreadable=self._flags.skip_damaged)
+        rows = await self._step("checking the backup", read)
+        faults, prefix = self._restoration.faults, self._wanted.scope.prefix
+        if faults and not self._flags.skip_damaged:
+            raise Refused(
+                f"nothing was restored: {describe_faults(faults)}; --skip-damaged uses all the rest"
+            )
+        if not rows and any(fault.what.startswith(UNREADABLE_FILE) for fault in faults):
+            raise Refused(f"no key can be read; check your rights: {describe_faults(faults)}")
+        if not rows and not self._restoration.has_all_keys:
+            raise Refused(f"nothing was restored, as no key is intact: {describe_faults(faults)}")
+        if faults:
+            note(f"missing in what is restored: {describe_faults(faults)}")
+        if prefix and not rows:
+            raise AnswerIsNo(
+                f"this backup has no keys that begin with {prefix}: nothing was restored"
+            )
+
+    async def _apply_settings(self, *, is_dry_run: bool) -> SettingsReport:
+        restoration, manifest = self._restoration, self._manifest
+        if any(fault.file == manifest.settings.name for fault in restoration.faults):
+            return SettingsReport([], [], [], [])
+        selection = Selection(
+            restoration.buckets, restoration.scope == Scope(), restoration.replaces
+        )
+        saved = settings_of(self._place, manifest)
+        return await apply_settings(
+            self._requests, saved, manifest, selection, is_dry_run=is_dry_run
+        )
+
+    def _needs_choice(self, survey: Comparison) -> bool:
+        """Return whether keys exist, unless they are the unchanged work of an interrupted run."""
+        if self._flags.merge or self._flags.replace:
+            return False
+        if survey.counts[KeyStatus.NEWER] or survey.counts[KeyStatus.OLDER]:
+            return True
+        is_half_done = survey.same_by_restore == survey.same and survey.counts[KeyStatus.MISSING]
+        return bool(survey.same) and not (is_half_done or self._job.unchecked())
+
+    def _agree(self, survey: Comparison, needs_choice: bool) -> None:
+        """Show how many keys each line of the table concerns; raise if that is not wanted."""
+        flags, counts = self._flags, survey.counts
+        there = survey.same + counts[KeyStatus.NEWER] + counts[KeyStatus.OLDER]
+        if (flags.replace or (there and (flags.merge or needs_choice))) and not self._is_json:
+            click.echo(table_text(*restore_report.table_of(self._restoration, survey)), err=True)
+        if needs_choice:
+            raise Refused(
+                f"{counted(there, 'key')} of the backup exist there: nothing was restored; add"
+                " --merge or --replace"
+            )
+        if (
+            flags.replace
+            and not flags.force
+            and (counts[KeyStatus.NEWER] or counts[KeyStatus.EXTRA])
+        ):
+            if not sys.stdin.isatty():
+                raise usage_error(
+                    "this replaces or deletes keys: add --force, since there is no terminal to ask"
+                )
+            click.confirm("Replace and delete these keys?", abort=True, err=True)

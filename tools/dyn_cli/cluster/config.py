@@ -1,0 +1,106 @@
+"""`config get` and `config set`: the settings of a running node."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+import click
+
+from dyn_cli.framework.command import CommandGroup, Settings, usage_error
+from dyn_cli.framework.connection import ask
+from dyn_cli.framework.output import Answer, TextTable
+from dyn_cli.security.required import REQUIRED, SETTING, confirm_required
+
+if TYPE_CHECKING:
+    from dynamo_py.client.bucket import Store
+    from dynamo_py.wire.client.settings import Config
+
+
+@click.group("config", cls=CommandGroup)
+def config_commands() -> None:
+    """Show and change the settings of running nodes."""
+
+
+@config_commands.command("get")
+@click.argument("node", required=False, default="")
+async def get_config(store: Store, timeout_s: float, node: str) -> Answer:
+    """Show the settings of a running node.
+
+    NODE is by default the one that is asked.
+
+    \b
+    set by  the option, environment variable or file that has set it
+    change  now: `config set` changes it while the node runs
+            restart: it is read at the node's start
+            never: it holds for the node, or the cluster, as long as that exists
+    """
+    found = await store.admin.config(node, timeout=timeout_s)
+    rows = [
+        (each.name, _text(each.value), _text(each.default), each.set_by, each.change)
+        for each in found.settings
+    ]
+    table = TextTable(("setting", "value", "default", "set by", "change"), rows)
+    return Answer(_document(found), (f"node {found.node}", table))
+
+
+@config_commands.command("set")
+@click.argument("node")
+@click.argument("changes", nargs=-1, metavar="NAME=VALUE…")
+@click.option("--force", is_flag=True, help="Do not ask before security is required.")
+def set_config(settings: Settings, node: str, changes: Sequence[str], force: bool) -> Answer:
+    """Change settings of a node while it runs.
+
+    All that are given are changed, or none. They last until the node restarts. `config get` shows
+    which can be changed.
+
+    Before security.mode=required it shows users, admins and members, and asks whether they are
+    right. Where nobody can be asked, --force is needed if there are several admins.
+    """
+    if "=" in node:
+        raise usage_error(f"name the node first: config set NODE {node}")
+    wanted = {}
+    for change in changes:
+        name, equals, value = change.partition("=")
+        if not equals or name in wanted:
+            why = "is given twice" if equals else "has no value"
+            raise usage_error(f"{name} {why}: write each setting as NAME=VALUE, once")
+        wanted[name] = value
+    if not wanted:
+        raise usage_error("name the settings to change: NAME=VALUE")
+    if wanted.get(SETTING) == REQUIRED and not force:
+        confirm_required(settings, node)
+    done = ask(
+        settings,
+        lambda store, timeout_s: store.admin.set_config(node, wanted, timeout=timeout_s),
+    )
+    return Answer(
+        _document(done),
+        (
+            f"{each.name} is {_text(each.value)} until {done.node} restarts."
+            f" To keep it, {each.keep}"
+            for each in done.settings
+        ),
+    )
+
+
+def _document(found: Config) -> dict[str, object]:
+    return {
+        "node": found.node,
+        "settings": {
+            each.name: {
+                "value": json.loads(each.value),
+                "default": json.loads(each.default) if each.default else None,
+                "set_by": each.set_by,
+                "change": each.change,
+                **({"keep": each.keep} if each.keep else {}),
+            }
+            for each in found.settings
+        },
+    }
+
+
+def _text(value: str) -> str:
+    """A value for people; nothing where there is none."""
+    return "" if value in ("null", "[]") else value

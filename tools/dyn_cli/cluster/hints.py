@@ -1,0 +1,87 @@
+"""`hints`: the hints that nodes hold, and how fast they are delivered."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from dyn_cli.framework.command import command
+from dyn_cli.framework.output import Answer, TextTable, counted, known, size, span
+
+if TYPE_CHECKING:
+    from dynamo_py.client.bucket import Store
+    from dynamo_py.wire.client.cluster import HintFigures, Status
+
+
+@command("hints")
+async def hints(store: Store, timeout_s: float) -> Answer:
+    """Show writes held for nodes that were down.
+
+    When a node does not answer, another one holds its writes as hints, and delivers them once it is
+    back.
+
+    \b
+    holder      the node that holds the hints
+    for         the node that gets them
+    oldest      how long ago the oldest one was written
+    per minute  how many are being delivered
+    time left   until all are delivered, at that rate
+    """
+    found = await store.admin.hints(timeout=timeout_s)
+    document = {
+        "hints": [
+            {
+                "holder": kept.holder,
+                "target": kept.target,
+                "count": kept.hints,
+                "bytes": kept.bytes,
+                "age_s": kept.age_ms / 1000,
+                "per_minute": kept.per_minute,
+                "eta_s": known(kept.eta_s),
+            }
+            for kept in found.kept
+        ],
+        "damaged": found.damaged,
+        "counting": found.counting,
+        "silent": found.silent,
+    }
+    return Answer(document, _text(found))
+
+
+def _text(found: HintFigures) -> Iterator[str | TextTable]:
+    unknown = _unknown(found)
+    if found.kept:
+        rows = [
+            (
+                *(kept.holder, kept.target, kept.hints, size(kept.bytes), span(kept.age_ms / 1000)),
+                *(kept.per_minute, "?" if kept.eta_s < 0 else span(kept.eta_s)),
+            )
+            for kept in found.kept
+        ]
+        yield TextTable(
+            ("holder", "for", "hints", "size", "oldest", "per minute", "time left"), rows
+        )
+    elif not unknown:
+        yield "no node holds hints"
+    yield from unknown
+    if found.damaged:
+        yield (
+            f"{counted(found.damaged, 'hint')} could not be read and are lost: the other replicas"
+            " have these writes, and repair it. Check the disk"
+        )
+
+
+def _unknown(found: HintFigures) -> list[str]:
+    """The nodes whose hints are not known, with the reason."""
+    counting = [f"{name} has not counted its hints yet" for name in found.counting]
+    return counting + [f"{name} does not answer: its hints are not known" for name in found.silent]
+
+
+async def pending_hints(store: Store, status: Status) -> list[str]:
+    """What is missing until no node holds hints, one reason an item."""
+    found = await store.admin.hints()
+    pending = _unknown(found)
+    for kept in found.kept:
+        eta = "" if kept.eta_s < 0 else f", {span(kept.eta_s)} left"
+        pending.append(f"{kept.holder} holds {counted(kept.hints, 'hint')} for {kept.target}{eta}")
+    return pending

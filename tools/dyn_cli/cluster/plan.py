@@ -1,0 +1,101 @@
+"""`cluster plan`: what the staged changes of members would move."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from dyn_cli.cluster.membership import CHANGE_S
+from dyn_cli.framework.command import command
+from dyn_cli.framework.output import Answer, TextTable, counted, known, size
+
+if TYPE_CHECKING:
+    from dynamo_py.client.bucket import Store
+    from dynamo_py.wire.client.members import Plan
+
+
+@command("plan", timeout_s=CHANGE_S)
+async def plan(store: Store, timeout_s: float) -> Answer:
+    """Show what the staged changes would move.
+
+    Each figure is shown as it is now and, after an arrow, as it would be. If nothing is staged, the
+    plan shows what a change in progress has still to move.
+    """
+    found = await store.admin.plan(timeout=timeout_s)
+    sizes = ("bytes", "bytes_after")
+    document = {
+        "staged": found.staged,
+        "problem": found.problem or None,
+        "nodes": [
+            node._asdict() | {name: known(getattr(node, name)) for name in sizes}
+            for node in found.nodes
+        ],
+        "moves": [
+            {
+                "token": move.token,
+                "from": move.giver,
+                "to": move.receiver,
+                "bytes": known(move.bytes),
+            }
+            for move in found.moves
+        ],
+        "copies": found.copies,
+        "bytes": found.bytes,
+        "unsized": found.unsized,
+        "partitions": found.partitions,
+        "replicas": found.replicas,
+        "zones": found.zones,
+        "in_distinct_zones": found.spread,
+        "silent": found.silent,
+    }
+    return Answer(document, _text(found))
+
+
+def _text(found: Plan) -> Iterator[str | TextTable]:
+    yield from (f"staged: {change}" for change in found.staged)
+    if not found.staged:
+        running = "a change is in progress" if found.moves else "nothing has to move"
+        yield f"nothing is staged; {running}"
+    nodes = [
+        (
+            *(node.name, node.zone, node.weight),
+            _before_and_after(node.membership, node.membership_after),
+            _before_and_after(str(node.tokens), str(node.tokens_after)),
+            _before_and_after(size(node.bytes), size(node.bytes_after)),
+        )
+        for node in found.nodes
+    ]
+    yield TextTable(("node", "zone", "weight", "membership", "tokens", "size of replicas"), nodes)
+    if found.moves:
+        yield f"{counted(len(found.moves), 'token')} to move:"
+        moves: defaultdict[tuple[str, str], list[int]] = defaultdict(list)
+        for move in found.moves:
+            moves[move.giver, move.receiver].append(move.bytes)
+        rows = [
+            (*pair, len(each), size(-1 if min(each) < 0 else sum(each)))
+            for pair, each in sorted(moves.items())
+        ]
+        yield TextTable(("from", "to", "tokens", "size"), rows)
+    if found.copies:
+        unsized = f", plus {found.unsized} of unknown size" if found.unsized else ""
+        copies = counted(found.copies, "partition copy", "partition copies")
+        yield f"{copies} to make: {size(found.bytes)}{unsized}"
+    if found.replicas == 1:
+        yield "each partition has 1 replica"
+    else:
+        yield (
+            f"{found.spread} of {counted(found.partitions, 'partition')} have their"
+            f" {found.replicas} replicas in different zones ({counted(found.zones, 'zone')} in all)"
+        )
+    yield from (
+        f"{name} does not answer: the size of its data is not known" for name in found.silent
+    )
+    if found.problem:
+        yield f"a commit would be refused now: {found.problem}"
+    elif found.staged:
+        yield "next: dyn-cli cluster commit or clear"
+
+
+def _before_and_after(before: str, after: str) -> str:
+    return before if before == after else f"{before} → {after}"

@@ -1,0 +1,154 @@
+"""`repair` and `check`: whether all replicas are equal, and whether a node can be stopped.
+
+The nodes do the comparing, and finish it even where the command is interrupted.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING, NamedTuple
+
+import click
+
+from dyn_cli.cluster.in_sync import InSync, described
+from dyn_cli.cluster.waiting import ASK_AGAIN_S, wait_for
+from dyn_cli.framework.command import Settings, command
+from dyn_cli.framework.connection import with_store_in_trio
+from dyn_cli.framework.failures import AnswerIsNo, ExitStatus
+from dyn_cli.framework.options import Number
+from dyn_cli.framework.output import Answer, counted
+
+if TYPE_CHECKING:
+    from dynamo_py.client.bucket import Store
+    from dynamo_py.wire.client.cluster import PairSync, Status
+
+CHECK_S = 10.0
+"""How long `check` waits for copies that differ at first, where there is no ``--timeout``."""
+
+
+@command("repair")
+@click.option(
+    "--bucket",
+    expose_value=False,
+    help="Has no effect: every partition holds keys of every bucket.",
+)
+@click.option("--partition", type=Number(min=0), help="Wait for this partition only.")
+def repair(settings: Settings, partition: int | None) -> Answer:
+    """Compare all replicas now, repair differences, and wait.
+
+    Nodes also do this by themselves, every few seconds. You can interrupt the command: the nodes
+    finish the work, and calling it again shows how far they are.
+    """
+    condition = InSync(None if partition is None else {partition})
+    wait_for(settings, [condition.pending])
+    pairs, elapsed_s = condition.pairs, condition.elapsed_s
+    if partition is not None and not pairs:
+        raise AnswerIsNo(f"there is no partition {partition}, or only one node holds it")
+    return Answer(
+        {"in_sync": True, "pairs": pairs, "seconds": round(elapsed_s, 3)},
+        (f"{counted(pairs, 'pair')} of copies compared in {elapsed_s:.1f} s, all equal",),
+    )
+
+
+class Checked(NamedTuple):
+    """What a check has found."""
+
+    in_sync: bool
+    out_of_sync: Sequence[PairSync]
+    silent: Sequence[str]
+    """Nodes that did not answer."""
+    node: str | None
+    reasons: Sequence[str]
+    """Why ``node`` should not be stopped; empty if it can be."""
+
+
+@command("check")
+@click.argument("node", required=False)
+def check(settings: Settings, node: str | None) -> Answer:
+    """Check that all replicas are equal, and NODE can be stopped.
+
+    Compares all replicas again. Those that differ get 10 s, or --timeout, to become equal. Exits
+    with 1 if some still differ, or if NODE should not be stopped.
+
+    \b
+    Example:
+      dyn-cli check n2 && dyn-cli dev stop 2
+    """
+    timeout_s = settings.timeout_s or CHECK_S
+    found = with_store_in_trio(
+        settings, lambda store: _check(store, node, timeout_s), timeout_s=None
+    )
+    status = ExitStatus.DONE if found.in_sync and not found.reasons else ExitStatus.ANSWER_IS_NO
+    return Answer(_document(found), _text(found), status)
+
+
+async def _check(store: Store, node: str | None, timeout_s: float) -> Checked:
+    import trio
+
+    condition = InSync()
+    ends_s = trio.current_time() + timeout_s
+    while True:
+        status = await store.admin.status()
+        pending = await condition.pending(store, status)
+        if not pending or trio.current_time() >= ends_s:
+            break
+        await trio.sleep(ASK_AGAIN_S)
+    names = [seen.name for seen in status.nodes]
+    if node is not None and node not in names:
+        raise AnswerIsNo(f"the cluster has no node {node!r}: its nodes are {', '.join(names)}")
+    assert condition.report is not None
+    pairs, left = condition.report.pairs, condition.left
+    reasons = [] if node is None else _reasons(node, status, pairs, left)
+    return Checked(not pending, left, condition.report.silent, node, reasons)
+
+
+def _reasons(
+    node: str, status: Status, pairs: Sequence[PairSync], left: Sequence[PairSync]
+) -> list[str]:
+    """Why ``node`` should not be stopped, one reason an item."""
+    reasons = []
+    for seen in status.nodes:
+        if seen.name != node and seen.state != "up":
+            reasons.append(f"{seen.name} is already {seen.state}")
+        if seen.name != node and seen.incomplete > 0:
+            reasons.append(f"{seen.name} is still copying {counted(seen.incomplete, 'partition')}")
+        if seen.name == node and seen.hints > 0:
+            reasons.append(f"{node} holds {counted(seen.hints, 'hint')} for other nodes")
+    behind = {pair.partition for pair in left if node in (pair.node, pair.peer)}
+    if behind:
+        differ = "differs" if len(behind) == 1 else "differ"
+        partitions = counted(len(behind), "partition")
+        reasons.append(f"{partitions} of {node} {differ} from other replicas")
+    primaries: defaultdict[int, set[str]] = defaultdict(set)
+    for pair in pairs:
+        primaries[pair.partition] |= {pair.node, pair.peer}
+    required = status.replicas // 2 + 1
+    is_short = any(node in each and len(each) <= required for each in primaries.values())
+    if is_short or sum(seen.tokens > 0 for seen in status.nodes) <= required:
+        reasons.append(f"some keys would have fewer than {required} replicas to answer")
+    return reasons
+
+
+def _document(found: Checked) -> dict[str, object]:
+    by_partition: defaultdict[int, list[str]] = defaultdict(list)
+    for pair in found.out_of_sync:
+        by_partition[pair.partition] += described([pair])
+    document: dict[str, object] = {
+        "in_sync": found.in_sync,
+        "partitions": [{"partition": p, "problems": by_partition[p]} for p in sorted(by_partition)],
+        "silent": found.silent,
+    }
+    if found.node is not None:
+        is_safe = not found.reasons
+        document |= {"node": found.node, "safe_to_stop": is_safe, "reasons": found.reasons}
+    return document
+
+
+def _text(found: Checked) -> Iterator[str]:
+    yield "all replicas are equal" if found.in_sync else "not all replicas are equal:"
+    yield from (f"  {name} does not answer" for name in found.silent)
+    yield from (f"  {line}" for line in described(found.out_of_sync))
+    if found.node is not None:
+        yield f"{found.node} {'should not be stopped:' if found.reasons else 'can be stopped'}"
+    yield from (f"  {reason}" for reason in found.reasons)

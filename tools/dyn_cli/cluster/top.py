@@ -1,0 +1,221 @@
+"""`top`: what clients ask of the cluster just now, its busiest and largest keys, slow requests."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from dyn_cli.framework.command import REQUEST_TIMEOUT_S, Settings, command
+from dyn_cli.framework.connection import with_store_in_trio
+from dyn_cli.framework.options import SECONDS
+from dyn_cli.framework.output import (
+    Answer,
+    TextTable,
+    is_terminal,
+    shown,
+    size,
+    span,
+    text_of,
+    typed,
+)
+from dyn_cli.framework.terminal import ask_until, screen
+
+if TYPE_CHECKING:
+    from dynamo_py.client.bucket import Store
+    from dynamo_py.wire.client.activity import Activity, NodeActivity, SlowRequest
+
+MEASURED_S = 2.0
+"""How long nodes measure before the stats are shown: they begin with the first question."""
+ROWS_MAX = 10
+"""Rows of each table for people."""
+
+
+@command("top")
+@click.option("--once", is_flag=True, help="Print once, on a terminal too.")
+@click.option(
+    "--interval",
+    "interval_s",
+    type=SECONDS,
+    default=MEASURED_S,
+    help="Seconds between two looks.",
+)
+def top(settings: Settings, once: bool, interval_s: float) -> Answer | None:
+    """Show the busiest keys and groups, and slow requests.
+
+    On a terminal it refreshes them every 2 s, until Ctrl-C. Elsewhere, and with --json, it
+    measures for that long and prints once. You see the keys that you may read.
+
+    \b
+    half       half of the requests took at most so long
+    p99        99 of 100 did
+    in flight  requests that wait for their answer
+    longest    the stage of a slow request that took the longest
+    """
+    if once or settings.is_json or not is_terminal(sys.stdout):
+        found = with_store_in_trio(
+            settings,
+            lambda store: _measured(store, interval_s),
+            timeout_s=settings.timeout_s or interval_s + REQUEST_TIMEOUT_S,
+        )
+        return Answer(_document(found), _text(found))
+    with suppress(KeyboardInterrupt):  # As people leave it.
+        with_store_in_trio(
+            settings, lambda store: _follow(store, interval_s), timeout_s=settings.timeout_s
+        )
+    return None
+
+
+async def _measured(store: Store, interval_s: float) -> Activity:
+    import trio
+
+    await store.admin.activity()
+    await trio.sleep(interval_s)
+    return await store.admin.activity()
+
+
+async def _follow(store: Store, interval_s: float) -> None:
+    import trio
+
+    with screen("measuring…") as draw:
+        await store.admin.activity()
+        await trio.sleep(interval_s)
+
+        async def draw_again() -> bool:
+            draw(text_of(_text(await store.admin.activity())))
+            return False
+
+        await ask_until(draw_again, draw, again_s=interval_s)
+
+
+# --- for programs ---------------------------------------------------------------------------------
+
+
+def _document(found: Activity) -> dict[str, object]:
+    """An unknown rate or latency is null."""
+    from dynamo_py.client.activity import busiest, busiest_groups, highest, latest_slow, took_us
+
+    nodes = found.nodes
+    return {
+        "nodes": [_stats(node.node, [node]) for node in nodes],
+        "busiest": [_place(key) | {"per_second": round(rate, 2)} for key, rate in busiest(nodes)],
+        "largest": [_place(key) | {"bytes": n} for key, n in highest(n.large for n in nodes)],
+        "siblings": [_place(key) | {"values": n} for key, n in highest(n.siblings for n in nodes)],
+        "slow": [
+            {
+                "node": node,
+                "what": each.what,
+                **_place(each.key),
+                "ms": took_us(each) / 1000,
+                "age_s": each.age_ms / 1000,
+                "stages": [{"stage": stage, "ms": took / 1000} for stage, took in each.stages],
+            }
+            for node, each in latest_slow(nodes)
+        ],
+        "busiest_groups": [
+            _group(key) | {"per_second": round(rate, 2)} for key, rate in busiest_groups(nodes)
+        ],
+        "largest_groups": [
+            _group(key) | {"keys": n} for key, n in highest(n.large_groups for n in nodes)
+        ],
+        "silent": found.silent,
+    }
+
+
+def _stats(name: str, nodes: Sequence[NodeActivity]) -> dict[str, Any]:
+    """The stats of some nodes together."""
+    from dynamo_py.client.activity import latency_us, per_second
+
+    document: dict[str, Any] = {"name": name, "in_flight": sum(node.in_flight for node in nodes)}
+    for kind in ("gets", "puts"):
+        rate = per_second(nodes, kind)
+        document[kind] = {"per_second": None if rate is None else round(rate, 2)}
+        for percent in (50, 99):
+            latency = latency_us(nodes, kind, percent)
+            document[kind][f"p{percent}_ms"] = None if latency is None else latency / 1000
+    return document
+
+
+def _place(routing: bytes) -> dict[str, object]:
+    bucket, _, key = routing.partition(b"\0")
+    return {"bucket": shown(bucket), "key": shown(key)}
+
+
+def _group(routing: bytes) -> dict[str, object]:
+    bucket, _, group = routing.partition(b"\0")
+    return {"bucket": shown(bucket), "group": shown(group)}
+
+
+# --- for people -----------------------------------------------------------------------------------
+
+
+def _text(found: Activity) -> Iterator[str | TextTable]:
+    from dynamo_py.client.activity import busiest, busiest_groups, highest, latest_slow
+
+    nodes = found.nodes
+    rows = [_node_row(_stats(node.node, [node])) for node in nodes]
+    if len(nodes) > 1:
+        rows.append(_node_row(_stats("all", nodes)))
+    rows += [(name, "no answer", *[""] * 6) for name in found.silent]
+    columns = ("node", "gets/s", "half", "p99", "puts/s", "half", "p99", "in flight")
+    yield from ("requests", TextTable(columns, rows))
+    large = ((key, size(count)) for key, count in highest(node.large for node in nodes))
+    slow = [_slow_row(node, each) for node, each in latest_slow(nodes)]
+    busy_groups = ((group, _rate(n)) for group, n in busiest_groups(nodes))
+    large_groups = ((group, f"{n:,}") for group, n in highest(n.large_groups for n in nodes))
+    for title, table in (
+        ("busiest keys", _keys("requests/s", ((key, _rate(n)) for key, n in busiest(nodes)))),
+        ("largest values", _keys("size", large)),
+        ("busiest groups", _keys("requests/s", busy_groups, "group")),
+        ("largest groups", _keys("keys", large_groups, "group")),
+        ("keys with several values", _keys("values", highest(node.siblings for node in nodes))),
+        (
+            "slow requests",
+            TextTable(
+                ("took", "ago", "node", "request", "bucket", "key", "longest"), slow[:ROWS_MAX]
+            ),
+        ),
+    ):
+        if table.rows:
+            yield from ("", title, table)
+
+
+def _keys(unit: str, found: Iterable[tuple[bytes, object]], what: str = "key") -> TextTable:
+    rows = [(figure, *_typed(key)) for key, figure in found]
+    return TextTable((unit, "bucket", what), rows[:ROWS_MAX])
+
+
+def _typed(routing: bytes) -> tuple[str, str]:
+    bucket, _, key = routing.partition(b"\0")
+    return typed(bucket), typed(key)
+
+
+def _node_row(stats: dict[str, Any]) -> tuple[object, ...]:
+    row = [stats["name"]]
+    for kind in ("gets", "puts"):
+        rate, *latencies = stats[kind].values()
+        row += [_rate(rate), *map(_latency, latencies)]
+    return (*row, stats["in_flight"])
+
+
+def _slow_row(node: str, each: SlowRequest) -> tuple[object, ...]:
+    from dynamo_py.client.activity import took_us
+
+    stage, took = max(each.stages, key=lambda step: step[1], default=("", 0))
+    longest, ago = f"{stage}, {_latency(took / 1000)}", span(each.age_ms / 1000)
+    return (_latency(took_us(each) / 1000), ago, node, each.what, *_typed(each.key), longest)
+
+
+def _rate(per_second: float | None) -> str:
+    if per_second is None:
+        return "?"
+    return f"{per_second:.1f}" if 0 < per_second < 10 else f"{per_second:.0f}"
+
+
+def _latency(ms: float | None) -> str:
+    if ms is None:
+        return "-"
+    return f"{ms:.1f} ms" if ms < 10 else f"{ms:.0f} ms"

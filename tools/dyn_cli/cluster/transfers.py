@@ -1,0 +1,220 @@
+"""`cluster transfers`: the partitions that are being copied between nodes, and their progress."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from dyn_cli.framework.command import Settings, command
+from dyn_cli.framework.connection import ask, with_store_in_trio
+from dyn_cli.framework.output import (
+    Answer,
+    TextTable,
+    counted,
+    is_terminal,
+    print_json,
+    print_text,
+    size,
+    span,
+    text_of,
+)
+from dyn_cli.framework.terminal import ask_until, screen
+
+if TYPE_CHECKING:
+    from dynamo_py.client.bucket import Store
+    from dynamo_py.wire.client.cluster import Status, TransferFigures, Transfers
+
+COPIED = "copied"
+"""The state of a partition that is copied, and whose token has yet to change its owner."""
+ASK_AGAIN_S = 0.5
+NONE_RUNNING = "no transfers are running"
+
+
+@command("transfers")
+@click.option("--follow", is_flag=True, help="Show progress until all transfers are complete.")
+def transfers(settings: Settings, follow: bool) -> Answer | None:
+    """Show data that moves between nodes.
+
+    Adding or removing a node moves tokens with their partitions: each partition is copied to its
+    new nodes, its token changes owner, and nodes that no longer need it delete their copy.
+    """
+    if not follow:
+        found = ask(settings, lambda store, timeout_s: store.admin.transfers(timeout=timeout_s))
+        return Answer(_document(found), _text(found))
+    if settings.is_json or not is_terminal(sys.stdout):
+        _follow(settings, _changes(settings.is_json))
+        return None
+    with screen("") as draw:
+        _follow(settings, lambda found, pending: draw(text_of(_progress(found, pending))))
+    print_text(NONE_RUNNING)
+    return None
+
+
+def _document(found: Transfers) -> dict[str, object]:
+    """An unknown rate or ETA is null."""
+    documents = []
+    for each in found.transfers:
+        per_second, left_s = rate(each), eta_s(each)
+        documents.append(
+            {
+                "partition": each.partition,
+                "from": each.giver,
+                "to": each.receiver,
+                "keys": each.keys,
+                "keys_total": each.keys_total,
+                "bytes": each.bytes,
+                "bytes_total": each.bytes_total,
+                "age_s": each.age_ms / 1000,
+                "bytes_per_second": None if per_second is None else round(per_second),
+                "eta_s": None if left_s is None else round(left_s, 1),
+                "state": each.state,
+            }
+        )
+    return {
+        "transfers": documents,
+        "tokens_left": dict(found.left),
+        "partitions_to_clean": dict(found.cleaning),
+        "silent": found.silent,
+    }
+
+
+def rate(each: TransferFigures) -> float | None:
+    """Bytes a second since copying began; None before the first byte, and once all is copied."""
+    if each.state == COPIED or not each.bytes or not each.age_ms:
+        return None
+    return each.bytes * 1000 / each.age_ms
+
+
+def eta_s(each: TransferFigures) -> float | None:
+    """Seconds until the partition is copied, at the rate so far; None before there is one."""
+    if each.state == COPIED:
+        return 0.0
+    per_second = rate(each)
+    return None if per_second is None else max(0, each.bytes_total - each.bytes) / per_second
+
+
+def _table(found: Transfers) -> TextTable:
+    rows = []
+    for each in found.transfers:
+        per_second, left_s = rate(each), eta_s(each)
+        rows.append(
+            (
+                *(each.partition, each.giver, each.receiver, f"{each.keys} of {each.keys_total}"),
+                f"{size(each.bytes)} of {size(each.bytes_total)}",
+                "" if per_second is None else f"{size(per_second)}/s",
+                *("?" if left_s is None else span(left_s), each.state),
+            )
+        )
+    return TextTable(
+        ("partition", "from", "to", "keys", "size", "rate", "time left", "state"), rows
+    )
+
+
+def _text(found: Transfers) -> Iterator[str | TextTable]:
+    if found.transfers:
+        yield _table(found)
+    yield from _outside_the_table(found)
+    if not _unfinished(found):
+        yield NONE_RUNNING
+
+
+# --- what is missing ------------------------------------------------------------------------------
+
+
+def _unfinished(found: Transfers) -> list[str]:
+    """What keeps the reported transfers from being complete, one reason an item."""
+    copying = counted(len(found.transfers), "partition")
+    return ([f"copying {copying}"] if found.transfers else []) + _outside_the_table(found)
+
+
+def _outside_the_table(found: Transfers) -> list[str]:
+    """What is left to do beside copying, and the nodes that do not answer."""
+    tokens = [f"{name} has {counted(count, 'token')} to hand over" for name, count in found.left]
+    cleaning = [
+        f"{name} has {counted(count, 'old partition')} to delete" for name, count in found.cleaning
+    ]
+    silent = [f"{name} does not answer: its transfers are not known" for name in found.silent]
+    return tokens + cleaning + silent
+
+
+async def pending_changes(store: Store, status: Status) -> list[str]:
+    """What is missing until all changes of members are complete, one reason an item."""
+    joining = [
+        f"{node.name} is waiting to join" for node in status.nodes if node.membership == "joining"
+    ]
+    return await _pending_transfers(store, await store.admin.transfers()) + joining
+
+
+async def _pending_transfers(store: Store, found: Transfers) -> list[str]:
+    """What is missing until all committed changes are complete, one reason an item."""
+    if pending := _unfinished(found):
+        return pending
+    status = await store.admin.status()
+    pending = [f"{node.name} is leaving" for node in status.nodes if node.membership == "leaving"]
+    pending += [
+        f"{node.name} is still copying {counted(node.incomplete, 'partition')}"
+        for node in status.nodes
+        if node.incomplete > 0
+    ]
+    if pending:
+        return pending
+    # Just after a commit no transfer has begun yet: the plan says whether any will.
+    plan = await store.admin.plan(sized=False)
+    if plan.staged:
+        return []
+    if plan.moves:
+        return [f"{counted(len(plan.moves), 'token')} to move"]
+    # Copies without moves: the cluster spreads its replicas over zones once all members are up.
+    is_spreading = plan.copies and all(node.state == "up" for node in status.nodes)
+    return [f"{counted(plan.copies, 'replica')} to move to another zone"] if is_spreading else []
+
+
+# --- --follow -------------------------------------------------------------------------------------
+
+
+def _follow(settings: Settings, show: Callable[[Transfers, list[str]], None]) -> None:
+    """Show the transfers, and what is missing, until all committed changes are complete."""
+
+    async def follow(store: Store) -> None:
+        async def is_complete() -> bool:
+            found = await store.admin.transfers()
+            pending = await _pending_transfers(store, found)
+            show(found, pending)
+            return not pending
+
+        await ask_until(is_complete, lambda error: None, again_s=ASK_AGAIN_S)
+
+    with_store_in_trio(settings, follow, timeout_s=settings.timeout_s)
+
+
+def _changes(is_json: bool) -> Callable[[Transfers, list[str]], None]:
+    """Prints what differs from the last time: documents, or lines."""
+    last: list[Any] = []
+
+    def show(found: Transfers, pending: list[str]) -> None:
+        now: list[Any] = [_document(found)] if is_json else list(_lines(found, pending))
+        for each in now:
+            if each not in last:
+                (print_json if is_json else print_text)(each)
+        last[:] = now
+
+    return show
+
+
+def _lines(found: Transfers, pending: list[str]) -> Iterator[str]:
+    for each in found.transfers:
+        yield (
+            f"partition {each.partition} from {each.giver} to {each.receiver}:"
+            f" {each.keys} of {each.keys_total} keys,"
+            f" {size(each.bytes)} of {size(each.bytes_total)}, {each.state}"
+        )
+    yield from [f"waiting: {reason}" for reason in pending] or [NONE_RUNNING]
+
+
+def _progress(found: Transfers, pending: list[str]) -> Iterator[str | TextTable]:
+    yield from (f"waiting: {reason}" for reason in pending)
+    if found.transfers:
+        yield from ("", _table(found))

@@ -1,0 +1,260 @@
+"""`bucket list`, `get`, `set` and `drop`: the properties of buckets, their size and their end."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from dyn_cli.framework.command import CommandGroup, Settings, usage_error
+from dyn_cli.framework.connection import ask, with_store, with_store_in_trio
+from dyn_cli.framework.failures import AnswerIsNo, Refused
+from dyn_cli.framework.key_options import checked_bucket, quorum
+from dyn_cli.framework.options import seconds
+from dyn_cli.framework.output import PROGRAM, Answer, TextTable, counted, note, size
+from dyn_cli.framework.terminal import progress_line, progress_text
+
+if TYPE_CHECKING:
+    from dynamo_py.client.bucket import Store
+    from dynamo_py.client.properties import BucketProperties
+    from dynamo_py.client.scans.partition_walk import WorkProgress
+    from dynamo_py.client.scans.whole_buckets import BucketSizes
+
+UNSET = "none"
+QUORUMS = ("r", "w", "dw", "pr", "pw")
+CHOICES = {"resolver": ("last_write_wins", "union", "cart"), "codec": ("json", "cbor")}
+PROPERTIES = (*QUORUMS, *CHOICES, "ttl", "index")
+SUGGEST_S = 5.0
+"""How long the names of all buckets may take, to find the one that was meant."""
+
+_bucket = click.argument("bucket", callback=checked_bucket)
+
+
+@click.group("bucket", cls=CommandGroup)
+def bucket_commands() -> None:
+    """Show and change the default options of buckets.
+
+    A bucket need not be created. Its properties apply to requests that do not name the option
+    themselves.
+    """
+
+
+@bucket_commands.command("list")
+@click.option("--all", "is_all", is_flag=True, help="Also list buckets that only have keys.")
+def list_buckets(settings: Settings, is_all: bool) -> Answer:
+    """List the buckets that have properties.
+
+    With --all it lists every bucket that has keys or properties, with its number of keys and bytes.
+    For that the nodes read one copy of all data, in the background: a million keys cost some 10 s
+    of CPU, and take longer while clients are busy.
+
+    Keys and the bytes of their values count once, however many nodes hold them. Deleted keys and
+    expired values do not count. The figures are exact while nobody writes and no node has missed
+    writes; a write made meanwhile may be counted or not.
+    """
+    if is_all:
+        return _all_buckets(*with_store(settings, _sizes, timeout_s=settings.timeout_s))
+    every = ask(settings, lambda store, timeout_s: store.admin.buckets(timeout=timeout_s))
+    found = {name: each for name, each in every.items() if any(asdict(each).values())}
+    document = {"buckets": [_document(*each) for each in found.items()]}
+    rows = [(name, *asdict(each).values()) for name, each in found.items()]
+    table = TextTable(("bucket", *PROPERTIES), rows)
+    return Answer(document, (table if found else "no bucket has properties",))
+
+
+async def _sizes(store: Store) -> tuple[dict[str, BucketProperties], BucketSizes]:
+    with progress_line("counting keys") as show:
+        sizes = await store.admin.bucket_sizes(
+            on_progress=lambda progress: show(progress_text(progress, "counted"))
+        )
+    return await store.admin.buckets(), sizes
+
+
+def _all_buckets(properties: dict[str, BucketProperties], sizes: BucketSizes) -> Answer:
+    """Every bucket that has keys or properties."""
+    from msgspec import structs
+
+    from dynamo_py.client.properties import BucketProperties
+    from dynamo_py.client.scans.whole_buckets import BucketSize
+
+    with_properties = {name for name, each in properties.items() if any(asdict(each).values())}
+    found = [
+        (name, sizes.by_bucket.get(name, BucketSize()), properties.get(name, BucketProperties()))
+        for name in sorted(with_properties | set(sizes.by_bucket))
+    ]
+    documents = [_document(name, its) | structs.asdict(held) for name, held, its in found]
+
+    def text() -> Iterator[str | TextTable]:
+        rows = [
+            (name, each.keys, size(each.bytes), *asdict(its).values()) for name, each, its in found
+        ]
+        table = TextTable(("bucket", "keys", "size", *PROPERTIES), rows)
+        yield table if found else "no bucket has keys or properties"
+        if sizes.uncounted_partitions:
+            partitions = counted(sizes.uncounted_partitions, "partition")
+            note(f"the nodes that hold {partitions} are down: the keys there are not counted")
+
+    uncounted = sizes.uncounted_partitions
+    return Answer({"buckets": documents, "uncounted_partitions": uncounted}, text())
+
+
+@bucket_commands.command("drop")
+@_bucket
+@click.option("--force", is_flag=True, help="Do not ask for the name again.")
+def drop_bucket(settings: Settings, bucket: str, force: bool) -> Answer:
+    """Delete all keys of a bucket, and its properties.
+
+    Asks for the bucket's name again; where nobody can be asked, --force is needed. After an error
+    or an interruption give the command again: it goes on with what is left.
+
+    Values that are written while it runs may survive. A bucket without keys and properties does
+    not exist: the exit status is 1 then.
+    """
+    if not force and not sys.stdin.isatty():
+        raise usage_error(
+            f"this deletes all keys of bucket {bucket}: add --force, since there is no terminal"
+            " to ask for the name again"
+        )
+    with_store_in_trio(
+        settings, lambda store: _check_exists(store, bucket), timeout_s=settings.timeout_s
+    )
+    if not force:
+        from dynamo_py.observability.printable import printable
+
+        again = click.prompt(
+            f"This deletes all keys and properties of bucket {printable(bucket)}, on all nodes."
+            " Type its name to go on",
+            err=True,
+        )
+        if again != bucket:
+            raise Refused(f"{again!r} is not {bucket!r}: nothing was deleted")
+    keys = with_store(settings, lambda store: _drop(store, bucket), timeout_s=settings.timeout_s)
+    done = f"bucket {bucket} is dropped: {counted(keys, 'key')} deleted"
+    return Answer({"bucket": bucket, "keys": keys}, (done,))
+
+
+async def _check_exists(store: Store, bucket: str) -> None:
+    """Raise `AnswerIsNo`, with the nearest name, for a bucket without keys and properties."""
+    import difflib
+
+    import trio
+
+    properties = await store.admin.buckets()
+    known = {name for name, each in properties.items() if any(asdict(each).values())}
+    if bucket in known:
+        return
+    async for _ in store.bucket(bucket).scan():
+        return
+    with trio.move_on_after(SUGGEST_S):
+        known.update(await store.admin.bucket_names())
+    nearest = difflib.get_close_matches(bucket, sorted(known), n=1)
+    hint = f": did you mean {nearest[0]}?" if nearest else ""
+    raise AnswerIsNo(f"no bucket {bucket} has keys or properties{hint}")
+
+
+async def _drop(store: Store, bucket: str) -> int:
+    latest: WorkProgress | None = None
+
+    def on_progress(progress: WorkProgress) -> None:
+        nonlocal latest
+        latest = progress  # Its figures go on after this call.
+        show(progress_text(progress, "deleted"))
+
+    hints = (await store.admin.hints()).kept
+    try:
+        with progress_line(f"deleting the keys of {bucket}") as show:
+            deleted = await store.admin.drop_bucket(bucket, on_progress=on_progress)
+    except BaseException:
+        deleted = 0 if latest is None else latest.keys
+        note(
+            f"bucket {bucket} is not dropped yet: {counted(deleted, 'key')} deleted so far;"
+            " give the command again to go on"
+        )
+        raise
+    if hints:
+        note(
+            "some nodes held hints for others: writes that only these contain are not deleted."
+            f" Wait with `{PROGRAM} cluster wait --for hints`, and give the command again"
+        )
+    return deleted
+
+
+@bucket_commands.command("get")
+@_bucket
+async def get_bucket(store: Store, timeout_s: float, bucket: str) -> Answer:
+    """Show the properties of a bucket."""
+    return _properties(bucket, await store.admin.bucket(bucket, timeout=timeout_s))
+
+
+@bucket_commands.command("set")
+@_bucket
+@click.argument(
+    "properties",
+    nargs=-1,
+    required=True,
+    metavar="NAME=VALUE…",
+    callback=lambda ctx, param, given: dict(map(_read, given)),
+)
+async def set_bucket(
+    store: Store, timeout_s: float, bucket: str, properties: dict[str, Any]
+) -> Answer:
+    """Change properties of a bucket, on all nodes.
+
+    Properties that are not named keep their values; `NAME=none` removes one.
+
+    \b
+    r    replicas that must answer a read
+    w    replicas that must take a write
+    dw   replicas that must have a write on disk
+    pr   primaries that must answer a read
+    pw   primaries that must take a write
+         each of these: a number, quorum or all
+    resolver  how several values are merged: last_write_wins, union or cart
+    codec     how values are encoded: json or cbor
+    ttl       seconds until a value expires
+    index     fields by which find finds values: city,age
+
+    \b
+    Example:
+      dyn-cli bucket set sessions codec=json ttl=3600
+    """
+    done = await store.admin.set_bucket(bucket, **properties, timeout=timeout_s)
+    return _properties(bucket, done)
+
+
+def _document(bucket: str, properties: BucketProperties) -> dict[str, object]:
+    """Properties that are not set are null."""
+    return {"bucket": bucket, **asdict(properties)}
+
+
+def _properties(bucket: str, found: BucketProperties) -> Answer:
+    return Answer(
+        _document(bucket, found),
+        (f"{name}={UNSET if value is None else value}" for name, value in asdict(found).items()),
+    )
+
+
+def _read(text: str) -> tuple[str, int | float | str | None]:
+    """The name and value of ``NAME=VALUE``; a usage error lists what is possible."""
+    name, equals, value = text.partition("=")
+    if name not in PROPERTIES or not equals:
+        raise usage_error(f"{text!r}: write NAME=VALUE, with one of {', '.join(PROPERTIES)}")
+    if value == UNSET:
+        return name, None
+    possible = "a number of seconds above 0"
+    try:
+        if name == "index":
+            return name, value
+        if name in CHOICES:
+            possible = ", ".join(CHOICES[name])
+            return name, CHOICES[name][CHOICES[name].index(value)]
+        if name in QUORUMS:
+            possible = "a number from 1, quorum, all"
+            return name, quorum(value)
+        ttl = seconds(value)
+        return name, int(ttl) if ttl.is_integer() else ttl
+    except ValueError:
+        raise usage_error(f"{text!r}: the value must be {possible} or {UNSET}") from None

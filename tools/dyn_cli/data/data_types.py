@@ -1,0 +1,121 @@
+"""`incr`, `sadd` and `srem`; and how `get` shows counters, sets and maps."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from dyn_cli.framework.command import command
+from dyn_cli.framework.key_options import one_key
+from dyn_cli.framework.options import SECONDS
+from dyn_cli.framework.output import Answer, shown
+
+if TYPE_CHECKING:
+    from dynamo_py.client.bucket import Store
+    from dynamo_py.client.data_types import Member
+
+_members = click.argument("members", metavar="MEMBER...", nargs=-1, required=True)
+
+
+# A negative number is no option.
+@command("incr", context_settings={"ignore_unknown_options": True})
+@one_key
+@click.argument("amount", type=int, default=1)
+@click.option("--ttl", type=SECONDS, help="Restart at 0 so many seconds after the first addition.")
+async def incr(
+    store: Store, timeout_s: float, key: bytes, bucket: str, amount: int, ttl: float | None
+) -> Answer:
+    """Add AMOUNT to a counter, and print its new value.
+
+    Without AMOUNT it adds 1.
+
+    \b
+    Examples:
+      dyn-cli incr visits
+      dyn-cli incr stock -3
+    """
+    value = await store.bucket(bucket).counter(key).add(amount, ttl=ttl, timeout=timeout_s)
+    return Answer({"bucket": bucket, "key": shown(key), "value": value}, (str(value),))
+
+
+@command("sadd")
+@one_key
+@_members
+@click.option("--ttl", type=SECONDS, help="Let it expire after this many seconds.")
+async def sadd(
+    store: Store,
+    timeout_s: float,
+    key: bytes,
+    bucket: str,
+    members: Sequence[str],
+    ttl: float | None,
+) -> Answer:
+    """Add members to a set.
+
+    \b
+    Example:
+      dyn-cli sadd tags red green
+    """
+    given = list(map(_member, members))
+    await store.bucket(bucket).set_of(key).add(*given, ttl=ttl, timeout=timeout_s)
+    return _changed(bucket, key, "added", given)
+
+
+@command("srem")
+@one_key
+@_members
+async def srem(
+    store: Store, timeout_s: float, key: bytes, bucket: str, members: Sequence[str]
+) -> Answer:
+    """Remove members from a set.
+
+    Those that are not there make no difference.
+    """
+    given = list(map(_member, members))
+    await store.bucket(bucket).set_of(key).remove(*given, timeout=timeout_s)
+    return _changed(bucket, key, "removed", given)
+
+
+def _changed(bucket: str, key: bytes, done: str, members: Sequence[Member]) -> Answer:
+    document = {"bucket": bucket, "key": shown(key), done: list(map(document_of, members))}
+    return Answer(document, (f"{done} {', '.join(map(_text_of, members))}",))
+
+
+def _member(argument: str) -> Member:
+    """A member as it was typed: a text, or bytes where it is none."""
+    data = os.fsencode(argument)
+    try:
+        return data.decode()
+    except UnicodeDecodeError:
+        return data
+
+
+def bytes_of(value: Any) -> bytes:
+    """What `get` prints: a set has a line for each member, a map is JSON."""
+    if isinstance(value, bytes):
+        return value
+    if isinstance(value, frozenset):
+        return "\n".join(sorted(map(_text_of, value))).encode()
+    return json.dumps(document_of(value), ensure_ascii=False).encode()
+
+
+def document_of(value: Any) -> Any:
+    """A value of any type for a JSON document."""
+    match value:
+        case bytes():
+            return shown(value)
+        case frozenset():
+            return [document_of(member) for member in sorted(value, key=_text_of)]
+        case list() | tuple():
+            return [document_of(each) for each in value]
+        case dict():
+            return {str(name): document_of(each) for name, each in value.items()}
+    return value
+
+
+def _text_of(member: Member) -> str:
+    return member.decode(errors="backslashreplace") if isinstance(member, bytes) else str(member)

@@ -1,0 +1,97 @@
+"""`explain`: the nodes that hold a key, and their copies."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from dyn_cli.framework.command import command
+from dyn_cli.framework.key_options import one_key
+from dyn_cli.framework.output import Answer, TextTable, shown, typed
+
+if TYPE_CHECKING:
+    from dynamo_py.client.bucket import Store
+    from dynamo_py.wire.client.cluster import Explanation
+
+
+@command("explain")
+@one_key
+async def explain(store: Store, timeout_s: float, key: bytes, bucket: str) -> Answer:
+    """Show which nodes hold a key, and what each one has.
+
+    \b
+    group      in a sorted bucket the keys that lie together, with figures if they are many
+    primaries  the nodes that hold the key's replicas
+    fallbacks  the nodes that hold its writes while primaries are down, in order
+    decides    in a strong bucket the primary that coordinates all changes
+    undecided  the nodes with a change that a majority may not have accepted
+    holder     of a lock (--bucket strong/locks) the holder's host name and process id
+    holds      record, tombstone (the key was deleted), hint or nothing
+    votes      whether the node's copy is complete, and so counts in reads
+    dots       the writes that the copy comes from; equal dots mean equal copies
+    hint for   the nodes that will get the hints held here
+
+    \b
+    Example:
+      dyn-cli explain alice
+    """
+    from msgspec.structs import asdict
+
+    from dynamo_py.ring import group_of, is_sorted
+    from dynamo_py.wire.keys import routing_key
+
+    found = await store.admin.explain(bucket, key, timeout=timeout_s)
+    document = {"bucket": bucket, "key": shown(key), **asdict(found)}
+    document["holdings"] = list(map(asdict, found.holdings))
+    group = None
+    if is_sorted(routing := routing_key(bucket, key)):
+        group = await _group(store, group_of(routing))
+        document["group"] = group
+    return Answer(document, _text(bucket, key, found, group))
+
+
+async def _group(store: Store, group: bytes) -> dict[str, object]:
+    """The name of a group; if it is large or busy also its keys, and its requests a second."""
+    from dynamo_py.client.activity import busiest_groups, highest
+
+    nodes = (await store.admin.activity()).nodes
+    rate = dict(busiest_groups(nodes)).get(group)
+    return {
+        "name": shown(group.partition(b"\0")[2]),
+        "keys": dict(highest(node.large_groups for node in nodes)).get(group),
+        "per_second": None if rate is None else round(rate, 2),
+    }
+
+
+def _text(
+    bucket: str, key: bytes, found: Explanation, group: dict[str, object] | None
+) -> Iterator[str | TextTable]:
+    yield f"key        {typed(key)} in bucket {bucket}"
+    if group is not None:
+        figures = [f"about {group['keys']:,} keys"] if group["keys"] else []
+        figures += [f"{group['per_second']} requests/s"] if group["per_second"] else []
+        yield f"group      {', '.join([typed(key.partition(b'/')[0]), *figures])}"
+    yield f"position   {found.position:#018x}, partition {found.partition}"
+    yield f"primaries  {', '.join(found.primaries)}"
+    yield f"fallbacks  {', '.join(found.fallbacks) or 'none'}"
+    if found.coordinator:
+        yield f"decides    {found.coordinator}"
+        yield f"undecided  {', '.join(found.undecided) or 'nothing'}"
+    if found.holder:
+        yield f"holder     {found.holder}"
+    yield ""
+    yield TextTable(
+        ("node", "role", "state", "holds", "votes", "siblings", "dots", "hint for"),
+        [
+            (
+                *(each.node, each.role, each.state),
+                "tombstone" if each.tombstone else each.answer,
+                "yes" if each.complete else "no",
+                *(each.siblings, " ".join(each.dots), ", ".join(each.hinted_for)),
+            )
+            for each in found.holdings
+        ],
+    )
+    if found.slow:
+        yield from ("", "the last slow request for this key:")
+        yield from (f"  {each}" for each in found.slow)

@@ -1,0 +1,456 @@
+"""Finds the delimiter and the header of a CSV file from its first rows."""
+
+from __future__ import annotations
+
+import io
+import re
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from itertools import islice, pairwise
+from typing import BinaryIO, Literal, NamedTuple
+
+import msgspec
+
+from dyn_cli.files.csv.records import CsvRecord, Dialect, Quoting, RecordReader
+from dyn_cli.files.saved import are_exported
+from dyn_cli.files.stream import SAMPLE_BYTES, read_line
+from dyn_cli.framework.failures import Refused
+from dyn_cli.framework.output import counted
+
+DELIMITERS = ",;\t|"
+HEADER_BYTES_MAX = 1024 * 1024
+"""Maximum size of the header together with the titles above it."""
+NO_HEADER_ADVICE = "If the file has no header, name its columns with --columns A,B,C"
+_ROWS_COMPARED = 200
+"""Maximum number of rows that decide the delimiter and the header."""
+_SEPARATOR = re.compile(rb'"?sep=([\t !#-~])"?[,;\t]*\r?\n', re.I)
+"""The first line by which Excel is told the delimiter."""
+_DATA = re.compile(rb"[-+]?\d[\d.,:/ T+-]*|\S+@\S+\.\w+|\\N|[0-9a-f-]{32,36}")
+"""Cells that are unlikely to be names: numbers, dates, email addresses, NULL and UUIDs."""
+_LABELS_MAX = 20
+"""Maximum number of pairs of a label and a value that count as titles, after the first pair."""
+_COMMENT = re.compile(rb"#(?!\d)")
+"""The start of a comment line. Before a digit it is data, such as the order ``#1001``."""
+_TITLE_BYTES_MAX = 100
+"""Maximum length of the excerpt that is shown of a skipped line."""
+_NUMBER = re.compile(rb"[-+]?\d+(?:[.,]\d+)?")
+_DELIMITER_NAMES = {"\t": "tabs", ",": "commas"}
+
+
+class CsvOptions(NamedTuple):
+    """The user's choices for a CSV file. None means that the setting is detected."""
+
+    key: str
+    delimiter: str | None
+    quoting: Quoting | None
+    decimal: str | None
+    is_text: bool
+    columns: Sequence[str] | None
+    header_line: int | None
+    suffix_delimiter: str | None
+    """The delimiter that the file's name suggests."""
+
+    def key_index(self, columns: Sequence[str]) -> int | None:
+        """Return the column of the key, or of the first part of a combined key."""
+        names = (self.key, *self.key.split(","))
+        return next((columns.index(name) for name in names if name in columns), None)
+
+
+class CsvLayout(msgspec.Struct):
+    """How the rows of a file are read."""
+
+    dialect: Dialect
+    columns: list[str]
+    cells_min: int
+    """The columns after these have no name, and a row may omit them."""
+    begin: int
+    """The offset of the first row after the header."""
+    line: int
+    """The line of that offset."""
+    has_quoted_header: bool = False
+    numbers: list[int] = []
+    """The columns that have a number or nothing in every row."""
+    decimal: str = "."
+    skipped: list[tuple[int, str]] = []
+    """The number and an excerpt of each line above a guessed header, except for blank lines."""
+
+    @property
+    def is_exported(self) -> bool:
+        """Whether the file has the columns that `export` writes."""
+        return are_exported(self.columns[: self.cells_min])
+
+
+def find_layout(stream: BinaryIO, options: CsvOptions, guesses: list[str]) -> CsvLayout:
+    """Return the layout of the file in ``stream``, and add each guess to ``guesses``.
+
+    Raises `Refused` if the header is missing or unclear.
+    """
+    begin, line = 0, 1
+    while line < (options.header_line or 1) and (size_bytes := read_line(stream, 0)[1]):
+        begin, line = begin + size_bytes, line + 1
+    sample = stream.read(HEADER_BYTES_MAX + 1)
+    delimiters = options.delimiter or DELIMITERS
+    is_cut = len(sample) > HEADER_BYTES_MAX
+    if declared := _SEPARATOR.match(sample):
+        delimiters = options.delimiter or declared[1].decode()
+        sample, begin, line = sample[declared.end() :], begin + declared.end(), line + 1
+    dialects = [Dialect(each, options.quoting or "double") for each in delimiters]
+    found = {each: _first_rows(sample, each, begin, line) for each in dialects}
+    fitness = {each: _fitness(found[each], each.delimiter, options) for each in dialects}
+    dialect = max(dialects, key=fitness.__getitem__)
+    if options.columns and len(options.columns) > 1 and fitness[dialect][0]:
+        tied = {each: found[each] for each in dialects if fitness[each] == fitness[dialect]}
+        dialect = _break_tie(tied, options.columns, options)
+    rows = found[dialect]
+    if not rows:
+        raise Refused("there is no row in it: nothing was imported")
+    cut_at = begin + len(sample) if is_cut else None
+    if options.columns is not None:
+        layout = _without_header(rows, dialect, options.columns, begin, line, guesses)
+    else:
+        header = rows[0] if options.header_line else _find_header(rows, options.key, guesses)
+        if header.end == cut_at:
+            raise Refused(f"the header is larger than {HEADER_BYTES_MAX} bytes. {NO_HEADER_ADVICE}")
+        layout = _below_header(header, dialect)
+        # No rule can tell every short table from a list of titles, so the user gets to see them.
+        layout.skipped = [
+            (row.line, row.text[:_TITLE_BYTES_MAX].rstrip().decode(errors="replace"))
+            for row in rows
+            if row.line < header.line
+        ]
+    # Without a header, nothing confirms the choice between two delimiters that both fit.
+    has_rival = options.columns and sum(bool(each[0]) for each in fitness.values()) > 1
+    is_expected = dialect.delimiter in (",", layout.is_exported and options.suffix_delimiter)
+    if options.delimiter is None and (has_rival or not is_expected):
+        name = _DELIMITER_NAMES.get(dialect.delimiter, dialect.delimiter)
+        guesses.append(f"columns separated by {name} (--delimiter)")
+    return layout
+
+
+def _first_rows(sample: bytes, dialect: Dialect, begin: int, line: int) -> list[CsvRecord]:
+    def rows() -> Iterator[CsvRecord]:
+        for count, row in enumerate(
+            RecordReader(io.BytesIO(sample), dialect, begin, line, widths=None)
+        ):
+            if row.fault or any(map(bytes.strip, row.cells)):
+                yield row
+            if count >= 2 and row.end - begin > SAMPLE_BYTES:
+                return
+
+    return list(islice(rows(), _ROWS_COMPARED))
+
+
+def _fitness(rows: list[CsvRecord], delimiter: str, options: CsvOptions) -> tuple[int, ...]:
+    """Rank a delimiter by the rows that it yields."""
+    if options.columns is not None:
+        widths = (len(row.cells) or row.text.count(delimiter.encode()) + 1 for row in rows)
+        return (sum(width == len(options.columns) for width in widths),)
+    width, count = _usual_width(rows)
+    if header := _row_naming([row for row in rows if len(row.cells) > 1], options.key):
+        # A title can name the key too, between delimiters that the rows below it do not have.
+        below = [row for row in rows if row.line > header.line]
+        splits_rows = not below or any(row.fault or len(row.cells) > 1 for row in below[:1])
+        return 2, splits_rows, -header.line, count if width > 1 else 0
+    if width < 2 or _name(rows[0].text) == options.key:
+        return (0,)
+    return 1, count, -next(at for at, row in enumerate(rows) if len(row.cells) == width)
+
+
+def _break_tie(
+    tied: dict[Dialect, list[CsvRecord]], columns: Sequence[str], options: CsvOptions
+) -> Dialect:
+    """Choose among delimiters that fit ``--columns`` equally well. Raises `Refused`."""
+    misquoted = {each: _misquoted_rows(rows, each) for each, rows in tied.items()}
+    left = {each.delimiter: each for each in tied if misquoted[each] == min(misquoted.values())}
+    if len(left) == 1:
+        return left.popitem()[1]
+    key_at = options.key_index(columns) or 0
+    # A wrong delimiter usually leaves the right one inside the key.
+    for delimiter in (options.suffix_delimiter, "\t", ";"):
+        if delimiter not in left:
+            continue
+        rows = [row.cells for row in tied[left[delimiter]]]
+        keys = b"".join(cells[key_at] for cells in rows if key_at < len(cells))
+        if any(other.encode() in keys for other in left if other != delimiter):
+            continue
+        if delimiter != ";" or ({*left} == {",", ";"} and _has_only_decimal_commas(rows)):
+            return left[delimiter]
+    names = " or ".join(_DELIMITER_NAMES.get(each, each) for each in left)
+    raise Refused(f"the columns may be separated by {names}: choose one with --delimiter")
+
+
+def _misquoted_rows(rows: list[CsvRecord], dialect: Dialect) -> int:
+    """Count the rows with a quote that does not enclose a whole cell."""
+    if dialect.quoting != "double":
+        return 0
+    delimiter = re.escape(dialect.delimiter.encode())
+    cell = rb'(?:(?:"[^"]*+")++|[^"%b]*+)' % delimiter
+    well_formed = re.compile(rb"%b(?:%b%b)*+[\r\n]*" % (cell, delimiter, cell))
+    return sum(not well_formed.fullmatch(row.text) for row in rows if b'"' in row.text)
+
+
+def _has_only_decimal_commas(rows: list[list[bytes]]) -> bool:
+    return all(_NUMBER.fullmatch(cell) for cells in rows for cell in cells if b"," in cell)
+
+
+def _usual_width(rows: list[CsvRecord]) -> tuple[int, int]:
+    """Return the most common number of cells, and how many rows have it."""
+    widths = Counter(len(row.cells) for row in rows if row.cells)
+    return max(widths.items(), key=lambda each: each[::-1], default=(0, 0))
+
+
+# --- the header -----------------------------------------------------------------------------------
+
+
+def _find_header(rows: list[CsvRecord], key: str, guesses: list[str]) -> CsvRecord:
+    """Return the first row that names the column ``key``, or else the first that is no title."""
+    width, _ = _usual_width(rows)
+    tabular = [row for row in rows if len(row.cells) >= min(width, 2)]
+    header = _row_naming(tabular, key)
+    if header is None and _has_name(rows[0], key):
+        header = rows[0]
+    header = header or next((row for row in rows if not _is_title(row, width)), rows[0])
+    # The key may also be an unnamed column, such as the index of a pivot table.
+    is_named = _has_name(header, key) or not {key, *key.split(",")}.isdisjoint(
+        _unique(list(map(_name, header.cells)))
+    )
+    data = [cell for cell in header.cells if _DATA.fullmatch(cell.strip())]
+    if data and (not is_named or key in map(_name, data)) and _is_like_next(header, rows):
+        raise Refused(
+            f"line {header.line} looks like data and not like a header: it has {_name(data[0])}."
+            f" {NO_HEADER_ADVICE}. If it is the header, add --header-line {header.line}"
+        )
+    above = [row for row in rows if row.line < header.line]
+    for row in above:
+        if _is_row_above(row, header, rows):
+            raise Refused(
+                f"line {header.line} has the column {key}, but line {row.line} above it looks like"
+                f" a row. To skip the lines above, add --header-line {header.line}."
+                f" {NO_HEADER_ADVICE}"
+            )
+    if table := _table_among(above):
+        raise Refused(
+            f"line {header.line} looks like the header, but lines {table[0].line} to"
+            f" {table[-1].line} above it look like another table. To skip the lines above, add"
+            f" --header-line {header.line}. To import both tables, split the file"
+        )
+    if above:
+        skipped = counted(len(above), "title")
+        guesses.append(f"the header in line {header.line}, below {skipped} (--header-line)")
+    elif data and _is_like_next(header, rows):
+        guesses.append(f"the header in line {header.line}, though it looks like data (--columns)")
+    return header
+
+
+def _row_naming(rows: list[CsvRecord], key: str) -> CsvRecord | None:
+    """Return the first row that names ``key``, unless it is a label or a comment."""
+    naming = [row for row in rows if _has_name(row, key)]
+    for row in naming[1:]:
+        filled = len(_filled_columns(naming[0]))
+        is_label = filled <= 2 and filled < len(_filled_columns(row))
+        if (is_label or _COMMENT.match(naming[0].text)) and not _has_data(row):
+            return row
+    return next(iter(naming), None)
+
+
+def _has_data(row: CsvRecord) -> bool:
+    return any(_DATA.fullmatch(cell.strip()) for cell in row.cells)
+
+
+def _is_remark(row: CsvRecord) -> bool:
+    """Whether a row with several cells is a comment, a label with a colon, or a sentence."""
+    is_sentence = all(cell.startswith(b" ") for cell in row.cells[1:])
+    return bool(_COMMENT.match(row.text)) or row.cells[0].rstrip().endswith(b":") or is_sentence
+
+
+def _is_title(row: CsvRecord, width: int) -> bool:
+    """Whether a row is too short for a table of this width, or has only its first cell."""
+    if row.fault or width < 2:
+        return False
+    return len(row.cells) <= width / 2 or not any(map(bytes.strip, row.cells[1:]))
+
+
+def _is_row_above(row: CsvRecord, header: CsvRecord, rows: list[CsvRecord]) -> bool:
+    """Whether ``row`` looks like a row of the table and not like a title or a group of names."""
+    width = len(header.cells)
+    if len(row.cells) < width or _is_title(row, width) or _COMMENT.match(row.text):
+        return False
+    below = [each for each in rows if each.line > header.line]
+    last = [each for each in rows if each.line < header.line][-1]
+    has_blank_line = last.end + len(header.text) < header.end
+    if has_blank_line and (not _has_data(rows[0]) or not _DATA.fullmatch(row.cells[0].strip())):
+        return False  # Labels with their values, unless `_table_among` finds more such rows.
+    if width > 2 and row.cells[0].strip() and not _is_remark(row) and _has_data_like(row, below):
+        return True
+    if _is_like_next(header, rows):  # Nothing but the key's name suggests that it is a header.
+        return not _names_groups(row) and 2 * sum(map(bool, row.cells)) > width
+    return _is_like_next(row, below) and all(row.cells)
+
+
+def _has_data_like(row: CsvRecord, below: list[CsvRecord]) -> bool:
+    """Whether ``row`` fills most columns, and has data in the same ones as the first row below."""
+    filled = _filled_columns(row)
+    if not below or len(below[0].cells) != len(row.cells) or 2 * len(filled) <= len(row.cells):
+        return False
+    pairs = ((_kind_of(row.cells[at]), _kind_of(below[0].cells[at])) for at in filled)
+    kinds = [(own, other) for own, other in pairs if other != "empty"]
+    return all(own == other for own, other in kinds) and any(own != "text" for own, _ in kinds)
+
+
+def _kind_of(cell: bytes) -> Literal["empty", "number", "data", "text"]:
+    if not (cell := cell.strip()):
+        return "empty"
+    return "number" if _NUMBER.fullmatch(cell) else "data" if _DATA.fullmatch(cell) else "text"
+
+
+def _filled_columns(row: CsvRecord) -> list[int]:
+    return [at for at, cell in enumerate(row.cells) if cell.strip()]
+
+
+def _names_groups(row: CsvRecord) -> bool:
+    """Whether ``row`` has only names, of which one spans columns: it is repeated or left out."""
+    cells = [cell.strip() for cell in row.cells]
+    has_span = any(cell in (before, b"") for before, cell in pairwise(cells))
+    return has_span and not any(map(_DATA.fullmatch, cells))
+
+
+def _table_among(rows: list[CsvRecord]) -> list[CsvRecord]:
+    """Return the first consecutive rows that look like a table with at least two rows of data.
+
+    Many reports start with pairs of a label and a value, so two columns need more evidence.
+    """
+    for width, table in _runs_of_rows(rows):
+        body = table if _DATA.fullmatch(table[0].cells[0]) else table[1:]
+        if len(body) < 2 or all(map(_names_groups, body)):
+            continue
+        if len(body) <= _LABELS_MAX and _are_labelled_values(table):
+            continue
+        columns = ([row.cells[at].strip() for row in body] for at in range(width))
+        has_data = any(map(_is_data_of_one_kind, columns))
+        if width > 2 or len(body) > _LABELS_MAX or (has_data and (len(body) > 2 or body is table)):
+            return table
+    return []
+
+
+def _are_labelled_values(rows: list[CsvRecord]) -> bool:
+    """Whether each row has a label of its own and one value, as in ``Opening balance,12.50``."""
+    labels = {re.sub(rb"\d", b"", row.cells[0]).strip() for row in rows}
+    are_phrases = len(labels) == len(rows) and 2 * sum(b" " in each for each in labels) >= len(rows)
+    return are_phrases and all(len(_filled_columns(row)) == 2 for row in rows)
+
+
+def _runs_of_rows(rows: list[CsvRecord]) -> list[tuple[int, list[CsvRecord]]]:
+    """Group consecutive rows that fit the width of the group's first row. Titles are left out."""
+    runs: list[tuple[int, list[CsvRecord]]] = []
+    width = 0
+    for row in rows:
+        filled = _filled_columns(row)
+        if len(filled) < 2 or _is_remark(row):
+            width = 0
+            continue
+        # Spreadsheets also pad labels with empty cells, but those have no header above them.
+        has_empty_end = filled[-1] < width <= len(row.cells) and not _has_data(runs[-1][1][0])
+        if filled[-1] + 1 != width and not has_empty_end:
+            width = filled[-1] + 1
+            runs.append((width, []))
+        runs[-1][1].append(row)
+    return runs
+
+
+def _is_data_of_one_kind(cells: list[bytes]) -> bool:
+    """Whether the cells are all numbers, or all other data such as dates."""
+    return set(map(_kind_of, cells)) in ({"number"}, {"data"})
+
+
+def _is_like_next(header: CsvRecord, rows: list[CsvRecord]) -> bool:
+    """Whether ``header`` has data in each column in which the next row has data."""
+    following = next((row.cells for row in rows if row.line > header.line), [])
+    return all(
+        _DATA.fullmatch(above.strip())
+        for above, below in zip(header.cells, following, strict=False)
+        if above and _DATA.fullmatch(below.strip())
+    )
+
+
+def _name(cell: bytes) -> str:
+    return cell.decode(errors="replace").strip().strip("\ufeff")
+
+
+def _has_name(row: CsvRecord, name: str) -> bool:
+    """Whether ``row`` names the key column, or one of the columns of a combined key."""
+    names = {name, *name.split(",")} - {""}
+    # A quote after a space is still a part of the cell here.
+    return any(_name(cell) in names or _name(cell).strip('"') in names for cell in row.cells)
+
+
+def _below_header(header: CsvRecord, dialect: Dialect) -> CsvLayout:
+    if len(header.cells) > 1 and all(cell[:1] == b" " for cell in header.cells[1:]):
+        dialect = msgspec.structs.replace(dialect, has_spaces=True)
+        again = next(iter(RecordReader(io.BytesIO(header.text), dialect, 0, 0, widths=None)))
+        header = header._replace(cells=again.cells, fault=again.fault)
+    if header.fault:
+        raise Refused(
+            f"the header in line {header.line} cannot be read: {header.fault}. If the header is in"
+            " another line, name that with --header-line"
+        )
+    try:
+        header.text.decode()
+    except UnicodeDecodeError:
+        raise Refused(
+            f"the header in line {header.line} has bytes that are invalid in the file's encoding:"
+            " name the encoding with --encoding"
+        ) from None
+    names = list(map(_name, header.cells))
+    return CsvLayout(
+        dialect,
+        _unique(names),
+        max((number for number, name in enumerate(names, 1) if name), default=1),
+        header.end,
+        header.line + header.text.count(b"\n"),
+        has_quoted_header=dialect.quoting == "double" and _has_quoted_cell(header.text, dialect),
+    )
+
+
+def _has_quoted_cell(text: bytes, dialect: Dialect) -> bool:
+    return any(cell.lstrip(b" ")[:1] == b'"' for cell in text.split(dialect.delimiter.encode()))
+
+
+def _unique(names: list[str]) -> list[str]:
+    """Give unnamed and duplicate columns a name with their number."""
+    taken, seen, unique = set(names), {""}, []
+    for number, name in enumerate(names, 1):
+        chosen = name
+        if name in seen:
+            chosen = f"{name or 'column'}_{number}"
+            while chosen in taken:
+                chosen += "_"
+        seen.add(name)
+        taken.add(chosen)
+        unique.append(chosen)
+    return unique
+
+
+def _without_header(
+    rows: list[CsvRecord],
+    dialect: Dialect,
+    columns: Sequence[str],
+    begin: int,
+    line: int,
+    guesses: list[str],
+) -> CsvLayout:
+    """Return the layout for ``--columns``, with which no row is a title."""
+    width, _ = _usual_width(rows)
+    has_fitting_row = any(
+        row.fault or (len(row.cells) >= len(columns) and not any(row.cells[len(columns) :]))
+        for row in rows
+    )
+    if len(rows) > 2 and width and not has_fitting_row:
+        raise Refused(
+            f"--columns names {counted(len(columns), 'column')}, but the rows have"
+            f" {counted(width, 'cell')}: name every column, and check --delimiter"
+        )
+    first = rows[0]
+    if list(map(_name, first.cells)) == list(columns):
+        guesses.append(f"the header in line {first.line}, because it repeats --columns")
+        return _below_header(first, dialect)
+    return CsvLayout(dialect, list(columns), len(columns), begin, line)

@@ -1,0 +1,216 @@
+"""Reads a whole CSV file before the import, to decide its quoting and the types of its columns.
+
+Files with tabs or bars often have no quoting, so that a quote at the start of a cell is a part of
+the text. If such a file makes little sense with quoting, it is read a second time without.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import BinaryIO
+
+from msgspec.structs import replace
+
+from dyn_cli.files.csv.layout import CsvLayout, CsvOptions
+from dyn_cli.files.csv.numbers import NumberFinder
+from dyn_cli.files.csv.reader import NULL, complete_records
+from dyn_cli.files.csv.records import CsvRecord, Quoting
+from dyn_cli.framework.failures import Refused
+
+_BLOCK_ROWS = 512
+_BLOCK_BYTES = 256 * 1024
+"""Rows are examined in blocks of at most `_BLOCK_ROWS` rows, or about this many bytes."""
+_ALWAYS_QUOTED = ",;"
+"""Delimiters that are so common in text that their files always use quoting."""
+_ESCAPED_TEXT = rb"[^\\]*+(?:\\(?:[\\Nbfnrtv]|%b)[^\\]*+)*+"
+"""Text in which each backslash starts an escape that PostgreSQL writes, given the delimiter."""
+_KEYS_REMEMBERED = 10_000
+"""Maximum number of keys that are remembered to notice a repeated key."""
+_IDENTIFIER = re.compile(rb"[0-9@]")
+
+
+@dataclass
+class _Keys:
+    """Describes the keys that one kind of quoting yields."""
+
+    kinds: set[str] = field(default_factory=set)
+    hashes: set[int] = field(default_factory=set)
+    repeated: int = 0
+    empty: int = 0
+
+    def add(self, key: bytes) -> None:
+        if not key.strip():
+            self.empty += 1
+            return
+        self.kinds.add("number" if key.isdigit() else "id" if _IDENTIFIER.search(key) else "word")
+        if hash(key) in self.hashes:
+            self.repeated += 1
+        elif len(self.hashes) < _KEYS_REMEMBERED:
+            self.hashes.add(hash(key))
+
+    def extend_naturally(self, fewer: _Keys) -> bool:
+        """Whether the keys that ``fewer`` lacks are new, and of the same distinctive kind."""
+        is_alike = self.kinds == fewer.kinds and "word" not in self.kinds
+        return is_alike and self.repeated <= fewer.repeated
+
+
+@dataclass
+class _Survey:
+    """The result of reading all rows with one kind of quoting. A line of 0 means none."""
+
+    quoting: Quoting
+    numbers: NumberFinder
+    width: int
+    """The number of columns up to the last one that has a name or a value."""
+    keys: _Keys = field(default_factory=_Keys)
+    broken: int = 0
+    """The number of rows that cannot be split into the columns."""
+    quoted: int = 0
+    """The number of rows with well-formed quoted cells."""
+    doubled: int = 0
+    """The number of rows with a doubled quote in a quoted cell, which only a CSV writer makes."""
+    hiding: int = 0
+    """The number of rows with a quoted cell that looks like further rows."""
+    stray: int = 0
+    """The number of rows with a quote that a CSV writer would not have written."""
+    hiding_line: int = 0
+    """The first row that counts as ``hiding``."""
+    backslash_line: int = 0
+    has_null: bool = False
+    has_escaped_delimiter: bool = False
+    has_other_backslash: bool = False
+    """Whether a backslash starts no escape."""
+    has_padding: bool = False
+
+    @property
+    def rejected(self) -> int:
+        return self.broken + self.keys.empty
+
+
+def survey(
+    open_rows: Callable[[], BinaryIO], layout: CsvLayout, options: CsvOptions, guesses: list[str]
+) -> CsvLayout:
+    """Complete ``layout``, and add each guess to ``guesses``.
+
+    ``open_rows`` opens the file at its first row.
+    """
+
+    def read_with(quoting: Quoting) -> _Survey:
+        with open_rows() as stream:
+            dialect = replace(layout.dialect, quoting=quoting)
+            return _read(stream, replace(layout, dialect=dialect), options)
+
+    found = read_with(layout.dialect.quoting)
+    if options.quoting is None:
+        if not (layout.dialect.delimiter in _ALWAYS_QUOTED or layout.has_quoted_header):
+            found = _choose_quoting(found, read_with, options, guesses)
+        if found.hiding_line:
+            guesses.append(
+                f"one quoted cell from line {found.hiding_line} on, though its lines look like rows"
+                " (--quoting)"
+            )
+    if found.has_padding:
+        guesses.append("cells without the NUL bytes at their end")
+    numbers, decimal = ([], ".") if options.is_text else found.numbers.decide(guesses)
+    return replace(
+        layout,
+        dialect=replace(layout.dialect, quoting=found.quoting),
+        columns=layout.columns[: found.width],
+        numbers=numbers,
+        decimal=decimal,
+    )
+
+
+def _choose_quoting(
+    quoted: _Survey,
+    read_with: Callable[[Quoting], _Survey],
+    options: CsvOptions,
+    guesses: list[str],
+) -> _Survey:
+    """Return the survey of the quoting that fits best."""
+    is_proven = quoted.doubled >= max(quoted.stray, 1)
+    may_be_escaped = bool(quoted.backslash_line) and not quoted.has_other_backslash
+    # Without \N or a missing header, C:\new is as likely as a line break from PostgreSQL.
+    looks_like_psql = quoted.has_null or options.columns
+    if may_be_escaped and not is_proven and (looks_like_psql or quoted.has_escaped_delimiter):
+        escaped = read_with("backslash")
+        fits = escaped.broken < quoted.broken or (
+            escaped.broken == quoted.broken and looks_like_psql
+        )
+        if fits and not escaped.has_other_backslash:
+            guesses.append("backslash escapes and \\N as null, as psql writes them (--quoting)")
+            return escaped
+    if may_be_escaped or quoted.has_null:
+        guesses.append(f"backslashes as text, as in line {quoted.backslash_line} (--quoting)")
+    if not is_proven and quoted.stray + quoted.hiding >= max(quoted.quoted, 1):
+        literal = read_with("none")
+        # A file without a stray quote is valid CSV, so only the keys can speak against its quoting.
+        if literal.rejected <= quoted.rejected:
+            if quoted.stray:
+                guesses.append("quotes as text (--quoting)")
+                return literal
+            if quoted.hiding and literal.keys.extend_naturally(quoted.keys):
+                raise Refused(
+                    f"line {quoted.hiding_line} starts either one quoted cell with several lines,"
+                    " or rows between two stray quotes: add --quoting double or --quoting none"
+                )
+    if quoted.quoted:
+        guesses.append("cells without the quotes around them (--quoting)")
+    return quoted
+
+
+def _read(stream: BinaryIO, layout: CsvLayout, options: CsvOptions) -> _Survey:
+    delimiter = layout.dialect.delimiter
+    numbers = NumberFinder(layout.columns, options.key, delimiter, options.decimal)
+    found = _Survey(layout.dialect.quoting, numbers, layout.cells_min)
+    quoted_cell = re.compile(rb'(?:^|%b) ?"' % re.escape(delimiter.encode()))
+    doubled_quote = re.compile(quoted_cell.pattern + rb'[^"]*+""')
+    escaped_text = re.compile(_ESCAPED_TEXT % re.escape(delimiter.encode()))
+    key_at = None if delimiter in _ALWAYS_QUOTED else options.key_index(layout.columns)
+    rows: list[list[bytes]] = []
+    lines: list[int] = []
+    block_start = layout.begin
+    for record in complete_records(stream, layout, layout.begin, layout.line, is_exported=False):
+        if record.has(b"\\"):
+            _add_backslashes(found, record, escaped_text)
+            found.has_escaped_delimiter |= b"\\" + delimiter.encode() in record.text
+        if record.hides_rows or record.has(b'"'):
+            if record.fault or not (record.hides_rows or quoted_cell.search(record.text)):
+                found.stray += 1
+            else:
+                found.hiding += record.hides_rows
+                found.quoted += not record.hides_rows
+                found.doubled += b'""' in record.text and bool(doubled_quote.search(record.text))
+        if record.fault:
+            found.broken += 1
+            continue
+        cells = record.cells
+        if key_at is not None:
+            found.keys.add(cells[key_at] if key_at < len(cells) else b"")
+        if record.hides_rows:
+            found.hiding_line = found.hiding_line or record.line
+        if record.was_padded:
+            found.has_padding = True
+        if any(cells[found.width :]):
+            found.width = max(number for number, cell in enumerate(cells, 1) if cell)
+        if found.quoting == "backslash" and NULL in cells:
+            cells = [b"" if cell == NULL else cell for cell in cells]
+        if not options.is_text:
+            rows.append(cells)
+            lines.append(record.line)
+            if len(rows) >= _BLOCK_ROWS or record.end - block_start >= _BLOCK_BYTES:
+                numbers.add(rows, lines)
+                rows, lines, block_start = [], [], record.end
+        del record, cells  # They may be large.
+    numbers.add(rows, lines)
+    return found
+
+
+def _add_backslashes(found: _Survey, record: CsvRecord, escaped_text: re.Pattern[bytes]) -> None:
+    found.backslash_line = found.backslash_line or record.line
+    found.has_null = found.has_null or NULL in record.cells
+    is_excerpt = sum(map(len, record.cells)) > len(record.text)
+    if not all(map(escaped_text.fullmatch, record.cells if is_excerpt else [record.text])):
+        found.has_other_backslash = True

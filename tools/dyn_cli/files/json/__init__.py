@@ -1,0 +1,1 @@
+"""Reads JSON files, including the exports of MongoDB and DynamoDB."""

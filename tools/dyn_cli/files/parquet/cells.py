@@ -1,0 +1,381 @@
+"""Converts the columns of a Parquet file to values that JSON can hold.
+
+pyarrow's own conversion is not used for whole rows, because its results depend on whether pandas
+is installed, it drops fields with duplicate names, and one odd cell fails a whole batch.
+This module imports pyarrow, which is optional, so import it only when a Parquet file is read.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable, Iterable, Iterator
+from itertools import pairwise
+from math import isfinite, isnan
+from typing import Any, NamedTuple
+from uuid import UUID
+
+from msgspec import Raw
+
+from dyn_cli.files.parquet import iso_times
+from dyn_cli.files.parquet.pandas_types import period_format, range_index
+
+try:
+    import pyarrow
+    from pyarrow import types
+except ModuleNotFoundError as error:
+    raise ImportError('Parquet needs pyarrow: pip install "dynamo-py[parquet]"') from error
+
+_UNIT_NS = {"s": 10**9, "ms": 10**6, "us": 10**3, "ns": 1}
+_WRAP = 2**64
+_OBJECT_BYTES = 60
+"""Approximate memory of one Python object and its reference."""
+COPIES = 3
+"""Number of copies that converting makes of a cell: as bytes, as text and as JSON."""
+_INT96_FIXED_VERSION = 23
+"""Arrow's writer gave INT96 times before 1970 a negative time of day until this version."""
+_PLAIN_EXTENSIONS = ("arrow.json", "arrow.uuid")
+"""Extension types whose stored cells need no interpretation."""
+
+
+class Flaw:
+    """Takes the place of a cell, or of a part of it, that JSON cannot hold as it is.
+
+    It is a plain class so that encoding it fails, which finds flaws without a search of each row.
+    """
+
+    def __init__(self, reason: str, substitute: str | bytes | None) -> None:
+        """``substitute`` is the value to store instead; None rejects the row."""
+        self.reason = reason
+        self.substitute = substitute
+
+
+class Column(NamedTuple):
+    """A top-level column of a file."""
+
+    name: str
+    """Unique in the file."""
+    leaves: list[int]
+    """The indexes of the physical columns that hold it."""
+    convert: Callable[[Any, Any], list[Any]]
+    """Converts an array. The second argument is the same array with INT96 in milliseconds."""
+
+
+class Schema:
+    """The columns of a file, and the facts about them that a user should be told."""
+
+    def __init__(self, file: Any, *, is_text: bool) -> None:
+        """With ``is_text``, binary cells are UTF-8, and NaN may be stored as text."""
+        self._is_text = is_text
+        self._leaves = [file.schema.column(index) for index in range(len(file.schema))]
+        self._leaf_count = 0
+        self._has_negative_int96 = _has_negative_int96(file.metadata.created_by or "")
+        self.has_int96 = any(leaf.physical_type == "INT96" for leaf in self._leaves)
+        self.dictionary_leaves: set[int] = set()
+        """The indexes of the physical columns that pyarrow reads as dictionaries."""
+        self.binary: list[str] = []
+        """The paths of the columns and fields whose cells are bytes."""
+        self.renamed: list[str] = []
+        """The new paths of the columns and fields that had a duplicate name."""
+        self.timestamps: list[str] = []
+        """The paths of the columns and fields whose cells are timestamps."""
+        self.unknown_types: list[str] = []
+        """The paths and names of the extension types whose cells are read as they are stored."""
+        self.columns = self._fields(list(file.schema_arrow), "")
+        self.names = [column.name for column in self.columns]
+        """The column names, including the name of a pandas index."""
+        try:
+            self.index = range_index((file.metadata.metadata or {}).get(b"pandas", b"{}"))
+            self.has_unreadable_index = False
+        except ValueError:
+            self.index, self.has_unreadable_index = None, True
+        self.index_name = self._add_index(file.metadata)
+        """None if there is no index, or if it cannot be a column."""
+
+    def _add_index(self, metadata: Any) -> str | None:
+        if self.index is None or self.index.name is None:
+            return None
+        groups = (metadata.row_group(at) for at in range(metadata.num_row_groups))
+        if not self.index.fits(sum(max(0, group.num_rows) for group in groups)):
+            return None
+        *_, name = _unique([*self.names, str(self.index.name)])
+        if name != str(self.index.name):
+            self.renamed.append(name)
+        self.names.insert(0, name)
+        return name
+
+    def _fields(self, fields: list[Any], prefix: str) -> list[Column]:
+        columns = []
+        for field, name in zip(fields, _unique([each.name for each in fields]), strict=True):
+            if name != field.name:
+                self.renamed.append(prefix + name)
+            first = self._leaf_count
+            convert = self._field(field, prefix + name)
+            columns.append(Column(name, list(range(first, self._leaf_count)), convert))
+        return columns
+
+    def _field(self, field: Any, path: str) -> Callable[[Any, Any], list[Any]]:
+        """Return the converter of a field, which may have an extension type."""
+        convert = self._converter(field.type, path)
+        name, metadata = _extension_of(field)
+        if not name or name in _PLAIN_EXTENSIONS:
+            return convert
+        meanings: dict[str, Callable[[int], object] | None] = {
+            "pandas.period": period_format(metadata),
+            "arrow.bool8": bool,
+        }
+        is_integer = types.is_integer(getattr(field.type, "storage_type", field.type))
+        if (meaning := meanings.get(name)) is None or not is_integer:
+            self.unknown_types.append(f"{path} ({name[:80]})")
+            return convert
+        return lambda *both: [None if cell is None else meaning(cell) for cell in convert(*both)]
+
+    def _converter(self, kind: Any, path: str) -> Callable[[Any, Any], list[Any]]:
+        if isinstance(kind, pyarrow.BaseExtensionType):
+            inner = self._converter(kind.storage_type, path)
+            return lambda array, coarse: inner(array.storage, coarse.storage)
+        if types.is_dictionary(kind):
+            self.dictionary_leaves.add(self._leaf_count)
+            inner = self._converter(kind.value_type, path)
+            return lambda array, _: _look_up(inner, array)
+        if types.is_struct(kind):
+            fields = self._fields(list(kind), f"{path}.")
+            return lambda array, coarse: _structs(fields, array, coarse)
+        if types.is_map(kind):
+            # A list of pairs keeps keys that are not text, and repeated keys.
+            pair = [self._field(each, f"{path}[]") for each in (kind.key_field, kind.item_field)]
+            return lambda array, coarse: _lists(lambda *both: _pairs(pair, *both), array, coarse)
+        if kind.num_fields:
+            inner = self._field(kind.value_field, f"{path}[]")
+            return lambda array, coarse: _lists(inner, array, coarse)
+        leaf = self._leaves[self._leaf_count]
+        self._leaf_count += 1
+        if types.is_timestamp(kind):
+            self.timestamps.append(path)
+            return self._timestamps(kind, is_int96=leaf.physical_type == "INT96")
+        stored_as, convert = self._scalar(kind, leaf.logical_type.type, path)
+        if convert is None:
+            return lambda array, _: array.to_pylist()
+        return lambda array, _: [
+            None if cell is None else convert(cell) for cell in array.view(stored_as).to_pylist()
+        ]
+
+    def _scalar(
+        self, kind: Any, logical_type: str, path: str
+    ) -> tuple[Any, Callable[[Any], Any] | None]:
+        """Return the type to read cells as, and the function that converts each of them."""
+        if types.is_floating(kind):
+            if kind.bit_width == 16:
+                return pyarrow.uint16(), lambda bits: self._number(_half(bits), path)
+            return kind, lambda number: number if isfinite(number) else self._number(number, path)
+        if types.is_decimal(kind):
+            return kind, lambda number: Raw(format(number, "f").encode())
+        if types.is_temporal(kind):
+            return _integer_type(kind), _temporal(kind, path)
+        if types.is_integer(kind) or types.is_boolean(kind) or types.is_null(kind):
+            return kind, None
+        if logical_type == "UUID":
+            return kind, lambda data: str(UUID(bytes=data))
+        if logical_type in ("STRING", "ENUM", "JSON"):
+            # Read as bytes, because pyarrow fails on the first cell that is not UTF-8.
+            binary = getattr(pyarrow, str(kind).replace("string", "binary"))()
+            broken = Flaw(f"column {path} has text that is not UTF-8", None)
+            return binary, lambda data: _decoded(data, lambda: broken)
+        if self._is_text:
+            reason = f"column {path} has bytes that are not UTF-8; JSON has them as base64"
+            return kind, lambda data: _decoded(data, lambda: Flaw(reason, data))
+        self.binary.append(path)
+        return kind, None
+
+    def _number(self, number: float, path: str) -> float | str | Flaw:
+        if isfinite(number):
+            return number
+        text = "NaN" if isnan(number) else "Infinity" if number > 0 else "-Infinity"
+        if self._is_text:
+            return text
+        return Flaw(
+            f"column {path} has NaN or Infinity, which JSON has no number for; it is stored as"
+            " text (--text accepts this)",
+            text,
+        )
+
+    def _timestamps(self, kind: Any, *, is_int96: bool) -> Callable[[Any, Any], list[Any]]:
+        zone = iso_times.zone_named(kind.tz) if kind.tz else None
+        unit_ns = _UNIT_NS[kind.unit]
+
+        def convert(array: Any, coarse: Any) -> list[str | None]:
+            counts = array.view(pyarrow.int64()).to_pylist()
+            if is_int96:
+                counts = map(self._unwrapped_ns, counts, coarse.view(pyarrow.int64()).to_pylist())
+            return [
+                None if count is None else iso_times.timestamp_text(count * unit_ns, zone)
+                for count in counts
+            ]
+
+        return convert
+
+    def _unwrapped_ns(self, wrapped_ns: int | None, coarse_ms: int) -> int | None:
+        """Combine two readings of an INT96 time.
+
+        pyarrow's nanoseconds silently wrap around outside the years 1677 to 2262, and its
+        milliseconds lack the last digits. Together they give the exact time.
+        """
+        if wrapped_ns is None:
+            return None
+        wraps = (coarse_ms * _UNIT_NS["ms"] - wrapped_ns + _WRAP // 2) // _WRAP
+        if self._has_negative_int96 and wraps == 1 and wrapped_ns < 0:
+            return wrapped_ns  # The milliseconds are the wrong reading here.
+        return wrapped_ns + wraps * _WRAP
+
+
+def _extension_of(field: Any) -> tuple[str, bytes]:
+    """Return the name and the parameters of a field's extension type. Both are empty without one.
+
+    pyarrow leaves them in the field's metadata unless a library has registered the type.
+    """
+    kind, metadata = field.type, field.metadata or {}
+    if isinstance(kind, pyarrow.ExtensionType):
+        return kind.extension_name, kind.__arrow_ext_serialize__()
+    if isinstance(kind, pyarrow.BaseExtensionType):
+        return kind.extension_name, b""
+    name = metadata.get(b"ARROW:extension:name", b"").decode(errors="replace")
+    return name, metadata.get(b"ARROW:extension:metadata", b"")
+
+
+def _has_negative_int96(created_by: str) -> bool:
+    writer, _, version = created_by.partition(" version ")
+    major = version.partition(".")[0]
+    return writer.startswith("parquet-cpp") and not (
+        major.isdecimal() and int(major) >= _INT96_FIXED_VERSION
+    )
+
+
+def _unique(names: list[str]) -> Iterator[str]:
+    """Yield the names, with ``_2``, ``_3`` and so on after each one that occurred before."""
+    taken, counts = set(names), dict.fromkeys(names, 0)
+    for name in names:
+        counts[name] += 1
+        if counts[name] == 1:
+            yield name
+            continue
+        while (numbered := f"{name}_{counts[name]}") in taken:
+            counts[name] += 1
+        taken.add(numbered)
+        yield numbered
+
+
+def _integer_type(kind: Any) -> Any:
+    return pyarrow.int32() if kind.bit_width == 32 else pyarrow.int64()
+
+
+def _temporal(kind: Any, path: str) -> Callable[[int], str | Flaw]:
+    if types.is_date32(kind):
+        return iso_times.date_text
+    if types.is_date64(kind):
+        return lambda count: iso_times.date_text(count * _UNIT_NS["ms"] // iso_times.DAY_NS)
+    unit_ns = _UNIT_NS[kind.unit]
+    if types.is_duration(kind):
+        return lambda count: iso_times.duration_text(count * unit_ns)
+    invalid = Flaw(f"column {path} has a time of day outside 00:00 to 24:00", None)
+    return lambda count: (
+        iso_times.time_text(count * unit_ns)
+        if 0 <= count * unit_ns <= iso_times.DAY_NS
+        else invalid
+    )
+
+
+def _half(bits: int) -> float:
+    return float(struct.unpack("<e", bits.to_bytes(2, "little"))[0])
+
+
+def _decoded(data: bytes, flaw: Callable[[], Flaw]) -> str | Flaw:
+    try:
+        return data.decode()
+    except UnicodeDecodeError:
+        return flaw()
+
+
+# --- nested columns -------------------------------------------------------------------------------
+
+
+def _look_up(convert: Callable[[Any, Any], list[Any]], array: Any) -> list[Any]:
+    """Convert each dictionary entry that is used once, so that repeated cells share memory."""
+    used = array.indices.unique()
+    entries = array.dictionary.take(used)
+    cells = dict(zip(used.to_pylist(), convert(entries, entries), strict=True))
+    return [cells[index] for index in array.indices.to_pylist()]
+
+
+def _structs(fields: list[Column], array: Any, coarse: Any) -> list[Any]:
+    names = [field.name for field in fields]
+    cells = [each.convert(array.field(at), coarse.field(at)) for at, each in enumerate(fields)]
+    rows = (dict(zip(names, row, strict=True)) for row in zip(*cells, strict=True))
+    return _with_nulls(array, rows)
+
+
+def _pairs(pair: Iterable[Callable[[Any, Any], list[Any]]], array: Any, coarse: Any) -> list[Any]:
+    cells = [convert(array.field(at), coarse.field(at)) for at, convert in enumerate(pair)]
+    return [list(each) for each in zip(*cells, strict=True)]
+
+
+def _lists(convert: Callable[[Any, Any], list[Any]], array: Any, coarse: Any) -> list[Any]:
+    spans = _spans(array)
+    first = spans[0][0] if spans else 0
+    items = convert(_items(array, spans), _items(coarse, spans))
+    return _with_nulls(array, (items[start - first : stop - first] for start, stop in spans))
+
+
+def _spans(array: Any) -> list[tuple[int, int]]:
+    """Return where each list starts and stops in ``array.values``."""
+    if types.is_fixed_size_list(array.type):
+        size = array.type.list_size
+        return [
+            (at * size, (at + 1) * size) for at in range(array.offset, array.offset + len(array))
+        ]
+    offsets = array.offsets.to_pylist()
+    if hasattr(array, "sizes"):  # A list view.
+        sizes = array.sizes.to_pylist()
+        return [(start, start + size) for start, size in zip(offsets, sizes, strict=True)]
+    return list(pairwise(offsets))
+
+
+def _items(array: Any, spans: list[tuple[int, int]]) -> Any:
+    return array.values[spans[0][0] : spans[-1][1]] if spans else array.values[:0]
+
+
+def _with_nulls(array: Any, cells: Iterable[Any]) -> list[Any]:
+    if not array.null_count:
+        return list(cells)
+    are_valid = array.is_valid().to_pylist()
+    return [cell if is_valid else None for cell, is_valid in zip(cells, are_valid, strict=True)]
+
+
+def _expanded_bytes(array: Any) -> int:
+    """Return the size of a dictionary array in which each cell has its own copy, as in JSON."""
+    entries = array.dictionary
+    if not (types.is_string(entries.type) or types.is_binary(entries.type)):
+        used, counts = array.indices.drop_null().value_counts().flatten()
+        pairs = zip(used.to_pylist(), counts.to_pylist(), strict=True)
+        return sum(int(entries.slice(at, 1).nbytes) * count for at, count in pairs)
+    starts, stops = (
+        pyarrow.Array.from_buffers(
+            pyarrow.int32(), len(entries), [None, entries.buffers()[1]], offset=entries.offset + at
+        ).take(array.indices)
+        for at in (0, 1)
+    )
+    return int((stops.sum().as_py() or 0) - (starts.sum().as_py() or 0))
+
+
+def memory_bytes(array: Any) -> int:
+    """Estimate the memory that the cells of an array take once they are converted."""
+    kind = array.type
+    if isinstance(kind, pyarrow.BaseExtensionType):
+        return memory_bytes(array.storage)
+    own_bytes = len(array) * _OBJECT_BYTES
+    if types.is_dictionary(kind):
+        return own_bytes + COPIES * _expanded_bytes(array)
+    if types.is_struct(kind):
+        fields = (array.field(at) for at in range(kind.num_fields))
+        return 3 * own_bytes + sum(map(memory_bytes, fields))
+    if kind.num_fields:
+        return own_bytes + memory_bytes(_items(array, _spans(array)))
+    return own_bytes + COPIES * int(array.nbytes)

@@ -1,0 +1,393 @@
+"""Reads and writes Parquet with pyarrow.
+
+A file consists of row groups, which are read independently. If a group is damaged, its remaining
+rows are rejected one by one, and reading continues with the next group.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack
+from itertools import count, islice
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from dyn_cli.files.json.layout import WHOLE_ROW
+from dyn_cli.files.limits import ADVICE, limits_factor
+from dyn_cli.files.parquet.groups import Leaf, contradiction, dictionary_leaves, leaves_of, parts_of
+from dyn_cli.files.rows import Fields, SourceRow
+from dyn_cli.files.saved import COLUMNS, UNREADABLE_ROW, Saved, are_exported, from_cells, to_cells
+from dyn_cli.files.stream import ROW_BYTES_MAX
+from dyn_cli.framework.failures import Refused
+from dynamo_py.config import VALUE_BYTES_MAX
+
+if TYPE_CHECKING:
+    from dyn_cli.files.parquet.cells import Column, Schema
+
+_BATCH_BYTES = 4 * 1024 * 1024
+"""Target size of a batch. A larger batch is converted row by row."""
+_PLAIN_ROW_BYTES_MAX = (VALUE_BYTES_MAX + 1024 * 1024) * limits_factor()
+"""Maximum size of a row that `export` did not write: one value, and a margin for its key."""
+_BUFFER_BYTES = 64 * 1024
+"""Read buffer of each column. Without one, pyarrow loads a whole row group."""
+_GROUP_BYTES = 16 * 1024 * 1024
+"""A row group is written as soon as it has this size."""
+_TEXT_BYTES_MAX = 64 * 1024
+"""Maximum length of a row in the file of rejected rows."""
+_NAMES_MAX = 5
+"""Maximum number of columns that a note names."""
+_LISTED_ROWS_MAX = 1024 * 1024
+"""Maximum number of unreadable rows of a group that are rejected one by one."""
+_TOO_LARGE = f"the row is too large to be converted in memory ({ADVICE})"
+_encode = msgspec.json.Encoder().encode
+
+
+class ParquetLayout(msgspec.Struct):
+    """The options of the command that affect how a Parquet file is read."""
+
+    key: str | None = None
+    value: str | None = None
+    is_text: bool = False
+
+
+def _pyarrow() -> Any:
+    """Return the pyarrow module; raises `Refused` if it is not installed."""
+    try:
+        import pyarrow
+        import pyarrow.parquet
+    except ImportError:
+        raise Refused('Parquet needs pyarrow: pip install "dynamo-py[parquet]"') from None
+    return pyarrow
+
+
+def _damage() -> tuple[type[Exception], ...]:
+    """Return the exceptions that pyarrow raises for a damaged file."""
+    return (
+        _pyarrow().ArrowException,
+        OSError,
+        ValueError,
+        ArithmeticError,
+        IndexError,
+        RecursionError,
+    )
+
+
+def _open(
+    path: Path, int96_unit: str = "ns", metadata: Any = None, dictionaries: list[int] | None = None
+) -> Any:
+    return _pyarrow().parquet.ParquetFile(
+        path,
+        metadata=metadata,
+        read_dictionary=dictionaries,
+        pre_buffer=False,
+        buffer_size=_BUFFER_BYTES,
+        page_checksum_verification=True,
+        coerce_int96_timestamp_unit=int96_unit,
+    )
+
+
+def _schema(file: Any, layout: ParquetLayout) -> Schema:
+    from dyn_cli.files.parquet.cells import Schema
+
+    return Schema(file, is_text=layout.is_text)
+
+
+def columns_of(path: Path, layout: ParquetLayout) -> tuple[list[str], list[str]]:
+    """Return the column names, and notes about how they are read.
+
+    Raises `Refused` if the file's footer cannot be read.
+    """
+    try:
+        with _open(path) as file:
+            schema = _schema(file, layout)
+    except _damage() as error:
+        raise Refused(f"{path} is no whole Parquet file: {str(error).strip()}") from None
+    names, notes = schema.names, []
+    if schema.renamed:
+        notes.append(f"duplicate column names renamed to {_listed(schema.renamed)}")
+    if schema.index is not None and schema.index_name is None:
+        why = "has no name" if schema.index.name is None else "does not match the number of rows"
+        notes.append(f"rows without their pandas index, which {why}")
+    if schema.has_unreadable_index:
+        notes.append("rows without any pandas range index, because pandas' metadata is unreadable")
+    if schema.unknown_types:
+        notes.append(f"the underlying values of the unknown types {_listed(schema.unknown_types)}")
+    key = layout.key or "key"
+    value = layout.value or ("value" if {key, "value"} == set(names) else None)
+    nested = "" if value in (None, WHOLE_ROW) else (f"{value}.", f"{value}[")
+    in_json = [each for each in schema.binary if each.startswith(nested)]
+    if in_json:
+        notes.append(
+            f"the bytes of {_listed(in_json)} as base64 in JSON (--text reads them as UTF-8,"
+            " --value stores one column unchanged)"
+        )
+    return names, notes
+
+
+def _listed(names: list[str]) -> str:
+    return ", ".join(names[:_NAMES_MAX]) + (", …" if len(names) > _NAMES_MAX else "")
+
+
+def buckets_of(path: Path) -> set[str]:
+    """Return the buckets of an exported table, skipping damaged rows."""
+    buckets = set()
+    with ExitStack() as files:
+        reader = _Reader(files, path, ParquetLayout(), {"bucket"})
+        for _, cells in reader.cells(0):
+            if isinstance(cells, dict) and isinstance(cells["bucket"], str):
+                buckets.add(cells["bucket"])
+    return buckets - {""}
+
+
+def read_rows(
+    path: Path, layout: ParquetLayout, begin: int, *, is_exported: bool
+) -> Iterator[SourceRow]:
+    """Yield the rows after the first ``begin``."""
+    key, wanted = layout.key or "key", None
+    if not is_exported and layout.value not in (None, WHOLE_ROW):
+        wanted = {key, *key.split(","), str(layout.value)}
+    with ExitStack() as files:
+        reader = _Reader(files, path, layout, wanted)
+        timestamp_key = key if key in reader.schema.timestamps else ""
+        for number, cells in reader.cells(begin):
+            if isinstance(cells, str):
+                yield SourceRow(number, number, b"", cells)
+            elif is_exported:
+                yield _exported_row(number, cells)
+            else:
+                yield _row(number, cells, timestamp_key)
+            del cells  # It may be large.
+
+
+class _Reader:
+    """Reads the cells of an open file, in batches of bounded size."""
+
+    def __init__(
+        self, files: ExitStack, path: Path, layout: ParquetLayout, wanted: set[str] | None
+    ) -> None:
+        """``wanted`` has the names or dotted paths of the columns to read; None reads all."""
+        self._path, self._layout = path, layout
+        self._file = files.enter_context(_open(path))
+        self.schema = _schema(self._file, layout)
+        # An exported row has all siblings of a key. Any other row becomes one value.
+        is_export = are_exported(self.schema.names)
+        self._row_bytes_max = ROW_BYTES_MAX if is_export else _PLAIN_ROW_BYTES_MAX
+        self._columns: dict[int, Column] = {
+            position: column
+            for position, column in enumerate(self.schema.columns)
+            if wanted is None or any(f"{each}.".startswith(f"{column.name}.") for each in wanted)
+        }
+        # Columns are selected by index, because names may be duplicates or contain dots.
+        self._leaves = [leaf for column in self._columns.values() for leaf in column.leaves]
+        self._last_schema: tuple[list[int], Schema] = [], self.schema
+        """The leaves that were last read as dictionaries, and the schema that this gave."""
+
+    def cells(self, begin: int) -> Iterator[tuple[int, dict[str, Any] | str]]:
+        """Yield the number of each row after ``begin``, with its cells or a reason to reject it."""
+        metadata, number, in_groups, damage = self._file.metadata, 0, 0, ""
+        for index in range(metadata.num_row_groups):
+            claimed = metadata.row_group(index).num_rows
+            row_count, in_groups = max(0, claimed), in_groups + claimed
+            if metadata.num_rows > 0:  # Some writers leave it at 0.
+                row_count = min(row_count, metadata.num_rows)
+            leaves: list[Leaf] = []
+            try:
+                leaves = leaves_of(self._file, index)
+            except _damage() as error:
+                damage = f"row group {index + 1} cannot be read: {_detail(error)}"
+            if (value_count := contradiction(claimed, leaves)) is not None:
+                row_count = min(row_count, max(leaf.value_count for leaf in leaves))
+                damage = (
+                    f"row group {index + 1} claims {claimed} rows, and one of its columns claims"
+                    f" {value_count} values"
+                )
+            if number + row_count > begin:
+                skipped = max(0, begin - number)
+                rows = self._group_or_reasons(index, leaves, row_count, skipped)
+                yield from map(self._indexed, count(number + skipped), rows)
+                _pyarrow().default_memory_pool().release_unused()
+            number += row_count
+        if metadata.num_rows not in (0, in_groups):
+            damage = f"it claims {metadata.num_rows} rows, and its row groups claim {in_groups}"
+        if damage and number >= begin:
+            yield number + 1, f"the file is damaged: {damage}"
+
+    def _indexed(
+        self, position: int, cells: dict[str, Any] | str
+    ) -> tuple[int, dict[str, Any] | str]:
+        """Return the number of a row, and its cells together with its pandas index."""
+        index, name = self.schema.index, self.schema.index_name
+        if index is not None and name is not None and isinstance(cells, dict):
+            cells = {name: index.at(position), **cells}
+        return position + 1, cells
+
+    def _group_or_reasons(
+        self, index: int, leaves: list[Leaf], row_count: int, skipped: int
+    ) -> Iterator[dict[str, Any] | str]:
+        """Yield one item for each row of a group after the first ``skipped``.
+
+        More than `_LISTED_ROWS_MAX` unreadable rows share an item, because the count may be false.
+        """
+        left, reason = row_count - skipped, f"row group {index + 1} is damaged: it ends early"
+        if not leaves:
+            reason = f"row group {index + 1} is damaged: its columns cannot be found"
+        elif row_count == 1 and self._is_huge(leaves):
+            reason = _TOO_LARGE
+        else:
+            try:
+                with ExitStack() as files:
+                    for cells in islice(self._group(files, index, leaves, skipped), left):
+                        left -= 1
+                        yield cells
+            except _damage() as error:
+                reason = f"the rest of row group {index + 1} cannot be read: {_detail(error)}"
+        if left > _LISTED_ROWS_MAX:
+            left, reason = 1, f"{reason} (this stands for {left} rows)"
+        for _ in range(left):
+            yield reason
+
+    def _is_huge(self, leaves: list[Leaf]) -> bool:
+        """Return whether the wanted columns of a group are far larger than any row may be."""
+        return sum(leaves[at].size_bytes for at in self._leaves) > 2 * self._row_bytes_max
+
+    def _group(
+        self, files: ExitStack, index: int, leaves: list[Leaf], skipped: int
+    ) -> Iterator[dict[str, Any] | str]:
+        """Yield the rows of a group, joined from its parts."""
+        dictionaries = dictionary_leaves(leaves, self._leaves)
+
+        def opened(unit: str) -> Any:
+            return files.enter_context(_open(self._path, unit, self._file.metadata, dictionaries))
+
+        if self._last_schema[0] != dictionaries:
+            self._last_schema = dictionaries, _schema(opened("ns"), self._layout)
+        schema, parts = self._last_schema[1], []
+        for part in parts_of(self._columns, leaves, schema.dictionary_leaves):
+            # Each part needs its own files, because the batch size is a setting of the file.
+            readers = [opened(unit).reader for unit in ("ns", "ms")[: 1 + schema.has_int96]]
+            columns = [schema.columns[at] for at in part.columns]
+            parts.append(self._part(readers, index, columns, part.batch_rows_max, skipped))
+        if len(parts) == 1:
+            yield from parts[0]
+            return
+        in_order = dict.fromkeys(column.name for column in self._columns.values())
+        for one, other in zip(*parts, strict=False):
+            if isinstance(one, str) or isinstance(other, str):
+                yield _TOO_LARGE
+            else:
+                yield {**in_order, **one, **other}
+
+    def _part(
+        self, readers: list[Any], index: int, columns: list[Column], rows_max: int, skipped: int
+    ) -> Iterator[dict[str, Any] | str]:
+        from dyn_cli.files.parquet.cells import COPIES, memory_bytes
+
+        leaves = [leaf for column in columns for leaf in column.leaves]
+        streams = [each.iter_batches(1, [index], leaves, use_threads=False) for each in readers]
+        while batches := [each for stream in streams for each in islice(stream, 1)]:
+            batch, coarse = batches[0], batches[-1]
+            size_bytes = sum(map(memory_bytes, batch.columns))
+            # The size of the next rows is unknown, so batches start small and grow.
+            fitting = _BATCH_BYTES * len(batch) // max(1, size_bytes)
+            for reader in readers:
+                reader.set_batch_size(max(1, min(4 * len(batch), fitting, rows_max)))
+            first, skipped = min(skipped, len(batch)), max(0, skipped - len(batch))
+            if size_bytes <= _BATCH_BYTES:
+                if first < len(batch):
+                    yield from _converted(columns, batch, coarse)[first:]
+                continue
+            for at in range(first, len(batch)):
+                row = batch.slice(at, 1)
+                if sum(map(memory_bytes, row.columns)) > COPIES * self._row_bytes_max:
+                    yield _TOO_LARGE
+                else:
+                    yield _converted(columns, row, coarse.slice(at, 1))[0]
+                del row
+            del batches, batch, coarse  # Free them before the next batch is read.
+            _pyarrow().default_memory_pool().release_unused()
+
+
+def _converted(columns: list[Column], batch: Any, coarse: Any) -> list[dict[str, Any]]:
+    if not columns:  # Only the pandas index is wanted.
+        return [{} for _ in range(len(batch))]
+    names = [column.name for column in columns]
+    arrays = zip(columns, batch.columns, coarse.columns, strict=True)
+    cells = [column.convert(*both) for column, *both in arrays]
+    return [dict(zip(names, row, strict=True)) for row in zip(*cells, strict=True)]
+
+
+def _detail(error: Exception) -> str:
+    return " ".join(str(error).split())[:200]
+
+
+def _exported_row(number: int, cells: dict[str, Any]) -> SourceRow:
+    odd = [name for name, cell in cells.items() if not isinstance(cell, str | None)]
+    try:
+        if (odd and odd != ["key"]) or not isinstance(cells["key"], str | int | None):
+            content: Saved | str = f"column {odd[0]} of an export must have UTF-8 text"
+        else:
+            return SourceRow(number, number, b"", from_cells(cells))
+    except UNREADABLE_ROW as error:
+        content = str(error)
+    shown = {name: cell[:1000] for name, cell in cells.items() if isinstance(cell, str)}
+    return SourceRow(number, number, _encode(shown), content)
+
+
+def _row(number: int, cells: dict[str, Any], timestamp_key: str) -> SourceRow:
+    """``timestamp_key`` is the name of the key column if it has timestamps."""
+    flaws: list[Any] = []
+    try:
+        document = _encode(cells)
+    except TypeError:
+        cells = _without_flaws(cells, flaws)
+        document = _encode(cells)
+    text = document[:_TEXT_BYTES_MAX]
+    for flaw in flaws:
+        if flaw.substitute is None:
+            return SourceRow(number, number, text, flaw.reason)
+    if timestamp_key and (moment := cells.get(timestamp_key)):
+        # Keys keep the form that earlier releases gave them, so that a new import replaces them.
+        cells[timestamp_key] = moment.replace("T", " ").replace("Z", "+00:00")
+    loss = "; ".join(dict.fromkeys(flaw.reason for flaw in flaws))
+    return SourceRow(number, number, text, Fields(cells, document), loss)
+
+
+def _without_flaws(cell: Any, flaws: list[Any]) -> Any:
+    """Return ``cell`` with each `Flaw` replaced by its substitute and appended to ``flaws``."""
+    from dyn_cli.files.parquet.cells import Flaw
+
+    def replaced(part: Any) -> Any:
+        if isinstance(part, Flaw):
+            flaws.append(part)
+            return part.substitute
+        if isinstance(part, dict):
+            return {name: replaced(inner) for name, inner in part.items()}
+        return [replaced(inner) for inner in part] if isinstance(part, list) else part
+
+    return replaced(cell)
+
+
+def write_rows(path: Path, rows: Iterable[Saved]) -> None:
+    """Write keys to a new file, in the columns of an exported table."""
+    pyarrow = _pyarrow()
+    schema = pyarrow.schema([(name, pyarrow.string()) for name in COLUMNS])
+    cells = map(to_cells, rows)
+    with pyarrow.parquet.ParquetWriter(
+        path, schema, compression="zstd", write_page_checksum=True
+    ) as writer:
+        while group := list(_group(cells)):
+            columns = [
+                pyarrow.array(column, pyarrow.string()) for column in zip(*group, strict=True)
+            ]
+            writer.write_table(pyarrow.table(columns, schema=schema))
+
+
+def _group(cells: Iterator[tuple[str, ...]]) -> Iterator[tuple[str, ...]]:
+    size_bytes = 0
+    for row in islice(cells, 100_000):
+        yield row
+        size_bytes += sum(map(len, row))
+        if size_bytes >= _GROUP_BYTES:
+            return

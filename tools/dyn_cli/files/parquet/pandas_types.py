@@ -1,0 +1,108 @@
+"""Interprets the parts of a pandas data frame that a Parquet file has only in its metadata.
+
+These are an index of evenly spaced integers, and the frequency of a column of periods.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+
+from dyn_cli.files.parquet.iso_times import SECOND_NS, date_text, timestamp_text, year_text
+
+_FREQUENCY = re.compile(r"\d*([A-Za-z]+)(?:-([A-Z]{3}))?")
+"""A multiple, a unit and an anchor, as in ``2W-SUN``. A period's number counts single units."""
+_OLD_UNITS = {"A": "Y", "H": "h", "T": "min", "S": "s", "L": "ms", "U": "us", "N": "ns"}
+"""The names of units before pandas 2.2."""
+_UNIT_NS = {
+    "h": 3600 * SECOND_NS,
+    "min": 60 * SECOND_NS,
+    "s": SECOND_NS,
+    "ms": 10**6,
+    "us": 10**3,
+    "ns": 1,
+}
+_WEEKDAYS = ("MON", "TUE", "WED", "THU", "FRI", "SAT", "SUN")
+_FIRST_MONDAY = -3
+"""The Monday before 1 January 1970, in days since that date."""
+
+
+class RangeIndex(msgspec.Struct):
+    """An index that pandas does not write as a column."""
+
+    start: int
+    stop: int
+    step: int
+    name: Any = None
+
+    def fits(self, row_count: int) -> bool:
+        """Whether it has one number per row. Programs that filter or append rows copy it as is."""
+        return bool(self.step) and max(0, -((self.start - self.stop) // self.step)) == row_count
+
+    def at(self, position: int) -> int:
+        """Return the number of a row; the first row has the position 0."""
+        return self.start + self.step * position
+
+
+class _Frame(msgspec.Struct):
+    index_columns: list[RangeIndex | str] = []
+    """A string names an ordinary column."""
+
+
+class _Period(msgspec.Struct):
+    freq: str
+
+
+def range_index(metadata: bytes) -> RangeIndex | None:
+    """Return the index in a file's ``pandas`` metadata, unless it only counts the rows from 0.
+
+    Raises `ValueError` if the metadata cannot be read.
+    """
+    try:
+        # pandas writes NaN and Infinity, which msgspec's decoder does not accept.
+        indexes = msgspec.convert(json.loads(metadata), _Frame).index_columns
+    except (msgspec.ValidationError, RecursionError) as error:
+        raise ValueError(str(error)) from None
+    ranges = [each for each in indexes if isinstance(each, RangeIndex)]
+    if not ranges:
+        return None
+    (index,) = ranges
+    return None if (index.name, index.start, index.step) == (None, 0, 1) else index
+
+
+def period_format(metadata: bytes) -> Callable[[int], str] | None:
+    """Return the function that formats the cells of a ``pandas.period`` column, if there is one."""
+    try:
+        frequency = _FREQUENCY.fullmatch(msgspec.json.decode(metadata, type=_Period).freq)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        return None
+    if frequency is None:
+        return None
+    unit, anchor = frequency.groups("SUN")
+    match unit := _OLD_UNITS.get(unit, unit):
+        case "Y":
+            return lambda count: year_text(1970 + count)
+        case "Q":
+            return lambda count: f"{year_text(1970 + count // 4)}Q{count % 4 + 1}"
+        case "M":
+            return lambda count: f"{year_text(1970 + count // 12)}-{count % 12 + 1:02}"
+        case "W" if anchor in _WEEKDAYS:
+            # Week 1 is the first to end on or after Sunday, 4 January 1970.
+            first = _FIRST_MONDAY + (_WEEKDAYS.index(anchor) + 1) % 7 - 7
+            return lambda count: "/".join(date_text(first + 7 * count + day) for day in (0, 6))
+        case "B":
+            return _business_day
+        case "D":
+            return date_text
+    if unit in _UNIT_NS:
+        return lambda count: timestamp_text(count * _UNIT_NS[unit], None)
+    return None
+
+
+def _business_day(count: int) -> str:
+    weeks, weekday = divmod(count - _FIRST_MONDAY, 5)
+    return date_text(_FIRST_MONDAY + 7 * weeks + weekday)

@@ -1,0 +1,1 @@
+"""Reads the keys of a Redis or Valkey server."""

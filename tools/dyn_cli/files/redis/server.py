@@ -1,0 +1,178 @@
+"""Lists the keys of a Redis or Valkey database, or of every shard of a cluster.
+
+SCAN returns each key that stays on one server during the whole scan. That promise ends when the
+server restarts or when slots move between shards. So a run resumes only if neither has happened
+since the earlier run, and an import from a cluster ends by checking that no slot has moved.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from secrets import token_hex
+from typing import Any, NamedTuple
+
+from dyn_cli.files.paging import Page, SourceKey, rows_of
+from dyn_cli.files.redis.link import ErrorReply, RedisLink, connection_options
+from dyn_cli.files.redis.values import ValueReader
+from dyn_cli.files.rows import SourceRow
+from dyn_cli.framework.failures import Refused
+
+PAGE_KEYS = 500
+SLOTS = 16_384
+
+
+class _Node(NamedTuple):
+    """A line of CLUSTER NODES."""
+
+    id: str
+    ip: str
+    hostname: str
+    port: int
+    is_myself: bool
+    slots: tuple[str, ...]
+    """Numbers and ranges. A slot that is migrating has a further entry in brackets."""
+
+    @property
+    def slot_count(self) -> int:
+        ranges = (each.split("-") for each in self.slots if not each.startswith("["))
+        return sum(int(ends[-1]) - int(ends[0]) + 1 for ends in ranges)
+
+    @property
+    def is_migrating(self) -> bool:
+        return any(each.startswith("[") for each in self.slots)
+
+
+class _Shard(NamedTuple):
+    """A server to scan."""
+
+    link: RedisLink
+    node: _Node | None
+    """The server's own line of CLUSTER NODES when the import started, if it has one."""
+
+
+class RedisServer:
+    """The keys of one database."""
+
+    def __init__(self, url: str) -> None:
+        """Raises `Refused` if the server does not answer or rejects the credentials."""
+        options = connection_options(url)
+        self.name = f"redis-{options['host']}-{options['port']}-{options['db']}"
+        """Without the password, for messages and files."""
+        self._seed = RedisLink(options)
+        self._shards: list[_Shard] = []
+        self._gaps: list[SourceKey] = []
+        """The parts of a cluster that cannot be read."""
+        try:
+            if self._seed.is_in_cluster():
+                self._connect_to_shards(options)
+            else:
+                self._shards.append(_Shard(self._seed, None))
+        except Refused:
+            self.close()
+            raise
+        # Without a run id, a restart cannot be detected, so no later run may resume this one.
+        self.id = [
+            (link.run_id or token_hex(8), node and node.slots) for link, node in self._shards
+        ]
+        """Equal in two runs only if the cursors of the first are valid in the second."""
+
+    def close(self) -> None:
+        """Close all connections."""
+        for link in (self._seed, *(shard.link for shard in self._shards)):
+            link.close()
+
+    def buckets(self) -> set[str]:
+        """None: Redis has no buckets."""
+        return set()
+
+    def rows(self, end: int | str, line: int) -> Iterator[SourceRow]:
+        """Yield the keys after the position ``end``; 0 is the start."""
+        first, cursor = map(int, end.split(":")) if isinstance(end, str) else (0, 0)
+        return rows_of(self._pages(first, cursor), line)
+
+    def _pages(self, first: int, cursor: int) -> Iterator[Page]:
+        """A position is the index of a shard and a cursor. The final check has the next index."""
+        for index, (link, _) in enumerate(self._shards[first:], first):
+            reader = ValueReader(link)
+            while True:
+                (reply,) = link.ask(("SCAN", cursor, "COUNT", PAGE_KEYS))
+                if isinstance(reply, ErrorReply):
+                    raise Refused(f"{link.address} cannot list its keys: {reply.text}")
+                cursor, names = int(reply[0]), list(dict.fromkeys(reply[1]))
+                yield reader.read(names), f"{index if cursor else index + 1}:{cursor}"
+                if not cursor:
+                    break
+        if first <= len(self._shards):
+            yield [*self._gaps, *self._moved_slots()], f"{len(self._shards) + 1}:0"
+
+    # --- clusters ---------------------------------------------------------------------------------
+
+    def _connect_to_shards(self, options: dict[str, Any]) -> None:
+        nodes = _nodes_of(self._seed)
+        if nodes is None:
+            self._shards.append(_Shard(self._seed, None))
+            reason = (
+                "only this shard of the cluster was read, because the user of Redis may not list"
+                " the others: grant +cluster|nodes"
+            )
+            self._gaps.append(SourceKey(self._seed.address.encode(), reason))
+            return
+        slot_count = 0
+        for node in sorted(each for each in nodes if each.slots):
+            # A certificate names the host, not its address.
+            is_tls = "connection_class" in options
+            host = (node.hostname if is_tls else "") or node.ip or options["host"]
+            try:
+                shard = self._shard(node, options | {"host": host, "port": node.port})
+            except Refused as error:
+                reason = f"a shard of the cluster cannot be read: {str(error).partition(';')[0]}"
+                self._gaps.append(SourceKey(f"{host}:{node.port}".encode(), reason))
+                slot_count += node.slot_count
+            else:
+                self._shards.append(shard)
+                slot_count += (shard.node or node).slot_count
+        if slot_count != SLOTS:
+            reason = f"the shards of the cluster have {slot_count} of {SLOTS} slots"
+            self._gaps.append(SourceKey(self._seed.address.encode(), reason))
+
+    def _shard(self, node: _Node, options: dict[str, Any]) -> _Shard:
+        if node.is_myself:  # The URL works even if the address that it announces does not.
+            return _Shard(self._seed, node)
+        link = RedisLink(options)
+        own = _own_node(link)
+        if own is None or own.id != node.id:  # Behind NAT, the address may be another server's.
+            link.close()
+            raise Refused(f"{link.address} does not identify itself as node {node.id}")
+        return _Shard(link, own)
+
+    def _moved_slots(self) -> Iterator[SourceKey]:
+        for link, before in self._shards:
+            if before is None:
+                continue
+            after = _own_node(link)
+            if before.is_migrating or after is None or after.slots != before.slots:
+                yield SourceKey(
+                    link.address.encode(),
+                    "slots of the cluster moved during the import, so keys may be missing: import"
+                    " again after the resharding or failover",
+                )
+                return
+
+
+def _nodes_of(link: RedisLink) -> list[_Node] | None:
+    """Return the nodes of a server's cluster, or None if the server does not list them."""
+    (reply,) = link.ask(("CLUSTER", "NODES"))
+    if not isinstance(reply, bytes):
+        return None
+    nodes = []
+    for line in reply.decode(errors="replace").splitlines():
+        node_id, addresses, flags, *rest = line.split()
+        address, _, names = addresses.partition(",")
+        ip, _, port = address.partition("@")[0].rpartition(":")
+        hostname, is_myself = names.partition(",")[0], "myself" in flags.split(",")
+        nodes.append(_Node(node_id, ip, hostname, int(port), is_myself, tuple(rest[5:])))
+    return nodes
+
+
+def _own_node(link: RedisLink) -> _Node | None:
+    return next((node for node in _nodes_of(link) or () if node.is_myself), None)

@@ -1,0 +1,218 @@
+"""Reads the values of Redis keys, which clients may change meanwhile.
+
+Each page of keys is read in steps, and each step is one pipeline:
+
+1. Get the types.
+2. Get the sizes, so that a value that cannot be stored is never transferred.
+3. Get the values and their TTLs, in batches of bounded size.
+4. Get the TTLs of the fields of hashes.
+
+A key that has vanished is skipped. A key whose type has changed starts again at step 1.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from time import time
+from typing import Any, NamedTuple
+
+import msgspec
+
+from dyn_cli.files.paging import SourceKey
+from dyn_cli.files.redis.link import Command, ErrorReply, RedisLink
+from dyn_cli.files.rows import ImportedKey
+from dyn_cli.files.saved import EXPIRES_MS_MAX, UNREADABLE_ROW, made_by
+from dyn_cli.framework.failures import Refused
+from dynamo_py.causality.data_types import WITHIN, Operation
+from dynamo_py.config import VALUE_BYTES_MAX
+from dynamo_py.errors import InvalidRequest
+from dynamo_py.replica.data_types import STATE_BYTES_MAX
+from dynamo_py.wire.client.backups import SavedValue
+
+BATCH_BYTES = 8 * 1024 * 1024
+"""Maximum size of the values in one pipeline, unless it has only one."""
+ATTEMPTS_MAX = 3
+"""Maximum number of times to read a key whose type keeps changing."""
+_MEMBERS_MAX = STATE_BYTES_MAX // 7
+"""No set or hash with more members fits into `STATE_BYTES_MAX`."""
+_MEMBER_BYTES = 100
+"""Upper estimate of the memory that Redis or Python needs for a member, besides its content."""
+_GONE, _NO_TTL = -2, -1
+"""Replies to PTTL and HPTTL."""
+_COMMANDS = {
+    b"string": ("STRLEN", "GET"),
+    b"set": ("SCARD", "SMEMBERS"),
+    b"hash": ("HLEN", "HGETALL"),
+}
+"""The commands that return the length and the value, by type."""
+_NAMES = {b"zset": "sorted set"}
+_NOT_TEXT = "the name of a field is not UTF-8"
+_SAME_TIME_MS = 1000
+"""TTLs that differ by less count as equal, because they are read at different moments."""
+_SERVER_ERRORS = {"CLUSTERDOWN", "MASTERDOWN", "BUSY"}
+"""Errors that concern the server, not one key."""
+_encode = msgspec.msgpack.Encoder().encode
+
+
+class _Key(NamedTuple):
+    name: bytes
+    kind: bytes
+
+
+class ValueReader:
+    """Reads keys from one server."""
+
+    def __init__(self, link: RedisLink) -> None:
+        self._link = link
+        self._has_field_ttls = True
+        """False once the server has turned out to be older than that feature."""
+        self._changed: list[bytes] = []
+        """The keys whose type has changed during the current attempt."""
+
+    def read(self, names: list[bytes]) -> Iterator[SourceKey]:
+        """Yield each key that still exists; raises `Refused` if the server fails."""
+        for _ in range(ATTEMPTS_MAX):
+            keys, self._changed = [], []
+            kinds = self._link.ask(*(("TYPE", name) for name in names))
+            for name, kind in zip(names, kinds, strict=True):
+                if isinstance(kind, ErrorReply):
+                    yield from self._failed(name, kind)
+                elif kind in _COMMANDS:
+                    keys.append(_Key(name, kind))
+                elif kind != b"none":
+                    shown = _NAMES.get(kind, kind.decode(errors="replace"))
+                    yield SourceKey(name, f"a {shown}: there is no such type here")
+            yield from self._in_batches(keys)
+            names = self._changed
+        for name in names:
+            yield SourceKey(name, "its type kept changing while it was read")
+
+    def _failed(self, name: bytes, error: ErrorReply) -> Iterator[SourceKey]:
+        if error.code in _SERVER_ERRORS:
+            raise Refused(f"{self._link.address}: {error.text}; run the command again later")
+        if error.code == "WRONGTYPE":
+            self._changed.append(name)
+        elif error.code in ("MOVED", "ASK"):
+            yield SourceKey(name, "it has moved to another shard of the cluster")
+        elif error.code == "NOPERM" and "command" not in error.text:
+            yield SourceKey(name, "the user of Redis may not read this key")
+        else:
+            yield SourceKey(name, error.text[:200])
+
+    def _in_batches(self, keys: list[_Key]) -> Iterator[SourceKey]:
+        batch: list[_Key] = []
+        batch_bytes = 0
+        for key, size_bytes in zip(keys, self._sizes(keys), strict=True):
+            if size_bytes is None:
+                limit = VALUE_BYTES_MAX if key.kind == b"string" else STATE_BYTES_MAX
+                yield SourceKey(key.name, f"a {key.kind.decode()} of more than {limit} bytes")
+                continue
+            if batch_bytes + size_bytes > BATCH_BYTES:
+                yield from self._values(batch)
+                batch, batch_bytes = [], 0
+            batch.append(key)
+            batch_bytes += size_bytes
+        yield from self._values(batch)
+
+    def _sizes(self, keys: list[_Key]) -> Iterator[int | None]:
+        """Yield the memory that each value needs, or None if it is too large to store.
+
+        A value whose size is unknown gets a batch of its own. Reading it shows any real error.
+        """
+        lengths = self._link.ask(*((_COMMANDS[key.kind][0], key.name) for key in keys))
+        counts = [length if isinstance(length, int) else 0 for length in lengths]
+        # By default Redis estimates from five members, and so misses a single huge one.
+        measured = [
+            ("MEMORY", "USAGE", key.name, "SAMPLES", 0)
+            for key, count in zip(keys, counts, strict=True)
+            if key.kind != b"string" and count <= _MEMBERS_MAX
+        ]
+        usages = iter(self._link.ask(*measured))
+        for key, length, count in zip(keys, lengths, counts, strict=True):
+            if key.kind == b"string":
+                size_bytes = length if isinstance(length, int) else BATCH_BYTES
+                yield size_bytes if size_bytes <= VALUE_BYTES_MAX else None
+            elif count > _MEMBERS_MAX:
+                yield None
+            elif isinstance(usage := next(usages), int):
+                size_bytes = usage + count * _MEMBER_BYTES
+                is_too_large = usage > VALUE_BYTES_MAX + count * _MEMBER_BYTES
+                yield None if is_too_large else size_bytes
+            else:
+                yield BATCH_BYTES
+
+    def _values(self, keys: list[_Key]) -> Iterator[SourceKey]:
+        commands: list[Command] = []
+        for name, kind in keys:
+            commands += (_COMMANDS[kind][1], name), ("PTTL", name)
+        now_ms = int(time() * 1000)
+        replies = self._link.ask(*commands)
+        read = list(zip(keys, replies[::2], replies[1::2], strict=True))
+        hashes = {key.name: value for key, value, _ in read if key.kind == b"hash"}
+        field_ttls = self._field_ttls(hashes)
+        for key, value, ttl_ms in read:
+            if errors := [each for each in (value, ttl_ms) if isinstance(each, ErrorReply)]:
+                yield from self._failed(key.name, errors[0])
+            elif value not in (None, []) and ttl_ms != _GONE:
+                ttl_ms, loss = _ttl_ms(ttl_ms, field_ttls.get(key.name) or [])
+                expires_ms = 0 if ttl_ms == _NO_TTL else min(now_ms + ttl_ms, EXPIRES_MS_MAX)
+                yield _found(key, value, expires_ms, loss)
+
+    def _field_ttls(self, hashes: dict[bytes, Any]) -> dict[bytes, list[int] | ErrorReply]:
+        if not self._has_field_ttls:
+            return {}
+        fields = {
+            name: value[::2] for name, value in hashes.items() if isinstance(value, list) and value
+        }
+        replies = self._link.ask(
+            *(("HPTTL", name, "FIELDS", len(each), *each) for name, each in fields.items())
+        )
+        if any(isinstance(each, ErrorReply) and "unknown command" in each.text for each in replies):
+            self._has_field_ttls = False
+            return {}
+        return dict(zip(fields, replies, strict=True))
+
+
+def _ttl_ms(key_ttl_ms: int, field_ttls_ms: list[int] | ErrorReply) -> tuple[int, str]:
+    """Return the TTL to give a key, and the loss if its fields expire at other times."""
+    if isinstance(field_ttls_ms, ErrorReply):
+        return key_ttl_ms, f"HPTTL failed ({field_ttls_ms.code}), so fields may have lost a TTL"
+    # A field that is gone has just been deleted or has just expired.
+    expiring = [max(0, each) for each in field_ttls_ms if each != _NO_TTL]
+    if expiring and len(expiring) == len(field_ttls_ms):  # Redis deletes a hash without fields.
+        key_ttl_ms = max(expiring) if key_ttl_ms == _NO_TTL else min(key_ttl_ms, max(expiring))
+    if expiring and (key_ttl_ms == _NO_TTL or min(expiring) < key_ttl_ms - _SAME_TIME_MS):
+        return key_ttl_ms, "fields of the hash have a TTL, but the fields of a map do not expire"
+    return key_ttl_ms, ""
+
+
+def _found(key: _Key, value: Any, expires_ms: int, loss: str) -> SourceKey:
+    """Convert a string to bytes, a set to a set, and a hash to a map of registers."""
+    try:
+        if key.kind == b"string":
+            saved = SavedValue(value, 0, {})
+        elif key.kind == b"set":
+            saved = made_by(Operation(added={"": tuple(map(_member, sorted(value)))}), "set")
+        else:
+            names = [name.decode(errors="backslashreplace") for name in value[::2]]
+            if any(not name or WITHIN in name for name in names):
+                raise InvalidRequest("a field of a map has a name, without NUL")
+            if [name.encode() for name in names] != value[::2]:
+                if len(set(names)) < len(names):
+                    raise InvalidRequest(_NOT_TEXT)
+                loss = "; ".join(filter(None, (loss, f"{_NOT_TEXT}, so it is stored with escapes")))
+            registers = dict(zip(names, map(_member, value[1::2]), strict=True))
+            saved = made_by(Operation(values=registers), "map")
+    except UNREADABLE_ROW as error:
+        return SourceKey(key.name, str(error))
+    return SourceKey(
+        key.name, ImportedKey("", key.name, [saved._replace(expires_ms=expires_ms)]), loss
+    )
+
+
+def _member(data: bytes) -> bytes:
+    """Encode UTF-8 as text, so that Python programs read it as `str`."""
+    try:
+        return _encode(data.decode())
+    except UnicodeDecodeError:
+        return _encode(data)

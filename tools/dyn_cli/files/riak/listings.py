@@ -1,0 +1,66 @@
+"""Keeps Riak's streamed key listings in a temporary file.
+
+A listing has a time limit and no order. Saving it lets the import receive it at full speed, and
+reading it back in sorted order lets a later run resume after any key.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+
+from dyn_cli.files.riak.answers import BadAnswer
+from dyn_cli.framework.failures import Refused
+
+PAGE_KEYS = 100
+
+
+class SavedListings:
+    """The listings of some buckets. Its methods raise `Refused` if the disk is full."""
+
+    def __init__(self) -> None:
+        # A database without a name is a temporary file, which vanishes even after a kill.
+        self._database = sqlite3.connect("", check_same_thread=False)
+        self._database.execute("CREATE TABLE keys (bucket INTEGER, key BLOB)")
+        self._database.execute("CREATE INDEX by_bucket ON keys (bucket)")
+        self._numbers: dict[str, int] = {}
+        self.errors: dict[str, str] = {}
+        """The reason why a listing is incomplete, by bucket."""
+
+    def close(self) -> None:
+        """Delete the file."""
+        self._database.close()
+
+    def __contains__(self, bucket: str) -> bool:
+        return bucket in self._numbers
+
+    def save(self, bucket: str, keys: Iterable[str]) -> None:
+        """Save a listing. If it raises `BadAnswer`, keep its keys so far and record the error."""
+        number = self._numbers.setdefault(bucket, len(self._numbers))
+        rows = ((number, key.encode()) for key in keys)
+        with _as_refusal():
+            try:
+                self._database.executemany("INSERT INTO keys VALUES (?, ?)", rows)
+            except BadAnswer as error:
+                self.errors[bucket] = str(error)
+
+    def pages(self, bucket: str, after: str) -> Iterator[list[str]]:
+        """Yield the distinct keys that sort after ``after``, or all of them if it is empty."""
+        is_later = ">" if after else ">="
+        query = f"SELECT key FROM keys WHERE bucket = ? AND key {is_later} ? GROUP BY 1 ORDER BY 1"
+        with _as_refusal():
+            in_order = self._database.execute(query, (self._numbers[bucket], after.encode()))
+            while page := in_order.fetchmany(PAGE_KEYS):
+                yield [key.decode() for (key,) in page]
+
+
+@contextmanager
+def _as_refusal() -> Iterator[None]:
+    try:
+        yield
+    except sqlite3.Error as error:
+        raise Refused(
+            f"cannot keep the list of keys in a temporary file: {error}; set TMPDIR to a folder"
+            " with enough space"
+        ) from None

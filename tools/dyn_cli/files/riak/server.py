@@ -1,0 +1,326 @@
+"""Reads the keys of Riak KV over its HTTP API.
+
+The keys of a bucket come page by page from the index ``$bucket``. Bitcask, the default backend,
+has no indexes, so its keys come from one streamed listing, which can take many minutes.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from functools import cached_property, partial
+from typing import Any, NamedTuple, TypeVar
+from urllib.parse import quote, unquote, urlencode, urlsplit
+
+import msgspec
+
+from dyn_cli.files.paging import SourceKey, rows_of
+from dyn_cli.files.riak.answers import COUNTER, HEAD_BYTES_MAX, BadAnswer, Head, TooLarge, values_in
+from dyn_cli.files.riak.link import LISTING_S, RiakLink
+from dyn_cli.files.riak.listings import SavedListings
+from dyn_cli.files.rows import ImportedKey, SourceRow
+from dyn_cli.files.saved import UNREADABLE_ROW, Saved, loss_of, values_of
+from dyn_cli.framework.failures import Refused
+from dyn_cli.framework.output import note
+from dynamo_py.config import SIBLINGS_BYTES_MAX, SIBLINGS_MAX
+from dynamo_py.errors import UNREADABLE
+from dynamo_py.http.riak import fields
+from dynamo_py.http.riak.names import DATA_TYPES, DEFAULT_TYPE, bucket_of, path_of
+from dynamo_py.replica.data_types import STATE_BYTES_MAX
+from dynamo_py.wire.client.backups import SavedValue
+
+PAGE_KEYS = 1000
+THREADS = 4
+"""Number of keys that are read concurrently."""
+CONCURRENT_BYTES_MAX = 2 * 1024 * 1024
+"""A larger object is requested again, alone, so that only one is in memory at a time."""
+ANSWER_BYTES_MAX = SIBLINGS_BYTES_MAX + HEAD_BYTES_MAX
+_DATA_TYPE_BYTES_MAX = 2 * STATE_BYTES_MAX
+"""Maximum size of a set or a map as JSON. Decoding takes many times that in memory."""
+LISTING_TIMEOUT_MS = 24 * 3600 * 1000
+"""Replaces Riak's time limit for a whole listing, which is 8 minutes by default."""
+_ANY_REPLICA = {"r": 1, "notfound_ok": "false", "basic_quorum": "false"}
+"""Makes Riak report a key as missing only if no replica has it."""
+_ESCAPED_BYTE = re.compile(rb"\\x([89a-f][0-9a-f])")
+"""Our own nodes list a key that is not UTF-8 with such escapes."""
+_UNFRAMED = "it may be cut off, because the answer has neither Content-Length nor chunks"
+_INDEX, _LISTING, _DONE = "index", "listing", "done"
+
+T = TypeVar("T")
+
+
+class _Bucket(NamedTuple):
+    """A bucket of Riak."""
+
+    type: str
+    name: str
+
+    @property
+    def native(self) -> str:
+        """Its name here."""
+        return bucket_of(self.name, self.type)
+
+    def path(self, resource: str, key: bytes = b"") -> str:
+        """Return the path of a resource of the bucket, or of one key in that resource."""
+        # Proxies resolve the segments "." and "..".
+        below = f"/{quote(key, safe='').replace('.', '%2E')}" if key else ""
+        return f"{path_of(self.name, bucket_type=self.type)}/{resource}{below}"
+
+    def position(self, stage: str, after: str = "") -> str:
+        """``after`` is a continuation of the index, or the last key read from the listing."""
+        return json.dumps([*self, stage, after])
+
+
+class _IndexPage(msgspec.Struct):
+    keys: list[str]
+    continuation: str = ""
+
+
+class _Buckets(msgspec.Struct):
+    buckets: list[str]
+
+
+class _Properties(msgspec.Struct):
+    props: dict[str, Any]
+
+
+class _DataType(msgspec.Struct):
+    value: int | list[str] | dict[str, Any]
+
+
+class RiakServer:
+    """The keys of all buckets, or of one."""
+
+    def __init__(self, url: str, bucket: str | None) -> None:
+        """``url`` is ``riak://HOST:PORT``, optionally followed by ``/BUCKET`` or ``/TYPE/BUCKET``.
+
+        If the URL names no bucket, ``bucket`` selects the one of that name, or the only one.
+        """
+        try:
+            parts = urlsplit(url)
+            # An unescaped character in a password would turn a part of it into the port.
+            if "@" in parts.path + parts.query + parts.fragment:
+                raise ValueError
+            self._link = RiakLink(parts)
+        except ValueError:
+            raise Refused(
+                "not a URL of Riak: write riak://HOST:PORT, with %23 for # and %2F for / in a"
+                " password, and %40 for @ in a bucket"
+            ) from None
+        self.name = f"riak-{self._link.host}-{self._link.port}"
+        """Without the password, for messages and files."""
+        self._named = [unquote(each) for each in parts.path.split("/") if each]
+        self._bucket = bucket
+        self.id = ["sorted listings", *self._named]
+        """Equal in two runs if the positions of the first are valid in the second."""
+        self._data_types: dict[str, str] = {DEFAULT_TYPE: "", **DATA_TYPES}
+
+    def close(self) -> None:
+        """Close all connections."""
+        self._link.close()
+
+    def buckets(self) -> set[str]:
+        """Return the names that the buckets get here."""
+        return {bucket.native for bucket in self._buckets}
+
+    def rows(self, end: int | str, line: int) -> Iterator[SourceRow]:
+        """Yield the keys after the position ``end``; 0 is the start.
+
+        Raises `Refused` if the server does not answer.
+        """
+        *first, stage, after = json.loads(end) if isinstance(end, str) else ("", "", _DONE, "")
+        left = [(bucket, _INDEX, "") for bucket in self._buckets if list(bucket) > first]
+        if stage != _DONE:
+            left.insert(0, (_Bucket(*first), stage, after))
+        with ThreadPoolExecutor(THREADS) as threads, closing(SavedListings()) as saved:
+            # Listings come first, because writes in flight would time out during a later one.
+            for bucket, stage, _ in left:
+                if stage == _LISTING or not self._has_index(bucket):
+                    self._list(bucket, saved)
+            pages = (
+                (self._read(threads, bucket, keys) if isinstance(keys, list) else [keys], position)
+                for bucket, stage, after in left
+                for keys, position in self._pages(bucket, saved, stage, after)
+            )
+            yield from rows_of(pages, line)
+
+    # --- buckets ----------------------------------------------------------------------------------
+
+    @cached_property
+    def _buckets(self) -> list[_Bucket]:
+        """The buckets to read, in order; raises `Refused` if they cannot be determined."""
+        try:
+            if not self._named:
+                return self._all_buckets()
+            bucket = _Bucket(*([DEFAULT_TYPE, *self._named][-2:]))
+            if bucket.type not in self._data_types:
+                answer = self._link.get(f"{_type_path(bucket.type)}/props", ANSWER_BYTES_MAX)
+                properties = self._decoded(answer, _Properties).props
+                self._data_types[bucket.type] = str(properties.get("datatype", ""))
+        except BadAnswer as error:
+            raise Refused(f"{self.name}: cannot find the buckets: {error}") from None
+        return [bucket]
+
+    def _all_buckets(self) -> list[_Bucket]:
+        types = sorted((DEFAULT_TYPE, *DATA_TYPES))
+        found = [_Bucket(each, name) for each in types for name in sorted(self._names(each))]
+        if self._bucket is None:
+            note(
+                f"Riak does not list its bucket types, so only {', '.join(types)} are read; import"
+                f" a bucket of another type from riak://{self._link.address}/TYPE/BUCKET"
+            )
+        wanted = [each for each in found if self._bucket in (None, each.native)]
+        if wanted and self._bucket is not None:
+            note(f"only Riak's bucket {self._bucket} is read; without --bucket, all buckets are")
+        if wanted or len(found) < 2:
+            return wanted or found
+        names = ", ".join(each.native for each in found[:10])
+        raise Refused(
+            f"{self.name} has no bucket {self._bucket}, but {names}: to store one of them under"
+            f" another name write riak://{self._link.address}/BUCKET --bucket {self._bucket}"
+        )
+
+    def _names(self, bucket_type: str) -> set[str]:
+        path = f"{_type_path(bucket_type)}/buckets?buckets=true&timeout={LISTING_TIMEOUT_MS}"
+        answer = self._link.get(path, ANSWER_BYTES_MAX, LISTING_S)
+        if answer[0].status == 404 and bucket_type != DEFAULT_TYPE:
+            return set()  # There is no such type.
+        return set(self._decoded(answer, _Buckets).buckets)
+
+    def _decoded(self, answer: tuple[Head, bytes], kind: type[T]) -> T:
+        try:
+            return msgspec.json.decode(self._link.body_of(*answer), type=kind)
+        except UNREADABLE as error:
+            raise BadAnswer(f"unexpected answer: {error}") from None
+
+    # --- keys -------------------------------------------------------------------------------------
+
+    def _has_index(self, bucket: _Bucket) -> bool:
+        """Return whether the backend has indexes, and the user may query them."""
+        try:
+            return self._index(bucket, {"max_results": 1})[0].status == 200
+        except BadAnswer:
+            return False
+
+    def _index(self, bucket: _Bucket, query: dict[str, Any]) -> tuple[Head, bytes]:
+        path = f"{bucket.path('index')}/$bucket/_?{urlencode(query)}"
+        return self._link.get(path, ANSWER_BYTES_MAX, LISTING_S)
+
+    def _list(self, bucket: _Bucket, saved: SavedListings) -> None:
+        path = f"{bucket.path('keys')}?keys=stream&timeout={LISTING_TIMEOUT_MS}"
+        saved.save(bucket.path("keys"), self._link.keys(path))
+
+    def _pages(
+        self, bucket: _Bucket, saved: SavedListings, stage: str, after: str
+    ) -> Iterator[tuple[list[str] | SourceKey, str]]:
+        """Yield lists of keys, or a report of missing keys, each with the position after it."""
+        listing = bucket.path("keys")
+        if listing not in saved:
+            try:
+                yield from self._index_pages(bucket, after)
+            except BadAnswer:  # For example, a page has a key that is not UTF-8.
+                self._list(bucket, saved)
+            else:
+                return
+        after = after if stage == _LISTING else ""
+        if listing in saved.errors:
+            # This row comes first, so that a run that resumes after any of the keys includes it.
+            reason = f"the list of the bucket's keys is incomplete: {saved.errors[listing]}"
+            yield SourceKey(bucket.native.encode(), reason), bucket.position(_LISTING, after)
+        for keys in saved.pages(listing, after):
+            yield keys, bucket.position(_LISTING, keys[-1])
+
+    def _index_pages(self, bucket: _Bucket, after: str) -> Iterator[tuple[list[str], str]]:
+        while True:
+            query = {"max_results": PAGE_KEYS} | ({"continuation": after} if after else {})
+            page = self._decoded(self._index(bucket, query), _IndexPage)
+            if after and page.continuation == after:
+                raise BadAnswer("the index repeats a page")
+            after = page.continuation
+            yield page.keys, bucket.position(_INDEX if after else _DONE, after)
+            if not after:
+                return
+
+    # --- values -----------------------------------------------------------------------------------
+
+    def _read(
+        self, threads: ThreadPoolExecutor, bucket: _Bucket, keys: list[str]
+    ) -> Iterator[SourceKey]:
+        """Yield each of the keys that still exists."""
+        for start in range(0, len(keys), THREADS):
+            some = [key.encode() for key in keys[start : start + THREADS]]
+            read = partial(self._found, bucket, bytes_max=CONCURRENT_BYTES_MAX)
+            for key, future in [(key, threads.submit(read, key)) for key in some]:
+                try:
+                    yield from future.result()
+                except TooLarge:
+                    yield from self._found(bucket, key, bytes_max=ANSWER_BYTES_MAX)
+
+    def _found(self, bucket: _Bucket, key: bytes, *, bytes_max: int) -> list[SourceKey]:
+        """Return the key, or nothing if it is gone; raises `TooLarge` if a retry may help."""
+        kind = self._data_types[bucket.type]
+        if not key:
+            return [SourceKey(key, "an empty key cannot be read over HTTP")]
+        try:
+            if kind:
+                values, loss = self._with_data_type(bucket, key, kind, bytes_max)
+            else:
+                values, loss = self._siblings(bucket, key, bytes_max)
+        except (BadAnswer, *UNREADABLE_ROW) as error:
+            if isinstance(error, TooLarge) and bytes_max < ANSWER_BYTES_MAX:
+                raise
+            return [SourceKey(key, str(error))]
+        if values:
+            return [SourceKey(key, ImportedKey(bucket.native, key, values), loss)]
+        unescaped = _ESCAPED_BYTE.sub(lambda match: bytes([int(match[1], 16)]), key)
+        return [] if unescaped == key else self._found(bucket, unescaped, bytes_max=bytes_max)
+
+    def _fetch(self, path: str, query: dict[str, Any], bytes_max: int) -> tuple[Head, bytes]:
+        answer = self._link.get(f"{path}?{urlencode(query)}".rstrip("?"), bytes_max)
+        if answer[0].status == 404 and not answer[0].get("x-riak-deleted"):
+            # The key was listed, but a quorum of replicas may lack it, as during a handoff.
+            return self._link.get(f"{path}?{urlencode(query | _ANY_REPLICA)}", bytes_max)
+        return answer
+
+    def _with_data_type(
+        self, bucket: _Bucket, key: bytes, kind: str, bytes_max: int
+    ) -> tuple[list[SavedValue], str]:
+        answer = self._fetch(bucket.path("datatypes", key), {"include_context": "false"}, bytes_max)
+        if answer[0].status == 404:
+            return [], ""
+        name = {"gset": "set"}.get(kind, kind)
+        if name not in ("counter", "set", "map"):
+            raise BadAnswer(f"a {kind}: there is no such type here")
+        if len(answer[1]) > _DATA_TYPE_BYTES_MAX:
+            raise BadAnswer(f"a {name} of more than {_DATA_TYPE_BYTES_MAX} bytes")
+        value = self._decoded(answer, _DataType).value
+        saved = msgspec.convert({name: value}, Saved)
+        return values_of(saved, None), loss_of(saved)
+
+    def _siblings(
+        self, bucket: _Bucket, key: bytes, bytes_max: int
+    ) -> tuple[list[SavedValue], str]:
+        head, body = self._fetch(bucket.path("keys", key), {}, bytes_max)
+        if head.status == 404:
+            return [], ""
+        found, loss = values_in(
+            head, body if head.status == 300 else self._link.body_of(head, body)
+        )
+        values = [
+            each for each in found if each.fields.get(fields.CONTENT_TYPE) != COUNTER.encode()
+        ]
+        is_whole = head.is_framed or head.status == 300  # Siblings end with a boundary.
+        if len(values) < len(found):  # Riak merges all counter siblings into one number.
+            answer = self._link.get(bucket.path("counters", key), bytes_max)
+            values += values_of(Saved(counter=self._decoded(answer, int)), None)
+            is_whole &= answer[0].is_framed
+        if len(values) > SIBLINGS_MAX:
+            raise BadAnswer(f"it has more than {SIBLINGS_MAX} siblings")
+        return values, loss if is_whole else "; ".join(filter(None, (_UNFRAMED, loss)))
+
+
+def _type_path(bucket_type: str) -> str:
+    return "" if bucket_type == DEFAULT_TYPE else f"/types/{quote(bucket_type, safe='')}"

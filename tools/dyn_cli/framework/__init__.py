@@ -1,0 +1,1 @@
+"""The parts that all commands share: options, connecting, output and exit statuses."""

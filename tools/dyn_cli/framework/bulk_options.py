@@ -1,0 +1,73 @@
+"""Options and texts that `backup`, `restore`, `export` and `import` share."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import click
+
+from dyn_cli.framework.key_options import checked_bucket
+from dyn_cli.framework.output import counted
+from dyn_cli.framework.terminal import progress_line
+
+if TYPE_CHECKING:
+    from dynamo_py.backup.format import Manifest
+    from dynamo_py.backup.places import BackupPlace
+    from dynamo_py.backup.reading import FileFault
+
+WAIT_S = 60.0
+"""How long nodes that are down are waited for, where the user gave no ``--timeout``."""
+DEGRADED = (
+    "writes from before it began may be missing, since too few replicas had caught up: make another"
+    " one after `dyn-cli cluster wait --for hints,sync`"
+)
+
+
+def _checked_buckets(
+    context: click.Context, option: click.Parameter, values: tuple[str, ...]
+) -> tuple[str, ...]:
+    return tuple(dict.fromkeys(checked_bucket(context, option, value) for value in values))
+
+
+buckets_option = click.option(
+    "--bucket",
+    "buckets",
+    multiple=True,
+    callback=_checked_buckets,
+    help="Only this bucket; give it again for others.",
+)
+
+
+def _checked_prefix(context: click.Context, option: click.Parameter, value: str) -> str:
+    try:
+        value.encode()
+    except UnicodeEncodeError:
+        raise click.BadParameter("it is text, in UTF-8", context, option) from None
+    return value
+
+
+prefix_option = click.option(
+    "--prefix", default="", callback=_checked_prefix, help="Only keys that begin so."
+)
+
+
+def describe_faults(faults: list[FileFault]) -> str:
+    """Each file with its buckets and the number of their keys."""
+    texts = []
+    for file, what, keys in faults:
+        has = ", ".join(f"{counted(count, 'key')} of {bucket}" for bucket, count in keys.items())
+        texts.append(f"{file} is {what}{f' ({has})' if has else ''}")
+    return "; ".join(texts)
+
+
+def find_faults(place: BackupPlace, manifest: Manifest) -> list[FileFault]:
+    """Read the whole backup, and return the files that are damaged or missing."""
+    from dynamo_py.backup.reading import faults_in
+
+    count, found = 1 + len(manifest.records), []
+    with progress_line("checking the backup") as show:
+        for number, fault in enumerate(faults_in(place, manifest), 1):
+            show(f"{number} of {counted(count, 'file')} checked")
+            if fault is not None:
+                found.append(fault)
+    return found

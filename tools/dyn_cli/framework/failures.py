@@ -1,0 +1,196 @@
+"""Exit statuses, and the errors that commands raise.
+
+`dyn_cli.main` catches every exception, prints it and exits with its status. The store's own
+error classes are imported only once an error has happened: `dyn-cli --help` starts without them.
+"""
+
+from __future__ import annotations
+
+import re
+from enum import IntEnum
+
+import click
+
+from dyn_cli.framework.suggestions import OPTIONS
+
+
+class ExitStatus(IntEnum):
+    """The exit statuses of `dyn-cli`."""
+
+    DONE = 0
+    ANSWER_IS_NO = 1
+    """Key not found, several values where one was asked for, or a check that failed."""
+    USAGE = 2
+    NO_NODE_ANSWERED = 3
+    NO_QUORUM_OR_TIMED_OUT = 4
+    REFUSED = 5
+    """Not permitted, over a limit, overloaded, or not possible in the present state."""
+    INTERNAL_ERROR = 70
+    """A bug in this program. 70 is EX_SOFTWARE of sysexits.h."""
+    INPUT_OUTPUT = 74
+    """A file or the output could not be read or written. EX_IOERR of sysexits.h."""
+    INTERRUPTED = 130
+    OUTPUT_CLOSED = 141
+    """The reader of stdout has gone, as in ``dyn-cli scan | head``. Shells show SIGPIPE as 141."""
+
+
+class Failed(Exception):
+    """A command did not succeed. ``kind`` is the error's ``type`` in JSON."""
+
+    status, kind = ExitStatus.REFUSED, "WrongState"
+
+    @property
+    def message(self) -> str:
+        """What happened and what to do next, in one line."""
+        return str(self.args[0])
+
+
+class Refused(Failed):
+    """The command is not possible in the present state."""
+
+
+def no_answer(server: str, error: Exception) -> Refused:
+    """The error where another store is read, and its server cannot be."""
+    why = (getattr(error, "strerror", None) or str(error) or type(error).__name__).lower()
+    return Refused(
+        f"{server} does not answer: {why}; give the command again once it does, and it goes on"
+    )
+
+
+class TimedOut(Failed):
+    """The condition that the command waited for was not met in time."""
+
+    status, kind = ExitStatus.NO_QUORUM_OR_TIMED_OUT, "DeadlineExceeded"
+
+
+class AnswerIsNo(Failed):
+    """The command worked, and the answer to its question is no."""
+
+    status, kind = ExitStatus.ANSWER_IS_NO, "NotFound"
+
+
+class SeveralValues(Failed):
+    """One value was asked for, and the key has several."""
+
+    status, kind = ExitStatus.ANSWER_IS_NO, "SiblingsFound"
+
+
+class OutputFailed(Failed):
+    """The output could not be written, as on a full disk."""
+
+    status, kind = ExitStatus.INPUT_OUTPUT, "OutputFailed"
+
+
+class OutputClosed(Exception):
+    """The reader of stdout has gone."""
+
+
+_STATUS_BY_ERROR = (
+    ("SiblingsFound", ExitStatus.ANSWER_IS_NO),
+    ("NodeUnavailable", ExitStatus.NO_NODE_ANSWERED),
+    ("ProtocolError", ExitStatus.NO_NODE_ANSWERED),
+    ("QuorumNotMet", ExitStatus.NO_QUORUM_OR_TIMED_OUT),
+    ("DeadlineExceeded", ExitStatus.NO_QUORUM_OR_TIMED_OUT),
+    ("DynamoError", ExitStatus.REFUSED),
+)
+"""Class names of `dynamo_py.errors` with their statuses; the first match counts."""
+
+
+def status_of(error: BaseException) -> ExitStatus:
+    """The exit status for an exception that ended a command."""
+    match error:
+        case Failed():
+            return error.status
+        case click.ClickException():
+            return ExitStatus.USAGE
+        case KeyboardInterrupt() | click.Abort():
+            return ExitStatus.INTERRUPTED
+        case OutputClosed():
+            return ExitStatus.OUTPUT_CLOSED
+    from dynamo_py import errors
+
+    for name, status in _STATUS_BY_ERROR:
+        if isinstance(error, getattr(errors, name)):
+            return status
+    match error:
+        case OSError():
+            return ExitStatus.INPUT_OUTPUT
+        case ImportError():
+            return ExitStatus.REFUSED
+    return ExitStatus.INTERNAL_ERROR
+
+
+def document_of(error: BaseException) -> dict[str, object]:
+    """The JSON document for an error: its type, its message and, from the store, its facts."""
+    from dynamo_py.errors import ConditionFailed, DynamoError
+
+    described: dict[str, object] = {"type": type(error).__name__, "message": message_of(error)}
+    match error:
+        case Failed():
+            described["type"] = error.kind
+        case click.ClickException():
+            described["type"] = "UsageError"
+        case ConditionFailed(found=found) if found is not None:
+            from dyn_cli.data.keys import found_document
+
+            described |= {"retryable": error.retryable, "outcome": error.outcome}
+            described["found"] = found_document(found, found.values)
+        case DynamoError():
+            described |= {"retryable": error.retryable, "outcome": error.outcome, **error.facts()}
+    return {"error": described}
+
+
+def message_of(error: BaseException) -> str:
+    """The error in one line of text."""
+    from dynamo_py.backup.urls import without_secrets
+    from dynamo_py.errors import DynamoError
+
+    match error:
+        case click.UsageError():
+            text = _usage_text(error)
+            for url in re.findall(r"\w+://[^\s)]+", error.format_message()):
+                text = without_secrets(text, url)
+        case click.ClickException():
+            text = error.format_message()
+        case KeyboardInterrupt() | click.Abort():
+            text = "interrupted"
+        case Failed() | DynamoError() | OutputClosed():
+            text = str(error)
+        case ImportError():
+            text = f"this Python lacks what dyn-cli needs: {error}"
+        case OSError():
+            text = f"{error.filename or 'reading or writing failed'}: {error.strerror or error}"
+        case _:
+            text = (
+                f"a bug in dyn-cli: {type(error).__name__}: {error}"
+                " (set DYN_DEBUG=1 to see where it happened)"
+            )
+    return " ".join(text.split("\n"))
+
+
+def _usage_text(error: click.UsageError) -> str:
+    """What is wrong with a command line, and how it is written."""
+    text, context = error.format_message().rstrip("."), error.ctx
+    if context is None:
+        return text
+    path, command = context.command_path, context.command
+    if isinstance(error, click.NoSuchOption):
+        name = error.option_name
+        known = OPTIONS.get(f"{path.partition(' ')[2]}/{name}") or OPTIONS.get(name)
+        if known is not None:
+            return f"no option {name}: {known}"
+        if command.name == "lock":
+            return f"no option {name}: those of the command go after --, as in {path} NAME -- ls -l"
+        if not name.startswith("--") and command.params[0].name == "key":
+            return f"{text}: what begins with - but is no option goes after --, as in {path} -- -x"
+    is_extra = error.message.startswith("Got unexpected extra")
+    is_missing = isinstance(error, click.MissingParameter) and isinstance(
+        error.param, click.Argument
+    )
+    if is_extra or is_missing:
+        usage = " ".join([path, *command.collect_usage_pieces(context)])
+        advice = ", with quotes around what has spaces" if is_extra and "KEY" in usage else ""
+        if is_extra and any(option.name == "bucket" for option in command.params):
+            advice += ", and --bucket BUCKET for a bucket"
+        return f"{text}: write {usage}{advice}"
+    return f"{text} (see {path} --help)"

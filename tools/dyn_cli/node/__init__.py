@@ -1,0 +1,1 @@
+"""The command `node run` and its settings."""

@@ -1,0 +1,129 @@
+"""`node run`: one node in the foreground, until a signal stops it."""
+
+from __future__ import annotations
+
+import shlex
+import sys
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from dyn_cli.framework.command import Settings, command, usage_error
+from dyn_cli.framework.failures import ExitStatus, status_of
+from dyn_cli.node.setting_options import with_setting_options
+from dyn_cli.node.settings import config_of
+
+if TYPE_CHECKING:
+    from dynamo_py.config import NodeConfig
+
+
+@command("run")
+@click.option(
+    "--config",
+    "config_file",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    help="A TOML file with settings; `dyn-cli config get` lists them. Options override it. An"
+    " option's setting has the same name, or the one in brackets.",
+)
+@with_setting_options
+def run(settings: Settings, /, config_file: Path | None, **given: Any) -> int:
+    """Run one node in the foreground, or several with --processes.
+
+    \b
+    Examples:
+      dyn-cli node run --name n1 --data n1
+      dyn-cli node run --name n2 --data n2 --listen 127.0.0.1:7710 \\
+        --peer-listen 127.0.0.1:7711 --seed 127.0.0.1:7701
+
+    Each setting is also an environment variable, such as DYN_NODE_HTTP_LISTEN; an option wins.
+
+    It logs to stderr. SIGTERM and Ctrl-C let it finish the requests in flight, then stop it; a
+    second Ctrl-C ends it at once.
+    """
+    config = config_of(config_file, given)
+    from dynamo_py.errors import InvalidRequest
+    from dynamo_py.node import process
+    from dynamo_py.node.process_configs import configs_of
+    from dynamo_py.observability.log import log_to_stderr, set_logging
+
+    log_to_stderr(time.monotonic)
+    set_logging(config.log_level, config.log_format)
+    _offer_security(config)
+    if "processes" in config.given:
+        _warn_of_missing_nodes(config)
+    if config.processes > 1:
+        try:
+            configs = configs_of(config)
+        except InvalidRequest as error:
+            raise usage_error(error.message) from None
+        return run_nodes(configs)
+    process.run(config)
+    return ExitStatus.DONE
+
+
+def _offer_security(config: NodeConfig) -> None:
+    """Tell who founds a cluster that anybody may use how to choose who may.
+
+    The log says it at each start, in its own form.
+    """
+    from dynamo_py.security.exposure import exposure, hosts_of_cluster, init_command
+    from dynamo_py.storage.directory import NODE_FILE
+
+    is_founder = config.expect or not config.seeds
+    if not is_founder or config.security.directory or config.log_format != "text":
+        return
+    found = exposure(
+        config.security, filter(None, (config.listen, config.peer_listen, config.http_listen))
+    )
+    if not found or (Path(config.data_dir) / NODE_FILE).exists():
+        return
+    start = shlex.join(["dyn-cli", *sys.argv[1:], "--security", "certs/nodes"])
+    click.echo(
+        f"{found[0].upper()}{found[1:]}.\n"
+        "To choose who may, stop it, and start it with certificates:\n\n"
+        f"  {init_command(hosts_of_cluster(config))}\n"
+        f"  {start}\n\n"
+        "Each machine of the cluster needs its --host there, and a copy of certs/nodes.\n"
+        "If everybody may, set DYN_NODE_SECURITY_MODE=off.\n",
+        err=True,
+    )
+
+
+def run_nodes(configs: Sequence[NodeConfig]) -> int:
+    """Run each node in a process of its own, forked from this one; returns the exit status.
+
+    This returns in every process: in the first one, and in that of each node. Each line of the log
+    names its node.
+    """
+    from dynamo_py.errors import DynamoError
+    from dynamo_py.node import process
+    from dynamo_py.node.processes import run_each
+    from dynamo_py.observability.log import get_logger, log_to_stderr, set_logging
+
+    own = run_each(configs, time.monotonic)
+    if isinstance(own, int):
+        return own
+    log_to_stderr(time.monotonic, own.name)
+    set_logging(own.log_level, own.log_format)
+    try:
+        process.run(own)
+    except DynamoError as error:
+        get_logger("dynamo_py.node.process").error("node has to end", reason=error.message)
+        return status_of(error)
+    return ExitStatus.DONE
+
+
+def _warn_of_missing_nodes(config: NodeConfig) -> None:
+    from dynamo_py.node.process_configs import missing_nodes
+    from dynamo_py.observability.log import get_logger
+
+    for name, directory in missing_nodes(config):
+        get_logger("dynamo_py.node.processes").warning(
+            "a node is not started: processes was higher before. Its replicas are missing. Let it"
+            " leave the cluster while it runs (dyn-cli cluster leave), then delete its directory",
+            node=name,
+            directory=directory,
+        )

@@ -1,0 +1,66 @@
+"""The options of `node run`, made from the settings in `dynamo_py.config`."""
+
+from __future__ import annotations
+
+import ast
+import inspect
+from collections.abc import Callable
+from itertools import pairwise
+from typing import Any, TypeVar
+
+import click
+from msgspec import NODEFAULT
+
+from dyn_cli.framework import options
+from dynamo_py import config
+from dynamo_py.config import ADDRESS, SECTIONS, SETTINGS, is_named_alike
+from dynamo_py.config.values import Setting, choices_of
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+
+def with_setting_options(command: F) -> F:
+    """Decorator: gives the command the options of all settings that have one."""
+    texts = explanations()
+    for name, setting in reversed(SETTINGS.items()):
+        if setting.option:
+            text = f"{texts.get(name, '').partition('. ')[0].rstrip('.')}."
+            if setting.default is NODEFAULT:
+                text += " Required."
+            elif setting.default:
+                text += f"  [default: {setting.default}]"
+            if not is_named_alike(name, setting.option):
+                text += f"  ({name})"
+            names = setting.option, name.replace(".", "__")
+            command = click.option(*names, help=text, **_form(setting))(command)
+    return command
+
+
+def explanations() -> dict[str, str]:
+    """The text below the field of each setting; empty where there is no source."""
+    try:
+        module = ast.parse(inspect.getsource(config))
+    except OSError:
+        return {}
+    sections = {kind.__name__: f"{name}." for name, kind in SECTIONS.items()} | {"NodeConfig": ""}
+    found = {}
+    for kind in module.body:
+        if isinstance(kind, ast.ClassDef) and kind.name in sections:
+            for pair in pairwise(kind.body):
+                match pair:
+                    case ast.AnnAssign(ast.Name(name)), ast.Expr(ast.Constant(str(text))):
+                        found[sections[kind.name] + name] = " ".join(text.split()).replace(
+                            "``", "`"
+                        )
+    return found
+
+
+def _form(setting: Setting) -> dict[str, Any]:
+    """How click reads the option. What it leaves as text is checked with all other settings."""
+    if words := choices_of(setting.type):
+        return {"metavar": f"[{'|'.join(words)}]"}
+    if isinstance(setting.default, bool):
+        return {"is_flag": True, "default": None}
+    if setting.range == ADDRESS:
+        return {"type": options.ADDRESS, "multiple": setting.default == ()}
+    return {"type": type(setting.default) if isinstance(setting.default, int | float) else str}
