@@ -15,9 +15,9 @@ import click
 from dyn_cli.framework.command import CommandGroup, LazyCommands
 from dyn_cli.framework.failures import (
     ExitStatus,
+    Failed,
     OutputClosed,
     OutputFailed,
-    document_of,
     message_of,
     status_of,
 )
@@ -126,12 +126,32 @@ def _report(error: BaseException, arguments: Sequence[str]) -> None:
         click.echo(error.format_message(), err=True)
     elif _wants_json(arguments) and status is not ExitStatus.INPUT_OUTPUT:
         try:
-            print_json(document_of(error))
+            print_json(error_document(error))
         except (OutputClosed, OutputFailed):
             close_output()
             note(message_of(error))
     else:
         note(_no_node_text(error) or message_of(error))
+
+
+def error_document(error: BaseException) -> dict[str, object]:
+    """The JSON document for an error: its type, its message and, from the store, its facts."""
+    from dynamo_py.errors import ConditionFailed, DynamoError
+
+    described: dict[str, object] = {"type": type(error).__name__, "message": message_of(error)}
+    match error:
+        case Failed():
+            described["type"] = error.kind
+        case click.ClickException():
+            described["type"] = "UsageError"
+        case ConditionFailed(found=found) if found is not None:
+            from dyn_cli.data.keys import found_document
+
+            described |= {"retryable": error.retryable, "outcome": error.outcome}
+            described["found"] = found_document(found, found.values)
+        case DynamoError():
+            described |= {"retryable": error.retryable, "outcome": error.outcome, **error.facts()}
+    return {"error": described}
 
 
 def _no_node_text(error: BaseException) -> str:

@@ -9,9 +9,9 @@ from collections.abc import Sequence
 import click
 
 from dyn_cli import main as dyn_cli
-from dyn_cli.framework.command import CommandGroup, Settings
+from dyn_cli.framework.command import CommandGroup
 from dyn_cli.framework.failures import AnswerIsNo
-from dyn_cli.framework.options import Number
+from dyn_cli.framework.options import Number, Settings
 from dyn_cli.framework.output import Answer
 from dynamo_py import Store, carts
 from shopping_cart.shop import Shop

@@ -18,11 +18,10 @@ from dyn_cli.framework.failures import (
     Refused,
     SeveralValues,
     TimedOut,
-    document_of,
     status_of,
 )
 from dyn_cli.framework.suggestions import SUGGESTIONS
-from dyn_cli.main import run
+from dyn_cli.main import error_document, run
 from dynamo_py import errors
 from dynamo_py.client.backends.on_threads import ThreadedRequests
 
@@ -93,9 +92,9 @@ def test_with_json_an_error_is_one_document_on_stdout(fail_with, capsys, argumen
     assert shown.err == ""
 
 
-def test_the_document_of_an_error_from_the_store_has_its_facts():
+def test_the_error_document_an_error_from_the_store_has_its_facts():
     error = errors.QuorumNotMet("1 of 2 have it", required=2, acked=("n1",))
-    assert document_of(error) == {
+    assert error_document(error) == {
         "error": {
             "type": "QuorumNotMet",
             "message": "1 of 2 have it",

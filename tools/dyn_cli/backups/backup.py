@@ -17,9 +17,10 @@ from dyn_cli.framework.bulk_options import (
     find_faults,
     prefix_option,
 )
-from dyn_cli.framework.command import Settings, command, usage_error
+from dyn_cli.framework.command import command, usage_error
 from dyn_cli.framework.connection import with_store_in_trio
 from dyn_cli.framework.failures import ExitStatus, OutputFailed, TimedOut
+from dyn_cli.framework.options import Settings
 from dyn_cli.framework.output import Answer, TextTable, counted, note
 from dyn_cli.framework.terminal import progress_line
 

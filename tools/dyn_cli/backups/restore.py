@@ -5,8 +5,9 @@ from __future__ import annotations
 import click
 
 from dyn_cli.framework.bulk_options import buckets_option, prefix_option
-from dyn_cli.framework.command import Settings, command, usage_error
+from dyn_cli.framework.command import command, usage_error
 from dyn_cli.framework.key_options import checked_bucket_if_any
+from dyn_cli.framework.options import Settings
 from dyn_cli.framework.output import Answer
 
 

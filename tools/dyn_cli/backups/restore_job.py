@@ -12,9 +12,10 @@ import click
 
 from dyn_cli.backups import restore_report
 from dyn_cli.framework.bulk_options import DEGRADED, WAIT_S, describe_faults
-from dyn_cli.framework.command import Settings, usage_error
+from dyn_cli.framework.command import usage_error
 from dyn_cli.framework.connection import with_store_in_trio
 from dyn_cli.framework.failures import AnswerIsNo, Refused
+from dyn_cli.framework.options import Settings
 from dyn_cli.framework.output import Answer, counted, note, table_text
 from dyn_cli.framework.terminal import progress_line
 from dynamo_py.backup.fencing import raise_tokens_after

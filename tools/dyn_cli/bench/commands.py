@@ -12,10 +12,10 @@ from dyn_cli.bench.plans import LoadPlan, bucket_named
 from dyn_cli.bench.records import RECORDS_MAX
 from dyn_cli.bench.workloads import WORKLOADS, Choice
 from dyn_cli.dev import DIRECTORY
-from dyn_cli.framework.command import REQUEST_TIMEOUT_S, CommandGroup, Settings, usage_error
+from dyn_cli.framework.command import CommandGroup, usage_error
 from dyn_cli.framework.connection import with_store_in_trio
 from dyn_cli.framework.failures import ExitStatus, Refused
-from dyn_cli.framework.options import SECONDS, Number
+from dyn_cli.framework.options import REQUEST_TIMEOUT_S, SECONDS, Number, Settings
 from dyn_cli.framework.output import note, print_json, print_text
 from dyn_cli.framework.terminal import progress_line
 

@@ -15,7 +15,7 @@ from dyn_cli.bench.workloads import (
     spread,
     uniform,
 )
-from dyn_cli.framework.command import REQUEST_TIMEOUT_S
+from dyn_cli.framework.options import REQUEST_TIMEOUT_S
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING
 import click
 
 from dyn_cli.cluster.waiting import CONDITIONS, wait_for
-from dyn_cli.framework.command import CommandGroup, LazyCommands, Settings
+from dyn_cli.framework.command import CommandGroup, LazyCommands
+from dyn_cli.framework.options import Settings
 from dyn_cli.framework.output import Answer, TextTable, known
 
 if TYPE_CHECKING:

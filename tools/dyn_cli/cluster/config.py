@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING
 
 import click
 
-from dyn_cli.framework.command import CommandGroup, Settings, usage_error
+from dyn_cli.framework.command import CommandGroup, usage_error
 from dyn_cli.framework.connection import ask
+from dyn_cli.framework.options import Settings
 from dyn_cli.framework.output import Answer, TextTable
 from dyn_cli.security.required import REQUIRED, SETTING, confirm_required
 

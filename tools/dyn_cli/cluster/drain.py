@@ -6,8 +6,9 @@ from typing import TYPE_CHECKING
 
 import click
 
-from dyn_cli.framework.command import Settings, command
+from dyn_cli.framework.command import command
 from dyn_cli.framework.connection import with_store
+from dyn_cli.framework.options import Settings
 from dyn_cli.framework.output import Answer, counted
 from dyn_cli.framework.terminal import progress_line
 

@@ -13,10 +13,10 @@ import click
 
 from dyn_cli.cluster.in_sync import InSync, described
 from dyn_cli.cluster.waiting import ASK_AGAIN_S, wait_for
-from dyn_cli.framework.command import Settings, command
+from dyn_cli.framework.command import command
 from dyn_cli.framework.connection import with_store_in_trio
 from dyn_cli.framework.failures import AnswerIsNo, ExitStatus
-from dyn_cli.framework.options import Number
+from dyn_cli.framework.options import Number, Settings
 from dyn_cli.framework.output import Answer, counted
 
 if TYPE_CHECKING:

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from dyn_cli.framework.command import REQUEST_TIMEOUT_S, Settings, command
+from dyn_cli.framework.command import command
 from dyn_cli.framework.connection import with_store_in_trio
-from dyn_cli.framework.options import SECONDS
+from dyn_cli.framework.options import REQUEST_TIMEOUT_S, SECONDS, Settings
 from dyn_cli.framework.output import (
     Answer,
     TextTable,

@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from dyn_cli.framework.command import Settings, command
+from dyn_cli.framework.command import command
 from dyn_cli.framework.connection import ask, with_store_in_trio
+from dyn_cli.framework.options import Settings
 from dyn_cli.framework.output import (
     Answer,
     TextTable,

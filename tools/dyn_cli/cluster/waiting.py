@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 from dyn_cli.cluster.hints import pending_hints
 from dyn_cli.cluster.in_sync import InSync
 from dyn_cli.cluster.transfers import pending_changes
-from dyn_cli.framework.command import Settings
 from dyn_cli.framework.connection import with_store_in_trio
 from dyn_cli.framework.failures import TimedOut
+from dyn_cli.framework.options import Settings
 from dyn_cli.framework.output import note
 from dyn_cli.framework.terminal import ask_until, progress_line
 

@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from dyn_cli.framework.command import CommandGroup, Settings, usage_error
+from dyn_cli.framework.command import CommandGroup, usage_error
 from dyn_cli.framework.connection import ask, with_store, with_store_in_trio
 from dyn_cli.framework.failures import AnswerIsNo, Refused
 from dyn_cli.framework.key_options import checked_bucket, quorum
-from dyn_cli.framework.options import seconds
+from dyn_cli.framework.options import Settings, seconds
 from dyn_cli.framework.output import PROGRAM, Answer, TextTable, counted, note, size
 from dyn_cli.framework.terminal import progress_line, progress_text
 

@@ -9,10 +9,10 @@ from typing import Any
 import click
 
 from dyn_cli.data.keys import list_keys
-from dyn_cli.framework.command import Settings, command
+from dyn_cli.framework.command import command
 from dyn_cli.framework.connection import with_store
 from dyn_cli.framework.key_options import bucket_option
-from dyn_cli.framework.options import Number
+from dyn_cli.framework.options import Number, Settings
 
 
 def _value(context: click.Context, argument: click.Parameter, typed: str | None) -> Any:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 import click
 
 from dyn_cli.data.data_types import bytes_of, document_of
-from dyn_cli.framework.command import Settings, command
+from dyn_cli.framework.command import command
 from dyn_cli.framework.connection import GRACE_S, with_store
 from dyn_cli.framework.failures import AnswerIsNo, ExitStatus, Refused, SeveralValues
 from dyn_cli.framework.key_options import (
@@ -23,7 +23,7 @@ from dyn_cli.framework.key_options import (
     value_to_store,
     write_options,
 )
-from dyn_cli.framework.options import SECONDS, Number
+from dyn_cli.framework.options import SECONDS, Number, Settings
 from dyn_cli.framework.output import (
     PROGRAM,
     Answer,

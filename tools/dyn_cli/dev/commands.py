@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from dyn_cli.dev import BASE_PORT, DIRECTORY, NODES, PARTITIONS, REPLICAS
-from dyn_cli.framework.command import CommandGroup, Settings, usage_error
+from dyn_cli.framework.command import CommandGroup, usage_error
 from dyn_cli.framework.failures import ExitStatus, Refused
-from dyn_cli.framework.options import Number, Type
+from dyn_cli.framework.options import Number, Settings, Type
 from dyn_cli.framework.output import (
     Answer,
     TextTable,

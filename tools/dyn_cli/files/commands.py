@@ -9,10 +9,11 @@ from typing import Any
 import click
 
 from dyn_cli.framework.bulk_options import DEGRADED, WAIT_S
-from dyn_cli.framework.command import Settings, command, usage_error
+from dyn_cli.framework.command import command, usage_error
 from dyn_cli.framework.connection import with_store
 from dyn_cli.framework.failures import AnswerIsNo, Refused
 from dyn_cli.framework.key_options import bucket_option, checked_bucket_if_any
+from dyn_cli.framework.options import Settings
 from dyn_cli.framework.output import Answer, counted, note
 from dyn_cli.framework.terminal import progress_line
 

@@ -12,9 +12,10 @@ from dyn_cli.files.importing import Importer, RowSource
 from dyn_cli.files.ledger import Ledger
 from dyn_cli.files.plans import FileSource, Wishes, find_plan
 from dyn_cli.framework.bulk_options import WAIT_S
-from dyn_cli.framework.command import Settings, usage_error
+from dyn_cli.framework.command import usage_error
 from dyn_cli.framework.connection import with_store
 from dyn_cli.framework.failures import AnswerIsNo, ExitStatus
+from dyn_cli.framework.options import Settings
 from dyn_cli.framework.output import Answer, counted, note
 from dyn_cli.framework.terminal import progress_line
 from dynamo_py.backup.restore.expected import as_os_errors

@@ -22,31 +22,25 @@ from importlib import import_module
 from inspect import iscoroutinefunction
 from itertools import chain
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import click
 from click.core import ParameterSource
 
-from dyn_cli.framework.options import ADDRESSES, SECONDS, addresses
+from dyn_cli.framework.options import (
+    ADDRESSES,
+    DEFAULT_NODE,
+    REQUEST_TIMEOUT_S,
+    SECONDS,
+    Settings,
+    addresses,
+)
 from dyn_cli.framework.output import Answer, print_answer
 from dyn_cli.framework.suggestions import suggestion_for
 
-DEFAULT_NODE = "127.0.0.1:7700"
-REQUEST_TIMEOUT_S = 5.0
-"""For commands that send one request, where the user gave no ``--timeout``."""
 _COLLECTED = "dyn_cli.framework.command"
 _SHOWN = int, float, str, tuple, Path
 """The types of defaults that help texts show."""
-
-
-class Settings(NamedTuple):
-    """The values of the common options."""
-
-    nodes: tuple[str, ...]
-    """Addresses from ``--node``, else from ``DYN_NODES``, else `DEFAULT_NODE`."""
-    is_json: bool
-    timeout_s: float | None
-    """None where the user gave none: each command has its own default."""
 
 
 def settings_of(ctx: click.Context) -> Settings:

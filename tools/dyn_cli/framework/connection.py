@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from math import inf
 from typing import TYPE_CHECKING, TypeVar
 
-from dyn_cli.framework.command import REQUEST_TIMEOUT_S, Settings
+from dyn_cli.framework.options import REQUEST_TIMEOUT_S, Settings
 
 if TYPE_CHECKING:
     from dynamo_py.client.bucket import Store

@@ -120,26 +120,6 @@ def status_of(error: BaseException) -> ExitStatus:
     return ExitStatus.INTERNAL_ERROR
 
 
-def document_of(error: BaseException) -> dict[str, object]:
-    """The JSON document for an error: its type, its message and, from the store, its facts."""
-    from dynamo_py.errors import ConditionFailed, DynamoError
-
-    described: dict[str, object] = {"type": type(error).__name__, "message": message_of(error)}
-    match error:
-        case Failed():
-            described["type"] = error.kind
-        case click.ClickException():
-            described["type"] = "UsageError"
-        case ConditionFailed(found=found) if found is not None:
-            from dyn_cli.data.keys import found_document
-
-            described |= {"retryable": error.retryable, "outcome": error.outcome}
-            described["found"] = found_document(found, found.values)
-        case DynamoError():
-            described |= {"retryable": error.retryable, "outcome": error.outcome, **error.facts()}
-    return {"error": described}
-
-
 def message_of(error: BaseException) -> str:
     """The error in one line of text."""
     from dynamo_py.backup.urls import without_secrets

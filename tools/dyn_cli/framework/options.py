@@ -7,11 +7,24 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 import click
 
+DEFAULT_NODE = "127.0.0.1:7700"
+REQUEST_TIMEOUT_S = 5.0
+"""For commands that send one request, where the user gave no ``--timeout``."""
 PORT_MAX = 65535
+
+
+class Settings(NamedTuple):
+    """The values of the common options."""
+
+    nodes: tuple[str, ...]
+    """Addresses from ``--node``, else from ``DYN_NODES``, else `DEFAULT_NODE`."""
+    is_json: bool
+    timeout_s: float | None
+    """None where the user gave none: each command has its own default."""
 
 
 class Type(click.ParamType):  # type: ignore[type-arg]  # Takes none before click 8.4.

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 
 import click
 
-from dyn_cli.framework.command import Settings, command
-from dyn_cli.framework.options import Type, seconds
+from dyn_cli.framework.command import command
+from dyn_cli.framework.options import Settings, Type, seconds
 from dyn_cli.framework.output import note
 
 if TYPE_CHECKING:

@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from dyn_cli.framework.command import Settings, command, usage_error
+from dyn_cli.framework.command import command, usage_error
 from dyn_cli.framework.failures import ExitStatus, status_of
+from dyn_cli.framework.options import Settings
 from dyn_cli.node.setting_options import with_setting_options
 from dyn_cli.node.settings import config_of
 

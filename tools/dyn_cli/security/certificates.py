@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING
 
 import click
 
-from dyn_cli.framework.command import Settings, command
+from dyn_cli.framework.command import command
+from dyn_cli.framework.options import Settings
 from dyn_cli.framework.output import Answer
 
 if TYPE_CHECKING:

@@ -11,9 +11,10 @@ from typing import TYPE_CHECKING
 
 import click
 
-from dyn_cli.framework.command import Settings, usage_error
+from dyn_cli.framework.command import usage_error
 from dyn_cli.framework.connection import ask
 from dyn_cli.framework.failures import Refused
+from dyn_cli.framework.options import Settings
 from dyn_cli.framework.output import PROGRAM, is_terminal
 
 if TYPE_CHECKING:

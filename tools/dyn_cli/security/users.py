@@ -11,9 +11,10 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from dyn_cli.framework.command import CommandGroup, Settings, command, usage_error
+from dyn_cli.framework.command import CommandGroup, command, usage_error
 from dyn_cli.framework.connection import ask
 from dyn_cli.framework.failures import Refused
+from dyn_cli.framework.options import Settings
 from dyn_cli.framework.output import PROGRAM, Answer, TextTable, is_terminal, note, typed
 
 if TYPE_CHECKING:

@@ -10,8 +10,8 @@ import msgspec
 import pytest
 import trio
 
-from dyn_cli.framework.failures import ExitStatus, document_of
-from dyn_cli.main import run
+from dyn_cli.framework.failures import ExitStatus
+from dyn_cli.main import error_document, run
 from dynamo_py import BucketProperties
 from dynamo_py.client.results import Context, Fetched, Hinted, Sibling, Stored
 from dynamo_py.errors import ConditionFailed, DeadlineExceeded
@@ -100,7 +100,7 @@ def bucket(use_store, admin):
 def test_a_refused_put_shows_what_the_key_has_now():
     error = ConditionFailed("written since", record="long", now_ms=1)
     error.found = fetched(b"apples")
-    assert document_of(error)["error"] == {
+    assert error_document(error)["error"] == {
         "type": "ConditionFailed",
         "message": "written since",
         "retryable": False,

@@ -7,8 +7,8 @@ import json
 import pytest
 
 import dynamo_py.sync
-from dyn_cli.framework.command import Settings
 from dyn_cli.framework.connection import with_store
+from dyn_cli.framework.options import Settings
 from dynamo_py.causality import SiblingWithFields, decode_record
 from dynamo_py.wire.client.values import Get, Put, Quorum
 from dynamo_py.wire.keys import routing_key

@@ -6,7 +6,8 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from dyn_cli.framework.command import DEFAULT_NODE, CommandGroup, Settings
+from dyn_cli.framework.command import CommandGroup
+from dyn_cli.framework.options import DEFAULT_NODE, Settings
 
 
 @click.group(cls=CommandGroup)
