@@ -1,9 +1,8 @@
-"""Secondary indexes: ``/buckets/B/index/F/V`` and ``…/V1/V2``, in bucket types as well.
+"""Riak's secondary index queries: ``/buckets/B/index/F/V`` and ``…/V1/V2``, also in bucket types.
 
-The nodes derive an index from the fields that a value was stored with
-(`dynamo_py.replica.index.index`). While this one builds its own, a query reads every key of the
-bucket. By ``$key`` and ``$bucket`` it reads keys in their order alone, and no more of them than it
-returns, about.
+A query by a field sends `Find` requests, which use the index that each node derives from a value's
+``X-Riak-Index-…`` headers (`dynamo_py.replica.index.index`). A query by ``$key`` or ``$bucket``
+needs no index: it scans the keys in order, and stops soon after it has enough results.
 """
 
 from __future__ import annotations
@@ -92,12 +91,13 @@ class Indexes(Lists):
         bucket = place_of(self.node, request).native
         query = query_in(request)
         search = _Search(query, bucket_prefix(bucket))
-        if search.is_by_key or not self.node.has_built_index:
+        if search.is_by_key:
             pages = self.pages(request, search.message, search.results_in)
         else:
             pages = self._found(request, search)
         if is_chosen(request.query, "stream"):
-            check_as(search.message(0, b""), self.node, request)
+            first = search.message(0, b"") if search.is_by_key else search.question(b"")
+            check_as(first, self.node, request)
             kind = f"multipart/mixed; boundary={_BOUNDARY}"
             return HttpResponse(200, _streamed(search, pages), {"Content-Type": kind})
         results = await _all(search, pages)
@@ -222,12 +222,9 @@ class _Search:
 
     def message(self, partition: int, start: bytes) -> Message:
         """Asks for the keys of a partition after ``start``, at first empty."""
-        limit, field = PAGE_KEYS if self.query.regex is None else PAGE_KEYS_BY_REGEX, ""
-        if self.is_by_key:
-            start = start or self._prefix + _before(self._first_key)
-        else:
-            field = fields.INDEX + self.query.field
-        return Scan(partition, self._prefix, start, limit, Quorum(), 0, field=field)
+        limit = PAGE_KEYS if self.query.regex is None else PAGE_KEYS_BY_REGEX
+        start = start or self._prefix + _before(self._first_key)
+        return Scan(partition, self._prefix, start, limit, Quorum(), 0)
 
     @property
     def _first_key(self) -> bytes:
@@ -238,16 +235,9 @@ class _Search:
 
     def results_in(self, reply: Message, asked: Message) -> tuple[list[Entry], bytes | None]:
         """The results on a page, and where the next page starts."""
-        page, query = expected(ScanPage, reply, asked), self.query
+        page = expected(ScanPage, reply, asked)
         keys = [split_routing_key(each)[1] for each in page.keys]
-        if self.is_by_key:
-            entries: list[Entry] = [(key, key) for key in keys]
-        else:
-            entries = [
-                (term, key)
-                for key, contents in zip(keys, page.fields, strict=True)
-                for term in _terms_held(query.field, contents)
-            ]
+        entries: list[Entry] = [(key, key) for key in keys]
         return self._take(entries), None if self._is_enough(page.next_start) else page.next_start
 
     def _take(self, entries: list[Entry]) -> list[Entry]:
@@ -313,7 +303,7 @@ class _Search:
 
     def _is_enough(self, next_start: bytes | None) -> bool:
         """Whether the keys of this partition after ``next_start`` can be left out."""
-        if next_start is None or not self.is_by_key:
+        if next_start is None:
             return False
         next_key, last = next_start[len(self._prefix) :], self.query.last
         is_after_page = self._end is not None and next_key >= self._end[1]

@@ -66,11 +66,6 @@ class NodeApi(Protocol):
         """Whether it refuses all writes but deletes."""
         ...
 
-    @property
-    def has_built_index(self) -> bool:
-        """Whether all members have an index, and this one of all that HTTP clients have given."""
-        ...
-
     def metrics(self) -> dict[str, float]:
         """Its metrics now, by name without the prefix."""
         ...

@@ -8,6 +8,7 @@ from email import message_from_bytes
 
 import pytest
 
+from dynamo_py.coordinator.multi_key.find import _Answers
 from dynamo_py.replica.index.index import ENTRIES_MAX
 
 PATH = "/buckets/people/index"
@@ -134,3 +135,11 @@ def test_a_value_with_more_terms_than_the_index_stores_is_found_at_each_of_them(
     path = "/buckets/tagged/index/n_int/700/2000?return_terms=true&max_results=1000"
     found = json.loads(ask("GET", path)[1])["results"]
     assert found == [{str(number): "k"} for number in range(700, ENTRIES_MAX + 1)]
+
+
+def test_a_query_finds_the_same_while_the_index_is_not_built(query, monkeypatch):
+    paths = ("age_int/40", "age_int/-5/50?return_terms=true", "name_bin/a/z?term_regex=^x")
+    built = [query(path) for path in paths]
+    monkeypatch.setattr(_Answers, "_counted", lambda self, node, answer: frozenset())
+    assert [query(path) for path in paths] == built
+    assert all(any(found.values()) for found in built)
