@@ -19,9 +19,6 @@ _LARGE_HEAD = 0xC6
 _HEAD_BYTES = 5
 _EMPTY = b"\xc4\x00"
 
-HUGE_BYTES = 4 * 1024 * 1024
-"""From this size on a copy is made in huge pages."""
-
 T = TypeVar("T")
 
 
@@ -37,13 +34,8 @@ class Segments(msgspec.Struct, frozen=True, gc=False):
         return len(self.before) + len(self.value) + len(self.after)
 
     def joined(self) -> bytes:
-        """All in one piece: a copy."""
-        parts = self.before, self.value, self.after
-        if len(self) < HUGE_BYTES:
-            return b"".join(parts)
-        from dynamo_py.runtime.huge_pages import join  # Few programs need it.
-
-        return join(parts)
+        """Return the segments as one byte string. This copies the large value."""
+        return b"".join((self.before, self.value, self.after))
 
 
 def encode_in_segments(

@@ -24,7 +24,7 @@ from dynamo_py.causality import (
 from dynamo_py.config import LARGE_VALUE_BYTES
 from dynamo_py.errors import ProtocolError
 from dynamo_py.replica.trees.hash_tree import digest_of
-from dynamo_py.runtime.large_values import HUGE_BYTES, Segments, find_large
+from dynamo_py.runtime.large_values import Segments, find_large
 from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.storage.engines.commit_log import CommitLog
 from dynamo_py.wire.client.values import Put, Quorum
@@ -155,11 +155,6 @@ def test_a_record_has_the_same_bytes_with_a_large_value(values, fields):
     outline = decode_outline(encoded)
     assert (outline.vector, outline.writes()) == (record.vector, record.writes())
     assert [each.value is None for each in outline.siblings] == [value is None for value in values]
-
-
-def test_a_copy_in_huge_pages_has_the_same_bytes():
-    value = LARGE * (HUGE_BYTES // len(LARGE))
-    assert Segments(b"before", value, b"after").joined() == b"before" + value + b"after"
 
 
 def test_the_digest_of_a_large_record_is_that_of_all_its_bytes():
