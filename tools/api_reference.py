@@ -32,7 +32,7 @@ SECTIONS = {
         "Store",
         "Bucket",
         "DELETE",
-        "client.scanned.Scanned",
+        "client.scans.scanned.Scanned",
         "client.locks.Lease",
     ),
     "Counters, sets and maps": (

@@ -8,7 +8,7 @@ The greater term makes the entry win over any that the removed owner wrote. Wher
 the same token, because their rings differed, the greater node id wins. The new copies have no vote
 until they were compared with the remaining ones (`Bootstrap`).
 
-Step 1 needs no operator where a member has joined again under another id (`cluster.namesakes`).
+Step 1 needs no operator where a member has joined again under another id (`namesakes.py`).
 """
 
 from __future__ import annotations

@@ -36,7 +36,7 @@ class Leaf(NamedTuple):
     can_be_dictionary: bool
 
 
-class Part(NamedTuple):
+class ColumnSet(NamedTuple):
     """Columns that are read together."""
 
     columns: list[int]
@@ -88,9 +88,9 @@ def dictionary_leaves(leaves: list[Leaf], wanted: list[int]) -> list[int]:
 
 def parts_of(
     columns: dict[int, Column], leaves: list[Leaf], dictionaries: Collection[int]
-) -> list[Part]:
+) -> list[ColumnSet]:
     """Separate the columns, given by position, that are safe to read in large batches."""
-    safe, others = Part([], _DICTIONARY_BATCH_ROWS_MAX), Part([], _BATCH_ROWS_MAX)
+    safe, others = ColumnSet([], _DICTIONARY_BATCH_ROWS_MAX), ColumnSet([], _BATCH_ROWS_MAX)
     left = _INDEXES_MAX
     for position, column in columns.items():
         count = sum(
