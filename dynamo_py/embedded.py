@@ -132,7 +132,7 @@ class EmbeddedRequests:
 
     def repeat(self, step: Step, delay_s: float) -> Callable[[], None]:
         """As `Requests.repeat`."""
-        return repeat_in(self._node.handlers.nursery, step, delay_s)
+        return repeat_in(self._node.nursery, step, delay_s)
 
     async def ask(self, message: Message, *, timeout_s: float) -> Message:
         """Have the node carry out ``message``; raises its error."""

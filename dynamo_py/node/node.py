@@ -29,6 +29,7 @@ from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.state import ClusterState
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.config import NodeConfig
+from dynamo_py.coordinator.batch import Surroundings
 from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.errors import DynamoError, NodeUnavailable, without_frames
 from dynamo_py.http.port import serve_http
@@ -36,8 +37,11 @@ from dynamo_py.maintenance.background import Background
 from dynamo_py.maintenance.recovery.progress import OwnProgress
 from dynamo_py.maintenance.supervise import Supervisor
 from dynamo_py.net.links.link import OnReply
+from dynamo_py.node.client_service import ClientService
 from dynamo_py.node.connections import Connections
-from dynamo_py.node.request_handlers import RequestHandlers
+from dynamo_py.node.coordinators import Coordinators
+from dynamo_py.node.peer_service import PeerService, replica_requests
+from dynamo_py.node.reports import NodeReports
 from dynamo_py.observability.histogram import Histogram
 from dynamo_py.observability.log import get_logger, set_logging
 from dynamo_py.observability.tracing import recorder
@@ -48,11 +52,14 @@ from dynamo_py.replica.voting import VotingCopies
 from dynamo_py.runtime.environment import Environment, Listening
 from dynamo_py.runtime.lifetimes import background, in_parallel
 from dynamo_py.runtime.loop.timers import Timers
+from dynamo_py.server.admin.config_requests import RunningConfig
 from dynamo_py.server.admin.metrics import with_earlier_names
-from dynamo_py.server.peers.replica_requests import not_serving_yet
+from dynamo_py.server.clients.activity import ActivityMeter
+from dynamo_py.server.peers.replica_requests import ReplicaRequests, not_serving_yet
 from dynamo_py.storage.engine import with_prefix
 from dynamo_py.storage.node_storage import NodeStorage
 from dynamo_py.strong.proposals import Proposals
+from dynamo_py.strong.requests import AcceptorRequests
 from dynamo_py.wire.client.cluster import Status
 from dynamo_py.wire.handshake import PEER
 from dynamo_py.wire.levels import LEVEL_WITH_INDEX, LEVEL_WITH_LARGE_TABLE
@@ -79,7 +86,11 @@ class Node:
     proposals: Proposals
     voting_copies: VotingCopies
     background: Background
-    handlers: RequestHandlers
+    coordinators: Coordinators
+    client_service: ClientService
+    peer_service: PeerService
+    nursery: trio.Nursery
+    """Runs tasks until the node stops. It is set just before the node accepts requests."""
 
     def __init__(self, config: NodeConfig, environment: Environment, storage: NodeStorage) -> None:
         self.config = config = config.checked()
@@ -142,8 +153,11 @@ class Node:
                     nursery.start_soon(self._discovery.run, self.membership)
                     nursery.start_soon(self.supervisor.supervise, "membership", self.membership.run)
                     nursery.start_soon(self.background.run, self.supervisor)
-                    await self.handlers.start(nursery)
-                    settle = partial(self.handlers.strong.settle, self.handlers.coordinator.settle)
+                    self.nursery = nursery
+                    await nursery.start(self.requests.run)
+                    self.peer_service.listen(nursery)
+                    self.client_service.listen(nursery)
+                    settle = self.coordinators.settle
                     nursery.start_soon(self.supervisor.supervise, "undecided proposals", settle)
                     self._started.set()
                     by = "thread" if self._storage.sync_file is None else "io_uring"
@@ -180,7 +194,7 @@ class Node:
         return state
 
     def _join(self, state: ClusterState) -> None:
-        """Construct what needs the state of the cluster, and let the parts hear of each other."""
+        """Construct the parts that need the state of the cluster, and connect them."""
         config, connections, me = self.config, self.connections, self._storage.node_id
         warnings = ignored_settings(config, state, me)
         for warning in warnings:
@@ -219,18 +233,126 @@ class Node:
             on_unexpected=self.unexpected_errors.note,
         )
         self.copies.on_damage.subscribe(self.background.on_damage)
-        self.handlers = RequestHandlers(self, peers, warnings)
+        self._reports = NodeReports(
+            config,
+            self.membership,
+            self.copies,
+            self.voting_copies,
+            connections,
+            self.background,
+            warnings=warnings,
+            is_draining=lambda: self.client_service.administration.draining.is_asked,
+        )
+        self._construct_request_path(peers)
+        self._subscribe_and_join()
+
+    def _subscribe_and_join(self) -> None:
+        """Subscribe the parts to each other's events, and start acting as a member."""
         # Repair may fill a damaged copy with what the others have as copies, which may be older.
-        self.copies.on_damage.subscribe(self.handlers.strong.terms.end)
-        self.requests = self.handlers.clients
+        self.copies.on_damage.subscribe(self.coordinators.strong.terms.end)
         self.writes.lanes.observe_time(self.clock.wall_ms())
         self.has_cluster = True
-        connections.join(self.membership, self._second_cluster)
+        self.connections.join(self.membership, self._second_cluster)
         self.background.bootstrap.begin_what_is_missing()
         self.membership.observe(self._on_view)
         self.membership.on_placement.subscribe(self.background.on_placement)
-        terms = self.handlers.strong.terms
+        terms = self.coordinators.strong.terms
         self.membership.on_placement.subscribe(lambda before: terms.on_placement(self.view))
+
+    def _construct_request_path(self, peers: Peers) -> None:
+        """Construct the coordinators, and the services that answer clients and other nodes."""
+        copies, throttle, reports = self.copies, self.background.throttle, self._reports
+        settings = RunningConfig(
+            self.config, in_force=reports.effective_settings, apply=self.configure
+        )
+        activity = ActivityMeter(
+            self.clock.monotonic,
+            lambda member: self.view.name_of(member),
+            copies.replica.conflicts.values,
+            copies.trees.largest_groups,
+        )
+        timers, on_unexpected = recorder().timers(self.timers), self.unexpected_errors.note
+        around = Surroundings(
+            peers,
+            self.clock,
+            timers,
+            activity.slow,
+            on_unexpected,
+            throttle,
+            self.environment.phases,
+        )
+        replicas, self.coordinators = self._replicas_and_coordinators(around)
+        self.client_service = ClientService(
+            self.config,
+            self.coordinators.main,
+            around,
+            self.membership,
+            self.connections,
+            settings=settings,
+            activity=activity,
+            hint_delivery=self.background.hint_delivery,
+            lease_ages=copies.lease_ages,
+            timers=self.timers,
+            is_serving=self._is_serving,
+            on_latency=throttle.record_latency,
+        )
+        self.requests = self.client_service.requests
+        self.peer_service = PeerService(
+            replicas,
+            self.membership,
+            self.connections,
+            self.background,
+            self.clock,
+            settings=settings,
+            stats=reports.stats,
+            activity=self.client_service.activity,
+            on_forwarded=self.requests.handle_forwarded,
+            bootstrapping=self.voting_copies.incomplete,
+            is_serving=self._is_serving,
+            on_unexpected=on_unexpected,
+        )
+
+    def _replicas_and_coordinators(
+        self, around: Surroundings
+    ) -> tuple[ReplicaRequests, Coordinators]:
+        """Return the handlers for the local replicas, and the coordinators that use them."""
+        membership, is_voting = self.membership, self.voting_copies.is_voting
+
+        def view() -> ClusterView:
+            return membership.view
+
+        acceptors = AcceptorRequests(
+            self.proposals, is_voting=is_voting, monotonic=self.clock.monotonic
+        )
+        replicas = replica_requests(
+            self.copies,
+            self.voting_copies,
+            self.proposals,
+            acceptors,
+            self.background,
+            around.peers,
+            view,
+            progress=self.progress,
+            is_durable=self.config.durability == "commit",
+        )
+        return replicas, Coordinators(
+            self.config,
+            self.replica,
+            replicas,
+            self.proposals,
+            acceptors,
+            around,
+            self.links,
+            view,
+            is_voting=is_voting,
+            timestamps=self.connections.timestamps,
+            latest_ms=self.clock.latest_ms,
+            random=random.Random(self.environment.random.getrandbits(64)),
+        )
+
+    def _is_serving(self) -> bool:
+        """Return whether the data directory is known to be current, and not an old copy."""
+        return not self.voting_copies.is_suspended
 
     def _open_proposals(self, partitions: int) -> Proposals:
         copies = self.copies
@@ -273,11 +395,12 @@ class Node:
             set_logging(*logging)
         self.config = config
         self.replica.hints.bytes_max = config.hint_bytes
-        self.handlers.configure(config)
+        self.coordinators.configure(config)
+        self.client_service.configure(config)
         self.background.configure(config)
 
     def _answer_here(self, message: Message, reply: OnReply) -> None:
-        self.handlers.nodes.answer_here(message, reply)
+        self.peer_service.requests.answer_here(message, reply)
 
     def _on_commit_failure(self, error: DynamoError) -> None:
         log.error("commit failed", reason=error.message)
@@ -288,7 +411,7 @@ class Node:
         self.copies.rebuild()
         if self.has_cluster:
             self.proposals.load()
-            self.handlers.strong.terms.end_all()
+            self.coordinators.strong.terms.end_all()
             self.background.commit_failed()
         return not (self.has_cluster and self.membership.is_placing)
 
@@ -319,7 +442,7 @@ class Node:
         """Whether this node serves, awaits no first token, and votes in all its partitions."""
         if not self.has_cluster:
             return False
-        is_voting = self.handlers.is_serving() and not self.voting_copies.non_voting()
+        is_voting = self._is_serving() and not self.voting_copies.non_voting()
         return is_voting and not self._why_without_tokens()
 
     def _why_without_tokens(self) -> str:
@@ -344,7 +467,7 @@ class Node:
             return reason
         if self.committer.disk.why_broken:
             return f"the disk takes no writes: {self.committer.disk.why_broken}"
-        if not self.handlers.is_serving():
+        if not self._is_serving():
             return not_serving_yet(self.view).message
         copies = self.voting_copies
         if 0 < len(copies.incomplete()) == len(copies.held()):
@@ -359,7 +482,7 @@ class Node:
     @property
     def is_drained(self) -> bool:
         """Whether this node refuses clients until it is restarted, so that it can be stopped."""
-        return self.has_cluster and self.handlers.administration.draining.is_drained
+        return self.has_cluster and self.client_service.administration.draining.is_drained
 
     @property
     def has_built_index(self) -> bool:
@@ -369,7 +492,7 @@ class Node:
 
     async def status(self) -> Status:
         """The cluster as this node sees it, with the stats that each member reports."""
-        return await self.handlers.administration.status()
+        return await self.client_service.administration.status()
 
     def take_request(
         self, message: Message, *, timeout_s: float, user: str | None, on_reply: OnReply
@@ -378,7 +501,7 @@ class Node:
         if not self.has_cluster:
             on_reply(NodeUnavailable(self.why_not_serving(), outcome="not_applied"))
         elif self.writes.unsettled and self.writes.must_settle_before(message):
-            self.handlers.nursery.start_soon(self._settle_first, message, timeout_s, user, on_reply)
+            self.nursery.start_soon(self._settle_first, message, timeout_s, user, on_reply)
         else:
             self.requests.take_request(message, timeout_s=timeout_s, user=user, on_reply=on_reply)
 
@@ -412,12 +535,14 @@ class Node:
 
     def stats(self) -> NodeFacts:
         """This node's own stats."""
-        return self.handlers.stats()
+        return self._reports.stats()
 
     def metrics(self) -> dict[str, float]:
         """This node's metrics, by name."""
         metrics = {
-            **self.handlers.metrics(),
+            **self._reports.metrics(),
+            **self.client_service.metrics(),
+            **self.replica.records.sibling_warnings.metrics(),
             **self.background.metrics(),
             **self.supervisor.metrics(),
             **self.unexpected_errors.metrics(),
@@ -428,7 +553,10 @@ class Node:
 
     def histograms(self) -> dict[str, dict[str, Histogram]]:
         """Durations since the start: by metric name, then by operation, which may be empty."""
-        return self.handlers.histograms()
+        return {
+            "request_duration_seconds": self.client_service.latencies(),
+            "commit_duration_seconds": {"": self.committer.durations},
+        }
 
     def _check(self) -> None:
         for each in (self.copies, self.background, self.links, self.requests):

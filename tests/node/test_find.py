@@ -254,7 +254,7 @@ async def test_a_value_that_changes_while_it_is_looked_for_is_found(cluster, aft
         await index(store)
         bucket = store.bucket(BUCKET, codec="json")
         await bucket.overwrite("ann", {"city": "Rome"})
-        coordinator = node.handlers.coordinator
+        coordinator = node.coordinators.main
         get = coordinator.get_all
 
         async def change_and_get(*asked, **options):

@@ -142,7 +142,7 @@ async def test_no_message_meets_an_unexpected_error(tmp_path, caplog):
         node = embedded.node
         node.unexpected_errors.are_fatal = True
         for _ in range(COUNT // (2 * len(SAMPLES)) + 1):
-            for handle in (node.requests.handle, node.handlers.nodes.handle):
+            for handle in (node.requests.handle, node.peer_service.requests.handle):
                 for frame in odd_frames(draw):
                     link = Link(
                         Sink(),

@@ -49,7 +49,7 @@ async def test_a_get_and_a_put_that_meet_a_bug_end_at_once_and_leave_nothing_beh
     places = [
         (GetGroup, "outcomes", lambda: bucket.get("k")),
         (GetGroup, "start", lambda: bucket.get("k")),
-        (node.handlers.coordinator, "carry_out", scan),
+        (node.coordinators.main, "carry_out", scan),
         (node.replica, "write", lambda: bucket.put("k", b"2")),
     ]
     for owner, name, request in places:

@@ -83,7 +83,7 @@ def test_a_put_replaces_a_record_that_has_outlived_its_promises(
             await restart_all(sim)
             await seats.overwrite("12A", b"first")
         coordinator = sim.nodes[await coordinator_of(sim, SEATS, "12A")]
-        (term,) = coordinator.handlers.strong.terms._terms.values()
+        (term,) = coordinator.coordinators.strong.terms._terms.values()
         term.proposer._last += skipped  # As if its partition had been very busy.
         second = await seats.overwrite("12A", b"second")
         number = decode_context(second.context.data).vector.number
@@ -175,7 +175,7 @@ def test_a_node_takes_no_ballot_from_an_earlier_primary_that_is_coordinating() -
         first = await coordinator_of(sim, SEATS, "12A")
         other = sim.nodes[first % 3 + 1]
         partition = other.view.partition_of(routing_key(SEATS, "12A"))
-        hold = partial(other.handlers.strong.terms.hold, partition, unable=())
+        hold = partial(other.coordinators.strong.terms.hold, partition, unable=())
         await sim.store.bucket(SEATS).put("12A", b"ann")
         with pytest.raises(OtherCoordinator):
             await hold(deadline=sim.now + 1)

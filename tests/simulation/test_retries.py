@@ -99,7 +99,7 @@ def test_each_addition_counts_once_although_its_coordinator_crashes(is_embedded:
 
         await counter.add(0)
         # The others accept the additions, but the coordinator answers none of them.
-        sim.nodes[1].handlers.strong._on_decided = lambda *arguments: None
+        sim.nodes[1].coordinators.strong._on_decided = lambda *arguments: None
         async with trio.open_nursery() as nursery:
             nursery.start_soon(in_parallel, add, MANY)
             await trio.sleep(0.1)

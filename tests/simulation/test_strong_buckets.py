@@ -54,13 +54,13 @@ async def leave_undecided(seats: Bucket, key: str, value: bytes) -> None:
 
 async def take_ballot(sim: Simulation, node: int, partition: int, timeout_s: float) -> None:
     """Have a node coordinate a partition, whatever the other primaries do."""
-    terms, others = sim.nodes[node].handlers.strong.terms, sim.nodes[node].view.nodes
+    terms, others = sim.nodes[node].coordinators.strong.terms, sim.nodes[node].view.nodes
     await terms.hold(partition, deadline=sim.now + timeout_s, unable=others)
 
 
 async def get_at(sim: Simulation, node: int, key: bytes) -> Fetched:
     """Have a node coordinate a get, whatever the other primaries do."""
-    strong, view = sim.nodes[node].handlers.strong, sim.nodes[node].view
+    strong, view = sim.nodes[node].coordinators.strong, sim.nodes[node].view
     get = StrongRequest(view.partition_of(key), key, None, lambda answer: None)
     return await strong.carry_out(get, deadline=sim.now + 2.0, unable=view.nodes)
 
@@ -102,7 +102,7 @@ def test_a_put_is_not_proposed_once_its_time_is_up() -> None:
     async def main(sim: Simulation) -> None:
         seats = sim.store.bucket(SEATS)
         (key,) = keys_of(sim, 1)
-        strong, held_up = sim.nodes[1].handlers.strong, []
+        strong, held_up = sim.nodes[1].coordinators.strong, []
 
         def advance_late(*arguments, is_compared):
             if is_compared:
@@ -266,7 +266,7 @@ def test_a_get_shows_a_proposal_that_becomes_a_copy_while_it_reads() -> None:
     async def main(sim: Simulation) -> None:
         (key,) = keys_of(sim, 1)
         successor, late = sim.nodes[2], []
-        choose, begin = successor.proposals.choose, successor.handlers.strong._read
+        choose, begin = successor.proposals.choose, successor.coordinators.strong._read
         for node in sim.nodes.values():
             node.proposals.choose = late.extend
         await sim.store.bucket(SEATS).put(key, b"alice")
@@ -275,7 +275,7 @@ def test_a_get_shows_a_proposal_that_becomes_a_copy_while_it_reads() -> None:
             begin(*arguments, **named)
             choose(late)
 
-        successor.handlers.strong._read = hear_of_it_meanwhile
+        successor.coordinators.strong._read = hear_of_it_meanwhile
         found = await get_at(sim, 2, routing_key(SEATS, key))
         assert b"alice" in (found.record or b"")
 
@@ -291,7 +291,7 @@ def test_keys_are_served_while_their_first_primary_is_being_filled() -> None:
         await seats.put(key, b"ann")
         first.background.bootstrap._reachable_sources = list  # Filling takes long.
         first.voting_copies.hold(partition, [sim.nodes[2].view.me])
-        first.handlers.strong.terms.end_all()
+        first.coordinators.strong.terms.end_all()
         assert (await seats.get(key)).one() == b"ann"
         await seats.update(key, lambda name: name + b"a")
         assert (await seats.get(key)).one() == b"anna"

@@ -84,7 +84,7 @@ def test_a_write_that_the_drop_has_not_seen_survives():
     async def main(sim: Simulation) -> None:
         await fill(sim, "carts")
         written = []
-        carry_out = {name: node.handlers.coordinator.carry_out for name, node in sim.nodes.items()}
+        carry_out = {name: node.coordinators.main.carry_out for name, node in sim.nodes.items()}
 
         async def scan_before_a_write(name: int, message: Message, **options: Any) -> Message:
             page = await carry_out[name](message, **options)
@@ -94,7 +94,7 @@ def test_a_write_that_the_drop_has_not_seen_survives():
             return page
 
         for name, node in sim.nodes.items():
-            node.handlers.coordinator.carry_out = partial(scan_before_a_write, name)  # type: ignore[method-assign]
+            node.coordinators.main.carry_out = partial(scan_before_a_write, name)  # type: ignore[method-assign]
         await sim.store.admin.drop_bucket("carts")
         assert await keys_of(sim, "carts") == written
         assert (await sim.store.bucket("carts").get(written[0])).one() == b"new"

@@ -185,7 +185,7 @@ async def test_a_node_uses_each_setting_that_can_be_changed_while_it_runs(tmp_pa
             assert not node.copies.is_empty()
             await admin.set_config("n", wanted)
             assert {name: value_of(node.config, name) for name in wanted} == wanted
-            coordinator, scheduler = node.handlers.coordinator, node.background.exchange_scheduler
+            coordinator, scheduler = node.coordinators.main, node.background.exchange_scheduler
             assert coordinator.gets.config == coordinator.puts.config == node.config.coordinator
             assert coordinator.gets.hedging.hedge_s == coordinator._scans.hedging.hedge_s == 0.2
             assert scheduler._interval_s == 5.0

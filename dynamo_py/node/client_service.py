@@ -1,0 +1,126 @@
+"""Construction and lifetime of the handlers that answer clients and administrators."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import trio
+
+from dynamo_py.cluster.membership import Membership
+from dynamo_py.config import NodeConfig
+from dynamo_py.coordinator.batch import Surroundings
+from dynamo_py.coordinator.coordinator import Coordinator
+from dynamo_py.coordinator.multi_key.find import FindCoordinator
+from dynamo_py.maintenance.hinted_handoff.delivery import HintDelivery
+from dynamo_py.node.connections import Connections
+from dynamo_py.observability.histogram import Histogram
+from dynamo_py.observability.tracing import recorder
+from dynamo_py.replica.lease_ages import LeaseAges
+from dynamo_py.runtime.loop.timers import Timers
+from dynamo_py.server.access.audit_sharing import AuditSharing
+from dynamo_py.server.admin.administration import Administration
+from dynamo_py.server.admin.config_requests import ConfigRequests, RunningConfig
+from dynamo_py.server.clients.activity import ActivityMeter
+from dynamo_py.server.clients.client_requests import ClientRequests
+from dynamo_py.server.clients.lock_requests import LockRequests
+from dynamo_py.server.peers.replica_requests import not_serving_yet
+from dynamo_py.wire.client.activity import PAST_STEP_S, Activity
+from dynamo_py.wire.client.values import Get, Put
+from dynamo_py.wire.handshake import CLIENT
+
+
+class ClientService:
+    """Serves the client port of a node that belongs to a cluster."""
+
+    def __init__(
+        self,
+        config: NodeConfig,
+        coordinator: Coordinator,
+        around: Surroundings,
+        membership: Membership,
+        connections: Connections,
+        *,
+        settings: RunningConfig,
+        activity: ActivityMeter,
+        hint_delivery: HintDelivery,
+        lease_ages: LeaseAges,
+        timers: Timers,
+        is_serving: Callable[[], bool],
+        on_latency: Callable[[float], object],
+    ) -> None:
+        self._name, self._membership, self._connections = config.name, membership, connections
+        self._activity, self._timers = activity, timers
+        peers, monotonic = around.peers, around.clock.monotonic
+        self.administration = Administration(
+            membership,
+            connections.links,
+            peers,
+            hints=hint_delivery.report,
+            slow=activity.slow,
+            wall_ms=around.clock.wall_ms,
+            monotonic=monotonic,
+            offload=connections.environment.offload,
+            is_serving=is_serving,
+            config=ConfigRequests(settings, lambda: membership.view, connections.links),
+            on_drained=self._on_drained,
+            access_control=connections.access_control,
+        )
+        self.requests = ClientRequests(
+            recorder().coordinator(coordinator),
+            monotonic=monotonic,
+            ring_digest=lambda: membership.view.client_digest,
+            administration=self.administration.answer,
+            requests_max=config.server.client_requests_max,
+            timers=timers,
+            locks=LockRequests(lease_ages, partition_of=self._partition_of, monotonic=monotonic),
+            on_latency=on_latency,
+            in_flight=peers.in_flight,
+            is_serving=is_serving,
+            not_serving=lambda: not_serving_yet(membership.view),
+            phases=around.phases,
+            activity=activity,
+            on_unexpected=around.on_unexpected,
+            access_control=connections.access_control,
+            finder=FindCoordinator(peers, coordinator),
+        )
+
+    def listen(self, nursery: trio.Nursery) -> None:
+        """Accept clients in tasks of ``nursery``. `ClientRequests.run` must be running already."""
+        connections, control = self._connections, self._connections.access_control
+        if control is not None:
+            sharing = AuditSharing(connections.links, lambda: self._membership.view)
+            control.audit.on_shared.subscribe(sharing.add)
+            nursery.start_soon(sharing.run)
+            nursery.start_soon(control.audit.run)
+        connections.listen(nursery, CLIENT, self.requests.handle, self.requests.refusal)
+        self._timers.set(PAST_STEP_S, self._sample_request_counts)
+
+    def configure(self, config: NodeConfig) -> None:
+        """Apply a changed limit on concurrent requests."""
+        self.requests.set_requests_max(config.server.client_requests_max)
+
+    def activity(self) -> Activity:
+        """Return a report of the requests that this node has answered recently."""
+        return self._activity.report(self._name, self.requests.in_flight)
+
+    def metrics(self) -> dict[str, float]:
+        """Return the metrics of client requests, by name."""
+        return {**self.requests.metrics(), **self._activity.metrics()}
+
+    def latencies(self) -> dict[str, Histogram]:
+        """Return the durations of all requests since the node started, by operation."""
+        return {kind.__name__.lower(): each for kind, each in self.requests.latencies.items()}
+
+    def _partition_of(self, key: bytes) -> int:
+        return self._membership.view.partition_of(key)
+
+    async def _on_drained(self) -> None:
+        self._connections.ports.is_drained = True
+        self._membership.set_addresses(self._connections.ports.published)
+        reason = f"node {self._name} is drained, to be restarted: ask another one"
+        await self.requests.close_to_clients(reason)
+
+    def _sample_request_counts(self) -> None:
+        self._timers.set(PAST_STEP_S, self._sample_request_counts)
+        latencies = self.requests.latencies
+        self._activity.note_answered(latencies[Get].total, latencies[Put].total)

@@ -1,0 +1,149 @@
+"""Construction and lifetime of the handlers that answer other nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import trio
+
+from dynamo_py.cluster.cluster_clock import ClusterClock
+from dynamo_py.cluster.joining.joining import Admissions
+from dynamo_py.cluster.membership import Membership
+from dynamo_py.cluster.view import ClusterView
+from dynamo_py.coordinator.replicas.peers import Peers
+from dynamo_py.errors import NodeUnavailable
+from dynamo_py.maintenance.background import Background
+from dynamo_py.maintenance.recovery.progress import OwnProgress
+from dynamo_py.maintenance.tombstones.barrier import Barriers
+from dynamo_py.net.links.trio_link import Link
+from dynamo_py.node.connections import Connections
+from dynamo_py.observability.tracing import recorder
+from dynamo_py.observability.unexpected_errors import OnUnexpected
+from dynamo_py.replica.stored_copies import StoredCopies
+from dynamo_py.replica.tombstones.watermarks import Watermarks
+from dynamo_py.replica.voting import VotingCopies
+from dynamo_py.server.admin.config_requests import RunningConfig
+from dynamo_py.server.peers.exchange_requests import ExchangeRequests
+from dynamo_py.server.peers.peer_requests import PeerRequests
+from dynamo_py.server.peers.replica_requests import ReplicaRequests
+from dynamo_py.server.peers.tombstone_requests import TombstoneRequests
+from dynamo_py.server.peers.transfer_requests import TransferRequests
+from dynamo_py.strong.proposals import Proposals
+from dynamo_py.strong.requests import AcceptorRequests
+from dynamo_py.wire.client.activity import Activity, GetActivity
+from dynamo_py.wire.client.cluster import GetHints, GetSync
+from dynamo_py.wire.frames import Frame
+from dynamo_py.wire.handshake import PEER
+from dynamo_py.wire.messages import Message
+from dynamo_py.wire.peer.membership import GetNodeFacts, Join, NodeFacts
+
+
+def replica_requests(
+    copies: StoredCopies,
+    voting_copies: VotingCopies,
+    proposals: Proposals,
+    acceptors: AcceptorRequests,
+    background: Background,
+    peers: Peers,
+    view: Callable[[], ClusterView],
+    *,
+    progress: OwnProgress,
+    is_durable: bool,
+) -> ReplicaRequests:
+    """Return the handlers of all requests that read or change the replicas on this node."""
+    replica, trees = copies.replica, copies.trees
+    return ReplicaRequests(
+        replica,
+        voting_copies,
+        view,
+        is_durable=is_durable,
+        exchanges=ExchangeRequests(
+            replica,
+            trees,
+            background.leaf_reader,
+            is_bootstrapping=background.bootstrap.is_bootstrapping,
+        ),
+        tombstones=TombstoneRequests(
+            replica,
+            copies.inspections,
+            Watermarks(copies.store),
+            proposals.floor,
+            Barriers(peers, view),
+            view,
+            sequence=lambda: progress.now,
+        ),
+        transfers=TransferRequests(
+            background.receiver, trees, voting_copies.held, background.transfers
+        ),
+        ballots=acceptors,
+        index=copies.index,
+    )
+
+
+class PeerService:
+    """Serves the peer port of a node that belongs to a cluster."""
+
+    def __init__(
+        self,
+        replicas: ReplicaRequests,
+        membership: Membership,
+        connections: Connections,
+        background: Background,
+        clock: ClusterClock,
+        *,
+        settings: RunningConfig,
+        stats: Callable[[], NodeFacts],
+        activity: Callable[[], Activity],
+        on_forwarded: Callable[[Link, Frame, Message], None],
+        bootstrapping: Callable[[], list[int]],
+        is_serving: Callable[[], bool],
+        on_unexpected: OnUnexpected,
+    ) -> None:
+        """Construct the handlers.
+
+        ``on_forwarded`` gets each client request that another node has forwarded to this node.
+        ``bootstrapping`` returns the partitions whose local replica is still incomplete.
+        """
+        self._connections, control = connections, connections.access_control
+        self._nursery: trio.Nursery
+        self._admissions = Admissions(
+            membership,
+            is_serving=is_serving,
+            on_admitted=_ignore if control is None else control.note_joined,
+            on_unexpected=on_unexpected,
+        )
+        self.requests = PeerRequests(
+            recorder().replicas(replicas),
+            membership,
+            reports={
+                GetNodeFacts: lambda asked: stats(),
+                GetHints: lambda asked: background.hint_delivery.report(),
+                GetSync: lambda asked: background.exchange_scheduler.report(asked.compare),
+                GetActivity: lambda asked: activity(),
+            },
+            config=settings.answer,
+            admit=self._admit,
+            forwarded=on_forwarded,
+            filling=bootstrapping,
+            monotonic=clock.monotonic,
+            on_latency=background.throttle.record_latency,
+            incoming_links=connections.incoming_links,
+            on_time=clock.compare,
+            shows_node=connections.security.shows_node,
+            on_audited=_ignore if control is None else control.audit.add_lines,
+        )
+
+    def listen(self, nursery: trio.Nursery) -> None:
+        """Accept other nodes in tasks of ``nursery``."""
+        self._nursery = nursery
+        # Nodes that had no cluster when they made these links may have joined another one since.
+        reason = NodeUnavailable("this node had no cluster when the link was made")
+        self._connections.incoming_links.close_if(lambda node: True, reason)
+        self._connections.listen(nursery, PEER, self.requests.handle)
+
+    def _admit(self, link: Link, frame: Frame, join: Join) -> None:
+        self._nursery.start_soon(self._admissions.answer, link, frame, join)
+
+
+def _ignore(*event: object) -> None:
+    """Discard an audit event, because a node without access control has no audit log."""

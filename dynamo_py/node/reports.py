@@ -1,0 +1,90 @@
+"""A node's reports about itself: its stats, its storage metrics and its effective settings."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any
+
+from dynamo_py.cluster.joining.lasting_settings import settings_in_force
+from dynamo_py.cluster.membership import Membership
+from dynamo_py.config import NodeConfig
+from dynamo_py.maintenance.background import Background
+from dynamo_py.node.connections import Connections
+from dynamo_py.replica.stored_copies import StoredCopies
+from dynamo_py.replica.voting import VotingCopies
+from dynamo_py.server.admin.cluster_status import spare_warning
+from dynamo_py.server.admin.metrics import metrics_of
+from dynamo_py.wire.peer.membership import NodeFacts
+
+
+class NodeReports:
+    """Collects reports from the parts of one node, without changing them."""
+
+    def __init__(
+        self,
+        config: NodeConfig,
+        membership: Membership,
+        copies: StoredCopies,
+        voting_copies: VotingCopies,
+        connections: Connections,
+        background: Background,
+        *,
+        warnings: Sequence[str],
+        is_draining: Callable[[], bool],
+    ) -> None:
+        """``warnings`` describe the configured settings that the cluster overrides."""
+        self._name, self._data_dir = config.name, config.data_dir
+        self._membership = membership
+        self._copies = copies
+        self._voting_copies = voting_copies
+        self._connections = connections
+        self._background = background
+        self._warnings = warnings
+        self._is_draining = is_draining
+
+    def effective_settings(self) -> dict[str, Any]:
+        """Return the settings whose values the cluster or the system decides, by name."""
+        bound = self._connections.ports.addresses
+        return {
+            "data_dir": str(Path(self._data_dir).absolute()),
+            "listen": bound.get("client"),
+            "peer_listen": bound.get("peer"),
+            "http_listen": bound.get("http"),
+            "security.mode": self._connections.security.mode,
+            **settings_in_force(self._membership.state, self._membership.view.me),
+        }
+
+    def stats(self) -> NodeFacts:
+        """Return the stats that this node contributes to the cluster's status."""
+        view, store, connections = self._membership.view, self._copies.store, self._connections
+        stored, is_spare = store.stats(), self._background.target_ring.is_spare
+        return NodeFacts(
+            self._name,
+            view.table.version,
+            f"{view.table.digest:016x}",
+            f"{view.members.digest:016x}",
+            len(view.ring.tokens_of(view.me)),
+            stored.bytes,
+            stored.records,
+            stored.hints,
+            self._voting_copies.non_voting(),
+            self._background.tombstone_collector.blocked(),
+            self._voting_copies.is_suspended,
+            self._background.blocked_transfers(),
+            store.disk.is_full,
+            [
+                *self._warnings,
+                *([spare_warning(view.ring.partitions)] if is_spare else []),
+                *connections.security.warnings(connections.ports.addresses),
+                *filter(None, [store.disk.why_broken]),
+            ],
+            self._is_draining(),
+            is_spare,
+        )
+
+    def metrics(self) -> dict[str, float]:
+        """Return the metrics of this node's storage and cluster membership, by name."""
+        commits, nodes_up = self._copies.store.statistics(), len(self._membership.view.up)
+        alarms = self._connections.timestamps.refused
+        return metrics_of(self.stats(), commits, nodes_up=nodes_up, clock_alarms=alarms)
