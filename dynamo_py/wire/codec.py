@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from functools import partial
 from operator import itemgetter
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 
@@ -39,7 +39,6 @@ from dynamo_py.wire.client.values import (
     Fetched,
     Get,
     GetCopy,
-    OverwriteMany,
     Put,
     Scan,
     Stored,
@@ -131,14 +130,15 @@ def _missing_at(level: int, message: Message) -> str:
             return "strong buckets"
         case Get() | Put() | GetCopy():
             key = message.key
-        case OverwriteMany() if message.values:
-            key = message.values[0].key
         case Scan():
             if level < LEVEL_WITH_SORTED and (message.low or message.high or message.reverse):
                 return "scans with a start, a stop or in reverse"
             key = message.prefix
         case _:
-            return ""
+            about = DECLARED[type(message)].about_keys
+            if about is None or about.scope != "bulk":
+                return ""
+            key = cast(Any, message).first_key or b""
     return "sorted buckets" if level < LEVEL_WITH_SORTED and is_sorted(key) else ""
 
 

@@ -18,7 +18,7 @@ A ``key`` is a routing key (bucket, NUL, key); ``record`` and ``context`` are en
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Annotated, Any, Generic, NamedTuple, TypeVar, get_args
+from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar, get_args
 
 import msgspec
 from msgspec import Meta
@@ -51,6 +51,36 @@ Shows = Callable[[str, Rights, Any, Any], Message]
 """Given a user, the user's rights, a request and its answer: the answer as the user may know it."""
 
 
+class AboutKeys(NamedTuple):
+    """The traits of a client request that reads or writes keys.
+
+    Clients and nodes decide from these traits how to route, retry, admit and audit the request.
+    `dynamo_py.wire.key_requests` groups the messages by trait.
+    """
+
+    scope: Literal["key", "bulk", "range", "upload"]
+    """The request names one ``key``, lists several keys (``bulk``), searches a ``range`` of keys,
+    or asks for permission to ``upload`` a large value."""
+    writes: bool = False
+    """Whether it carries values. It may then be large, and may be applied without a reply."""
+    is_coordinated: bool = True
+    """Whether the node coordinates it among replicas. A node rejects such a request until it knows
+    that its data directory is not an old copy."""
+    is_routed: bool = True
+    """Whether it carries the digest of the client's ring, which the node compares with its own."""
+    is_aged: bool = False
+    """Whether a retry states its attempt number and the time since the first attempt."""
+
+    def attributes(self) -> list[str]:
+        """Return the names of the fields and properties that a message with these traits needs."""
+        of_scope = {"key": ["key"], "bulk": ["first_key", "upload_bytes"]}
+        return [
+            *of_scope.get(self.scope, []),
+            *(["ring"] if self.is_routed else []),
+            *(["attempt", "age_ms"] if self.is_aged else []),
+        ]
+
+
 class Declaration(NamedTuple):
     """What a message is, beside its fields."""
 
@@ -62,6 +92,8 @@ class Declaration(NamedTuple):
     shows: Shows | None = None
     nodes_ask: bool = False
     """Whether nodes send it to one another."""
+    about_keys: AboutKeys | None = None
+    """The traits of a client request about keys, or None for any other message."""
     answer: type[Message] | None = None
 
 
@@ -103,6 +135,7 @@ def request(
     number: int,
     *,
     needs: Need,
+    about_keys: AboutKeys | None = None,
     shows: Shows | None = None,
     nodes_ask: bool = False,
     since: int = 0,
@@ -112,8 +145,10 @@ def request(
 
     ``shows`` leaves out of the answer what the user may not know. ``nodes_ask`` says whether nodes
     send the request to one another as well.
+    ``about_keys`` is required for a request that reads or writes keys.
     """
-    return _declared(Declaration(number, since, needs, shows, nodes_ask), fields_before)
+    declaration = Declaration(number, since, needs, shows, nodes_ask, about_keys)
+    return _declared(declaration, fields_before)
 
 
 def _declared(declaration: Declaration, fields_before: tuple[int, ...]) -> Callable[[M], M]:
@@ -123,6 +158,9 @@ def _declared(declaration: Declaration, fields_before: tuple[int, ...]) -> Calla
             raise TypeError(f"{kind.__name__}: number {number} belongs to another message")
         if needs is not None and needs.field and not hasattr(kind, needs.field):
             raise TypeError(f"{kind.__name__} has no {needs.field}, for which it needs a right")
+        for name in declaration.about_keys.attributes() if declaration.about_keys else ():
+            if not hasattr(kind, name):
+                raise TypeError(f"{kind.__name__} has no {name}, which its `about_keys` requires")
         (base,) = getattr(kind, "__orig_bases__", (None,))
         answer = next(iter(get_args(base)), None)
         if needs is ANY_USER and declaration.shows is None and answer is not Done:

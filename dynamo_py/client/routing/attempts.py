@@ -15,23 +15,24 @@ from dynamo_py.errors import (
     StorageError,
     with_final_outcome,
 )
-from dynamo_py.wire.client.backups import RestoreMany
 from dynamo_py.wire.client.buckets import SetBucket
 from dynamo_py.wire.client.members import ChangeMember, ClearChanges, CommitChanges
 from dynamo_py.wire.client.users import ChangeGrant, ChangeUser
-from dynamo_py.wire.client.values import OverwriteMany, Put, repeated
+from dynamo_py.wire.client.values import repeated
+from dynamo_py.wire.key_requests import (
+    AGED,
+    WRITES,
+)
 from dynamo_py.wire.messages import Message
 
-CHANGING = (
-    Put
-    | OverwriteMany
-    | RestoreMany
-    | SetBucket
-    | ChangeMember
-    | CommitChanges
-    | ClearChanges
-    | ChangeUser
-    | ChangeGrant
+CHANGING: tuple[type[Message], ...] = (
+    *WRITES,
+    SetBucket,
+    ChangeMember,
+    CommitChanges,
+    ClearChanges,
+    ChangeUser,
+    ChangeGrant,
 )
 """Requests that may have changed something although no answer came."""
 
@@ -41,7 +42,7 @@ _INFORMATIVE = (QuorumNotMet, StorageError, Overloaded, DeadlineExceeded, NodeUn
 
 def as_attempt(message: Message, attempt: int, age_s: float) -> Message:
     """``message`` marked as a repetition of attempts that may have been carried out."""
-    if isinstance(message, Put | OverwriteMany):
+    if isinstance(message, AGED):
         return repeated(message, attempt, age_s)
     if isinstance(message, ChangeMember | CommitChanges | ChangeUser | ChangeGrant):
         return msgspec.structs.replace(message, attempt=attempt)

@@ -43,7 +43,7 @@ from dynamo_py.errors import (
 from dynamo_py.net.links.handshake import Handshake
 from dynamo_py.net.links.latencies import SLOW_S
 from dynamo_py.net.links.link import OnReply
-from dynamo_py.wire.client.backups import RestoreMany, RestoreUsers
+from dynamo_py.wire.client.backups import RestoreUsers
 from dynamo_py.wire.client.buckets import BucketEntry, BucketProperties
 from dynamo_py.wire.client.cluster import Explain, GetRing, Ring
 from dynamo_py.wire.client.fencing import GetTokenBound, RaiseTokens
@@ -52,12 +52,14 @@ from dynamo_py.wire.client.values import (
     Fetched,
     Get,
     GetCopy,
-    OverwriteMany,
     Put,
     Quorum,
     Scan,
 )
 from dynamo_py.wire.handshake import hello_from_client
+from dynamo_py.wire.key_requests import (
+    BULK,
+)
 from dynamo_py.wire.messages import DECLARED, Hello, Message, Request, Welcome
 
 TIMEOUT_S = 5.0
@@ -612,7 +614,7 @@ class RemoteRequests:
                 order = self._around_slow(message, partition, order, measured, now)
             if measured is not None and now >= measured.next_trial_s:
                 return self._with_trial(message, partition, order, measured, now)
-        elif isinstance(message, _BULK) or (isinstance(message, Scan) and message.deletes):
+        elif isinstance(message, BULK) or (isinstance(message, Scan) and message.deletes):
             return self._router.in_turn(partition, order)
         elif isinstance(message, Scan):
             return self._router.for_scan(partition, order)
@@ -660,10 +662,8 @@ class RemoteRequests:
             return None
         if isinstance(message, _WITH_KEY):
             return routing.partition_of(message.key)
-        if isinstance(message, OverwriteMany):
-            return routing.partition_of(message.values[0].key)
-        if isinstance(message, RestoreMany) and message.saved:
-            return routing.partition_of(message.saved[0].key)
+        if isinstance(message, BULK) and (key := message.first_key) is not None:
+            return routing.partition_of(key)
         return message.partition if isinstance(message, Scan) else None
 
     def _note(self, address: str, error: DynamoError) -> None:
@@ -699,13 +699,10 @@ def _value_bytes(message: Message) -> int:
     """How much a message has for which nodes need room."""
     if isinstance(message, Put):
         return len(message.value or b"")
-    if isinstance(message, RestoreMany):
-        return sum(len(value.value) for each in message.saved for value in each.values)
-    return 0
+    return message.upload_bytes if isinstance(message, BULK) else 0
 
 
 _GET_OR_PUT = (Get, Put)
-_BULK = (OverwriteMany, RestoreMany)
 _WITH_KEY = (Get, Put, Explain)
 _DEFAULT = Quorum()
 

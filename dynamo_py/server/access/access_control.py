@@ -38,12 +38,16 @@ from dynamo_py.server.access.audit import AuditLog
 from dynamo_py.server.access.authentication import OWNER, Authentication
 from dynamo_py.server.access.authorization import NEEDS_CREDENTIAL, is_own_password, shown
 from dynamo_py.storage.node_storage import NodeStorage
-from dynamo_py.wire.client.backups import Access, RestoreAccess, RestoreMany, RestoreUsers
+from dynamo_py.wire.client.backups import Access, RestoreAccess, RestoreUsers
 from dynamo_py.wire.client.buckets import reads_some
 from dynamo_py.wire.client.settings import SetConfig
 from dynamo_py.wire.client.users import ChangeGrant, ChangeUser
-from dynamo_py.wire.client.values import Get, GetCopy, OverwriteMany, Put, Scan
+from dynamo_py.wire.client.values import Scan
 from dynamo_py.wire.handshake import Login
+from dynamo_py.wire.key_requests import (
+    BULK,
+    OF_ONE_KEY,
+)
 from dynamo_py.wire.levels import decode_terms
 from dynamo_py.wire.messages import Hello, Message
 from dynamo_py.wire.peer.membership import Join
@@ -54,9 +58,8 @@ FIRST_ADMIN = "first-admin"
 REMOTE: ContextVar[str] = ContextVar("remote", default="")
 """Where the HTTP request has come from whose handler runs, for the audit log."""
 
-_OF_ONE_KEY = (Get, GetCopy, Put)
-_ABOUT_KEYS = (*_OF_ONE_KEY, OverwriteMany, RestoreMany)
-"""Requests that are neither recorded in the audit log nor answered in part."""
+_NOT_AUDITED = (*OF_ONE_KEY, *BULK)
+"""Requests that are not recorded in the audit log, and whose replies are never filtered."""
 _CHANGES_USERS = (ChangeUser, ChangeGrant, RestoreAccess, RestoreUsers)
 
 log = get_logger(__name__)
@@ -160,7 +163,7 @@ class AccessControl:
         """
         asked = user, type(message)
         allowed = self._allowed.get(asked, ())
-        if isinstance(message, _OF_ONE_KEY) and message.key.startswith(allowed):
+        if isinstance(message, OF_ONE_KEY) and message.key.startswith(allowed):
             return on_reply
         try:
             allowed = self.check(user, message, login)
@@ -169,7 +172,7 @@ class AccessControl:
             raise
         if self._alone_since_s is None:
             self._allowed[asked] = allowed
-        if isinstance(message, _ABOUT_KEYS) or (isinstance(message, Scan) and not message.deletes):
+        if isinstance(message, _NOT_AUDITED) or (isinstance(message, Scan) and not message.deletes):
             return on_reply
         return partial(self._answer, user, remote, message, on_reply)
 

@@ -21,7 +21,6 @@ from dynamo_py.server.admin.fencing_requests import FencingRequests
 from dynamo_py.server.admin.key_counting import KeyCounting
 from dynamo_py.server.admin.member_requests import MemberRequests
 from dynamo_py.server.admin.user_requests import UserRequests
-from dynamo_py.server.clients.client_requests import ABOUT_KEYS
 from dynamo_py.server.dispatch import OF_CLIENTS, ClientHandlers, one_table
 from dynamo_py.wire.client.activity import GetActivity
 from dynamo_py.wire.client.buckets import CountKeys, SetBucket
@@ -40,6 +39,7 @@ from dynamo_py.wire.client.cluster import (
 )
 from dynamo_py.wire.client.members import DrainNode
 from dynamo_py.wire.client.users import ChangeGrant
+from dynamo_py.wire.key_requests import ABOUT_KEYS
 from dynamo_py.wire.messages import Message, Request
 from dynamo_py.wire.rights import ADMIN_OF_ALL
 

@@ -68,6 +68,14 @@ from dynamo_py.wire.client.values import (
 from dynamo_py.wire.codec import NUMBERS, decode_body
 from dynamo_py.wire.failures import to_message
 from dynamo_py.wire.frames import STALE_RING, Frame, Skipped
+from dynamo_py.wire.key_requests import (
+    ABOUT_KEYS,
+    AGED,
+    COORDINATED,
+    ROUTED,
+    UPLOAD_PERMITS,
+    WRITES,
+)
 from dynamo_py.wire.locks import LOCK_PREFIX
 from dynamo_py.wire.messages import Message
 
@@ -98,22 +106,16 @@ must get through where clients ask for more than can be served."""
 SCAN_PAUSE_MAX_S = 0.05
 """How long a scan's page waits at most in favour of gets and puts."""
 
-_NEEDS_SERVING = Get | Put | OverwriteMany | RestoreMany | Scan | Find
-"""Refused until this node knows that its data directory is no old copy."""
-
 # Tuples, since a union is made again each time that it is written out in a function.
 _MEASURED = (Get, Put)
-_ROUTED = (Get, GetCopy, Put, OverwriteMany, RestoreMany, Scan)
 
-ABOUT_KEYS = (Get, GetCopy, Put, OverwriteMany, RestoreMany, Scan, Find, AskRoom)
-"""The requests that are answered here. A drained node refuses them."""
 _ABOUT_KEYS = frozenset(NUMBERS[kind] for kind in ABOUT_KEYS)
 
-_REFUSED_UNREAD = _ABOUT_KEYS - {NUMBERS[AskRoom]}
+_REFUSED_UNREAD = _ABOUT_KEYS - {NUMBERS[kind] for kind in UPLOAD_PERMITS}
 """The numbers of the messages that are refused before they are decoded, where too many arrive. Who
 asks for room waits in a queue of its own."""
 
-_WITH_VALUES = frozenset(NUMBERS[kind] for kind in (Put, OverwriteMany, RestoreMany))
+_WITH_VALUES = frozenset(NUMBERS[kind] for kind in WRITES)
 """The numbers of the messages that may be long."""
 
 Administer = Callable[[Message, float, str | None], Awaitable[Message]]
@@ -532,13 +534,13 @@ class ClientRequests:
     def _aged(self, job: _Job) -> Message:
         """The message. A repeated put gets an age that includes its way here and its wait."""
         message = job.message
-        if isinstance(message, Put | OverwriteMany) and (message.attempt or job.was_begun):
+        if isinstance(message, AGED) and (message.attempt or job.was_begun):
             return repeated(message, 0, job.delay_ms / 1000 + self._monotonic() - job.began_s)
         return message
 
     async def _carry_out(self, message: Message, job: _Job) -> Message:
         deadline = job.deadline
-        if isinstance(message, _NEEDS_SERVING) and not self._is_serving():
+        if isinstance(message, COORDINATED) and not self._is_serving():
             raise self._not_serving()
         match message:
             case Get() | Put():
@@ -652,7 +654,7 @@ class ClientRequests:
                 self._count_error(asked, reply)
             reply = to_message(reply)
         # A client that routed by an old ring fetches the new one then.
-        is_stale = isinstance(asked, _ROUTED) and asked.ring != self._ring_digest()
+        is_stale = isinstance(asked, ROUTED) and asked.ring != self._ring_digest()
         link.reply(frame, reply, flags=STALE_RING if is_stale else 0)
 
     def metrics(self) -> dict[str, float]:

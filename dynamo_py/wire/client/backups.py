@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 from dynamo_py.causality import Sibling, SiblingWithFields
 from dynamo_py.wire.messages import (
+    AboutKeys,
     Counter,
     Failure,
     Message,
@@ -136,7 +137,13 @@ class RestoredMany(Message, frozen=True):
     """The node's hybrid timestamp."""
 
 
-@request(39, needs=write_of("keys"), since=2, fields_before=(4, 4, 4))
+@request(
+    39,
+    needs=write_of("keys"),
+    about_keys=AboutKeys("bulk", writes=True),
+    since=2,
+    fields_before=(4, 4, 4),
+)
 class RestoreMany(Request[RestoredMany], frozen=True):
     """Make keys what they were: each with all its siblings, or not at all.
 
@@ -160,3 +167,13 @@ class RestoreMany(Request[RestoredMany], frozen=True):
     def keys(self) -> Scopes:
         """The keys that it writes to."""
         return tuple(each.key for each in self.saved)
+
+    @property
+    def first_key(self) -> bytes | None:
+        """The key by which the client chooses a node, or None if there are no keys."""
+        return self.saved[0].key if self.saved else None
+
+    @property
+    def upload_bytes(self) -> int:
+        """The total size of the values, which counts towards the node's upload quota."""
+        return sum(len(value.value) for each in self.saved for value in each.values)

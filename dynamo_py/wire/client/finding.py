@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dynamo_py.wire.client.values import Quorum
-from dynamo_py.wire.messages import Counter, Message, Request, message, request
+from dynamo_py.wire.messages import AboutKeys, Counter, Message, Request, message, request
 from dynamo_py.wire.rights import read_of
 
 
@@ -24,7 +24,7 @@ class FoundPage(Message, frozen=True):
     """As in `Fetched`: acknowledged keys may be missing."""
 
 
-@request(125, needs=read_of("bucket"), since=2)
+@request(125, needs=read_of("bucket"), about_keys=AboutKeys("range", is_routed=False), since=2)
 class Find(Request[FoundPage], frozen=True):
     """Find the keys whose values have a field between two terms, both included.
 

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import math
-from typing import Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
 from dynamo_py.wire.client.buckets import STRONG_KEYS
 from dynamo_py.wire.messages import (
+    AboutKeys,
     Counter,
     Done,
     Failure,
@@ -69,7 +70,13 @@ class Stored(Message, frozen=True):
     """The write has had more than one attempt, so the client abandons its lane."""
 
 
-@request(10, needs=write_of("key"), nodes_ask=True, fields_before=(10, 12, 14))
+@request(
+    10,
+    needs=write_of("key"),
+    about_keys=AboutKeys("key", writes=True, is_aged=True),
+    nodes_ask=True,
+    fields_before=(10, 12, 14),
+)
 class Put(Request[Stored], frozen=True):
     """Put a value, or delete. A node that is no primary of the key forwards it, once.
 
@@ -130,7 +137,12 @@ class Put(Request[Stored], frozen=True):
         return is_conditional or self.key.startswith(STRONG_KEYS)
 
 
-@request(31, needs=ANY_USER, since=1)
+@request(
+    31,
+    needs=ANY_USER,
+    about_keys=AboutKeys("upload", is_coordinated=False, is_routed=False),
+    since=1,
+)
 class AskRoom(Request[Done], frozen=True):
     """Ask whether a large value may be sent now.
 
@@ -158,7 +170,7 @@ class Fetched(Message, frozen=True):
     """How many primaries are among ``replied``."""
 
 
-@request(12, needs=read_of("key"), nodes_ask=True)
+@request(12, needs=read_of("key"), about_keys=AboutKeys("key"), nodes_ask=True)
 class Get(Request[Fetched], frozen=True):
     """Read a key."""
 
@@ -196,7 +208,7 @@ class Copy(Message, frozen=True):
     then, which costs the nodes less."""
 
 
-@request(34, needs=read_of("key"), since=1)
+@request(34, needs=read_of("key"), about_keys=AboutKeys("key", is_coordinated=False), since=1)
 class GetCopy(Request[Copy], frozen=True):
     """Read the node's own copy of a key.
 
@@ -230,7 +242,12 @@ class ScanPage(Message, frozen=True):
     """As in `Fetched`: acknowledged keys may be missing."""
 
 
-@request(14, needs=read_of("prefix", write_if="deletes"), fields_before=(6, 8))
+@request(
+    14,
+    needs=read_of("prefix", write_if="deletes"),
+    about_keys=AboutKeys("range"),
+    fields_before=(6, 8),
+)
 class Scan(Request[ScanPage], frozen=True):
     """A page of the keys of one partition, in the order of their bytes.
 
@@ -291,7 +308,9 @@ class StoredMany(Message, frozen=True):
     failures: list[Failure]
 
 
-@request(32, needs=write_of("keys"), since=1)
+@request(
+    32, needs=write_of("keys"), about_keys=AboutKeys("bulk", writes=True, is_aged=True), since=1
+)
 class OverwriteMany(Request[StoredMany], frozen=True):
     """Put up to 128 values, each in place of all that is found of its key.
 
@@ -309,11 +328,25 @@ class OverwriteMany(Request[StoredMany], frozen=True):
         """The keys that it writes to."""
         return tuple(value.key for value in self.values)
 
+    @property
+    def first_key(self) -> bytes | None:
+        """The key by which the client chooses a node, or None if there are no values."""
+        return self.values[0].key if self.values else None
 
-W = TypeVar("W", bound=Put | OverwriteMany)
+    @property
+    def upload_bytes(self) -> int:
+        """Always 0, because clients send each large value in a `Put` of its own."""
+        return 0
+
+
+W = TypeVar("W", bound=Message)
 
 
 def repeated(write: W, more: int, passed_s: float) -> W:
-    """``write`` after so many ``more`` attempts, and so many seconds later."""
-    age_ms = write.age_ms + math.ceil(passed_s * 1000)
-    return replace(write, attempt=write.attempt + more, age_ms=age_ms)
+    """Return ``write`` with ``more`` further attempts, and ``passed_s`` seconds older.
+
+    The message must be declared with ``is_aged``, which guarantees that it has both fields.
+    """
+    aged: Any = write
+    age_ms = aged.age_ms + math.ceil(passed_s * 1000)
+    return replace(write, attempt=aged.attempt + more, age_ms=age_ms)

@@ -1,0 +1,65 @@
+"""The groups of client requests about keys, derived from each message's `AboutKeys` declaration.
+
+The groups are tuples that are built once, so testing a message costs one `isinstance`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Protocol
+
+from dynamo_py.wire.codec import NUMBERS
+from dynamo_py.wire.messages import DECLARED, AboutKeys, Message
+
+
+class OfOneKey(Protocol):
+    """A request that is declared with the scope ``key``."""
+
+    @property
+    def key(self) -> bytes:
+        """The routing key."""
+
+
+class Bulk(Protocol):
+    """A request that is declared with the scope ``bulk``."""
+
+    @property
+    def first_key(self) -> bytes | None:
+        """The key by which the client chooses a node, or None if the request is empty."""
+
+    @property
+    def upload_bytes(self) -> int:
+        """The number of bytes that count towards the node's upload quota."""
+
+
+class Aged(Protocol):
+    """A request that is declared with ``is_aged``."""
+
+    @property
+    def attempt(self) -> int:
+        """The number of earlier attempts that may have been applied."""
+
+
+class Routed(Protocol):
+    """A request that is declared with ``is_routed``."""
+
+    @property
+    def ring(self) -> int:
+        """The digest of the ring by which the client chose the node."""
+
+
+def _declared(has_trait: Callable[[AboutKeys], bool]) -> tuple[type[Any], ...]:
+    declared = ((kind, DECLARED[kind].about_keys) for kind in NUMBERS)
+    return tuple(kind for kind, about in declared if about is not None and has_trait(about))
+
+
+ABOUT_KEYS: tuple[type[Message], ...] = _declared(lambda about: True)
+"""All requests about keys. A drained node rejects them."""
+OF_ONE_KEY: tuple[type[OfOneKey], ...] = _declared(lambda about: about.scope == "key")
+BULK: tuple[type[Bulk], ...] = _declared(lambda about: about.scope == "bulk")
+UPLOAD_PERMITS: tuple[type[Message], ...] = _declared(lambda about: about.scope == "upload")
+WRITES: tuple[type[Message], ...] = _declared(lambda about: about.writes)
+COORDINATED: tuple[type[Message], ...] = _declared(lambda about: about.is_coordinated)
+ROUTED: tuple[type[Routed], ...] = _declared(lambda about: about.is_routed)
+AGED: tuple[type[Aged], ...] = _declared(lambda about: about.is_aged)
+"""The requests that `dynamo_py.wire.client.values.repeated` accepts."""
