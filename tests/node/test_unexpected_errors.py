@@ -73,7 +73,7 @@ async def test_a_message_of_another_node_that_meets_a_bug_ends_its_connection(
     embedded, monkeypatch
 ):
     node = embedded.node
-    monkeypatch.setattr(node.handlers, "stats", fail)
+    monkeypatch.setattr(node.background, "blocked_transfers", fail)
     host, port = node.addresses["peer"].split(":")
     hello = hello_from_peer(Identity(b"2" * 16, "n2", "dynamo", node._storage.cluster_id))
     async with await trio.open_tcp_stream(host, int(port)) as stream:

@@ -335,7 +335,7 @@ class OverwriteMany(Request[StoredMany], frozen=True):
 
     @property
     def upload_bytes(self) -> int:
-        """Always 0, because clients send each large value in a `Put` of its own."""
+        """Always 0, because clients keep this message below the size of a large value."""
         return 0
 
 
