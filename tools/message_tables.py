@@ -21,7 +21,14 @@ from msgspec import NODEFAULT, inspect
 
 from dynamo_py.wire import messages
 from dynamo_py.wire.codec import TOPICS
-from dynamo_py.wire.messages import DECLARED, FIELDS_BEFORE, Declaration, Message, Request
+from dynamo_py.wire.messages import (
+    DECLARED,
+    FIELDS_BEFORE,
+    AboutKeys,
+    Declaration,
+    Message,
+    Request,
+)
 from dynamo_py.wire.rights import Need
 
 DOCS = Path(__file__).resolve().parent.parent / "docs"
@@ -29,7 +36,7 @@ PAGES = {
     "PROTOCOL.md": [*(each for each in TOPICS if ".client." in each.__name__), messages],
     "NODE_PROTOCOL.md": [each for each in TOPICS if ".peer." in each.__name__],
 }
-NO_MESSAGES = (None, Message, Request, Declaration)
+NO_MESSAGES = (None, Message, Request, AboutKeys, Declaration)
 ANSWERS = {each.answer for each in DECLARED.values()}
 HEADING = "\n## Messages\n"
 NAMES_OF_TYPES: list[tuple[inspect.Type, str]] = [
