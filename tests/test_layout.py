@@ -183,6 +183,22 @@ def long_functions(module: Module) -> Iterator[str]:
                 yield module.at(node, what)
 
 
+def lambda_defaults(module: Module) -> Iterator[str]:
+    """Yield every lambda that is the default of a constructor's parameter or of a class's field."""
+    for kind in module.nodes:
+        if not isinstance(kind, ast.ClassDef) or kind.name.startswith("_"):
+            continue  # A private class is constructed only by its own module, never by tests.
+        for node in kind.body:
+            defaults: list[ast.expr | None] = []
+            if isinstance(node, ast.AnnAssign):
+                defaults = [node.value]
+            elif isinstance(node, ast.FunctionDef) and node.name == "__init__":
+                defaults = [*node.args.defaults, *node.args.kw_defaults]
+            for default in defaults:
+                if isinstance(default, ast.Lambda):
+                    yield module.at(default, "a lambda as a default: require the argument")
+
+
 def missing_docstrings(module: Module) -> Iterator[str]:
     """The module, if it has no docstring."""
     if not ast.get_docstring(module.tree):
@@ -201,9 +217,11 @@ def findings() -> dict[Rule, str]:
         face_imports: [],
         missing_docstrings: [],
         long_functions: [],
+        lambda_defaults: [],
     }
     for module in modules(*LIBRARY):
         found[salted_hashes] += salted_hashes(module)
+        found[lambda_defaults] += lambda_defaults(module)
         if module.path not in WORLD:
             found[hidden_inputs] += hidden_inputs(module)
         if module.path != FACE:
@@ -222,6 +240,24 @@ def test_the_clock_and_randomness_are_passed_in(findings: dict[Rule, str]) -> No
 
 def test_nothing_depends_on_the_salted_hash(findings: dict[Rule, str]) -> None:
     assert findings[salted_hashes] == ""
+
+
+def test_no_constructor_has_a_lambda_as_a_default(findings: dict[Rule, str]) -> None:
+    assert findings[lambda_defaults] == ""
+
+
+@pytest.mark.parametrize(
+    ("body", "is_found"),
+    [
+        ("def __init__(self, allows=lambda: True): ...", True),
+        ("def __init__(self, *, allows=lambda: True): ...", True),
+        ("allows: object = lambda: True", True),
+        ("def __init__(self, *, allows, limit=1): ...", False),
+    ],
+)
+def test_the_rule_on_lambda_defaults_sees_parameters_and_fields(body: str, is_found: bool) -> None:
+    module = Module("example.py", ast.parse(f"class Door:\n    {body}"))
+    assert bool(list(lambda_defaults(module))) is is_found
 
 
 def test_every_module_has_a_docstring(findings: dict[Rule, str]) -> None:

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, Self
 
 from dynamo_py.aio import Opening, Store, connected
+from dynamo_py.client.arguments import OPEN
 from dynamo_py.client.backends.on_asyncio import AsyncioRequests
 from dynamo_py.client.foreign_names import OF_A_NODE, answers
 from dynamo_py.embedded import NodeThread, of_one_node
@@ -85,6 +86,7 @@ def open_node(
                 clock_and_random(),
                 ("this process",),
                 cluster=None,
+                access=OPEN,
                 look_up=as_given,
                 connect=connect,
             )

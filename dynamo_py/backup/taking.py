@@ -78,7 +78,7 @@ class Backup:
         *,
         now: Callable[[], str],
         wait_s: float,
-        on_progress: Callable[[Taken], object] = lambda taken: None,
+        on_progress: Callable[[Taken], object],
     ) -> None:
         """``now`` returns the time as text. A partition that cannot be read is waited for, until
         ``wait_s`` seconds have brought nothing."""

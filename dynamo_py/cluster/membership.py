@@ -136,7 +136,7 @@ class Membership:
         name: str,
         addresses: Addresses,
         seeds: tuple[str, ...],
-        remembered: Mapping[bytes, str] | None = None,
+        remembered: Mapping[bytes, str] | None,
         config: gossip.GossipConfig | None = None,
     ) -> None:
         """``remembered`` are the last known peer addresses, for members that are not up."""

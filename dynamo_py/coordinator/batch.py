@@ -84,7 +84,7 @@ class Surroundings(NamedTuple):
     timers: Timers
     slow: SlowRequests
     on_unexpected: OnUnexpected
-    pace: Pace | None = None
+    pace: Pace | None
     phases: Callable[[], Phases] = NoPhases
     """Those of the event loop."""
 

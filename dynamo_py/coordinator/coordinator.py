@@ -107,8 +107,8 @@ class Coordinator:
         view: Callable[[], ClusterView],
         *,
         strong: Consensus,
-        is_voting: Callable[[int], bool] = lambda partition: True,
-        latest_ms: Callable[[], int] | None = None,
+        is_voting: Callable[[int], bool],
+        latest_ms: Callable[[], int],
     ) -> None:
         """``links`` forward puts. ``is_voting`` says whether the own copy of a partition may vote.
 
@@ -121,7 +121,7 @@ class Coordinator:
         self._view = view
         self._monotonic = around.clock.monotonic
         self.wall_ms = around.clock.wall_ms
-        self._latest_ms = latest_ms or around.clock.wall_ms
+        self._latest_ms = latest_ms
         self.is_voting = is_voting
         is_durable = config.durability == "commit"
         self.gets = GetCoordinator(own_copies, around, config.coordinator)

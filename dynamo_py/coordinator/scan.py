@@ -156,7 +156,7 @@ class ScanCoordinator:
         *,
         hedge_s: float,
         get_all: GetAll,
-        pace: Pace | None = None,
+        pace: Pace | None,
         phases: Callable[[], Phases] = NoPhases,
     ) -> None:
         """After ``hedge_s`` seconds without enough answers all primaries are asked.

@@ -40,7 +40,7 @@ from dynamo_py.maintenance.supervise import Supervisor
 from dynamo_py.maintenance.throttle import Throttle
 from dynamo_py.maintenance.tombstones.collector import TombstoneCollector
 from dynamo_py.net.links.links import Links
-from dynamo_py.observability.unexpected_errors import OnUnexpected, raise_again
+from dynamo_py.observability.unexpected_errors import OnUnexpected
 from dynamo_py.replica.stored_copies import StoredCopies
 from dynamo_py.replica.voting import VotingCopies
 from dynamo_py.runtime.environment import Clock, Environment
@@ -66,7 +66,7 @@ class Background:
         environment: Environment,
         answering_at: Callable[[str], bytes | None],
         on_left: Callable[[], None],
-        on_unexpected: OnUnexpected = raise_again,
+        on_unexpected: OnUnexpected,
     ) -> None:
         """Suspends all votes until the data directory is known to be current.
 

@@ -95,6 +95,7 @@ class Connections:
             on_welcome=self.handshakes.on_welcome,
             shows_node=self.security.shows_node,
             on_unexpected=on_unexpected,
+            on_stale_ring=lambda: None,
         )
         self._listeners: dict[str, Listener] = {}
         self.http_server: HttpServer | None = None
@@ -164,6 +165,11 @@ class Connections:
             timestamps=self.timestamps,
             handle=recorder().handler(handle),
             on_unexpected=self._on_unexpected,
+            is_removed=lambda node: False,
+            on_hello=lambda hello: None,
+            check=lambda connection, role: None,
+            log_in=None,
+            refusal=lambda held_up_ms: None,
         )
         await listener.run()
 

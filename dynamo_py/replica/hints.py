@@ -125,7 +125,7 @@ class Hints:
         *,
         wall_ms: Callable[[], int],
         bytes_max: int = HINT_BYTES_MAX,
-        on_dropped: Callable[[int], None] = lambda partition: None,
+        on_dropped: Callable[[int], None],
     ) -> None:
         """``on_dropped`` is called with the partition of a hint that is deleted, or was damaged."""
         self._store = store

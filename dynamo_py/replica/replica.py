@@ -86,11 +86,11 @@ class Replica:
         *,
         wall_ms: Callable[[], int],
         on_damage: Callable[[int], None],
-        on_change: OnChange | None = None,
-        on_record: OnRecord | None = None,
-        derive: Derive | None = None,
+        on_change: OnChange,
+        on_record: OnRecord,
+        derive: Derive,
         hint_bytes_max: int = HINT_BYTES_MAX,
-        before_fields: Callable[[], None] = lambda: None,
+        before_fields: Callable[[], None],
     ) -> None:
         """``on_damage`` is called with the partition of each damaged record that is read.
 
@@ -103,9 +103,9 @@ class Replica:
         self._wall_ms = wall_ms
         self._on_damage = on_damage
         self._before_fields = before_fields
-        self._on_change = on_change or _ignore_change
-        self._on_record = on_record or _ignore_record
-        self._derive = derive or _nothing
+        self._on_change = on_change
+        self._on_record = on_record
+        self._derive = derive
         self.on_strong: Subscribers[[int, bytes, bytes | None, bytes | None]] = Subscribers()
         """Called with partition, key, and the bytes before and after a strong copy has changed."""
         self.mirror = WriteMirror()
@@ -396,21 +396,6 @@ def _merged(partition: int, key: bytes, held: bytes | None, encoded: bytes, base
             if merged != record:
                 encoded = encode_record(merged)
     return _Copy(partition, key, held, merged, encoded, held_digest)
-
-
-def _ignore_change(
-    partition: int, key: bytes, before: bytes | None, after: bytes | None, before_digest: int
-) -> None:
-    """For a replica without hash trees."""
-
-
-def _nothing(key: bytes, before: bytes | None, after: bytes | None) -> Sequence[RowChange]:
-    """For a replica without an index."""
-    return ()
-
-
-def _ignore_record(partition: int, key: bytes, record: Record | None) -> None:
-    """For a replica whose tombstones are never collected."""
 
 
 def _ignore(error: object) -> None:

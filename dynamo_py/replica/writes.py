@@ -102,8 +102,8 @@ class RecordMaker:
         clock: HybridClock,
         *,
         wall_ms: Callable[[], int],
-        before_fields: Callable[[], None] = lambda: None,
-        may_hold_hints: Callable[[], bool] = lambda: False,
+        before_fields: Callable[[], None],
+        may_hold_hints: Callable[[], bool],
     ) -> None:
         """``before_fields`` is called before a record with named fields is made.
 

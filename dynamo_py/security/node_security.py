@@ -69,7 +69,7 @@ class NodeSecurity:
         config: SecurityConfig,
         *,
         wall_ms: Callable[[], int],
-        hosts: Callable[[], Sequence[str]] = tuple,
+        hosts: Callable[[], Sequence[str]],
     ) -> None:
         """Read the files. Raises `InvalidRequest` if they cannot be used.
 

@@ -75,10 +75,6 @@ def _ignore(error: StorageError | None) -> None:
     """For callers who have nothing to do then."""
 
 
-def _is_removal(change: RowChange) -> bool:
-    return change.value is None or change.space is Space.META
-
-
 class Committer(VisibleRows):
     """An engine behind an event loop. Call everything from the event loop's thread.
 
@@ -94,10 +90,10 @@ class Committer(VisibleRows):
         engine: Engine,
         offload: Offload,
         *,
-        sync_file: SyncFile | None = None,
+        sync_file: SyncFile | None,
         phases: Callable[[], Phases] = NoPhases,
-        on_failure: Callable[[StorageError], None] = _ignore,
-        is_delete: Callable[[RowChange], bool] = _is_removal,
+        on_failure: Callable[[StorageError], None],
+        is_delete: Callable[[RowChange], bool],
         sync_interval_s: float = SYNC_INTERVAL_S,
     ) -> None:
         super().__init__(engine)

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Self
 
+from dynamo_py.client.arguments import OPEN
 from dynamo_py.client.backends.on_threads import ThreadedRequests
 from dynamo_py.client.bucket import Store as AsyncStore
 from dynamo_py.client.foreign_names import OF_A_NODE, answers
@@ -90,6 +91,7 @@ def open_node(
             clock_and_random,
             ("this process",),
             cluster=None,
+            access=OPEN,
             look_up=lambda address, *_: [Endpoint(address, "")],
             connect=node.connect,
         )

@@ -16,6 +16,7 @@ from queue import SimpleQueue
 import pytest
 import trio
 
+from builders import build_listener
 from clients import CLIENTS
 from dynamo_py import sync
 from dynamo_py.causality import (
@@ -77,7 +78,7 @@ class FakeNode:
     async def start(self, nursery: trio.Nursery, address: str = "127.0.0.1:0") -> None:
         listening = await TcpTransport().listen(address)
         self.address = listening.address
-        listener = Listener(
+        listener = build_listener(
             listening,
             role=CLIENT,
             identity=lambda: Identity(self.node, self.name, "dynamo", CLUSTER_ID),

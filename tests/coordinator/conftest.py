@@ -18,6 +18,7 @@ from unittest.mock import Mock
 import pytest
 import trio
 
+from builders import build_committer, build_replica
 from dynamo_py.causality import (
     EMPTY,
     Dot,
@@ -39,10 +40,8 @@ from dynamo_py.coordinator.replicas.in_flight import InFlight
 from dynamo_py.coordinator.slow_requests import SlowRequests
 from dynamo_py.errors import DeadlineExceeded, DynamoError, NodeUnavailable, StorageError
 from dynamo_py.observability.unexpected_errors import raise_again
-from dynamo_py.replica.replica import Replica
 from dynamo_py.runtime.environment import NoPhases
 from dynamo_py.runtime.loop.timers import Timers
-from dynamo_py.storage.committer import Committer
 from dynamo_py.storage.engines.memory import MemoryEngine
 from dynamo_py.wire.client.values import Copy, Get, GetCopy, Put, Quorum
 from dynamo_py.wire.messages import Message
@@ -231,9 +230,9 @@ class World:
         owners = [node(token % nodes) for token in range(PARTITIONS)]
         self.view = self.view_of(owners, downs=downs)
         self.engine = MemoryEngine()
-        self.committer = Committer(self.engine, self._offload)
+        self.committer = build_committer(self.engine, self._offload)
         self.commit_error: StorageError | None = None
-        self.replica = Replica(
+        self.replica = build_replica(
             self.committer,
             Minter(random.Random(1)),
             HybridClock(lambda: NOW_MS),
@@ -258,10 +257,13 @@ class World:
                 self.slow,
                 raise_again,
                 phases=lambda: self.phases,
+                pace=None,
             ),
             cast(Any, self.links),
             lambda: self.view,
             strong=Mock(can_begin=lambda view, partition: False),
+            is_voting=lambda partition: True,
+            latest_ms=clock.wall_ms,
         )
 
     async def _offload(self, work: Callable[[], T], /) -> T:

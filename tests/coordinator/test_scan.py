@@ -235,7 +235,7 @@ def test_however_pages_are_cut_every_live_key_of_any_replica_comes_once(held, li
     held[1] |= dead
     replicas = cast(Any, TwoReplicas(held, limits, dead))
     clock = cast(Any, SimpleNamespace(monotonic=lambda: 0.0, wall_ms=lambda: 0))
-    scanner = ScanCoordinator(replicas, clock, hedge_s=0.05, get_all=None)
+    scanner = ScanCoordinator(replicas, clock, hedge_s=0.05, get_all=None, pace=None)
 
     async def main() -> list[bytes]:
         found: list[bytes] = []

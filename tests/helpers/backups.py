@@ -16,8 +16,16 @@ WAIT_S = 20.0
 """How long nodes that are down are waited for."""
 
 
-def backup_to(place, store, scope=ALL, **named):
-    return Backup(store._requests, place, scope, "0", now=lambda: "now", wait_s=WAIT_S, **named)
+def backup_to(place, store, scope=ALL, on_progress=lambda taken: None):
+    return Backup(
+        store._requests,
+        place,
+        scope,
+        "0",
+        now=lambda: "now",
+        wait_s=WAIT_S,
+        on_progress=on_progress,
+    )
 
 
 async def back_up(place, store, scope=ALL):
@@ -26,12 +34,20 @@ async def back_up(place, store, scope=ALL):
 
 
 @asynccontextmanager
-async def restoration(place, store, scope=ALL, *, replaces=False, rename_to="", **named):
+async def restoration(
+    place, store, scope=ALL, *, replaces=False, rename_to="", on_progress=lambda step, keys: None
+):
     """A restoration that has read its backup."""
     wanted, manifest = Wanted(scope, replaces, rename_to), read_manifest(place)
     with closing(ExpectedKeys()) as expected:
         run = Restoration(
-            store._requests, place, manifest, wanted, expected, wait_s=WAIT_S, **named
+            store._requests,
+            place,
+            manifest,
+            wanted,
+            expected,
+            wait_s=WAIT_S,
+            on_progress=on_progress,
         )
         await run.read()
         assert not run.faults

@@ -13,6 +13,7 @@ from typing import TypeVar
 import trio
 import trio.testing
 
+from builders import build_committer, build_leaf_reader, build_replica, build_replica_requests
 from dynamo_py.causality import (
     NOTHING_SEEN,
     Context,
@@ -27,18 +28,14 @@ from dynamo_py.cluster.view import UP, ClusterView, NodeView, Placement
 from dynamo_py.coordinator.replicas.in_flight import InFlight
 from dynamo_py.errors import DynamoError, StorageError
 from dynamo_py.maintenance.anti_entropy.exchange import AntiEntropy, ExchangeOutcome
-from dynamo_py.maintenance.anti_entropy.leaf_reader import LeafReader
 from dynamo_py.maintenance.anti_entropy.tree_builder import TreeBuilder
 from dynamo_py.maintenance.throttle import Throttle
 from dynamo_py.net.links.link import OnReply
-from dynamo_py.replica.replica import Replica
 from dynamo_py.replica.trees.trees import Trees
 from dynamo_py.replica.voting import VotingCopies
 from dynamo_py.replica.writes import Write, Written
 from dynamo_py.ring import Ring
 from dynamo_py.server.peers.exchange_requests import ExchangeRequests
-from dynamo_py.server.peers.replica_requests import ReplicaRequests
-from dynamo_py.storage.committer import Committer
 from dynamo_py.storage.engine import Space
 from dynamo_py.storage.engines.memory import MemoryEngine
 from dynamo_py.wire.codec import decode_body, encode_body
@@ -77,9 +74,9 @@ class Side:
         self.node = NODES[number]
         clock = TrioClock()
         self.damaged: list[int] = []
-        self.committer = Committer(MemoryEngine(), _at_once)
+        self.committer = build_committer(MemoryEngine(), _at_once)
         self.trees = Trees(self.committer, on_damage=self.damaged.append)
-        self.replica = Replica(
+        self.replica = build_replica(
             self.committer,
             Minter(random.Random(number)),
             HybridClock(clock.wall_ms),
@@ -89,14 +86,16 @@ class Side:
         )
         self.throttle = Throttle()
         self.tree_builder = TreeBuilder(self.trees, self.throttle)
-        self.leaf_reader = LeafReader(self.replica, self.throttle)
+        self.leaf_reader = build_leaf_reader(self.replica, self.throttle)
         self.view = _view(self.node)
-        self.requests = ReplicaRequests(
+        self.requests = build_replica_requests(
             self.replica,
             VotingCopies(self.committer, 1),
             lambda: self.view,
             is_durable=True,
-            exchanges=ExchangeRequests(self.replica, self.trees, self.leaf_reader),
+            exchanges=ExchangeRequests(
+                self.replica, self.trees, self.leaf_reader, is_bootstrapping=lambda partition: False
+            ),
         )
         self.anti_entropy = AntiEntropy(
             self.replica, self.tree_builder, pair, lambda: self.view, self.throttle, clock=clock

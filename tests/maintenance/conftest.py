@@ -11,6 +11,7 @@ import pytest
 import trio
 import trio.testing
 
+from builders import build_committer, build_replica
 from dynamo_py.causality import Dot, HybridClock, Minter, Record, Sibling, encode_record, vector_of
 from dynamo_py.cluster.maps.members import MEMBER, REMOVED, MemberMap
 from dynamo_py.cluster.maps.ownership import OwnershipTable
@@ -21,10 +22,8 @@ from dynamo_py.maintenance.anti_entropy.tree_builder import TreeBuilder
 from dynamo_py.maintenance.ownership_transfer.sender import TransferSender
 from dynamo_py.maintenance.ownership_transfer.target_ring import TargetRing
 from dynamo_py.maintenance.throttle import Throttle
-from dynamo_py.replica.replica import Replica
 from dynamo_py.replica.trees.trees import Trees
 from dynamo_py.replica.voting import VotingCopies
-from dynamo_py.storage.committer import Committer
 from dynamo_py.storage.engines.memory import MemoryEngine
 from dynamo_py.wire.peer.membership import MemberEntry, TableEntry
 from dynamo_py.wire.peer.replicas import ReplicaAcks
@@ -57,8 +56,8 @@ class Home:
 
     def __init__(self, owners: list[int]) -> None:
         self.damaged: list[int] = []
-        self.committer = Committer(MemoryEngine(), at_once)
-        self.replica = Replica(
+        self.committer = build_committer(MemoryEngine(), at_once)
+        self.replica = build_replica(
             self.committer,
             Minter(random.Random(1)),
             HybridClock(lambda: 0),

@@ -14,6 +14,7 @@ from dynamo_py.errors import StorageError
 from dynamo_py.maintenance.background import Background
 from dynamo_py.maintenance.recovery.discard import discard_all
 from dynamo_py.maintenance.recovery.progress import OwnProgress
+from dynamo_py.observability.unexpected_errors import raise_again
 from dynamo_py.replica.tombstones.collection_candidates import CollectionCandidates
 from dynamo_py.replica.trees.trees import Trees
 from dynamo_py.replica.voting import VotingCopies
@@ -78,6 +79,7 @@ class World:
             environment=cast(Any, SimpleNamespace(random=random.Random(1), offload=None)),
             answering_at=lambda address: None,
             on_left=lambda: None,
+            on_unexpected=raise_again,
         )
         self.voting_copies.resume()
 

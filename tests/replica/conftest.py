@@ -7,9 +7,9 @@ from collections.abc import Callable, Sequence
 
 import pytest
 
+from builders import build_replica
 from dynamo_py.causality import HybridClock, Minter
 from dynamo_py.errors import Damaged, DynamoError, StorageError
-from dynamo_py.replica.replica import Replica
 from dynamo_py.replica.store import OnCommit
 from dynamo_py.storage.engine import (
     ALL_KEYS,
@@ -116,7 +116,7 @@ class Node:
         self.now_ms = 1_700_000_000_000
         self.store = FakeStore()
         self.damaged_partitions: list[int] = []
-        self.replica = Replica(
+        self.replica = build_replica(
             self.store,
             Minter(random.Random(seed)),
             HybridClock(lambda: self.now_ms),

@@ -7,6 +7,7 @@ import random
 import msgspec
 import pytest
 
+from builders import build_replica
 from dynamo_py.causality import (
     NOTHING_SEEN,
     Context,
@@ -16,7 +17,6 @@ from dynamo_py.causality import (
     encode_context,
 )
 from dynamo_py.causality.data_types import PARTS_MAX, Operation, encode_change, merged_state
-from dynamo_py.replica.replica import Replica
 from dynamo_py.replica.tombstones.collection_candidates import UNNEEDED_MAX
 from dynamo_py.replica.writes import Write
 from single_steps import write_one
@@ -45,7 +45,7 @@ class Program:
         self.restart()
 
     def restart(self) -> None:
-        self.replica = Replica(
+        self.replica = build_replica(
             self.store,
             Minter(self.random),
             HybridClock(lambda: self.now_ms),

@@ -42,7 +42,12 @@ class World:
 
     def reopened(self, *, bytes_max: int = 1024**2) -> Hints:
         """The hints after a restart."""
-        self.hints = Hints(self.store, wall_ms=lambda: self.now_ms, bytes_max=bytes_max)
+        self.hints = Hints(
+            self.store,
+            wall_ms=lambda: self.now_ms,
+            bytes_max=bytes_max,
+            on_dropped=lambda partition: None,
+        )
         self.hints.on_targets.subscribe(self._on_targets)
         return self.hints
 

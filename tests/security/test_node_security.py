@@ -14,6 +14,7 @@ import trio.testing
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from builders import build_node_security
 from certificates import HOSTS, new_authority, signed_authority, write_node
 from dynamo_py.config import SecurityConfig
 from dynamo_py.errors import DynamoError, InvalidRequest, NodeUnavailable, WrongState
@@ -24,7 +25,7 @@ from dynamo_py.runtime.loop.real_clock import clock_and_random
 from dynamo_py.security.authority import Authority
 from dynamo_py.security.node_keys import REVOKED
 from dynamo_py.security.node_names import NODE_NAMES, fingerprint
-from dynamo_py.security.node_security import LOOK_S, NodeSecurity
+from dynamo_py.security.node_security import LOOK_S
 from dynamo_py.wire.handshake import PEER
 
 DAY_S = 86_400
@@ -36,7 +37,7 @@ class Running:
     def __init__(self, directory=None, mode=None) -> None:
         self.now_s = datetime.now(UTC).timestamp()
         config = SecurityConfig(directory=directory and str(directory), mode=mode)
-        self.security = NodeSecurity(config, wall_ms=lambda: int(self.now_s * 1000))
+        self.security = build_node_security(config, wall_ms=lambda: int(self.now_s * 1000))
 
     def warnings(self, *addresses: str) -> str:
         return "; ".join(self.security.warnings({str(k): a for k, a in enumerate(addresses)}))
@@ -142,7 +143,7 @@ def test_a_certificate_makes_a_node_if_it_has_a_name_that_counts(tmp_path):
 
     def nodes(*names: str) -> set[str]:
         config = SecurityConfig(directory=str(files), node_names=names)
-        security = NodeSecurity(config, wall_ms=lambda: int(time.time() * 1000))
+        security = build_node_security(config, wall_ms=lambda: int(time.time() * 1000))
         found = set()
         for name, signed in others.items():
             shown = security.read_certificate(shown_by(signed))

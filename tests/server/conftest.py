@@ -9,13 +9,16 @@ import pytest
 import trio
 import trio.testing
 
+from builders import build_activity_meter
 from dynamo_py.coordinator.coordinator import KeyRequest
 from dynamo_py.coordinator.replicas.in_flight import InFlight
+from dynamo_py.observability.unexpected_errors import raise_again
 from dynamo_py.replica.lease_ages import LeaseAges
 from dynamo_py.runtime.environment import NoPhases
 from dynamo_py.runtime.loop.timers import Timers
 from dynamo_py.server.clients.client_requests import ClientRequests
 from dynamo_py.server.clients.lock_requests import LockRequests
+from dynamo_py.server.peers.replica_requests import not_serving_yet
 from dynamo_py.wire.client.values import Copy, Fetched, Put, Scan, Stored
 from dynamo_py.wire.codec import encode_body
 from dynamo_py.wire.failures import to_error
@@ -132,6 +135,11 @@ class Door:
             in_flight=self.in_flight,
             is_serving=lambda: self.is_serving,
             phases=lambda: self.phases,
+            not_serving=not_serving_yet,
+            activity=build_activity_meter(trio.current_time),
+            access_control=None,
+            finder=cast(Any, None),
+            on_unexpected=raise_again,
         )
 
     async def _administer(self, message, deadline, user):

@@ -122,7 +122,12 @@ def test_two_hundred_unauthenticated_connections_learn_nothing_and_are_closed_so
 
         async def shake_hands_at(port: int, connect) -> None:
             connection = await connect(f"n1:{port}")
-            hello = Handshake(hellos[port], remote="n1", monotonic=trio.current_time)
+            hello = Handshake(
+                hellos[port],
+                remote="n1",
+                monotonic=trio.current_time,
+                on_welcome=lambda welcome: None,
+            )
             await shake_hands(connection, hello)
 
         async def be_refused(port: int, connect) -> None:

@@ -14,6 +14,7 @@ import trio.testing
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from builders import build_committer
 from dynamo_py.errors import DiskFull, Overloaded, StorageError, SyncFailed
 from dynamo_py.storage import committer as committer_module
 from dynamo_py.storage.checkpoints import CHECKPOINT_AFTER_S, LOG_BYTES_MAX
@@ -124,7 +125,7 @@ async def running(committer: Committer) -> AsyncIterator[None]:
 
 async def test_a_submission_is_read_at_once_and_called_back_when_committed():
     engine, outcomes = RecordingEngine(), Outcomes()
-    committer = Committer(engine, Gate())
+    committer = build_committer(engine, Gate())
     async with running(committer):
         committer.submit([put(b"a", b"1")], outcomes.of("first"))
         assert committer.get(Space.RECORDS, 1, b"a") == b"1"
@@ -138,7 +139,7 @@ async def test_a_submission_is_read_at_once_and_called_back_when_committed():
 
 async def test_what_nobody_waits_for_is_committed_with_what_comes_next():
     engine, outcomes = RecordingEngine(), Outcomes()
-    committer = Committer(engine, Gate())
+    committer = build_committer(engine, Gate())
     async with running(committer):
         committer.submit([put(b"a")], None)
         await trio.testing.wait_all_tasks_blocked()
@@ -154,7 +155,7 @@ async def test_what_nobody_waits_for_is_committed_with_what_comes_next():
 
 async def test_submissions_during_a_commit_make_the_next_batch():
     engine, outcomes, gate = RecordingEngine(), Outcomes(), Gate(is_open=False)
-    committer = Committer(engine, gate)
+    committer = build_committer(engine, gate)
     async with running(committer):
         committer.submit([put(b"a")], outcomes.of("a"))
         await gate.arrived.wait()
@@ -172,7 +173,7 @@ async def test_submissions_during_a_commit_make_the_next_batch():
 async def test_reads_see_pending_over_in_flight_over_committed():
     engine, outcomes, gate = RecordingEngine(), Outcomes(), Gate()
     engine.apply([put(b"a", b"old"), put(b"b", b"old"), put(b"c", b"old"), put(b"d", b"old")])
-    committer = Committer(engine, gate)
+    committer = build_committer(engine, gate)
     async with running(committer):
         gate.shut()
         committer.submit([put(b"b", b"in flight"), put(b"c", b"in flight")], outcomes.of("1"))
@@ -191,7 +192,7 @@ async def test_reads_see_pending_over_in_flight_over_committed():
 
 
 async def test_is_empty_counts_pending_rows():
-    committer = Committer(RecordingEngine(), gate := Gate(is_open=False))
+    committer = build_committer(RecordingEngine(), gate := Gate(is_open=False))
     async with running(committer):
         assert committer.is_empty(Space.RECORDS)
         committer.submit([RowChange(Space.META, 0, b"m", b"")], Outcomes().of("m"))
@@ -203,7 +204,7 @@ async def test_is_empty_counts_pending_rows():
 
 async def test_a_submission_without_changes_waits_for_all_before_it_and_writes_nothing():
     engine, outcomes, gate = RecordingEngine(), Outcomes(), Gate(is_open=False)
-    committer = Committer(engine, gate)
+    committer = build_committer(engine, gate)
     async with running(committer):
         committer.submit([put(b"a")], outcomes.of("a"))
         await gate.arrived.wait()
@@ -217,7 +218,7 @@ async def test_a_submission_without_changes_waits_for_all_before_it_and_writes_n
 
 
 async def test_a_callback_may_submit_again():
-    committer, outcomes = Committer(RecordingEngine(), Gate()), Outcomes()
+    committer, outcomes = build_committer(RecordingEngine(), Gate()), Outcomes()
 
     def submit_again(error: StorageError | None) -> None:
         committer.submit([put(b"b")], outcomes.of("second"))
@@ -232,7 +233,7 @@ async def test_a_callback_may_submit_again():
 async def test_submissions_are_refused_while_too_much_is_pending(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(committer_module, "PENDING_BYTES_MAX", 1000)
     outcomes, gate = Outcomes(), Gate(is_open=False)
-    committer = Committer(RecordingEngine(), gate)
+    committer = build_committer(RecordingEngine(), gate)
     async with running(committer):
         committer.submit([put(b"a", bytes(1000))], outcomes.of("a"))
         with pytest.raises(Overloaded) as refused:
@@ -248,7 +249,7 @@ async def test_submissions_are_refused_while_too_much_is_pending(monkeypatch: py
 async def test_a_row_that_is_damaged_on_disk_and_still_cached_is_written_again(autojump_clock):
     disk = Disk(random.Random(1), TraceHash(trio.current_time), name="a")
     engine = SimulatedEngine(disk.boot(), Path("/store"))
-    committer = Committer(engine, Gate())
+    committer = build_committer(engine, Gate())
     async with running(committer):
         for key in (b"cached", b"lost"):
             committer.submit([put(key)], lambda error: None)
@@ -266,7 +267,7 @@ async def test_a_row_that_is_damaged_on_disk_and_still_cached_is_written_again(a
 async def test_a_damaged_row_is_not_written_again_over_a_newer_write(autojump_clock, newer):
     disk = Disk(random.Random(1), TraceHash(trio.current_time), name="a")
     engine = SimulatedEngine(disk.boot(), Path("/store"))
-    committer = Committer(engine, Gate())
+    committer = build_committer(engine, Gate())
     async with running(committer):
         committer.submit([put(b"k")], lambda error: None)
         await committer.drain()
@@ -285,7 +286,7 @@ async def test_without_durability_only_durable_submissions_wait_for_a_sync(
     durability: Durability,
 ):
     engine, outcomes = RecordingEngine(durability), Outcomes()
-    committer = Committer(engine, Gate())
+    committer = build_committer(engine, Gate())
     async with running(committer):
         committer.submit([put(b"a")], outcomes.of("a"))
         await committer.drain()
@@ -304,7 +305,7 @@ async def test_with_durability_interval_a_sync_follows_within_the_interval(
     autojump_clock: trio.testing.MockClock,
 ):
     engine = RecordingEngine("interval")
-    committer = Committer(engine, Gate(), sync_interval_s=5)
+    committer = build_committer(engine, Gate(), sync_interval_s=5)
     async with running(committer):
         await trio.sleep(1)
         committer.submit([put(b"a")], Outcomes().of("a"))
@@ -320,7 +321,7 @@ async def test_with_durability_interval_syncs_keep_their_interval_under_steady_l
     autojump_clock: trio.testing.MockClock,
 ):
     engine = RecordingEngine("interval")
-    committer = Committer(engine, Gate(), sync_interval_s=5)
+    committer = build_committer(engine, Gate(), sync_interval_s=5)
     async with running(committer):
         for _ in range(12):
             committer.submit([put(b"a")], Outcomes().of("a"))
@@ -331,7 +332,7 @@ async def test_with_durability_interval_syncs_keep_their_interval_under_steady_l
 @pytest.mark.parametrize("durability", ["interval", "none"])
 async def test_closing_syncs_what_was_applied(durability: Durability):
     engine = RecordingEngine(durability)
-    committer = Committer(engine, Gate())
+    committer = build_committer(engine, Gate())
     async with running(committer):
         committer.submit([put(b"a")], Outcomes().of("a"))
     assert engine.calls == ["apply 1", "sync"]
@@ -344,7 +345,7 @@ async def test_closing_syncs_what_was_applied(durability: Durability):
 async def test_with_a_full_log_a_commit_waits_for_a_checkpoint(durability: Durability):
     engine, outcomes = RecordingEngine(durability), Outcomes()
     engine.log_bytes = LOG_BYTES_MAX
-    committer = Committer(engine, Gate())
+    committer = build_committer(engine, Gate())
     committer.submit([put(b"a")], outcomes.of("a"))
     async with running(committer):
         await committer.drain()
@@ -358,7 +359,7 @@ async def test_a_commit_fails_if_the_checkpoint_it_waits_for_fails(
     engine, outcomes = RecordingEngine(), Outcomes()
     engine.log_bytes = LOG_BYTES_MAX
     engine.failures = [DiskFull("no room")]
-    committer = Committer(engine, Gate())
+    committer = build_committer(engine, Gate())
     committer.submit([put(b"a")], outcomes.of("a"))
     async with running(committer):
         assert outcomes.kinds == [("a", DiskFull)]
@@ -382,7 +383,7 @@ async def test_a_failed_commit_fails_all_that_is_pending_and_none_of_it_is_seen(
         outcomes.of("owner")(error)
         seen_at_failure.append(committer.get(Space.RECORDS, 1, b"b"))
 
-    committer = Committer(engine, gate, on_failure=on_failure)
+    committer = build_committer(engine, gate, on_failure=on_failure)
     async with running(committer):
         committer.submit([put(b"a")], outcomes.of("a"))
         await gate.arrived.wait()
@@ -409,7 +410,7 @@ async def test_a_full_disk_refuses_until_a_probe_finds_room(
 ):
     engine, outcomes = RecordingEngine(), Outcomes()
     engine.failures = [DiskFull("no room"), DiskFull("still no room")]
-    committer = Committer(engine, Gate())
+    committer = build_committer(engine, Gate())
     async with running(committer):
         committer.submit([put(b"a")], outcomes.of("a"))
         await trio.sleep(PROBE_INTERVAL_S / 2)
@@ -429,7 +430,7 @@ async def test_a_nearly_full_disk_takes_deletes_and_nothing_is_dropped(
     autojump_clock: trio.testing.MockClock,
 ):
     engine, outcomes = RecordingEngine(), Outcomes()
-    committer = Committer(engine, Gate())
+    committer = build_committer(engine, Gate())
     async with running(committer):
         engine.its_room = DiskSpace.DELETES
         committer.submit([put(b"a", bytes(MEASURED_BYTES))], outcomes.of("a"))
@@ -465,7 +466,7 @@ async def test_a_disk_with_room_for_the_log_only_is_still_full(
 ):
     engine, outcomes = RecordingEngine(), Outcomes()
     engine.failures = [DiskFull("no room")]
-    committer = Committer(engine, Gate())
+    committer = build_committer(engine, Gate())
     async with running(committer):
         committer.submit([put(b"a")], outcomes.of("a"))
         await trio.sleep(PROBE_INTERVAL_S / 2)
@@ -492,7 +493,7 @@ async def test_after_a_failed_sync_submissions_are_refused_until_a_restart(
     autojump_clock: trio.testing.MockClock,
 ):
     engine, outcomes = RecordingEngine(), Outcomes()
-    committer = Committer(engine, Gate())
+    committer = build_committer(engine, Gate())
     async with running(committer):
         engine.log_bytes = 1
         committer.submit([put(b"a")], outcomes.of("a"))
@@ -512,7 +513,7 @@ async def test_a_failed_sync_of_the_interval_is_a_failure_like_any_other(
     autojump_clock: trio.testing.MockClock,
 ):
     engine, outcomes = RecordingEngine("interval"), Outcomes()
-    committer = Committer(engine, Gate(), on_failure=outcomes.of("owner"))
+    committer = build_committer(engine, Gate(), on_failure=outcomes.of("owner"))
     async with running(committer):
         committer.submit([put(b"a")], outcomes.of("a"))
         await committer.drain()
@@ -528,7 +529,7 @@ async def test_a_failed_checkpoint_is_a_failure_like_any_other(
     autojump_clock: trio.testing.MockClock,
 ):
     engine, outcomes = RecordingEngine(), Outcomes()
-    committer = Committer(engine, Gate(), on_failure=outcomes.of("owner"))
+    committer = build_committer(engine, Gate(), on_failure=outcomes.of("owner"))
     async with running(committer):
         engine.log_bytes = 1
         committer.submit([put(b"a")], outcomes.of("a"))
@@ -542,7 +543,7 @@ async def test_a_failed_checkpoint_is_a_failure_like_any_other(
 
 async def test_an_exception_of_a_callback_is_raised_and_all_other_callbacks_are_called():
     engine, outcomes, gate = RecordingEngine(), Outcomes(), Gate(is_open=False)
-    committer = Committer(engine, gate)
+    committer = build_committer(engine, gate)
 
     def faulty(error: StorageError | None) -> None:
         raise ZeroDivisionError
@@ -564,7 +565,7 @@ async def test_an_exception_of_a_callback_is_raised_and_all_other_callbacks_are_
 async def test_an_unexpected_exception_of_the_engine_is_raised_and_all_callbacks_are_called():
     engine, outcomes = RecordingEngine(), Outcomes()
     engine.failures = [ZeroDivisionError()]
-    committer = Committer(engine, Gate())
+    committer = build_committer(engine, Gate())
     committer.submit([put(b"a")], outcomes.of("a"))
     with pytest.raises(ZeroDivisionError):
         await committer.run()
@@ -577,7 +578,7 @@ async def test_an_unexpected_exception_of_the_engine_is_raised_and_all_callbacks
 
 async def test_when_cancelled_the_commit_in_flight_ends_and_the_rest_fails():
     engine, outcomes, gate = RecordingEngine(), Outcomes(), Gate(is_open=False)
-    committer = Committer(engine, gate)
+    committer = build_committer(engine, gate)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(committer.run)
         committer.submit([put(b"a")], outcomes.of("a"))
@@ -594,7 +595,7 @@ async def test_when_cancelled_the_commit_in_flight_ends_and_the_rest_fails():
 
 async def test_closing_commits_what_is_pending_and_refuses_more():
     engine, outcomes, gate = RecordingEngine(), Outcomes(), Gate(is_open=False)
-    committer = Committer(engine, gate)
+    committer = build_committer(engine, gate)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(committer.run)
         committer.submit([put(b"a")], outcomes.of("a"))
@@ -611,7 +612,7 @@ async def test_closing_commits_what_is_pending_and_refuses_more():
 
 
 async def test_closing_a_committer_that_never_ran_fails_what_was_submitted():
-    committer, outcomes = Committer(RecordingEngine(), Gate()), Outcomes()
+    committer, outcomes = build_committer(RecordingEngine(), Gate()), Outcomes()
     committer.submit([put(b"a")], outcomes.of("a"))
     await committer.aclose()
     assert outcomes.kinds == [("a", StorageError)]
@@ -637,7 +638,7 @@ def test_each_callback_is_called_once_and_what_it_was_told_is_committed_is_there
 ):
     async def scenario() -> None:
         engine, outcomes = RecordingEngine(), Outcomes()
-        committer = Committer(engine, Gate())
+        committer = build_committer(engine, Gate())
         submitted: list[tuple[str, list[RowChange]]] = []
         async with running(committer):
             for number, (writes, then) in enumerate(steps):

@@ -14,6 +14,7 @@ import pytest
 import trio
 import trio.testing
 
+from builders import build_committer
 from dynamo_py.errors import StorageError, SyncFailed
 from dynamo_py.runtime.environment import NoPhases
 from dynamo_py.storage import committer as committer_module
@@ -81,7 +82,7 @@ def engine(tmp_path: Path, durability: Durability) -> Iterator[LoggedEngine]:
 
 @asynccontextmanager
 async def running(engine: LoggedEngine, world: World) -> AsyncIterator[Committer]:
-    committer = Committer(engine, world.in_thread, sync_file=world.sync, phases=lambda: world)
+    committer = build_committer(engine, world.in_thread, sync_file=world.sync, phases=lambda: world)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(committer.run)
         await trio.testing.wait_all_tasks_blocked()
@@ -147,7 +148,7 @@ async def test_a_failed_sync_fails_later_submissions_too(engine, world):
 
 async def test_when_cancelled_the_commit_in_flight_ends_and_the_rest_fails(engine, world):
     outcomes: list[type] = []
-    committer = Committer(engine, world.in_thread, sync_file=world.sync, phases=lambda: world)
+    committer = build_committer(engine, world.in_thread, sync_file=world.sync, phases=lambda: world)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(committer.run)
         await trio.testing.wait_all_tasks_blocked()

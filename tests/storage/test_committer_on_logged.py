@@ -13,8 +13,8 @@ import pytest
 import trio
 import trio.testing
 
+from builders import build_committer
 from dynamo_py.errors import StorageError
-from dynamo_py.storage.committer import Committer
 from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.storage.engines.commit_log import CommitLog
 from dynamo_py.storage.engines.logged import LoggedEngine
@@ -29,7 +29,10 @@ from dynamo_py.storage.engines.logged import LoggedEngine
 
 async def main(sync_file):
     engine = LoggedEngine(sys.argv[1])
-    committer = Committer(engine, trio.to_thread.run_sync, sync_file=sync_file)
+    committer = Committer(
+        engine, trio.to_thread.run_sync, sync_file=sync_file,
+        on_failure=lambda error: None, is_delete=lambda change: False,
+    )
     numbers = iter(range(20_000))
 
     async def put_all():
@@ -81,7 +84,7 @@ def test_whatever_was_committed_before_a_sigkill_is_there_afterwards(tmp_path: P
 
 async def test_reads_see_each_write_from_its_submission_on(tmp_path: Path):
     with closing(LoggedEngine(tmp_path / "store")) as engine:
-        committer = Committer(engine, trio.to_thread.run_sync)
+        committer = build_committer(engine, trio.to_thread.run_sync)
 
         async def count_up(partition: int) -> None:
             for number in range(1, 26):
@@ -124,7 +127,7 @@ async def test_a_checkpoint_that_begins_during_a_commit_loses_nothing(
 
     monkeypatch.setattr(CommitLog, "prepare_segment", note_and_prepare)
     with closing(LoggedEngine(tmp_path / "store")) as engine:
-        committer = Committer(engine, trio.to_thread.run_sync, sync_file=sync)
+        committer = build_committer(engine, trio.to_thread.run_sync, sync_file=sync)
         engine.apply([RowChange(Space.RECORDS, 1, b"before", b"1")])
         async with trio.open_nursery() as nursery:
             nursery.start_soon(committer.run)

@@ -7,6 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from builders import build_replica
 from dynamo_py.causality import (
     Dot,
     HybridClock,
@@ -19,7 +20,6 @@ from dynamo_py.causality import (
 from dynamo_py.causality.codec import number_of
 from dynamo_py.causality.version_vector import ORDERED
 from dynamo_py.errors import Damaged, DiskFull, StorageError
-from dynamo_py.replica.replica import Replica
 from dynamo_py.storage.engine import Space
 from dynamo_py.storage.engines.memory import MemoryEngine
 from dynamo_py.strong.ballots import COUNT_BITS, Promise
@@ -57,7 +57,7 @@ class Disk:
 
 
 def started(disk: Disk) -> Proposals:
-    replica = Replica(
+    replica = build_replica(
         disk,
         Minter(random.Random(1)),
         HybridClock(lambda: NOW_MS),

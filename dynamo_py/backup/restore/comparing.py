@@ -59,6 +59,10 @@ class KeyStatus(IntEnum):
     """The cluster has a value, and the source has none."""
 
 
+def _ignore(*event: object) -> None:
+    """Do nothing. This is the default for callers that only need the result."""
+
+
 class Comparison:
     """One comparison, and its result."""
 
@@ -66,10 +70,8 @@ class Comparison:
         self,
         requests: Requests,
         expected: ExpectedKeys,
-        on_key: Callable[[ExpectedKey, KeyStatus, Record], object] = lambda key, status, record: (
-            None
-        ),
-        on_progress: Callable[[int], object] = lambda keys: None,
+        on_key: Callable[[ExpectedKey, KeyStatus, Record], object] = _ignore,
+        on_progress: Callable[[int], object] = _ignore,
         *,
         wait_s: float,
     ) -> None:

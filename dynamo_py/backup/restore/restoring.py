@@ -80,7 +80,7 @@ class Restoration:
         expected: ExpectedKeys,
         *,
         wait_s: float,
-        on_progress: Callable[[str, int], object] = lambda step, keys: None,
+        on_progress: Callable[[str, int], object],
     ) -> None:
         """``expected`` is an empty table.
 

@@ -199,6 +199,7 @@ class AsyncioLinks(OutgoingLinks[_Link]):
             LinkOwner(environment.clock.monotonic, probe=GetRing(), on_stale_ring=on_stale_ring),
             environment.random,
             look_up,
+            on_made=lambda address: None,
             on_lost=on_lost,
             on_refused=on_refused,
         )

@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 
-from dynamo_py.client.arguments import OPEN, ClientSecurity
+from dynamo_py.client.arguments import ClientSecurity
 from dynamo_py.client.backends.asyncio_links import (
     AsyncioLinks,
     Connect,
@@ -93,7 +93,7 @@ class AsyncioRequests(RemoteRequests):
         addresses: tuple[str, ...],
         *,
         cluster: str | None,
-        access: ClientSecurity = OPEN,
+        access: ClientSecurity,
         look_up: LookUp = look_up,
         connect: Connect = connect_tcp,
     ) -> None:

@@ -28,7 +28,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
 
-from dynamo_py.client.arguments import OPEN, ClientSecurity
+from dynamo_py.client.arguments import ClientSecurity
 from dynamo_py.client.backends.blocking_links import Call, Pool, current_call
 from dynamo_py.client.backends.blocking_sockets import Connect, LookUp, connect_tcp, look_up
 from dynamo_py.client.backends.in_threads import in_background
@@ -87,7 +87,7 @@ class ThreadedRequests(RemoteRequests):
         addresses: tuple[str, ...],
         *,
         cluster: str | None,
-        access: ClientSecurity = OPEN,
+        access: ClientSecurity,
         look_up: LookUp = look_up,
         connect: Connect = connect_tcp,
     ) -> None:

@@ -9,7 +9,7 @@ from threading import get_ident
 import trio
 from msgspec.structs import replace
 
-from dynamo_py.client.arguments import OPEN, ClientSecurity
+from dynamo_py.client.arguments import ClientSecurity
 from dynamo_py.client.backends.trio_waits import TrioWakeup, run_to_end
 from dynamo_py.client.routing.node_stats import NodeStats
 from dynamo_py.client.routing.requests import (
@@ -47,8 +47,8 @@ class TrioRequests(RemoteRequests):
         addresses: tuple[str, ...],
         *,
         cluster: str | None,
-        access: ClientSecurity = OPEN,
-        stats: NodeStats | None = None,
+        access: ClientSecurity,
+        stats: NodeStats | None,
     ) -> None:
         """``cluster``, ``access`` and ``stats`` as in `RemoteRequests`."""
         if access.tls is not None:
@@ -79,6 +79,9 @@ class TrioRequests(RemoteRequests):
             on_refused=self._on_refused,
             on_stale_ring=self._on_stale_ring,
             probe=GetRing(),
+            on_made=lambda address: None,
+            node_at=lambda address: None,
+            shows_node=lambda connection: True,
         )
         self._links = self._open_links = recorder().links(links)
 

@@ -13,7 +13,7 @@ from functools import partial
 from random import Random
 from typing import Any, NoReturn, Protocol, TypeVar, cast
 
-from dynamo_py.client.arguments import OPEN, ClientSecurity
+from dynamo_py.client.arguments import ClientSecurity
 from dynamo_py.client.routing.attempts import (
     are_final,
     as_attempt,
@@ -308,7 +308,7 @@ class RemoteRequests:
         addresses: tuple[str, ...],
         *,
         cluster: str | None,
-        access: ClientSecurity = OPEN,
+        access: ClientSecurity,
         stats: NodeStats | None = None,
     ) -> None:
         """``cluster`` is the name that the cluster must have, None for any.

@@ -33,7 +33,6 @@ from dynamo_py.net.links.links import Links
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.store import RowStore
 from dynamo_py.replica.voting import VotingCopies
-from dynamo_py.runtime.environment import as_given
 from dynamo_py.storage.engine import Space
 from dynamo_py.storage.node_storage import NodeStorage
 from dynamo_py.wire.peer.membership import Join, MemberEntry, Table
@@ -50,11 +49,11 @@ class FoundingContext(msgspec.Struct, frozen=True):
     links: Links
     voter: Voter
     ports: Ports
-    accept: Callable[[], None] = lambda: None
+    accept: Callable[[], None]
     """Begins to answer other nodes; safe to call more than once."""
-    on_wait: Callable[[str], None] = lambda reason: None
+    on_wait: Callable[[str], None]
     """Gets the reasons each time when a seed has not let this node in."""
-    seeds: Seeds = msgspec.field(default_factory=lambda: Seeds((), as_given))
+    seeds: Seeds
     """Gets the seeds by which this node joins."""
 
 

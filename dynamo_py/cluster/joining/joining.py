@@ -26,7 +26,7 @@ from dynamo_py.errors import DynamoError, NodeUnavailable, ProtocolError, WrongS
 from dynamo_py.net.links.links import Links
 from dynamo_py.net.links.trio_link import Link
 from dynamo_py.observability.log import get_logger
-from dynamo_py.observability.unexpected_errors import OnUnexpected, raise_again, refusal
+from dynamo_py.observability.unexpected_errors import OnUnexpected, refusal
 from dynamo_py.wire.failures import to_message
 from dynamo_py.wire.frames import Frame
 from dynamo_py.wire.handshake import removed_error
@@ -49,9 +49,9 @@ class Admissions:
         self,
         membership: Membership,
         *,
-        is_serving: Callable[[], bool] = lambda: True,
-        on_admitted: Callable[[Link, Join], None] = lambda link, join: None,
-        on_unexpected: OnUnexpected = raise_again,
+        is_serving: Callable[[], bool],
+        on_admitted: Callable[[Link, Join], None],
+        on_unexpected: OnUnexpected,
     ) -> None:
         """``is_serving`` returns whether this node's directory is known to be up to date.
 

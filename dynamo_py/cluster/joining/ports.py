@@ -23,7 +23,7 @@ _LOOPBACK = ("localhost", "127.", "[::1]")
 class Ports:
     """The bound ports of one node."""
 
-    def __init__(self, is_certified: Callable[[str], bool] = lambda host: True) -> None:
+    def __init__(self, is_certified: Callable[[str], bool]) -> None:
         """``is_certified`` tells whether others accept this node's certificate at a host."""
         self._is_certified = is_certified
         self.listening: dict[str, Listening] = {}

@@ -81,7 +81,7 @@ class HttpConnection:
         clock: Clock,
         start: Callable[..., Any],
         on_close: Callable[[], None],
-        room: Callable[[], UploadQuota | None] = lambda: None,
+        room: Callable[[], UploadQuota | None],
     ) -> None:
         """``start`` starts a task, as `trio.Nursery.start_soon`; ``room`` is for large bodies."""
         self.connection = connection

@@ -40,7 +40,7 @@ class Guard:
         *,
         is_writable: Callable[[], bool],
         names: Callable[[], Collection[str]],
-        is_read_only: Callable[[], bool] = lambda: False,
+        is_read_only: Callable[[], bool],
     ) -> None:
         """``is_writable`` says whether other machines may write, ``is_read_only`` whether nobody.
 

@@ -71,11 +71,11 @@ class HttpServer:
         *,
         clock: Clock,
         offload: Offload,
-        check: Check = lambda request, connection: None,
-        logins: Logins | None = None,
+        check: Check,
+        logins: Logins | None,
         connections_max: int = CONNECTIONS_MAX,
         process: str = "",
-        room: Callable[[], UploadQuota | None] = lambda: None,
+        room: Callable[[], UploadQuota | None],
     ) -> None:
         """``logins`` is for nodes with users, ``room`` for large bodies.
 

@@ -17,7 +17,7 @@ from dynamo_py.causality import Context, decode_record, encode_context
 from dynamo_py.errors import DynamoError, Overloaded
 from dynamo_py.maintenance.throttle import Throttle
 from dynamo_py.net.links.link import OnReply
-from dynamo_py.observability.unexpected_errors import OnUnexpected, raise_again, refusal
+from dynamo_py.observability.unexpected_errors import OnUnexpected, refusal
 from dynamo_py.replica.replica import Replica
 from dynamo_py.replica.trees.hash_tree import LEAVES, digest_of, leaf_of
 from dynamo_py.storage.engine import ALL_KEYS
@@ -89,9 +89,7 @@ class LeafReader:
     not ask the throttle.
     """
 
-    def __init__(
-        self, replica: Replica, throttle: Throttle, on_unexpected: OnUnexpected = raise_again
-    ) -> None:
+    def __init__(self, replica: Replica, throttle: Throttle, on_unexpected: OnUnexpected) -> None:
         self._replica = replica
         self._throttled = _Queue(throttle.permit)
         self._urgent = _Queue(trio.lowlevel.checkpoint)

@@ -93,7 +93,7 @@ class TransferSender:
         voting_copies: VotingCopies,
         *,
         is_empty: Callable[[], bool],
-        on_replaced: Callable[[int], None] = lambda partition: None,
+        on_replaced: Callable[[int], None],
     ) -> None:
         """``is_empty`` returns whether this node has no record, hint or promise to hand over.
 

@@ -69,7 +69,7 @@ class Handshake:
         monotonic: Callable[[], float],
         session: TlsSession | None = None,
         expected_node: bytes | None = None,
-        on_welcome: Callable[[Welcome], None] = lambda welcome: None,
+        on_welcome: Callable[[Welcome], None],
     ) -> None:
         """``session`` is for TLS, where the connection has none below.
 

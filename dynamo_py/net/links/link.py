@@ -161,23 +161,27 @@ class ByteSink(Protocol):
         ...
 
 
+def _ignore_event(*event: object) -> None:
+    """Do nothing. This is the default for callbacks that an owner does not need."""
+
+
 class LinkOwner(NamedTuple):
     """What links use of the node or client that has them, and what they tell it."""
 
     monotonic: Callable[[], float]
     timestamps: Timestamps = NoTimestamps()
-    handle: Callable[[Any, Frame], None] = lambda link, frame: None
+    handle: Callable[[Any, Frame], None] = _ignore_event
     """Called with each request that comes in, and its link; must not block."""
-    refusal: Callable[[int], Refusal | None] = lambda held_up_ms: None
+    refusal: Callable[[int], Refusal | None] = _ignore_event
     """Asked before each piece that arrives, with how long that has waited if this is known."""
     sheds_load: bool = False
     """Whether to refuse small requests that have waited here for half of their time. Where more
     come in than can be served, all would be answered too late else."""
     probe: Message | None = None
     """A cheap request that every node answers; without it silence does not end a link."""
-    on_silent: Callable[[Any], None] = lambda link: None
+    on_silent: Callable[[Any], None] = _ignore_event
     """Called with a link whose probe has found no answer so far: others may be dead, too."""
-    on_stale_ring: Callable[[], None] = lambda: None
+    on_stale_ring: Callable[[], None] = _ignore_event
     """Called when a reply says that the node has another ring than the request."""
     on_unexpected: OnUnexpected = raise_again
 

@@ -25,7 +25,7 @@ from dynamo_py.net.links.link import LinkOwner, Refusal, Timestamps
 from dynamo_py.net.links.trio_link import Link
 from dynamo_py.net.tcp.sockets import HandshakeRefused
 from dynamo_py.observability.log import get_logger
-from dynamo_py.observability.unexpected_errors import OnUnexpected, raise_again
+from dynamo_py.observability.unexpected_errors import OnUnexpected
 from dynamo_py.runtime.environment import Connection, Listening
 from dynamo_py.runtime.loop.event_loop import event_loop
 from dynamo_py.wire.frames import HANDSHAKE_BYTES_MAX, Frame
@@ -58,13 +58,13 @@ class Listener:
         timestamps: Timestamps,
         handle: Callable[[Link, Frame], None],
         incoming_links: IncomingLinks | None = None,
-        is_removed: Callable[[bytes], bool] = lambda node: False,
-        on_hello: Callable[[Hello], None] = lambda hello: None,
-        check: Callable[[Connection, str], None] = lambda connection, role: None,
+        is_removed: Callable[[bytes], bool],
+        on_hello: Callable[[Hello], None],
+        check: Callable[[Connection, str], None],
         connections_max: int = CONNECTIONS_MAX,
-        log_in: LogIn | None = None,
-        refusal: Callable[[int], Refusal | None] = lambda held_up_ms: None,
-        on_unexpected: OnUnexpected = raise_again,
+        log_in: LogIn | None,
+        refusal: Callable[[int], Refusal | None],
+        on_unexpected: OnUnexpected,
     ) -> None:
         """``handle`` is called with each request that comes in; it must not block.
 

@@ -77,9 +77,9 @@ class OutgoingLinks(Generic[L]):
         random: Random,
         look_up: LookUp,
         *,
-        on_made: Callable[[str], None] = lambda address: None,
-        on_lost: Callable[[str], None] = lambda address: None,
-        on_refused: Callable[[str, DynamoError], None] = lambda address, error: None,
+        on_made: Callable[[str], None],
+        on_lost: Callable[[str], None],
+        on_refused: Callable[[str, DynamoError], None],
     ) -> None:
         """``look_up`` finds the places of an address.
 

@@ -135,10 +135,10 @@ class Authentication:
         *,
         monotonic: Callable[[], float],
         failures_max: Callable[[], int],
-        own_token: str = "",
-        on_failure: Callable[[str, str], None] = lambda user, remote: None,
-        on_login: Callable[[str, str], None] = lambda user, remote: None,
-        why_refused: Callable[[Certificate], str] = lambda certificate: "",
+        own_token: str,
+        on_failure: Callable[[str, str], None],
+        on_login: Callable[[str, str], None],
+        why_refused: Callable[[Certificate], str],
     ) -> None:
         """``own_token`` is that of the machine's owner.
 

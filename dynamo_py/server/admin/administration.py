@@ -65,7 +65,7 @@ class Administration:
         is_serving: Callable[[], bool],
         config: ConfigRequests,
         on_drained: Callable[[], Awaitable[None]],
-        access_control: AccessControl | None = None,
+        access_control: AccessControl | None,
     ) -> None:
         """``hints`` reports the hints of this node."""
         self._membership = membership

@@ -12,7 +12,6 @@ from __future__ import annotations
 import math
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping
-from types import MappingProxyType
 
 from dynamo_py.coordinator.slow_requests import SlowRequests
 from dynamo_py.errors import DynamoError
@@ -72,9 +71,9 @@ class ActivityMeter:
     def __init__(
         self,
         monotonic: Callable[[], float],
-        name_of: Callable[[bytes], str] = bytes.hex,
-        conflicts: Mapping[bytes, int] = MappingProxyType({}),
-        largest_groups: Callable[[int], list[tuple[bytes, int]]] = lambda count: [],
+        name_of: Callable[[bytes], str],
+        conflicts: Mapping[bytes, int],
+        largest_groups: Callable[[int], list[tuple[bytes, int]]],
     ) -> None:
         """``name_of`` gives a node's name by its id.
 

@@ -39,7 +39,7 @@ from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.net.links.link import OnReply, Refusal
 from dynamo_py.net.links.trio_link import Link
 from dynamo_py.observability.histogram import Histogram
-from dynamo_py.observability.unexpected_errors import OnUnexpected, raise_again, refusal
+from dynamo_py.observability.unexpected_errors import OnUnexpected, refusal
 from dynamo_py.runtime.environment import NoPhases, Phases
 from dynamo_py.runtime.loop.timers import Timers
 from dynamo_py.runtime.process_limits import refusal_of
@@ -50,7 +50,6 @@ from dynamo_py.server.clients.refusals import is_conflict
 from dynamo_py.server.clients.upload_quota import UploadQuota
 from dynamo_py.server.clients.workers import Workers
 from dynamo_py.server.dispatch import TRACED, without_trace
-from dynamo_py.server.peers.replica_requests import not_serving_yet
 from dynamo_py.wire.client.backups import RestoreMany
 from dynamo_py.wire.client.finding import Find
 from dynamo_py.wire.client.values import (
@@ -168,15 +167,15 @@ class ClientRequests:
         requests_max: int,
         timers: Timers,
         locks: LockRequests,
-        on_latency: Callable[[float], object] = lambda latency_s: None,
-        in_flight: InFlight | None = None,
-        is_serving: Callable[[], bool] = lambda: True,
-        not_serving: Callable[[], DynamoError] = not_serving_yet,
+        on_latency: Callable[[float], object],
+        in_flight: InFlight,
+        is_serving: Callable[[], bool],
+        not_serving: Callable[[], DynamoError],
         phases: Callable[[], Phases] = NoPhases,
-        activity: ActivityMeter | None = None,
-        access_control: AccessControl | None = None,
-        finder: FindCoordinator | None = None,
-        on_unexpected: OnUnexpected = raise_again,
+        activity: ActivityMeter,
+        access_control: AccessControl | None,
+        finder: FindCoordinator,
+        on_unexpected: OnUnexpected,
     ) -> None:
         """``administration`` answers what is not about values.
 
@@ -199,9 +198,9 @@ class ClientRequests:
         """Requests in flight beyond that when it was lowered."""
         self._on_latency = on_latency
         self._on_unexpected = on_unexpected
-        self._in_flight = in_flight or InFlight()
+        self._in_flight = in_flight
         self._count = 0  # Of requests in flight.
-        self._activity = activity or ActivityMeter(monotonic)
+        self._activity = activity
         self.upload_quota = UploadQuota(monotonic, timers)
         """For large values that clients send."""
         self._stopping = ""  # Why all requests are refused while the node stops.
@@ -558,7 +557,6 @@ class ClientRequests:
             case Scan():
                 return await self._scan(message, deadline)
             case Find():
-                assert self._finder is not None
                 return await self._finder.find(message, deadline=deadline)
             case _:  # Also what is no request of clients: it is refused there.
                 return await self._administration(message, deadline, job.user)

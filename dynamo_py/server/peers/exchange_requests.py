@@ -42,7 +42,7 @@ class ExchangeRequests:
         trees: Trees,
         leaf_reader: LeafReader,
         *,
-        is_bootstrapping: Callable[[int], bool] = lambda partition: False,
+        is_bootstrapping: Callable[[int], bool],
     ) -> None:
         """``is_bootstrapping`` returns whether this node is still fetching a partition's copy."""
         self._replica = replica

@@ -63,11 +63,11 @@ class PeerRequests:
         forwarded: Callable[[Link, Frame, Message], None],
         filling: Callable[[], list[int]],
         monotonic: Callable[[], float],
-        on_latency: Callable[[float], object] = lambda latency_s: None,
-        incoming_links: IncomingLinks | None = None,
-        on_time: Callable[[bytes, int], None] = lambda node, timestamp: None,
-        shows_node: Callable[[Connection], bool] = lambda connection: True,
-        on_audited: Callable[[list[bytes]], None] = lambda lines: None,
+        on_latency: Callable[[float], object],
+        incoming_links: IncomingLinks,
+        on_time: Callable[[bytes, int], None],
+        shows_node: Callable[[Connection], bool],
+        on_audited: Callable[[list[bytes]], None],
     ) -> None:
         """``reports`` has what this node says of itself, by the request for it.
 
@@ -84,7 +84,7 @@ class PeerRequests:
         self._monotonic = monotonic
         self._filling = filling
         self._on_latency = on_latency
-        self._incoming_links = incoming_links or IncomingLinks()
+        self._incoming_links = incoming_links
         self._on_time = on_time
         self._shows_node = shows_node
         self._on_audited = on_audited

@@ -95,11 +95,11 @@ class ReplicaRequests:
         view: Callable[[], ClusterView],
         *,
         is_durable: bool,
-        exchanges: ExchangeRequests | None = None,
-        tombstones: TombstoneRequests | None = None,
-        transfers: TransferRequests | None = None,
-        ballots: AcceptorRequests | None = None,
-        index: Index | None = None,
+        exchanges: ExchangeRequests | None,
+        tombstones: TombstoneRequests | None,
+        transfers: TransferRequests | None,
+        ballots: AcceptorRequests | None,
+        index: Index | None,
     ) -> None:
         """Each of the last five answers the requests of one kind of maintenance.
 

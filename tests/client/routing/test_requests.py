@@ -10,6 +10,7 @@ import pytest
 import trio
 import trio.testing
 
+from builders import build_trio_requests
 from dynamo_py.client.backends import on_trio
 from dynamo_py.client.backends.on_trio import TrioRequests
 from dynamo_py.client.routing import requests as requests_module
@@ -74,7 +75,7 @@ async def until(is_so: Callable[[], bool]) -> None:
 @asynccontextmanager
 async def connected(cluster, *, to=None):
     """Requests with a live link to every node, which go to the first one where they can."""
-    requests = TrioRequests(real_environment(), to or cluster.addresses, cluster=None)
+    requests = build_trio_requests(real_environment(), to or cluster.addresses, cluster=None)
     requests._router = Router(to or cluster.addresses)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(requests.run)
@@ -134,7 +135,7 @@ async def test_a_node_that_is_still_connecting_does_not_count_as_failed(
 ):
     async with running_cluster(3) as cluster:
         first, second, given = sorted(cluster.addresses)
-        requests = TrioRequests(real_environment(), (given,), cluster=None)
+        requests = build_trio_requests(real_environment(), (given,), cluster=None)
         requests._router = Router((given,))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(requests.run)
@@ -393,7 +394,7 @@ async def test_an_answer_of_another_kind_is_a_protocol_error(running_cluster):
 
 
 async def test_write_ids_are_sixteen_bytes_and_differ():
-    requests = TrioRequests(real_environment(), ("127.0.0.1:1",), cluster=None)
+    requests = build_trio_requests(real_environment(), ("127.0.0.1:1",), cluster=None)
     ids = {requests.write_id() for _ in range(1000)}
     assert len(ids) == 1000
     assert {len(write_id) for write_id in ids} == {16}

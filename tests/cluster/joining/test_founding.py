@@ -16,6 +16,7 @@ from dynamo_py.cluster.joining.founder_election import Voter
 from dynamo_py.cluster.joining.founding import FoundingContext, initial_cluster_state
 from dynamo_py.cluster.joining.lasting_settings import ignored_settings
 from dynamo_py.cluster.joining.removal import ANNOUNCE_S
+from dynamo_py.cluster.joining.seeds import Seeds
 from dynamo_py.cluster.maps.members import MEMBER, REMOVED
 from dynamo_py.cluster.state import founding_table, load, save
 from dynamo_py.config import NodeConfig, config_from_mapping
@@ -29,6 +30,7 @@ from dynamo_py.errors import (
     WrongState,
 )
 from dynamo_py.replica.voting import VotingCopies
+from dynamo_py.runtime.environment import as_given
 from dynamo_py.storage.engine import Space
 from dynamo_py.wire.handshake import removed_error
 from dynamo_py.wire.messages import Message
@@ -72,7 +74,14 @@ def start(directory, store, config=CONFIG, links=None):
     ports = SimpleNamespace(
         published=SimpleNamespace(peer="host:1"), is_own_peer_address=lambda address: False
     )
-    peers = FoundingContext(cast(Any, links), Voter(store, ME, "n1"), cast(Any, ports))
+    peers = FoundingContext(
+        cast(Any, links),
+        Voter(store, ME, "n1"),
+        cast(Any, ports),
+        accept=lambda: None,
+        on_wait=lambda reason: None,
+        seeds=Seeds((), as_given),
+    )
     return initial_cluster_state(config, directory, store, peers, random.Random(1))
 
 

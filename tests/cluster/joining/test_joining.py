@@ -22,6 +22,7 @@ from dynamo_py.errors import (
     ProtocolError,
     WrongState,
 )
+from dynamo_py.observability.unexpected_errors import raise_again
 from dynamo_py.runtime.environment import as_given
 from dynamo_py.wire.levels import UNKNOWN_LEVEL
 from dynamo_py.wire.messages import Done, Message
@@ -174,7 +175,12 @@ async def test_the_address_of_a_new_node_is_remembered_in_case_it_loses_its_disk
     replies: list[Message] = []
     link = SimpleNamespace(reply=lambda frame, message: replies.append(message))
     membership = SimpleNamespace(state=state, view=view, remember=addresses.__setitem__)
-    admissions = Admissions(cast(Any, membership))
+    admissions = Admissions(
+        cast(Any, membership),
+        is_serving=lambda: True,
+        on_admitted=lambda link, join: None,
+        on_unexpected=raise_again,
+    )
     await admissions.answer(cast(Any, link), cast(Any, None), JOIN)
     await admissions.answer(cast(Any, link), cast(Any, None), msgspec.structs.replace(JOIN, node=B))
     assert replies == [state.message(), Readmission(C, state.message())]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from builders import build_ports
 from dynamo_py.cluster.joining.ports import Ports
 from dynamo_py.config import NodeConfig
 from dynamo_py.errors import WrongState
@@ -42,7 +43,7 @@ def config(**addresses) -> NodeConfig:
 
 
 async def test_configured_addresses_are_bound_and_closed():
-    ports, transport = Ports(), Addresses()
+    ports, transport = build_ports(), Addresses()
     await ports.bind(config(listen="h:1", peer_listen="h:2", http_listen="h:3"), transport)
     assert ports.addresses == {"client": "h:1", "peer": "h:2", "http": "h:3"}
     await ports.aclose()
@@ -50,14 +51,14 @@ async def test_configured_addresses_are_bound_and_closed():
 
 
 async def test_addresses_that_are_not_configured_are_not_bound():
-    ports, transport = Ports(), Addresses()
+    ports, transport = build_ports(), Addresses()
     await ports.bind(config(listen=None, peer_listen="h:2", http_listen=None), transport)
     assert ports.addresses == {"peer": "h:2"}
     await ports.aclose()
 
 
 async def test_ports_bound_before_one_in_use_can_be_closed():
-    ports, transport = Ports(), Addresses("h:2")
+    ports, transport = build_ports(), Addresses("h:2")
     with pytest.raises(WrongState):
         await ports.bind(config(listen="h:1", peer_listen="h:2", http_listen=None), transport)
     await ports.aclose()
@@ -65,7 +66,7 @@ async def test_ports_bound_before_one_in_use_can_be_closed():
 
 
 async def ports_at(**addresses) -> Ports:
-    ports = Ports()
+    ports = build_ports()
     await ports.bind(config(**{"http_listen": None, **addresses}), Addresses())
     return ports
 

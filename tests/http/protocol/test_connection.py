@@ -90,6 +90,7 @@ async def http(client, clock, asked, nursery):
         clock=clock,
         start=nursery.start_soon,
         on_close=lambda: None,
+        room=lambda: None,
     )
 
 

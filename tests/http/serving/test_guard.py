@@ -77,7 +77,7 @@ def test_nobody_is_served_by_a_name_that_a_public_site_may_have(agent):
 
 
 def test_the_refusal_names_the_setting_that_lets_a_name_in():
-    guard = Guard(is_writable=lambda: True, names=set)
+    guard = Guard(is_writable=lambda: True, names=set, is_read_only=lambda: False)
     request = HttpRequest("GET", ("k",), headers={"host": "db.example.com:7702"}, remote=HERE)
     with pytest.raises(HttpError) as caught:
         guard.check(request, SimpleNamespace(is_encrypted=False))

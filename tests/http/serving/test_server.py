@@ -42,7 +42,8 @@ async def serving(**options):
     routes = Routes()
     routes.add("GET", "/{page}", handle)
     routes.add("GET", "/", lambda request, respond: respond(text_response("plain")))
-    server = HttpServer(routes, clock=RealClock(), offload=in_thread, **options)
+    stand_ins = {"check": lambda request, connection: None, "logins": None, "room": lambda: None}
+    server = HttpServer(routes, clock=RealClock(), offload=in_thread, **stand_ins | options)
     listening = await TcpTransport().listen("127.0.0.1:0")
     host, port = listening.address.split(":")
     async with AsyncExitStack() as clients, trio.open_nursery() as nursery:
@@ -148,7 +149,14 @@ async def test_many_connections_are_looked_at_one_after_the_other_within_a_secon
         def sweep(self, now_s):
             looked_at.append(trio.current_time())
 
-    server = HttpServer(Routes(), clock=RealClock(), offload=in_thread)
+    server = HttpServer(
+        Routes(),
+        clock=RealClock(),
+        offload=in_thread,
+        check=lambda request, connection: None,
+        logins=None,
+        room=lambda: None,
+    )
     server._open = {Idle(): 0 for _ in range(4 * SWEPT_AT_ONCE)}
     async with trio.open_nursery() as nursery:
         began_s = trio.current_time()

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 import trio.testing
 
+from builders import build_leaf_reader
 from dynamo_py.causality import decode_context, decode_record
 from dynamo_py.errors import DynamoError, Overloaded
 from dynamo_py.maintenance.anti_entropy.leaf_reader import (
@@ -37,7 +38,7 @@ def home(make_home, autojump_clock) -> Any:
 
 @pytest.fixture
 def leaf_reader(home, nursery) -> LeafReader:
-    found = LeafReader(home.replica, Throttle())
+    found = build_leaf_reader(home.replica, Throttle())
     nursery.start_soon(found.run)
     return found
 
@@ -95,7 +96,7 @@ async def test_an_urgent_request_waits_neither_for_other_requests_nor_for_the_th
         async def permit(self) -> None:
             await trio.sleep_forever()
 
-    found = LeafReader(home.replica, Stopped())
+    found = build_leaf_reader(home.replica, Stopped())
     nursery.start_soon(found.run)
     replies: list[Message | DynamoError] = []
     found.answer(GetLeaves(P, 0, ALL, b"", None, []), replies.append)
@@ -111,7 +112,7 @@ async def test_an_urgent_request_waits_neither_for_other_requests_nor_for_the_th
 
 async def test_a_background_read_takes_a_permit_and_its_error_is_the_answer(home, nursery):
     throttle = Throttle()
-    found = LeafReader(home.replica, throttle)
+    found = build_leaf_reader(home.replica, throttle)
     nursery.start_soon(found.run)
     replies: list[Message | DynamoError] = []
     refusal = Overloaded("no room")

@@ -10,11 +10,11 @@ import pytest
 import trio
 import trio.testing
 
+from builders import build_replica_requests
 from dynamo_py.causality import NOTHING_SEEN
 from dynamo_py.errors import NodeUnavailable, StorageError, SyncFailed
 from dynamo_py.replica.voting import VotingCopies
 from dynamo_py.replica.writes import Write
-from dynamo_py.server.peers.replica_requests import ReplicaRequests
 from dynamo_py.wire.messages import Done
 from dynamo_py.wire.peer.replicas import (
     HandOff,
@@ -50,7 +50,7 @@ async def found(make_home) -> Any:
     """Node 0, a primary of partition 0, whose writes go through a mirror."""
     home = make_home([0, 1, 2, 3])
     receivers = HeldReceivers()
-    requests = ReplicaRequests(
+    requests = build_replica_requests(
         home.replica, VotingCopies(home.committer, 4), lambda: home.view, is_durable=True
     )
     session = partial(home.replica.mirror.session, send=receivers.take)

@@ -15,6 +15,7 @@ from typing import Any, TypeVar, cast
 import pytest
 import trio
 
+from builders import build_committer, build_replica, build_replica_requests
 from dynamo_py.causality import (
     NOTHING_SEEN,
     Context,
@@ -36,16 +37,13 @@ from dynamo_py.maintenance.throttle import Throttle
 from dynamo_py.maintenance.tombstones.barrier import Barriers
 from dynamo_py.maintenance.tombstones.collector import TombstoneCollector, _obstacle
 from dynamo_py.net.links.link import OnReply
-from dynamo_py.replica.replica import Replica
 from dynamo_py.replica.tombstones.collection_candidates import UNNEEDED_MAX, CollectionCandidates
 from dynamo_py.replica.tombstones.inspections import Inspections
 from dynamo_py.replica.tombstones.watermarks import Watermarks
 from dynamo_py.replica.trees.hash_tree import digest_of
 from dynamo_py.replica.voting import VotingCopies
 from dynamo_py.replica.writes import Write, Written
-from dynamo_py.server.peers.replica_requests import ReplicaRequests
 from dynamo_py.server.peers.tombstone_requests import TombstoneRequests
-from dynamo_py.storage.committer import Committer
 from dynamo_py.storage.engine import Space
 from dynamo_py.storage.engines.memory import MemoryEngine
 from dynamo_py.strong.floor import RetryFloor
@@ -221,9 +219,9 @@ class Member:
         self.cluster = cluster
         self.number = number
         self.view = view_of(number)
-        self.committer = Committer(MemoryEngine(), at_once)
+        self.committer = build_committer(MemoryEngine(), at_once)
         self.candidates = CollectionCandidates(wall_ms=clock.wall_ms, after_ms=int(AFTER_S * 1000))
-        self.replica = Replica(
+        self.replica = build_replica(
             self.committer,
             Minter(random.Random(number)),
             HybridClock(clock.wall_ms),
@@ -239,7 +237,7 @@ class Member:
         self.peers = Peers(links, cast(Any, None), self.handle, in_flight=self.in_flight)
         self.voting_copies = VotingCopies(self.committer, MEMBERS)
         self.floor = RetryFloor(self.committer)
-        self.requests = ReplicaRequests(
+        self.requests = build_replica_requests(
             self.replica,
             self.voting_copies,
             lambda: self.view,

@@ -19,11 +19,17 @@ OUT_BYTES_MAX = 1024
 """How much a node sends at most to a connection that it has not accepted."""
 
 
-async def do_handshake(connection, hello, **options):
+async def do_handshake(connection, hello, on_welcome=lambda welcome: None, **options):
     """Do the handshake of the connecting side."""
     return await shake_hands(
         connection,
-        Handshake(hello, remote=connection.remote, monotonic=trio.current_time, **options),
+        Handshake(
+            hello,
+            remote=connection.remote,
+            monotonic=trio.current_time,
+            on_welcome=on_welcome,
+            **options,
+        ),
     )
 
 

@@ -9,12 +9,12 @@ import pytest
 import trio
 import trio.testing
 
+from builders import build_links, build_listener
 from dynamo_py.errors import NodeUnavailable
 from dynamo_py.net.links.handshake import Incoming
 from dynamo_py.net.links.incoming_links import IncomingLinks
 from dynamo_py.net.links.link import LinkOwner, NoTimestamps
 from dynamo_py.net.links.links import Links
-from dynamo_py.net.links.listener import Listener
 from dynamo_py.net.links.transit_delay import TransitDelay
 from dynamo_py.net.links.trio_link import Link
 from dynamo_py.wire.codec import encode_body
@@ -117,7 +117,7 @@ async def test_a_node_that_is_removed_during_its_handshake_is_refused(
         removed.add(node)  # False before the handshake is answered, True afterwards.
         return found
 
-    listener = Listener(
+    listener = build_listener(
         await network.listen("n1:1"),
         role=PEER,
         identity=lambda: Identity(B, "n1", "dynamo", None),
@@ -129,7 +129,7 @@ async def test_a_node_that_is_removed_during_its_handshake_is_refused(
     )
     hello = hello_from_peer(Identity(A, "n2", "dynamo", None))
     refused: list[str] = []
-    links = Links(
+    links = build_links(
         environment,
         hello=lambda address: hello,
         timestamps=NoTimestamps(),
@@ -158,7 +158,7 @@ async def test_a_listener_adds_links_in_the_order_of_their_handshakes(
         incoming_links.close_older(link)
         link.reply(frame, Done())
 
-    listener = Listener(
+    listener = build_listener(
         await network.listen("n1:1"),
         role=PEER,
         identity=lambda: Identity(B, "n1", "dynamo", None),
@@ -170,7 +170,7 @@ async def test_a_listener_adds_links_in_the_order_of_their_handshakes(
     hello = hello_from_peer(Identity(A, "n2", "dynamo", None))
 
     def links() -> Links:
-        return Links(
+        return build_links(
             environment,
             hello=lambda address: hello,
             timestamps=NoTimestamps(),

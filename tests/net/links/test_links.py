@@ -11,6 +11,7 @@ import trio
 import trio.testing
 from msgspec.structs import replace
 
+from builders import build_links, build_listener
 from dynamo_py.errors import DeadlineExceeded, DynamoError, NodeUnavailable
 from dynamo_py.net.links import outgoing_links
 from dynamo_py.net.links.dialing import BACKOFF_FIRST_S, BACKOFF_MAX_S, NEXT_PLACE_S
@@ -45,7 +46,7 @@ class Server:
 
     async def start(self, address: str = HOME) -> None:
         self._scope = trio.CancelScope()
-        listener = Listener(
+        listener = build_listener(
             await self._network.listen(address),
             role=CLIENT,
             identity=lambda: self._identity,
@@ -89,7 +90,7 @@ def new_world(network, environment, identity):
         def on_stale() -> None:
             world.stale += 1
 
-        links = Links(
+        links = build_links(
             environment,
             hello=lambda address: hello_from_client(cluster, "shop"),
             timestamps=NoTimestamps(),

@@ -10,11 +10,11 @@ import trio
 import trio.testing
 from msgspec.structs import replace
 
+from builders import build_links, build_listener
 from dynamo_py.net.links import link as link_module
 from dynamo_py.net.links import listener as listener_module
 from dynamo_py.net.links.handshake import FirstMessage
 from dynamo_py.net.links.link import NoTimestamps
-from dynamo_py.net.links.links import Links
 from dynamo_py.net.links.listener import Listener
 from dynamo_py.net.tcp.real_environment import TcpTransport
 from dynamo_py.net.tcp.sockets import HandshakeRefused
@@ -59,7 +59,7 @@ async def listening(listener: Listener):
 
 async def new_listener(transport, identity, address: str) -> Listener:
     """A listener that answers every request with `Done`."""
-    return Listener(
+    return build_listener(
         await transport.listen(address),
         role=CLIENT,
         identity=lambda: identity,
@@ -72,7 +72,7 @@ async def new_listener(transport, identity, address: str) -> Listener:
 @asynccontextmanager
 async def client_of(environment):
     """The links of a client, running while the body runs."""
-    links = Links(
+    links = build_links(
         environment,
         hello=lambda address: HELLO,
         timestamps=NoTimestamps(),

@@ -15,6 +15,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
 
 import dynamo_py
+from builders import build_node_security
 from certificates import HOSTS, new_authority, write_node
 from dyn_cli.security.files import SecurityFiles
 from dynamo_py.client.arguments import credential_in
@@ -26,7 +27,7 @@ from dynamo_py.security.authority import new_key
 from dynamo_py.security.certificates import read_certificates, read_revocation_lists, read_shown
 from dynamo_py.security.node_keys import REVOKED, read_keys
 from dynamo_py.security.node_names import NODE_NAMES
-from dynamo_py.security.node_security import LOOK_S, NodeSecurity
+from dynamo_py.security.node_security import LOOK_S
 from dynamo_py.security.private_files import write_private
 
 AUTHORITIES = new_authority("one"), new_authority("two")
@@ -193,7 +194,7 @@ async def test_a_running_node_keeps_its_revocations_while_the_file_is_damaged(
 
     (node / REVOKED).write_bytes(LISTS[0])
     now_ms = int(datetime.now(UTC).timestamp() * 1000)
-    security = NodeSecurity(SecurityConfig(directory=str(node)), wall_ms=lambda: now_ms)
+    security = build_node_security(SecurityConfig(directory=str(node)), wall_ms=lambda: now_ms)
     nursery.start_soon(security.run, in_place, {}, lambda: None)
     await trio.sleep(LOOK_S / 2)
     for damage in DAMAGED.values():

@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from builders import build_replica
 from dynamo_py.causality import (
     NOTHING_SEEN,
     Dot,
@@ -20,7 +21,6 @@ from dynamo_py.causality import (
 )
 from dynamo_py.config import LARGE_VALUE_BYTES
 from dynamo_py.errors import Damaged, DiskFull
-from dynamo_py.replica.replica import Replica
 from dynamo_py.replica.trees.hash_tree import EMPTY_HASH, STEP_BYTES, HashTree, digest_of
 from dynamo_py.replica.trees.range_digests import ends_range
 from dynamo_py.replica.trees.trees import PAGE_ROWS, Trees
@@ -38,7 +38,7 @@ class Home:
         self.store = store
         self.scanned_damage: list[int] = []
         self.trees = Trees(store, on_damage=self.scanned_damage.append)
-        self.replica = Replica(
+        self.replica = build_replica(
             store,
             Minter(random.Random(1)),
             HybridClock(lambda: 0),

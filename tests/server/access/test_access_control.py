@@ -9,11 +9,12 @@ from typing import Any
 import pytest
 import trio
 
+from builders import build_authentication
 from dynamo_py.cluster.maps.access import NOBODY, TOKEN, AccessMap
 from dynamo_py.errors import NodeUnavailable, PermissionDenied
 from dynamo_py.runtime.environment import Certificate
 from dynamo_py.server.access.access_control import AccessControl, KnownUsers
-from dynamo_py.server.access.authentication import OWNER, Authentication
+from dynamo_py.server.access.authentication import OWNER
 from dynamo_py.wire.client.members import ClearChanges
 from dynamo_py.wire.client.settings import SetConfig
 from dynamo_py.wire.client.users import ADD, CHANGE, ChangeUser
@@ -51,7 +52,7 @@ class Guarded:
         )
         self.control = AccessControl(
             users,
-            Authentication(
+            build_authentication(
                 lambda: users.now,
                 lambda work: trio.to_thread.run_sync(work),
                 Random(1),

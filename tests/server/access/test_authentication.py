@@ -11,6 +11,7 @@ from random import Random
 import pytest
 import trio
 
+from builders import build_authentication
 from dynamo_py.cluster.maps.access import NOBODY, TOKEN, AccessMap
 from dynamo_py.errors import Overloaded, PermissionDenied
 from dynamo_py.runtime.environment import Certificate
@@ -24,7 +25,6 @@ from dynamo_py.server.access.authentication import (
     NICENESS,
     NICENESS_OF_MANY,
     OWNER,
-    Authentication,
     FailedLogins,
     hashed_password,
     host_of,
@@ -47,7 +47,7 @@ class Node:
         self.checks = 0
         self.check_s = 0.1
         self.failures: list[tuple[str, str]] = []
-        self.authentication = Authentication(
+        self.authentication = build_authentication(
             lambda: self.access,
             self.offload,
             Random(1),

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 import trio
 
+from builders import build_authentication
 from dynamo_py.cluster.maps.access import NOBODY, AccessMap
 from dynamo_py.errors import WrongState
-from dynamo_py.server.access.authentication import Authentication
 from dynamo_py.server.admin.user_requests import UserRequests
 from dynamo_py.wire.client.backups import GetAccess, RestoreAccess
 from dynamo_py.wire.client.users import ADD, ChangeGrant, ChangeUser
@@ -22,7 +22,7 @@ class Cluster:
 
     def __init__(self) -> None:
         self.users = SimpleNamespace(now=NOBODY)
-        authentication = Authentication(
+        authentication = build_authentication(
             lambda: self.users.now,
             lambda work: trio.to_thread.run_sync(work),
             Random(1),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from builders import build_activity_meter
 from dynamo_py.coordinator.slow_requests import SLOW_S, Timeline
 from dynamo_py.errors import QuorumNotMet
 from dynamo_py.server.clients.activity import (
@@ -11,7 +12,6 @@ from dynamo_py.server.clients.activity import (
     SHOWN_MAX,
     WATCHED_S,
     WINDOW_S,
-    ActivityMeter,
 )
 from dynamo_py.wire.client.activity import PAST_STEPS_MAX, KeyFigure
 from dynamo_py.wire.client.values import Fetched, Get, Put, Quorum, Stored
@@ -35,7 +35,7 @@ def clock() -> Clock:
 
 
 def test_requests_are_measured_only_while_someone_asks(clock):
-    meter = ActivityMeter(clock)
+    meter = build_activity_meter(clock)
     assert not meter.is_watched
     meter.report("n1", 0)
     assert meter.is_watched
@@ -45,7 +45,7 @@ def test_requests_are_measured_only_while_someone_asks(clock):
 
 
 def test_figures_cover_the_present_window_and_the_one_before(clock):
-    meter = ActivityMeter(clock)
+    meter = build_activity_meter(clock)
     meter.report("n1", 0)
     for _ in range(3):
         clock.now_s += WINDOW_S
@@ -59,7 +59,7 @@ def test_figures_cover_the_present_window_and_the_one_before(clock):
 
 
 def test_the_largest_values_and_the_keys_with_most_values_come_first(clock):
-    meter = ActivityMeter(clock, conflicts={b"b\0two": 2, b"b\0many": 40})
+    meter = build_activity_meter(clock, conflicts={b"b\0two": 2, b"b\0many": 40})
     meter.note(PUT, STORED, 0.1)
     meter.note_size(b"b\0large", 300_000)
     (found,) = meter.report("n1", 0).nodes
@@ -68,7 +68,7 @@ def test_the_largest_values_and_the_keys_with_most_values_come_first(clock):
 
 
 def test_errors_are_counted_by_kind_with_the_last_message(clock):
-    meter = ActivityMeter(clock)
+    meter = build_activity_meter(clock)
     for text in ("first", "last"):
         meter.note_error(QuorumNotMet(text, required=2))
     clock.now_s += 1
@@ -78,7 +78,7 @@ def test_errors_are_counted_by_kind_with_the_last_message(clock):
 
 
 def test_a_slow_request_is_shown_once_with_the_time_of_each_stage(clock):
-    meter = ActivityMeter(clock)
+    meter = build_activity_meter(clock)
     line = Timeline("put", clock)
     clock.now_s += SLOW_S
     line.mark("stored", b"\1")
@@ -90,7 +90,7 @@ def test_a_slow_request_is_shown_once_with_the_time_of_each_stage(clock):
 
 
 def test_the_number_of_keys_and_slow_requests_is_bounded(clock):
-    meter = ActivityMeter(clock)
+    meter = build_activity_meter(clock)
     meter.report("n1", 0)
     for number in range(KEYS_MAX + 10):
         meter.note(Get(b"b\0%d" % number, Quorum(), 0), FOUND, 0.001)
@@ -99,7 +99,7 @@ def test_the_number_of_keys_and_slow_requests_is_bounded(clock):
 
 
 def test_the_past_is_counted_also_while_nobody_asks(clock):
-    meter = ActivityMeter(clock)
+    meter = build_activity_meter(clock)
     for answered in range(PAST_STEPS_MAX + 2):
         meter.note_answered(3 * answered, answered)
     (found,) = meter.report("n1", 0).nodes

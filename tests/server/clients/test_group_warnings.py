@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from dynamo_py.server.clients.activity import LOOK_STEPS, ActivityMeter
+from builders import build_activity_meter
+from dynamo_py.server.clients.activity import LOOK_STEPS
 from dynamo_py.server.clients.group_warnings import ADVICE, BUSY_PER_S, LARGE_KEYS, GroupWarnings
 from dynamo_py.wire.client.activity import PAST_STEP_S
 from dynamo_py.wire.client.values import Fetched, Get, Quorum
@@ -36,7 +37,7 @@ def test_a_group_is_named_once_it_is_too_large_or_too_busy(caplog, keys, per_s, 
 
 def test_groups_are_counted_for_one_step_of_a_minute_though_nobody_asks(caplog):
     now_s = 0.0
-    meter = ActivityMeter(lambda: now_s, largest_groups=lambda count: [(ANN, 9000)])
+    meter = build_activity_meter(lambda: now_s, largest_groups=lambda count: [(ANN, 9000)])
     watched = []
     for _ in range(2 * LOOK_STEPS + 1):
         now_s += PAST_STEP_S

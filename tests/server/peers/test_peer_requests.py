@@ -9,6 +9,7 @@ import msgspec
 import pytest
 
 from dynamo_py.errors import NodeUnavailable, ProtocolError, WrongState
+from dynamo_py.net.links.incoming_links import IncomingLinks
 from dynamo_py.server.dispatch import OF_NODES
 from dynamo_py.server.peers.peer_requests import PeerRequests
 from dynamo_py.wire.client.activity import Activity, GetActivity
@@ -100,6 +101,10 @@ class Room:
             filling=lambda: [3],
             monotonic=iter(range(1000)).__next__,
             on_latency=self.latencies_s.append,
+            incoming_links=IncomingLinks(),
+            on_time=lambda node, timestamp: None,
+            shows_node=lambda connection: True,
+            on_audited=lambda lines: None,
         )
 
     connection = None

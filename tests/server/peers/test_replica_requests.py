@@ -9,6 +9,7 @@ from typing import Any, cast
 
 import pytest
 
+from builders import build_replica, build_replica_requests
 from dynamo_py.causality import (
     Dot,
     HybridClock,
@@ -32,10 +33,9 @@ from dynamo_py.errors import (
     WrongState,
 )
 from dynamo_py.replica.paging import BARE_FROM_BYTES
-from dynamo_py.replica.replica import Replica
 from dynamo_py.replica.store import OnCommit
 from dynamo_py.replica.voting import VotingCopies
-from dynamo_py.server.peers.replica_requests import ANY_PLACEMENT, ReplicaRequests
+from dynamo_py.server.peers.replica_requests import ANY_PLACEMENT
 from dynamo_py.server.peers.tombstone_requests import TombstoneRequests
 from dynamo_py.server.peers.transfer_requests import TransferRequests
 from dynamo_py.storage.engine import EngineStats, RowChange, RowPage, Space
@@ -149,7 +149,7 @@ class Home:
         handover: TransferRequests | None = None,
     ) -> None:
         self.store = Store()
-        replica = Replica(
+        replica = build_replica(
             self.store,
             Minter(random.Random(1)),
             HybridClock(lambda: 0),
@@ -162,7 +162,7 @@ class Home:
         self.placement_digest = placement.digest(1)
         self.entries = placement.deciding_entries(1)
         self.voting_copies = VotingCopies(self.store, 4)
-        self.requests = ReplicaRequests(
+        self.requests = build_replica_requests(
             replica,
             self.voting_copies,
             lambda: view,

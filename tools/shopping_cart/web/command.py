@@ -91,13 +91,15 @@ async def _serve_pages(
     """Serve the page until cancelled; raises `Failed` once no node runs any more."""
     routes, environment = Routes(), real_environment()
     WebPages(demonstration).add_to(routes)
-    guard = Guard(is_writable=lambda: False, names=lambda: ())
+    guard = Guard(is_writable=lambda: False, names=lambda: (), is_read_only=lambda: False)
     server = HttpServer(
         routes,
         clock=environment.clock,
         offload=environment.offload,
         check=guard.check,
         process="shop",
+        logins=None,
+        room=lambda: None,
     )
     async with background() as nursery:
         nursery.start_soon(server.run, listening)

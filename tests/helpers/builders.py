@@ -1,0 +1,118 @@
+"""Builders for parts of a node. They supply harmless stand-ins for collaborators that a test omits.
+
+The stand-ins accept everything, so a test of a check must pass the real check.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from dynamo_py.client.arguments import OPEN
+from dynamo_py.client.backends.on_trio import TrioRequests
+from dynamo_py.cluster.joining.ports import Ports
+from dynamo_py.maintenance.anti_entropy.leaf_reader import LeafReader
+from dynamo_py.net.links.links import Links
+from dynamo_py.net.links.listener import Listener
+from dynamo_py.observability.unexpected_errors import raise_again
+from dynamo_py.replica.replica import Replica
+from dynamo_py.security.node_security import NodeSecurity
+from dynamo_py.server.access.authentication import Authentication
+from dynamo_py.server.clients.activity import ActivityMeter
+from dynamo_py.server.peers.replica_requests import ReplicaRequests
+from dynamo_py.storage.committer import Committer
+from dynamo_py.storage.engine import RowChange, Space
+
+
+def ignore(*event: object) -> None:
+    """Do nothing."""
+
+
+def is_removal(change: RowChange) -> bool:
+    return change.value is None or change.space is Space.META
+
+
+def build_links(*args: Any, **given: Any) -> Links:
+    stand_ins = {
+        "on_made": ignore,
+        "on_lost": ignore,
+        "on_refused": ignore,
+        "on_stale_ring": ignore,
+        "node_at": ignore,
+        "on_welcome": ignore,
+        "shows_node": lambda connection: True,
+        "probe": None,
+    }
+    return Links(*args, **stand_ins | given)
+
+
+def build_listener(*args: Any, **given: Any) -> Listener:
+    stand_ins = {
+        "is_removed": lambda node: False,
+        "on_hello": ignore,
+        "check": ignore,
+        "log_in": None,
+        "refusal": ignore,
+        "on_unexpected": raise_again,
+    }
+    return Listener(*args, **stand_ins | given)
+
+
+def build_replica(*args: Any, **given: Any) -> Replica:
+    stand_ins = {
+        "on_change": ignore,
+        "on_record": ignore,
+        "derive": lambda *change: (),
+        "before_fields": ignore,
+    }
+    return Replica(*args, **stand_ins | given)
+
+
+def build_committer(*args: Any, **given: Any) -> Committer:
+    stand_ins = {"sync_file": None, "on_failure": ignore, "is_delete": is_removal}
+    return Committer(*args, **stand_ins | given)
+
+
+def build_activity_meter(*args: Any, **given: Any) -> ActivityMeter:
+    stand_ins = {"name_of": bytes.hex, "conflicts": {}, "largest_groups": lambda count: []}
+    return ActivityMeter(*args, **stand_ins | given)
+
+
+def build_replica_requests(*args: Any, **given: Any) -> ReplicaRequests:
+    stand_ins = {
+        "exchanges": None,
+        "tombstones": None,
+        "transfers": None,
+        "ballots": None,
+        "index": None,
+    }
+    return ReplicaRequests(*args, **stand_ins | given)
+
+
+def build_authentication(*args: Any, **given: Any) -> Authentication:
+    stand_ins = {
+        "own_token": "",
+        "on_failure": ignore,
+        "on_login": ignore,
+        "why_refused": lambda certificate: "",
+    }
+    return Authentication(*args, **stand_ins | given)
+
+
+def build_ports(*args: Any, **given: Any) -> Ports:
+    stand_ins = {"is_certified": lambda host: True}
+    return Ports(*args, **stand_ins | given)
+
+
+def build_leaf_reader(*args: Any, **given: Any) -> LeafReader:
+    stand_ins = {"on_unexpected": raise_again}
+    return LeafReader(*args, **stand_ins | given)
+
+
+def build_node_security(*args: Any, **given: Any) -> NodeSecurity:
+    stand_ins = {"hosts": tuple}
+    return NodeSecurity(*args, **stand_ins | given)
+
+
+def build_trio_requests(*args: Any, **given: Any) -> TrioRequests:
+    stand_ins = {"access": OPEN, "stats": None}
+    return TrioRequests(*args, **stand_ins | given)
