@@ -1,10 +1,11 @@
-"""Every code block of README.md and docs/ runs as it is printed.
+"""Runs every code block of README.md and docs/ exactly as the page shows it.
 
-A page is read as a user reads it: from top to bottom, in one new directory and one shell. `sh`
-blocks are typed into that shell, a `python` block is a program of its own, or cells of a notebook,
-and a `text` block right below either shows what it prints, with `…` for anything.
+Each page runs from top to bottom, in one new directory and one shell, as a user would follow it.
+`sh` blocks are typed into that shell. A `python` block runs as a separate program, or as the cells
+of a notebook. A `text` block directly below a code block is its expected output, in which `…`
+matches any text.
 
-Only the ports differ, since 7700 to 7799 may be in use on the machine that tests.
+Only the ports are changed, because 7700 to 7799 may be in use on the test machine.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 
 NOT_RUN = {
+    "make test": "runs this test",
     "make demo": "sets up .venv; tests/tools/shopping_cart/test_demo.py plays the demo",
     "make shop": "stays until Ctrl-C; tests/tools/shopping_cart/web opens the page",
     "python3 -m venv ~/dyn && . ~/dyn/bin/activate": "is done for whoever runs the tests",
@@ -41,9 +43,9 @@ OWN_RUNS = {
     "docs/OPERATIONS.md": "## Backups",
     "docs/COMMANDS.md": "## A cluster on this machine",
 }
-"""The rest of a long page, from this heading on, is a run of its own in another new directory."""
+"""Long pages that are split at a heading. The second part runs separately, in a new directory."""
 PAGE_S_MAX = 570.0
-"""Ends a page that hangs, before pytest ends the whole run."""
+"""Time limit for a page, so that a hanging page fails before pytest aborts the whole run."""
 MARK = "--- the next block ---"
 RUN_CELLS = ROOT / "tests/helpers/run_cells.py"
 
@@ -55,11 +57,11 @@ class Block(NamedTuple):
     text: str
     line: int
     printed: str | None
-    """What the page says that it prints."""
+    """The expected output, if the page shows any."""
 
 
 def blocks(page: Path) -> list[Block]:
-    """The page's `sh` and `python` blocks, in order."""
+    """Return the page's `sh` and `python` blocks, in order."""
     text = page.read_text(encoding="utf-8")
     found: list[Block] = []
     end = 0
@@ -74,7 +76,7 @@ def blocks(page: Path) -> list[Block]:
 
 
 def runs() -> Iterator[tuple[str, list[Block]]]:
-    """The blocks that run together, with a name for them."""
+    """Yield each group of blocks that run together, with the group's name."""
     for page in PAGES:
         name, found = str(page.relative_to(ROOT)), blocks(page)
         if not found or name in PAGES_NOT_RUN:
@@ -89,7 +91,7 @@ def runs() -> Iterator[tuple[str, list[Block]]]:
 
 
 def as_typed(number: int, block: Block) -> str:
-    """The shell's lines for a block."""
+    """Return the shell commands that run a block."""
     if block.language == "sh":
         lines = block.text.splitlines()
         return "\n".join(line for line in lines if line.split("  #")[0].strip() not in NOT_RUN)
@@ -102,13 +104,13 @@ def as_typed(number: int, block: Block) -> str:
 
 
 def with_ports(text: str, base: int) -> str:
-    """The text for a cluster whose first port is ``base``, not 7700."""
+    """Rewrite the text for a cluster whose first port is ``base`` instead of 7700."""
     moved = re.sub(r"\b77(\d\d)\b", lambda port: str(base + int(port[1])), text)
     return moved.replace("dyn-cli dev up", f"dyn-cli dev up --base-port {base}")
 
 
 def with_printed_ports(text: str, base: int) -> str:
-    """The reverse, for what was printed."""
+    """Undo `with_ports` in a program's output."""
     return re.sub(
         r"\b\d{5}\b",
         lambda port: str(7700 + int(port[0]) - base) if 0 <= int(port[0]) - base < 100 else port[0],
@@ -117,17 +119,17 @@ def with_printed_ports(text: str, base: int) -> str:
 
 
 def is_as_printed(text: str, expected: str) -> bool:
-    """Whether a text is what the page shows; widths of columns do not count."""
+    """Return whether the output matches the page, ignoring differences in white space."""
     words, wanted = " ".join(text.split()), " ".join(expected.split())
     return re.fullmatch(".*?".join(map(re.escape, wanted.split("…"))), words) is not None
 
 
 def run_page(found: list[Block], directory: Path) -> list[str]:
-    """What each block printed; ends at the first one that fails."""
+    """Run the blocks and return the output of each. Raise `AssertionError` if a block fails."""
     base = free_ports(nodes=10)
     script = [f"echo; echo '{MARK}'\n{as_typed(k, block)}" for k, block in enumerate(found)]
     environment = {name: value for name, value in os.environ.items() if name != "DYN_DEBUG"}
-    # Each command would compile the whole program again.
+    # Without cached bytecode, each command would compile the whole program again.
     environment.pop("PYTHONDONTWRITEBYTECODE", None)
     environment |= {
         "DYN_NODES": f"127.0.0.1:{base}",
@@ -150,7 +152,7 @@ def run_page(found: list[Block], directory: Path) -> list[str]:
         except subprocess.TimeoutExpired:
             status = -1
         finally:
-            # What the page has left in the background, or a page that hangs.
+            # End the page's background processes, and the page itself if it hangs.
             with suppress(ProcessLookupError):
                 os.killpg(shell.pid, signal.SIGKILL)
     printed = with_printed_ports(output.read_text(), base)
@@ -162,7 +164,7 @@ def run_page(found: list[Block], directory: Path) -> list[str]:
 
 @pytest.fixture
 def directory(tmp_path):
-    """An empty directory; a dev cluster that is left there is stopped."""
+    """An empty directory. A dev cluster that is still running there afterwards is stopped."""
     yield tmp_path
     if (tmp_path / ".dev").exists():
         command = [sys.executable, "-m", "dyn_cli", "dev", "down", "--purge"]

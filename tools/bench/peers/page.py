@@ -1,7 +1,8 @@
 """Writes the results of `make bench-peers` into README.md and docs/PERFORMANCE.md.
 
-Each figure is the median of the turns of one run, and the middle one of all runs. Each table goes
-between two comments that name it.
+A benchmark consists of several runs, and each run measures every system in several turns. A figure
+is the median over the turns of a run, taken from the run with the median result. In the pages, each
+table is enclosed by an HTML comment with the table's name and by ``<!-- end -->``.
 """
 
 from __future__ import annotations
@@ -20,23 +21,26 @@ ROOT = Path(__file__).parents[3]
 README = Path("README.md")
 PERFORMANCE = Path("docs/PERFORMANCE.md")
 HEADLINES = (
-    ("C", "64 in flight", "a client in C, 64 requests in flight"),
-    ("C", "64 connections", "the same, 64 connections with one each"),
-    ("Python", "one at a time", "a program in Python, one request at a time"),
-    ("Python", "16 threads", "the same, 16 threads"),
+    ("Python", "one at a time", "Python, one request at a time"),
+    ("Python", "16 threads", "Python, 16 threads"),
+    ("Python", "64 in flight, asyncio", "Python, 64 concurrent asyncio tasks"),
+    ("C", "one at a time", "C, one request at a time"),
+    ("C", "64 in flight", "C, 64 concurrent requests on one connection"),
+    ("C", "64 connections", "C, 64 connections with one request each"),
 )
+"""The client, concurrency and label of each row in README.md: every load of puts and gets."""
 FIGURES: dict[str, Figure] = {
     "per_second": lambda each: each.per_second,
     "p99": lambda each: each.p99_ms,
     "C": lambda each: each.servers_cpu_us,
     "Python": lambda each: each.client_cpu_us,
 }
-"""The last two: the CPU that loads from this client show."""
+"""Extracts a figure from a measurement. A client's name selects the CPU time in its table."""
 CPU_OF = {"C": "servers'", "Python": "client's"}
 
 
 def table(runs: Sequence[Run], client: str) -> str:
-    """The figures of all loads from a client, as Markdown."""
+    """Return the Markdown table of all loads from one client."""
     cpu = CPU_OF[client]
     lines = [
         f"| from {client} | store, a second | etcd | **store ÷ etcd** | p99 ms | etcd"
@@ -59,16 +63,18 @@ def table(runs: Sequence[Run], client: str) -> str:
 
 
 def headline(runs: Sequence[Run]) -> str:
-    """The ratios for README.md, as Markdown."""
+    """Return the Markdown table for README.md: the store's throughput, and its ratio to etcd's."""
     lines = [
-        "| times etcd's | puts a second | p99 | gets a second | p99 |",
+        "| client | writes per second | compared with etcd"
+        " | reads per second | compared with etcd |",
         "|---|--:|--:|--:|--:|",
     ]
     for client, way, label in HEADLINES:
         cells = [label]
-        for load in loads(runs):
-            if (load.client, load.way) == (client, way) and load.operation != "swap":
-                cells += [number(_ratio(runs, load, name), 2) for name in ("per_second", "p99")]
+        for operation in ("put", "get"):
+            load = Load(client, way, operation)
+            cells.append(number(figure(runs, load, "store", FIGURES["per_second"]), 0))
+            cells.append(f"{number(_ratio(runs, load, 'per_second'), 2)} times")
         lines.append(f"| {' | '.join(cells)} |")
     return "\n".join(lines)
 
@@ -82,12 +88,12 @@ def _ratio(runs: Sequence[Run], load: Load, name: str) -> float | None:
 
 
 def tables(runs: Sequence[Run]) -> str:
-    """All tables."""
+    """Return all tables as Markdown."""
     return "\n\n".join([table(runs, "C"), table(runs, "Python"), headline(runs)])
 
 
 def update_pages(runs: Sequence[Run], root: Path = ROOT) -> None:
-    """Write the tables; raises `Refused` where requests have failed."""
+    """Write the tables into the pages. Raise `Refused` if any measured request failed."""
     for run in runs:
         for each in run.measurements:
             if each.failed:
@@ -98,7 +104,7 @@ def update_pages(runs: Sequence[Run], root: Path = ROOT) -> None:
 
 
 def _replace(page: Path, name: str, text: str) -> None:
-    """Replace what is between the comments ``<!-- name -->`` and ``<!-- end -->``."""
+    """Replace the text between the comments ``<!-- name -->`` and ``<!-- end -->``."""
     place = re.compile(rf"(<!-- {name} -->\n).*?(<!-- end -->)", re.DOTALL)
     before = page.read_text(encoding="utf-8")
     after, count = place.subn(lambda found: f"{found[1]}{text}\n{found[2]}", before)

@@ -70,7 +70,7 @@ def test_the_pages_have_a_place_for_each_table(tmp_path: Path):
         for system in ("store", "etcd")
     ]
     update_pages([run_of(*rows)], tmp_path)
-    assert "| 1.00 | 1.00 | 1.00 | 1.00 |" in (tmp_path / README).read_text()
+    assert "| 100 | 1.00 times | 100 | 1.00 times |" in (tmp_path / README).read_text()
     assert (tmp_path / PERFORMANCE).read_text().count("| **1.00** |") == len(rows) / 2
 
 
