@@ -1,5 +1,5 @@
-# `make` alone lists the targets. Each does all of its own set-up, in .venv, from the hashed
-# requirements; all that must be there beforehand is Python >= 3.11 and make.
+# Run `make` without arguments to list the targets. Each target installs its own dependencies into
+# .venv from the hashed requirements files, so you need only Python 3.11 or newer and make.
 
 SHELL := /bin/sh
 .DEFAULT_GOAL := help
@@ -8,59 +8,61 @@ MAKEFLAGS += --no-print-directory
 
 VENV := .venv
 BIN := $(VENV)/bin
-# The requirements files are complete, so nothing is left to resolve.
+# The requirements files list indirect dependencies too, so pip does not need to resolve any.
 INSTALL := $(BIN)/python -m pip install -qq --no-deps --no-compile --no-input \
 	--disable-pip-version-check
 
-# Set in many containers, and a node takes twice as long to start: it would compile all it loads.
+# Many containers set this variable. It doubles a node's start time, because Python then has to
+# compile every module again on each start.
 unexport PYTHONDONTWRITEBYTECODE
 
-# Each is touched when its set-up is complete, and is older than its causes when it is not.
+# Stamp files. Each is touched after an installation, which make repeats if its inputs are newer.
 RUN_READY := $(VENV)/ready-to-run
 TEST_READY := $(VENV)/ready-to-test
 PEERS_READY := $(VENV)/ready-for-peers
+DOCS_READY := $(VENV)/ready-for-docs
 
-# Has the lowest versions that pyproject.toml allows, in an environment of its own.
+# A separate environment with the lowest dependency versions that pyproject.toml allows.
 LOWEST := $(VENV)/lowest
 LOWEST_READY := $(LOWEST)/ready-to-test
 LOWEST_INSTALL := $(BIN)/python -m pip --python $(LOWEST)/bin/python install -qq --no-compile \
 	--no-input --disable-pip-version-check
 
-# The last one holds what uses private names of trio.
+# test_virtual_time.py is included because it covers the code that uses trio's private names.
 CLIENT_TESTS := tests/client tests/caches tests/http tests/testing/test_virtual_time.py
 
 ASYNC_CHECKED := $(VENV)/async-checked
 ASYNC_SOURCES := $(shell grep -rl 'async ' --include='*.py' dynamo_py ring gossip tools)
 
-# One more than cores, since some tests wait for nodes to start; at most four. A second one more costs
-# two cores a third more CPU.
+# One process more than there are cores, because some tests wait for nodes to start, but at most
+# four. On two cores, a fourth process would cost a third more CPU time.
 TEST_PROCESSES := $(shell n=$$(nproc 2>/dev/null || echo 1); echo $$((n < 3 ? n + 1 : 4)))
 PYTEST := $(BIN)/python -m pytest --quiet --numprocesses=$(TEST_PROCESSES) --dist=worksteal
 
-# `make PYTHON=/path/to/python3 test` overrides.
+# To choose the interpreter yourself, run `make PYTHON=/path/to/python3 test`.
 PYTHON = $(shell tools/fastest-python)
 
 .PHONY: help bench bench-peers demo shop test test-long tests check lint ruff types imports compiled \
-	up clean sim sim-many sim-same sim-mutants test-lowest test-pythons test-client
+	up clean docs sim sim-many sim-same sim-mutants test-lowest test-pythons test-client
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## \(.*\)/  make \1\t\2/p' $(MAKEFILE_LIST) | expand -t 20
 
-demo: $(RUN_READY) ## three real nodes, a shopping cart, a node killed and brought back
+demo: $(RUN_READY) ## run a shopping cart on three real nodes, and kill and restart a node
 	@$(BIN)/python -m shopping_cart.demo
 
-shop: $(RUN_READY) ## the cart as a page: cut the network between two devices, and see it merge
+shop: $(RUN_READY) ## serve the cart as a web page: split the network and watch carts merge
 	@$(BIN)/shopping-cart web
 
-test: ## lint, types, import rules and all tests but the long ones
+test: ## run `make check` and all tests except the long ones
 	@$(MAKE) --jobs=2 --output-sync check compiled
 	@$(MAKE) tests
 
-test-long: $(TEST_READY) ## the long tests: pages of the docs, upgrades, more simulated runs
+test-long: $(TEST_READY) $(DOCS_READY) ## run the long tests: the manual, upgrades, more simulations
 	@$(PYTEST) -m long
 
-# Newer Pythons have no wheels of these versions.
-test-lowest: $(BIN)/python ## the client with the lowest versions of all that it needs
+# Skipped from Python 3.13 on, because the lowest versions have no wheels for it.
+test-lowest: $(BIN)/python ## test the client with the lowest allowed dependency versions
 	@if $(BIN)/python -c 'import sys; sys.exit(sys.version_info >= (3, 13))'; then \
 		$(MAKE) $(LOWEST_READY) && \
 		$(LOWEST)/bin/python -m pytest --quiet --numprocesses=2 $(CLIENT_TESTS); \
@@ -68,7 +70,7 @@ test-lowest: $(BIN)/python ## the client with the lowest versions of all that it
 		echo "The lowest versions of the dependencies are tested with Python 3.11 or 3.12 alone"; \
 	fi
 
-test-pythons: ## the client with each Python that is found, from 3.11 up
+test-pythons: ## test the client with every installed Python from 3.11 on
 	@for python in $$(tools/fastest-python each); do \
 		$(MAKE) VENV=$(VENV)/$${python##*/} PYTHON=$$python test-client || exit; \
 	done
@@ -76,15 +78,19 @@ test-pythons: ## the client with each Python that is found, from 3.11 up
 test-client: $(TEST_READY)
 	@$(BIN)/python -m pytest --quiet --numprocesses=2 $(CLIENT_TESTS)
 
-check: lint types imports ## lint, types and import rules alone
+check: lint types imports ## run the linters, the type checker and the import rules
 
-up: $(RUN_READY) ## a dev cluster of three nodes that stays, until Ctrl-C: SECURE=1
+docs: $(DOCS_READY) ## build the manual as a searchable site in build/docs
+	@$(BIN)/python tools/site/build_site.py build/docs
+	@echo "Open build/docs/index.html in a browser."
+
+up: $(RUN_READY) ## run a dev cluster of three nodes until Ctrl-C: SECURE=1
 	@$(BIN)/dyn-cli dev up $(if $(SECURE),--secure)
 
-bench: $(TEST_READY) ## a short standard set on three nodes of this machine: OPTIONS=
+bench: $(TEST_READY) ## run the standard benchmarks on three local nodes: OPTIONS=
 	@$(BIN)/python -m bench.standard $(OPTIONS)
 
-bench-peers: $(PEERS_READY) ## etcd and Valkey beside the store, in turns (some minutes): OPTIONS=
+bench-peers: $(PEERS_READY) ## compare the store with etcd and Valkey (takes minutes): OPTIONS=
 	@$(BIN)/python -m bench.peers.compare $(OPTIONS)
 
 SEED ?= 1
@@ -94,18 +100,18 @@ NODES ?= 5
 FAULTS ?= bounded
 WORKLOADS ?= standard
 
-sim: $(RUN_READY) ## a cluster in virtual time: SEED= DURATION= NODES= FAULTS= WORKLOADS=
+sim: $(RUN_READY) ## simulate a cluster: SEED= DURATION= NODES= FAULTS= WORKLOADS=
 	@$(BIN)/python -m dynamo_py.testing one --seed $(SEED) --duration $(DURATION) \
 		--nodes $(NODES) --faults $(FAULTS) --workloads $(WORKLOADS)
 
-sim-many: $(RUN_READY) ## many seeds: COUNT= FROM= DURATION= NODES= FAULTS= WORKLOADS=
+sim-many: $(RUN_READY) ## simulate many seeds: COUNT= FROM= DURATION= NODES= FAULTS= WORKLOADS=
 	@$(BIN)/python -m dynamo_py.testing many --count $(or $(COUNT),300) --from $(FROM) \
 		--duration $(DURATION) --nodes $(NODES) --faults $(FAULTS) --workloads $(WORKLOADS)
 
-sim-same: $(RUN_READY) ## each seed twice, in two processes: COUNT= FROM=
+sim-same: $(RUN_READY) ## check that each seed runs the same in two processes: COUNT= FROM=
 	@$(BIN)/python -m dynamo_py.testing same --count $(or $(COUNT),50) --from $(FROM)
 
-sim-mutants: $(RUN_READY) ## in how many seeds is each planted bug found? COUNT=
+sim-mutants: $(RUN_READY) ## count the seeds that find each planted bug: COUNT=
 	@$(BIN)/python -m studies.mutants --count $(or $(COUNT),40)
 
 clean: ## remove the virtual environment, caches and build products
@@ -117,7 +123,7 @@ lint: ruff $(ASYNC_CHECKED)
 ruff: $(TEST_READY)
 	@$(BIN)/ruff check --quiet .
 
-# Only files that changed since they last passed; for tests ruff's rules suffice.
+# Checks only the files that changed since the last successful run. Tests are left to ruff's rules.
 $(ASYNC_CHECKED): $(ASYNC_SOURCES) tools/async_rules.py $(TEST_READY)
 	@printf '%s\n' $(if $(filter-out $(ASYNC_SOURCES),$?),$(ASYNC_SOURCES),$?) \
 		| xargs -n 50 -P 2 $(BIN)/python tools/async_rules.py
@@ -129,14 +135,14 @@ types: $(TEST_READY)
 imports: $(TEST_READY)
 	@$(BIN)/lint-imports --no-logo
 
-# Else each test process compiles all tests by itself.
+# Compiles the tests once. Otherwise, every test process would compile all of them.
 compiled: $(TEST_READY)
 	@found=$$($(BIN)/python -m pytest -qq --collect-only 2>&1) || { echo "$$found"; exit 1; }
 
 tests: $(TEST_READY)
 	@$(PYTEST) -m "not long"
 
-# Made again when it was left half made, or when the Python that it points to is gone.
+# Recreates the environment if it is incomplete, or if its Python interpreter no longer exists.
 $(BIN)/python:
 	@python="$(PYTHON)"; \
 	test -n "$$python" || { echo "make: no Python >= 3.11 with venv found:" \
@@ -146,7 +152,7 @@ $(BIN)/python:
 	@$(INSTALL) --require-hashes -r requirements-pip.txt \
 		|| echo "Going on with the pip that came with Python, which takes twice as long"
 
-# Only some systems have a wheel of what commits go faster with, and none needs it.
+# caio makes commits faster. It is optional, because only some systems have a wheel for it.
 $(RUN_READY): $(BIN)/python requirements.txt requirements-uring.txt pyproject.toml
 	@$(INSTALL) --require-hashes -r requirements.txt
 	@$(INSTALL) --require-hashes --only-binary=:all: -r requirements-uring.txt \
@@ -160,6 +166,10 @@ $(TEST_READY): requirements-dev.txt $(RUN_READY)
 
 $(PEERS_READY): requirements-peers.txt $(TEST_READY)
 	@$(INSTALL) --require-hashes -r requirements-peers.txt
+	@touch $@
+
+$(DOCS_READY): requirements-docs.txt $(RUN_READY)
+	@$(INSTALL) --require-hashes -r requirements-docs.txt
 	@touch $@
 
 $(LOWEST_READY): $(BIN)/python pyproject.toml requirements-dev.txt

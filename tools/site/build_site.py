@@ -1,0 +1,121 @@
+"""Build the documentation site from the repository's Markdown files: `make docs`.
+
+MkDocs reads a single folder, but the pages are spread over the repository and link to each other
+with relative paths. This script copies them into a temporary folder with the same layout, so the
+same links work on GitHub and on the site. If a page links to a source file or a folder, the link
+is redirected to a generated page that shows the file or lists the folder.
+
+Usage: python tools/site/build_site.py OUTPUT_FOLDER
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+HERE = Path(__file__).resolve().parent
+ROOT = HERE.parents[1]
+PAGE_PATTERNS = ("*.md", "docs/**/*.md", "gossip/*.md", "ring/*.md")
+IMAGE_SUFFIXES = (".png", ".svg")
+
+CODE_OR_LINK = re.compile(
+    r"^ *```.*?^ *```$|`[^`\n]*`|\]\((?P<target>[^)#:\s]+)(?:#[^)\s]*)?\)", re.MULTILINE | re.DOTALL
+)
+"""Matches a relative link's target. Also matches code, so that links inside code are skipped."""
+
+SEARCH_BOOSTS = {
+    "docs/CONSISTENCY.md": 2.0,
+    "CHANGELOG.md": 0.3,
+    "docs/PROTOCOL.md": 0.5,
+    "docs/NODE_PROTOCOL.md": 0.3,
+    "docs/design/": 0.5,
+}
+"""Factors for the search rank of pages, by path prefix, so that guides come before internals."""
+
+
+class Collector:
+    """Copies pages from the repository at ``root`` into ``folder``, with the files they link to."""
+
+    def __init__(self, root: Path, folder: Path) -> None:
+        self._root = root
+        self._folder = folder
+
+    def add_all_pages(self) -> None:
+        """Copy every Markdown page of the repository."""
+        for pattern in PAGE_PATTERNS:
+            for page in sorted(self._root.glob(pattern)):
+                self._add_page(page)
+
+    def _add_page(self, page: Path) -> None:
+        text = CODE_OR_LINK.sub(
+            lambda match: self._follow_link(page, match), page.read_text(encoding="utf-8")
+        )
+        name = page.relative_to(self._root).as_posix()
+        for prefix, boost in SEARCH_BOOSTS.items():
+            if name.startswith(prefix):
+                text = f"---\nsearch:\n  boost: {boost}\n---\n{text}"
+        self._destination(name).write_text(text, encoding="utf-8")
+
+    def _follow_link(self, page: Path, match: re.Match[str]) -> str:
+        """Add the link's target to the site, and return the link as the site needs it."""
+        if match["target"] is None:
+            return match[0]
+        target = (page.parent / match["target"]).resolve()
+        # A broken link stays as it is, because MkDocs reports it.
+        if target.suffix == ".md" or not target.exists() or not target.is_relative_to(self._root):
+            return match[0]
+        if target.suffix in IMAGE_SUFFIXES:
+            shutil.copyfile(target, self._destination(target.relative_to(self._root).as_posix()))
+            return match[0]
+        source_page = self._root / self._add_source(target)
+        return f"]({os.path.relpath(source_page, page.parent)})"
+
+    def _add_source(self, path: Path) -> str:
+        """Generate a page that shows a file or lists a folder, and return the page's path."""
+        name = path.relative_to(self._root).as_posix()
+        if path.is_dir():
+            body = "\n".join(
+                f"- [`{child.name}`]({Path(self._add_source(child)).name})"
+                for child in sorted(path.iterdir())
+                if not child.name.startswith((".", "__pycache__"))
+                and child.suffix not in IMAGE_SUFFIXES
+            )
+        else:
+            language = path.suffix.removeprefix(".") or "text"
+            body = f"``````{language}\n{path.read_text(encoding='utf-8')}\n``````"
+        # MkDocs skips files whose names start with a dot.
+        page = f"source/{name.replace('/', '-').removeprefix('.')}.md"
+        text = f"---\nsearch:\n  exclude: true\n---\n# {name}\n\n{body}\n"
+        self._destination(page).write_text(text, encoding="utf-8")
+        return page
+
+    def _destination(self, name: str) -> Path:
+        path = self._folder / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        return path
+
+
+def build(root: Path, output: Path) -> int:
+    """Build the site of the repository at ``root`` into ``output``, and return MkDocs's status."""
+    with tempfile.TemporaryDirectory() as folder:
+        Collector(root.resolve(), Path(folder)).add_all_pages()
+        shutil.copytree(HERE / "assets", Path(folder) / "assets")
+        command = [sys.executable, "-m", "mkdocs", "build", f"--config-file={HERE / 'mkdocs.yml'}"]
+        settings = {
+            "SITE_PAGES": folder,
+            "SITE_OUTPUT": str(output.resolve()),
+            # The theme's notice about its maintenance; docs/design/dependencies.md covers it.
+            "NO_MKDOCS_2_WARNING": "1",
+        }
+        return subprocess.run(command, env=os.environ | settings, check=False).returncode
+
+
+if __name__ == "__main__":
+    if len(sys.argv) != 2:
+        sys.exit(__doc__)
+    sys.exit(build(ROOT, Path(sys.argv[1])))

@@ -1,0 +1,126 @@
+# The documentation site. Build it with `make docs`, which runs build_site.py.
+site_name: dynamo-py
+site_description: A leaderless, replicated, durable key-value store for Python
+docs_dir: !ENV SITE_PAGES
+site_dir: !ENV SITE_OUTPUT
+
+# A broken link, a missing anchor or a page that is not in `nav` fails the build.
+strict: true
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+# Generated pages that show linked source files.
+not_in_nav: /source/
+
+theme:
+  name: material
+  # Use the system's fonts, because the default fonts are loaded from a CDN.
+  font: false
+  logo: assets/logo.svg
+  favicon: assets/logo.svg
+  features:
+    - content.code.copy
+    - navigation.footer
+    - navigation.tabs
+    - navigation.top
+    - search.highlight
+  palette:
+    - media: "(prefers-color-scheme: light)"
+      scheme: default
+      primary: custom
+      toggle: { icon: material/weather-night, name: Switch to dark mode }
+    - media: "(prefers-color-scheme: dark)"
+      scheme: slate
+      primary: custom
+      toggle: { icon: material/weather-sunny, name: Switch to light mode }
+
+extra_css:
+  - assets/site.css
+extra:
+  # The offline plugin loads a script from a CDN unless a polyfill has "iframe-worker" in its name.
+  polyfills:
+    - assets/iframe-worker.js
+
+plugins:
+  - search:
+      # Also split at dots and underscores, so that "after" finds `forget_after_s`.
+      separator: '[\s\-_,:!=\[\]()"`/?]+|\.(?!\d)'
+      pipeline: [stemmer, stopWordFilter, trimmer]
+  - offline
+
+markdown_extensions:
+  - tables
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - toc:
+      permalink: true
+      toc_depth: 3
+      # The same anchors as on GitHub.
+      slugify: !!python/object/apply:pymdownx.slugs.slugify { kwds: { case: lower } }
+
+nav:
+  - Home: README.md
+  - Tutorial: docs/TUTORIAL.md
+  - Concepts:
+      - How it works: docs/HOW_IT_WORKS.md
+      - Consistency: docs/CONSISTENCY.md
+      - Glossary: docs/GLOSSARY.md
+  - Guides:
+      - The Python API: docs/PYTHON.md
+      - Compare-and-set and locks: docs/STRONG.md
+      - Ordered scans: docs/SORTED.md
+      - Secondary indexes: docs/INDEXES.md
+      - Recipes: docs/RECIPES.md
+      - Caches for Flask and Django: docs/CACHES.md
+      - The HTTP API: docs/HTTP.md
+      - Import and export: docs/IMPORT.md
+      - Testing your program: docs/TESTING.md
+  - Operations:
+      - A first production cluster: docs/FIRST_CLUSTER.md
+      - Deployment: docs/DEPLOYMENT.md
+      - Running a cluster: docs/OPERATIONS.md
+      - The web console: docs/CONSOLE.md
+      - Troubleshooting: docs/SYMPTOMS.md
+      - Backup and restore: docs/BACKUPS.md
+      - Upgrades: docs/UPGRADES.md
+      - Security: SECURITY.md
+      - TLS certificates: docs/CERTIFICATES.md
+      - Users and permissions: docs/USERS.md
+  - Reference:
+      - Python API reference: docs/REFERENCE.md
+      - Command line: docs/COMMANDS.md
+      - Configuration: docs/CONFIGURATION.md
+      - Metrics and traces: docs/METRICS.md
+      - Performance: docs/PERFORMANCE.md
+      - Client protocol: docs/PROTOCOL.md
+      - Changelog: CHANGELOG.md
+  - Internals:
+      - Architecture: ARCHITECTURE.md
+      - Contributing: CONTRIBUTING.md
+      - Protocol between nodes: docs/NODE_PROTOCOL.md
+      - The ring package: ring/README.md
+      - The gossip package: gossip/README.md
+      - Design notes:
+          - Overview: docs/design/README.md
+          - The request path: docs/design/hot-path.md
+          - Tail latency: docs/design/tail-latency.md
+          - Clients: docs/design/clients.md
+          - Wire format: docs/design/wire-format.md
+          - Contexts and retries: docs/design/contexts.md
+          - CRDTs: docs/design/data-types.md
+          - Strong buckets: docs/design/strong-buckets.md
+          - Locks: docs/design/locks.md
+          - Groups and indexes: docs/design/groups-and-indexes.md
+          - Bucket properties: docs/design/bucket-properties.md
+          - Storage: docs/design/storage.md
+          - Token assignment: docs/design/claim.md
+          - Ownership transfer: docs/design/ownership-transfer.md
+          - Anti-entropy: docs/design/anti-entropy.md
+          - Recovery: docs/design/recovery.md
+          - Tombstone collection: docs/design/tombstones.md
+          - Throttling background work: docs/design/throttle.md
+          - Users and permissions: docs/design/users.md
+          - The simulator: docs/design/simulation.md
+          - Dependencies: docs/design/dependencies.md
