@@ -38,8 +38,8 @@ def _cells(setting: Setting) -> Iterator[str]:
     is_switch = isinstance(setting.default, bool)
     words = ("true", "false") if is_switch else choices_of(setting.type)
     yield f"`{setting.option}`" if setting.option else ""
-    default = "needed" if setting.default is NODEFAULT else as_in_toml(setting.default)
-    yield default if default in ("needed", "none") else f"`{default}`"
+    default = "required" if setting.default is NODEFAULT else as_in_toml(setting.default)
+    yield default if default in ("required", "none") else f"`{default}`"
     yield ", ".join(f"`{word}`" for word in words) or str(setting.range or "")
     yield setting.change.when
 

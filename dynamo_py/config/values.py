@@ -1,6 +1,6 @@
-"""What a field says of its setting, and values as people write them: read, explained, written back.
+"""Types that describe a setting, and functions that parse, validate and format setting values.
 
-`dynamo_py.config` has the settings.
+The settings themselves are declared in `dynamo_py.config`.
 """
 
 from __future__ import annotations
@@ -17,54 +17,54 @@ from dynamo_py.errors import InvalidRequest
 
 
 class Bounds(msgspec.Struct, frozen=True):
-    """Numbers from ``lowest`` to ``highest``, or texts with so many characters."""
+    """The valid range of a setting, inclusive. For a string, the bounds apply to its length."""
 
     lowest: float
     highest: float = inf
     words: str = "{} to {}"
-    """How people are told, with both numbers or one."""
+    """Format string that describes the range to users. It may use one or both bounds."""
 
     def __str__(self) -> str:
         return self.words.format(self.lowest, self.highest)
 
     def fault_of(self, value: Any) -> str:
-        """What is expected in place of ``value``; empty if it is in the range."""
+        """Describe the valid range if ``value`` is outside it; otherwise return ""."""
         is_number = isinstance(value, int | float)
-        if self.lowest <= (value if is_number else len(value)) <= self.highest:  # No NaN is.
+        if self.lowest <= (value if is_number else len(value)) <= self.highest:  # NaN fails.
             return ""
         return f"{self}, not {value}" if is_number else str(self)
 
 
 class Changeable(msgspec.Struct, frozen=True):
-    """When a setting takes another value."""
+    """Says when a setting can be changed: while the node runs, at a restart, or never."""
 
     when: Literal["now", "restart", "never"]
     since: str = ""
-    """Since when it holds, if it never changes."""
+    """For a setting that can never change, the event that fixed it. Used in messages."""
 
 
 class Setting(msgspec.Struct, frozen=True):
-    """What a field of `dynamo_py.config` says of its setting."""
+    """The declaration of one setting, taken from its field in `dynamo_py.config`."""
 
     type: Any
     default: Any
-    """`msgspec.NODEFAULT` if the setting is needed."""
+    """The default value, or `msgspec.NODEFAULT` if the setting is required."""
     range: Bounds | None
     change: Changeable
     option: str
-    """The option of ``dyn-cli node run``; empty if there is none."""
+    """The setting's option in ``dyn-cli node run``, or "" if it has none."""
 
 
 def choices_of(kind: Any) -> tuple[str, ...]:
-    """The words that a type allows, in their order; empty if it allows others."""
-    inner = get_args(kind)  # `Annotated` and ``| None`` stand around a `Literal`.
+    """Return the choices of a `Literal` type in order, or an empty tuple for any other type."""
+    inner = get_args(kind)  # The `Literal` may be wrapped in `Annotated` or ``| None``.
     return inner if get_origin(kind) is Literal else choices_of(inner[0]) if inner else ()
 
 
 def converted(value: object, kind: Any) -> Any:
-    """``value``, from TOML or Python, as the type ``kind``.
+    """Convert a value from TOML or from Python code to the type ``kind``.
 
-    Raises `InvalidRequest` with what was expected.
+    Raises `InvalidRequest`, with a description of the expected type, if the value does not fit.
     """
     try:
         return msgspec.convert(value, kind)
@@ -75,10 +75,10 @@ def converted(value: object, kind: Any) -> Any:
 
 
 def parsed(text: str, kind: Any) -> Any:
-    """A value from a command line or an environment variable, where everything is text.
+    """Parse the text of a command-line option or an environment variable as the type ``kind``.
 
-    Lists have commas, or are as in a file; ``none`` unsets what can be unset. Raises
-    `InvalidRequest`.
+    A list is either comma-separated or written as in a TOML file. ``none`` clears a list or an
+    optional setting. Raises `InvalidRequest` if the text is not valid for the type.
     """
     info = inspect.type_info(kind)
     if isinstance(info, inspect.UnionType) and text.lower() == "none":
@@ -86,7 +86,8 @@ def parsed(text: str, kind: Any) -> Any:
     if isinstance(info, inspect.VarTupleType):
         if text.lower() == "none":
             return ()
-        if text.startswith('["'):  # As `written` has it; ``[::1]:7701`` is an address.
+        # A list as `written` formats it. A bracket alone may start an address: ``[::1]:7701``.
+        if text.startswith('["'):
             return converted(_from_json(text), kind)
         return tuple(part.strip() for part in text.split(",") if part.strip())
     try:
@@ -96,7 +97,7 @@ def parsed(text: str, kind: Any) -> Any:
 
 
 def written(value: object) -> str:
-    """``value`` as in a TOML file; ``none`` for a missing value, which TOML cannot write."""
+    """Format ``value`` as in a TOML file. TOML has no null, so an unset value becomes ``none``."""
     if value is None or value == ():
         return "none"
     if isinstance(value, float):
@@ -108,7 +109,10 @@ def written(value: object) -> str:
 
 
 def nearest_first(word: object, known: Iterable[str]) -> str:
-    """``interval, commit or none``: the known words, the most similar to ``word`` first."""
+    """List the ``known`` words for an error message, starting with the most similar to ``word``.
+
+    An example result is ``interval, commit or none``.
+    """
     from difflib import get_close_matches
 
     words = list(known)
@@ -124,7 +128,7 @@ def _from_json(text: str) -> object:
 
 
 def _expected(info: inspect.Type, value: object) -> str:
-    """What a setting of this type takes, in words."""
+    """Describe the values that a setting of this type accepts, for an error message."""
     match info:
         case inspect.IntType():
             return "a whole number"
