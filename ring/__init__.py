@@ -1,8 +1,9 @@
-"""Consistent hashing with virtual nodes: where keys lie, which nodes hold them, who owns what.
+"""Consistent hashing with virtual nodes: maps keys to partitions, and partitions to nodes.
 
-Pure functions and immutable values, without I/O, clock or randomness; usable without the store.
-The scheme is Dynamo's third strategy (DeCandia et al. 2007, section 6.2): Q equal partitions,
-and Q tokens shared out evenly among the nodes.
+This package has only pure functions and immutable values. It uses no I/O, clock or randomness, and
+you can use it without the store. It implements Dynamo's third partitioning strategy (DeCandia et
+al. 2007, section 6.2): the ring has Q equal partitions with one token each, and the tokens are
+divided evenly among the nodes.
 
     key --position--> 64-bit number --partition_of--> partition --PreferenceLists--> nodes
 

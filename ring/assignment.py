@@ -1,22 +1,23 @@
-"""`Assignment`: the owners of all tokens while `ring.claim` changes them, and chains of moves.
+"""The mutable assignment of tokens to nodes on which `ring.claim` works.
 
-Nodes are numbers here. A set of tokens is an integer with one bit for each token, so that "which
-tokens could this node take?" is answered by a few shifts.
+In this module, nodes are identified by number. A set of tokens is a bitmask with one bit per token,
+so a few shifts are enough to find all tokens that a node could take.
 
-Each node belongs to a *failure domain*: its zone, or the node itself. Two tokens *clash* when
+Each node belongs to a *failure domain*, which is its zone or the node itself. Two tokens *clash* if
 they are less than ``spacing`` apart on the ring and their owners share a failure domain.
 
-A *chain* gives a node one more token without a clash (an augmenting path, as in bipartite
-matching). It ends with a *spare* token: one that has no owner, or whose owner has more than its
-quota. If the node cannot take a spare token itself, another node takes it and gives up one of its
-own, and so on:
+A *chain* is a sequence of moves that gives a node one more token without causing a clash, like an
+augmenting path in bipartite matching. It ends with a *spare* token, which either has no owner or
+has an owner that is above its quota (the number of tokens that it should own). If the node cannot
+take a spare token itself, another node takes the spare token and gives up one of its own, and so
+on:
 
     node 1 takes token 2 from node 0, which takes token 4, which had no owner
 
-The nodes in between keep their number of tokens.
+The number of tokens of the intermediate nodes does not change.
 
-Invariants: each token has one owner or none; as many tokens are spare as nodes lack to meet their
-quotas, since quotas add up to the number of tokens.
+Invariants: each token has at most one owner. The quotas add up to the number of tokens, so there
+are exactly as many tokens to spare as the nodes below their quotas still need.
 """
 
 from __future__ import annotations
@@ -27,22 +28,23 @@ from dataclasses import dataclass
 from typing import Final
 
 Domains = Sequence[int]
-"""The failure domain of each node, by the node's number."""
+"""The failure domain of each node, indexed by node number."""
 
 CANDIDATES_MAX: Final = 8
-"""How many spare tokens are compared before the one whose owner has most to spare is taken."""
+"""Maximum number of spare tokens to compare when choosing one. Among them, the token whose owner is
+furthest above its quota wins."""
 
 
 @dataclass(frozen=True, slots=True)
 class Move:
-    """One link of a chain: ``receiver`` becomes the owner of ``token``."""
+    """One step in a chain of moves: ``receiver`` becomes the owner of ``token``."""
 
     receiver: int
     token: int
 
 
 def tokens_in(tokens: int) -> Iterator[int]:
-    """The tokens of a set, ascending."""
+    """Yield the tokens in a bitmask in ascending order."""
     while tokens:
         lowest = tokens & -tokens
         yield lowest.bit_length() - 1
@@ -50,7 +52,7 @@ def tokens_in(tokens: int) -> Iterator[int]:
 
 
 def next_token(tokens: int, cursor: int) -> int:
-    """The first token of a set, clockwise from ``cursor``. The set must not be empty."""
+    """Return the first token in a non-empty bitmask, going clockwise from ``cursor``."""
     ahead = tokens >> cursor
     if ahead:
         return cursor + (ahead & -ahead).bit_length() - 1
@@ -58,11 +60,15 @@ def next_token(tokens: int, cursor: int) -> int:
 
 
 class Assignment:
-    """The owner of each token, on the way from the ``initial`` owners to the ``quotas``.
+    """Tracks the owner of each token while tokens move from the ``initial`` owners to meet the
+    ``quotas``.
 
-    An owner is the number of a node, or None. ``owned`` has the set of tokens of each node, and
-    ``free`` those without an owner. ``surplus`` has all tokens of the nodes that are above their
-    quota. ``moved`` has the tokens whose owner is not the initial one.
+    An owner is a node number or None. The following attributes are bitmasks of tokens:
+
+    - ``owned``: the tokens of each node.
+    - ``free``: the tokens without an owner.
+    - ``surplus``: all tokens of the nodes that are above their quota.
+    - ``moved``: the tokens whose owner differs from the initial owner.
     """
 
     def __init__(self, initial: Sequence[int | None], quotas: Sequence[int], spacing: int) -> None:
@@ -87,7 +93,8 @@ class Assignment:
                 self.surplus |= self.owned[node]
 
     def near(self, tokens: int) -> int:
-        """All tokens less than ``spacing`` away from another one, which is in the set."""
+        """Return all tokens that are less than ``spacing`` away from another token in
+        ``tokens``."""
         found = 0
         for distance in range(1, self.spacing):
             found |= tokens << distance | tokens >> (self.size - distance)
@@ -95,7 +102,7 @@ class Assignment:
         return found & self._all_tokens
 
     def clashing(self, domains: Domains) -> int:
-        """All tokens that clash with another one."""
+        """Return all tokens that are too close to another token of the same failure domain."""
         owned_by_domain: dict[int, int] = {}
         for node, tokens in enumerate(self.owned):
             owned_by_domain[domains[node]] = owned_by_domain.get(domains[node], 0) | tokens
@@ -105,7 +112,7 @@ class Assignment:
         return found
 
     def assign(self, token: int, receiver: int | None) -> None:
-        """Makes ``receiver`` the owner of a token; None leaves it without one."""
+        """Make ``receiver`` the owner of ``token``. With None, the token has no owner."""
         bit = 1 << token
         giver = self.owners[token]
         if giver is None:
@@ -128,31 +135,36 @@ class Assignment:
             self.moved |= bit
 
     def apply(self, chain: Sequence[Move]) -> None:
-        """Makes all moves of a chain."""
-        # The last one first, so that no node exceeds its quota in between.
+        """Apply all moves of a chain."""
+        # Apply the moves in reverse, so that no node temporarily exceeds its quota.
         for move in reversed(chain):
             self.assign(move.token, move.receiver)
 
     def complete_owners(self) -> list[int]:
-        """The owners by token. Every token must have one."""
+        """Return the list of owners, indexed by token. Every token must have an owner."""
         assert not self.free
         return [owner for owner in self.owners if owner is not None]
 
     def next_spare(self, cursor: int) -> int:
-        """The next token without an owner, clockwise from ``cursor``; else one of the surplus."""
+        """Return the next unowned token clockwise from ``cursor``.
+
+        If all tokens have owners, return the next token whose owner is above its quota.
+        """
         return next_token(self.free or self.surplus, cursor)
 
     def find_chain(
         self, receiver: int, domains: Domains, cursor: int, *, direct: bool = False
     ) -> list[Move] | None:
-        """A chain that gives ``receiver`` one more token, or None when none is found.
+        """Find a chain of moves that gives ``receiver`` one more token without a clash.
 
-        With ``direct``, only a spare token that ``receiver`` takes itself. Among equally good
-        tokens, the first ones clockwise from ``cursor`` are preferred.
+        Returns None if no chain is found. With ``direct``, only a single move is allowed, in which
+        ``receiver`` takes a spare token itself. Among equally good tokens, the search prefers the
+        first clockwise from ``cursor``.
 
-        The search is breadth-first, so that chains with few moves are found first. A token that
-        has left its initial owner already costs no further move, and is followed at once. At
-        worst O(nodes**2) operations on sets of tokens; usually the first look finds one.
+        The search is breadth-first, so it finds short chains first. Moving a token that has already
+        left its initial owner costs nothing extra, so such a step is explored before all others.
+        The worst case is O(nodes**2) bitmask operations, but usually the first step finds a spare
+        token.
         """
         taken_from: dict[int, tuple[int, int]] = {}
         queue = deque([receiver])
@@ -183,7 +195,7 @@ class Assignment:
     def _moves_to(
         self, node: int, receiver: int, taken_from: dict[int, tuple[int, int]]
     ) -> list[Move]:
-        """The moves by which ``receiver`` gains a token and ``node`` loses one."""
+        """Return the moves through which ``receiver`` gains a token and ``node`` loses one."""
         moves: list[Move] = []
         while node != receiver:
             node, token = taken_from[node]
@@ -192,7 +204,7 @@ class Assignment:
         return moves
 
     def _takeable(self, node: int, domains: Domains, moves: list[Move]) -> int:
-        """The tokens that ``node`` could take without a clash once ``moves`` are made."""
+        """Return the tokens that ``node`` could take without a clash after ``moves``."""
         domain = domains[node]
         owned = 0
         for other, tokens in enumerate(self.owned):
@@ -208,7 +220,7 @@ class Assignment:
         return self._all_tokens & ~self.near(owned) & ~self.owned[node]
 
     def _choose_spare(self, spare: int, cursor: int) -> int:
-        """Of the next few spare tokens, the one whose owner is furthest above its quota."""
+        """Return the token whose owner is furthest above its quota, among the next few spares."""
         candidates = []
         for _ in range(CANDIDATES_MAX):
             if not spare:
@@ -229,7 +241,7 @@ class Assignment:
             self.surplus &= ~self.owned[node]
 
     def _check(self) -> None:
-        """Asserts the invariants in the module's docstring."""
+        """Assert the invariants listed in the module docstring."""
         seen = self.free
         for node, tokens in enumerate(self.owned):
             assert not seen & tokens

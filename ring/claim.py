@@ -1,52 +1,64 @@
-"""Chooses the target owner of every token, given the present owners (riak_core's "claim").
+"""Decides which node should own each token, given the current owners ("claim" in riak_core).
 
-Balanced    each node owns its share of the Q tokens by weight, rounded up or down
-Apart       tokens of one node, or of one zone, are at least N apart: any nearer two *clash*
-Minimal     as few tokens as possible get another owner
+Q is the number of tokens, and N is the number of replicas. The algorithm has three goals:
 
-Tried in this order, until nothing clashes and hardly a move is wasted; else the best is taken:
+- Balance: each node owns its *quota*, which is its share of the Q tokens by weight, rounded up or
+  down.
+- Spacing: the tokens of one node, or of one zone, are at least N apart. Two such tokens that are
+  closer *clash*.
+- Few moves: as few tokens as possible change owner. A move is *forced* if the quotas require it.
 
-1. at most N nodes: deal out the tokens round robin (`ring.round_robin`)
-2. every node has its quota already: leave all owners as they are
-3. one token after the other: chains of moves to the nodes that lack tokens (`ring.assignment`),
-   then repairs of what clashes: exchange the token, or reorder its neighbours (`ring.reordering`)
-4. all tokens at once: a shortest path around the ring (`ring.shortest_path`), then step 3
+The following strategies are tried in order, until one has no clashes and makes hardly any unforced
+moves. If none achieves that, the best result is used.
 
-With exactly N zones, moved tokens are then swapped so that nodes hold their fair share of replicas
-(`ring.replica_balance`).
+1. If there are at most N nodes, assign the tokens round robin (`ring.round_robin`).
+2. If every node already has its quota, keep the current owners.
+3. Move one token at a time to the nodes that are below their quota, using chains of moves
+   (`ring.assignment`). Then remove each clash by exchanging the token or by reordering its
+   neighbours (`ring.reordering`).
+4. Assign all tokens together with a shortest-path search around the ring (`ring.shortest_path`),
+   and then apply step 3 to the result.
 
-Zones are kept apart only where there are at least N of them. Extra moves are spent on zones only
-where there are more than N and each owns at most an N-th of the tokens, so that all clashes can go.
-A node with more than an N-th of the tokens has to clash with itself, and costs no extra moves
-either. With at most N nodes, every node is a primary of every partition, and clashes do not matter.
+If there are exactly N zones, the owners of moved tokens are then swapped so that each node holds
+its fair share of replicas (`ring.replica_balance`).
 
-Where machines have several nodes, and there are at least N machines, the machines claim the tokens
-as if each were one node. Then each shares its tokens out among its nodes, in arcs of the ring:
+Zones are spaced apart only if there are at least N zones. The algorithm makes extra moves for zones
+only if it can remove all their clashes, which requires more than N zones that each own at most 1/N
+of the tokens. Likewise, it makes no extra moves for a node with more than 1/N of the tokens,
+because that node cannot avoid clashing with itself. With at most N nodes, every node is a primary
+of every partition, so clashes do not matter.
+
+If some machines run several nodes and there are at least N machines, each machine first claims
+tokens as if it were a single node. It then divides its tokens among its nodes in contiguous arcs of
+the ring:
 
     machine a claims     a . . a . a . . a . . a .
     its nodes own        1 . . 1 . 1 . . 2 . . 2 .
 
-With two nodes on each machine, an arc is half of the ring. The first nodes of all machines hold the
-same keys, and the second nodes hold the others. So a node sends its writes to few others, many in
-each message. In return few others take over the load of a node that fails.
+With two nodes per machine, each arc is half of the ring. The first nodes of all machines then hold
+the same keys, and the second nodes hold the remaining keys. A node therefore replicates to only a
+few other nodes, and can batch many writes into each message. The drawback is that only a few nodes
+share the load of a node that fails.
 
-Guaranteed:
+Guarantees:
 
-- The result depends on the arguments alone, on every machine: nodes compute it independently.
-- Every claimant owns its share, rounded up or down; nodes without weight own nothing. Where
-  machines have several nodes, this holds for each machine, and its nodes' shares are about right.
-- `claim` of its own result, with the same claimants, changes nothing.
+- The result depends only on the arguments and is the same on every machine, so each node can
+  compute it independently.
+- Every claimant owns its share, rounded up or down, and nodes with weight 0 own nothing. If
+  machines run several nodes, this holds for each machine, and only approximately for each node.
+- Running `claim` on its own result with the same claimants changes nothing.
 
-Measured with Q = 1024, N = 3 and equal nodes that join or leave one at a time (limits are tested in
-``tests/ring/test_claim.py``):
+Measurements with Q = 1024, N = 3, and equal nodes that join or leave one at a time
+(``tests/ring/test_claim.py`` tests the limits):
 
-- 5 to 200 nodes: nothing clashes, and only the moves that quotas force are made. About 3 ms.
-- 4 nodes: nothing clashes. Only the forced moves when one joins, up to 1.3 times as many when one
-  of five leaves. Some tenths of a second.
-- 4 or 5 zones: zones hardly clash, unless one owns too much. That takes 1.03 to 1.09 times the
-  forced moves while nodes join, 1.2 to 1.6 times while they leave, 2.4 times at worst; up to 3 s.
-- 6 zones and more: at most 1.05 times the forced moves in all.
-- 3 zones: only the forced moves. Zones clash at about half of the tokens, and up to 30 nodes a node
+- 5 to 200 nodes: no clashes, and only forced moves. A claim takes about 3 ms.
+- 4 nodes: no clashes. A join makes only forced moves. When one of five nodes leaves, there are up
+  to 1.3 times as many moves. A claim takes a few tenths of a second.
+- 4 or 5 zones: zones rarely clash, unless one zone owns too many tokens. This costs 1.03 to 1.09
+  times the forced moves while nodes join, 1.2 to 1.6 times while they leave, and 2.4 times at
+  worst. A claim takes up to 3 s.
+- 6 or more zones: at most 1.05 times the forced moves in total.
+- 3 zones: only forced moves. Zones clash at about half of the tokens. With up to 30 nodes, a node
   holds at most 1.05 times its fair share of replicas (1.2 times with Q = 256).
 """
 
@@ -67,24 +79,27 @@ from .round_robin import round_robin
 from .shortest_path import cheapest_owners
 
 SEGMENT_LENGTHS: Final = (8, 12, 16, 20)
-"""How many tokens around a clash are reordered: the shortest segment first."""
+"""Lengths of the ring segments that are reordered to remove a clash, in the order they are
+tried."""
 
 CHANGES_MAX: Final = 10
-"""How many tokens of a segment may get another owner to remove one clash."""
+"""Maximum number of tokens in a segment that may change owner to remove one clash."""
 
 FAILURES_MAX: Final = 4
-"""After this many segments that could not be reordered, a pass over the ring tries no more."""
+"""Maximum number of failed attempts to reorder a segment during one pass over the ring."""
 
 MOVES_PERCENT_MAX: Final = 110
-"""More moves than this, in percent of those that the quotas force, make the search go on."""
+"""Highest acceptable number of moves, as a percentage of the moves that the quotas require. If a
+result has more moves, the search continues with the next strategy."""
 
 
 @dataclass(frozen=True, slots=True)
 class Claimant:
-    """A node that may own tokens: its share is proportional to ``weight``, and may be 0.
+    """A node that may own tokens. Its share of the tokens is proportional to ``weight``.
 
-    Nodes of one ``zone`` fail together, and so do those of one ``machine``. A node without a
-    ``machine`` has one to itself. Raises `ValueError` for a weight below 0.
+    Nodes in the same ``zone`` may fail together, and so may nodes on the same ``machine``. A node
+    without a ``machine`` is assumed to have a machine to itself. The weight may be 0; a negative
+    weight raises `ValueError`.
     """
 
     weight: int
@@ -99,14 +114,16 @@ class Claimant:
 def claim(
     present: Sequence[Node], claimants: Mapping[Node, Claimant], replicas: int
 ) -> tuple[Node, ...]:
-    """The target owner of each token, given the ``present`` owners.
+    """Return the node that should own each token, given the ``present`` owners.
 
-    ``replicas`` is N as configured. Present owners that are no claimants lose all their tokens.
-    The module's docstring says what is guaranteed. Raises `ValueError` when the number of tokens
-    is no power of two, when N is below 1, or when no claimant has a weight above 0.
+    ``replicas`` is the configured number of replicas (N). A present owner that is not in
+    ``claimants`` loses all its tokens. See the module docstring for the guarantees. Raises
+    `ValueError` if the number of tokens is not a power of two, if N is less than 1, or if no
+    claimant has a positive weight.
 
-    O(moves * nodes) operations on sets of Q tokens: about 3 ms at Q = 1024. Where clashes are hard
-    to avoid it can take seconds, so keep the result while the arguments stay the same.
+    Takes O(moves * nodes) operations on sets of Q tokens, which is about 3 ms for Q = 1024. It can
+    take seconds if it is hard to keep each node's or zone's tokens apart, so cache the result for
+    as long as the arguments stay the same.
 
     >>> claimants = {b"a": Claimant(1, "east"), b"b": Claimant(1, "west")}
     >>> claim([b"a", b"a", b"a", b"a"], claimants, replicas=2)
@@ -119,8 +136,8 @@ def claim(
     if replicas <= len(machines) < sum(map(len, machines.values())):
         return _claim_by_machine(present, claimants, replicas, machines)
     owners = tuple(present)
-    # Repeated until nothing changes, so that a claim of the result changes nothing either. It
-    # ends: once every node has its quota, a pass only moves tokens to remove clashes.
+    # Iterate to a fixed point, so that claiming the result again changes nothing. The loop
+    # terminates because, once every node has its quota, a pass moves tokens only to remove clashes.
     while True:
         target = _claim_once(owners, claimants, replicas)
         if target == owners:
@@ -129,7 +146,7 @@ def claim(
 
 
 def _nodes_by_machine(claimants: Mapping[Node, Claimant]) -> dict[str | Node, list[Node]]:
-    """The nodes of each machine that may own tokens, by their ids."""
+    """Group the nodes that have a positive weight by machine, sorted by node id."""
     machines: dict[str | Node, list[Node]] = {}
     for node, claimant in sorted(claimants.items(), key=lambda item: item[0]):
         if claimant.weight:
@@ -143,7 +160,10 @@ def _claim_by_machine(
     replicas: int,
     machines: Mapping[str | Node, list[Node]],
 ) -> tuple[Node, ...]:
-    """As `claim`: the first node of each machine claims for all of them, then they share."""
+    """Let each machine claim tokens as a single node, then divide them among its nodes.
+
+    The first node of a machine represents the machine in the claim.
+    """
     first = {node: nodes[0] for nodes in machines.values() for node in nodes}
     weights = {nodes[0]: sum(claimants[n].weight for n in nodes) for nodes in machines.values()}
     owners = list(
@@ -156,8 +176,9 @@ def _claim_by_machine(
     for nodes in machines.values():
         tokens = [token for token, owner in enumerate(owners) if owner == nodes[0]]
         by_weight = [node for node in nodes for _ in range(claimants[node].weight)]
-        # With N machines each holds all keys, so its nodes get equal parts of the ring. With more
-        # machines its nodes get equally many tokens, since they hold what these bring.
+        # With exactly N machines, each machine holds all keys, so its nodes get equal arcs of the
+        # ring. With more machines, a node's data depends on its tokens, so the nodes get equal
+        # numbers of tokens.
         shared = [by_weight[token * len(by_weight) // len(owners)] for token in tokens]
         if len(machines) > replicas or len(set(shared)) < len(nodes):
             ranks = range(len(tokens))
@@ -168,12 +189,12 @@ def _claim_by_machine(
 
 
 def quotas_of(present: Sequence[Node], weights: Mapping[Node, int]) -> dict[Node, int]:
-    """How many tokens each node should own: its share by weight, rounded up or down.
+    """Return the number of tokens that each node should own: its share by weight, rounded.
 
-    Shares are rounded up first for nodes that own more than the rounded-down share already, which
-    saves moves; then for the largest remainders; then for the smallest ids. Nodes with a quota of 0
-    are left out. Raises `ValueError` when no node has a weight above 0.
-    O(Q + nodes * log(nodes)).
+    Shares are rounded up first for nodes that already own more than their rounded-down share,
+    because that saves moves. Next come the nodes with the largest remainders, and then the nodes
+    with the smallest ids. Nodes with a quota of 0 are omitted. Raises `ValueError` if no node has a
+    positive weight. O(Q + nodes * log(nodes)).
 
     >>> quotas_of([b"a"] * 8, {b"a": 1, b"b": 1, b"c": 1})
     {b'a': 3, b'b': 3, b'c': 2}
@@ -195,16 +216,17 @@ def quotas_of(present: Sequence[Node], weights: Mapping[Node, int]) -> dict[Node
 
 @dataclass(frozen=True, slots=True)
 class _Separation:
-    """What to keep apart, nodes or zones; both fields are by the node's number.
+    """A spacing rule that keeps apart either the tokens of each node or the tokens of each zone.
 
-    ``enforced`` is whether extra moves are made to keep the node's tokens apart.
+    Both fields are indexed by node number. ``domains`` gives the node's failure domain, and
+    ``enforced`` says whether extra moves are allowed to keep the node's tokens apart.
     """
 
     domains: Domains
     enforced: tuple[bool, ...]
 
     def clashing(self, assignment: Assignment) -> int:
-        """The set of tokens that clash although extra moves may prevent it."""
+        """Return the clashing tokens of the nodes for which this rule is enforced."""
         enforced = 0
         for tokens, is_enforced in zip(assignment.owned, self.enforced, strict=True):
             if is_enforced:
@@ -214,9 +236,9 @@ class _Separation:
 
 @dataclass(frozen=True, slots=True)
 class _Task:
-    """The arguments of one pass, with nodes as numbers: indexes into ``nodes``.
+    """The inputs of one pass of the claim. Nodes are represented by their indexes in ``nodes``.
 
-    ``forced_moves`` is how many tokens must move for the quotas alone.
+    ``forced_moves`` is the number of tokens that must move just to meet the quotas.
     """
 
     present: tuple[int | None, ...]
@@ -227,7 +249,7 @@ class _Task:
     forced_moves: int
 
     def assignment(self) -> Assignment:
-        """A new assignment in which nothing has moved."""
+        """Return a new assignment in which no token has moved yet."""
         return Assignment(self.present, self.quotas, self.spacing)
 
 
@@ -278,7 +300,7 @@ def _separations(
     replicas: int,
     size: int,
 ) -> list[_Separation]:
-    """The separation of zones, if there are at least N, and that of nodes."""
+    """Return the spacing rules: one for zones, if there are at least N, and one for nodes."""
     numbers: dict[str, int] = {}
     zones = [numbers.setdefault(claimants[node].zone, len(numbers)) for node in nodes]
     separations = []
@@ -286,8 +308,9 @@ def _separations(
         zone_quotas = [0] * len(numbers)
         for node, zone in zip(nodes, zones, strict=True):
             zone_quotas[zone] += quotas[node]
-        # With exactly N zones, only one order of them is free of clashes. Keeping it would cost up
-        # to twice the moves at every change, and preference lists pass over a zone that is taken.
+        # With exactly N zones, only one order of the zones has no clashes. Maintaining that order
+        # would cost up to twice the moves on every change, and preference lists skip a zone that
+        # already has a primary anyway.
         enforced = len(numbers) > replicas and max(zone_quotas) * replicas <= size
         separations.append(_Separation(zones, (enforced,) * len(nodes)))
     enforced_by_node = tuple(
@@ -298,12 +321,12 @@ def _separations(
 
 
 def _candidates(task: _Task) -> Iterator[Assignment]:
-    """Assignments in which every node has its quota, the quickest to compute first."""
+    """Yield assignments in which every node has its quota, the cheapest to compute first."""
     if not task.forced_moves:
-        # The first candidate, so that another one is taken only if it has fewer clashes.
+        # Offer the unchanged ring first, so that it is replaced only by one with fewer clashes.
         yield task.assignment()
-    # Uneven strides give a node many different neighbours, which share its load when it fails.
-    # Even ones may still fit where the ring is too tight for that.
+    # Uneven strides give a node many different neighbours, which share its load when it fails. Even
+    # strides may still work if the ring is too constrained for uneven ones.
     for uneven in (True, False) if task.forced_moves else (True,):
         assignment = task.assignment()
         _meet_quotas(task, assignment, uneven=uneven)
@@ -323,7 +346,10 @@ def _candidates(task: _Task) -> Iterator[Assignment]:
 
 
 def _cost(assignment: Assignment, task: _Task) -> tuple[int, ...]:
-    """Sort key, the best first: enforced clashes (nodes, then zones), moves, all clashes."""
+    """Return a sort key for assignments, in which lower is better.
+
+    The key compares enforced clashes (of nodes, then of zones), then moves, then all clashes.
+    """
     nodes_first = task.separations[::-1]
     enforced = [each.clashing(assignment).bit_count() for each in nodes_first]
     clashes = [assignment.clashing(each.domains).bit_count() for each in nodes_first]
@@ -331,39 +357,39 @@ def _cost(assignment: Assignment, task: _Task) -> tuple[int, ...]:
 
 
 def _meet_quotas(task: _Task, assignment: Assignment, *, uneven: bool) -> None:
-    """Brings every node to its quota, then removes clashes."""
-    _fill(assignment, task.nodes, task.separations, uneven)
+    """Bring every node to its quota, then remove clashes."""
+    _cover_deficits(assignment, task.nodes, task.separations, uneven)
     for separation in task.separations:
         _repair(assignment, separation)
 
 
-def _fill(
+def _cover_deficits(
     assignment: Assignment, nodes: list[Node], separations: list[_Separation], uneven: bool
 ) -> None:
-    """Gives tokens to the nodes that lack some, each time to the one that lacks most."""
+    """Give tokens to the nodes below their quota, always serving the largest deficit first."""
     size = assignment.size
-    lacking = [
+    deficits = [
         max(0, quota - count)
         for quota, count in zip(assignment.quotas, assignment.counts, strict=True)
     ]
-    strides = [size // count if count else size for count in lacking]
+    strides = [size // count if count else size for count in deficits]
     cursors = [position_of(node) % size for node in nodes]
-    while any(lacking):
-        receiver = max(range(len(nodes)), key=lacking.__getitem__)
-        token = _take(assignment, separations, receiver, cursors[receiver])
-        lacking[receiver] -= 1
+    while any(deficits):
+        receiver = max(range(len(nodes)), key=deficits.__getitem__)
+        token = _take_token(assignment, separations, receiver, cursors[receiver])
+        deficits[receiver] -= 1
         slack = max(0, strides[receiver] - assignment.spacing)
         stride = assignment.spacing + slack
         if uneven:
-            seed = nodes[receiver] + lacking[receiver].to_bytes(4, "big")
+            seed = nodes[receiver] + deficits[receiver].to_bytes(4, "big")
             stride = assignment.spacing + position_of(seed) % (2 * slack + 1)
         cursors[receiver] = (token + stride) % size
 
 
-def _take(
+def _take_token(
     assignment: Assignment, separations: list[_Separation], receiver: int, cursor: int
 ) -> int:
-    """Gives ``receiver`` one more token, without a clash if possible; returns the token."""
+    """Give ``receiver`` one more token, without a clash if possible, and return that token."""
     for separation in separations:
         direct = not separation.enforced[receiver]
         chain = assignment.find_chain(receiver, separation.domains, cursor, direct=direct)
@@ -376,14 +402,14 @@ def _take(
 
 
 def _repair(assignment: Assignment, separation: _Separation) -> None:
-    """Removes clashes until none can be removed without causing another one."""
+    """Remove clashes until no clash can be removed without causing another."""
     progress = True
     while progress:
         progress = False
         failures = 0
         for token in tokens_in(separation.clashing(assignment)):
             if not separation.clashing(assignment) >> token & 1:
-                continue  # Removed together with an earlier one.
+                continue  # An earlier repair removed this clash too.
             if _exchange(assignment, separation.domains, token):
                 progress = True
             elif failures < FAILURES_MAX:
@@ -393,7 +419,7 @@ def _repair(assignment: Assignment, separation: _Separation) -> None:
 
 
 def _exchange(assignment: Assignment, domains: Domains, token: int) -> bool:
-    """Gives the token's owner another token instead; returns whether there was one."""
+    """Try to give the owner of ``token`` a different token instead. Return True on success."""
     owner = assignment.owners[token]
     assert owner is not None
     assignment.assign(token, None)
@@ -406,7 +432,7 @@ def _exchange(assignment: Assignment, domains: Domains, token: int) -> bool:
 
 
 def _reorder_around(assignment: Assignment, domains: Domains, token: int) -> bool:
-    """Removes a clash by reordering the tokens around it; returns whether that was possible."""
+    """Try to remove a clash by reordering the owners around ``token``. Return True on success."""
     size, reach = assignment.size, assignment.spacing - 1
     owners = assignment.complete_owners()
     for length in SEGMENT_LENGTHS:

@@ -1,13 +1,13 @@
 """Maps keys to positions on the ring, and positions to partitions.
 
-The ring is the range of unsigned 64-bit integers, cut into Q equal partitions, Q a power of two
-(DeCandia et al. 2007, section 6.2, strategy 3).
+The ring is the range of unsigned 64-bit integers. It is divided into Q equal partitions, where Q is
+a power of two (DeCandia et al. 2007, section 6.2, strategy 3).
 
-A position depends on the bytes of bucket and key alone. It must stay the same on every machine
-and in every version, because all stored data was placed by it.
+A position depends only on the bytes of the bucket name and the key. It must be the same on every
+machine and in every release, because it determines where all existing data is stored.
 
-In a *sorted* bucket the keys with the same text before their first ``/`` are a *group*. They have
-one position, and so lie together, in the order of their bytes.
+In a *sorted* bucket, keys that have the same prefix before their first ``/`` form a *group*. All
+keys of a group have the same position, so they are stored together, in byte order.
 """
 
 from __future__ import annotations
@@ -19,18 +19,19 @@ import mmh3
 POSITION_BITS: Final = 64
 
 PARTITIONS_MAX: Final = 65536
-"""The largest Q."""
+"""Maximum number of partitions (Q)."""
 
 SEPARATOR: Final = b"\0"
-"""Stands between bucket and key. A bucket's name must not contain it; a key may."""
+"""Separates the bucket name from the key. A key may contain this byte, but a bucket name may
+not."""
 
 
 SORTED: Final = (b"sorted/", b"strong/sorted/")
-"""How the names of sorted buckets begin."""
+"""The name prefixes that mark a bucket as sorted."""
 
 
 def position_of(routing_key: bytes) -> int:
-    """The position, in 0..2**64-1, of a bucket and a key that are already joined.
+    """Return the ring position (0..2**64-1) of a bucket name and key that are already joined.
 
     >>> position_of(b"foo")
     16316970633193145697
@@ -41,12 +42,12 @@ def position_of(routing_key: bytes) -> int:
 
 
 def is_sorted(routing_key: bytes) -> bool:
-    """Whether a key, or the start of one, lies in a sorted bucket."""
+    """Return whether a routing key (bucket, NUL, key), or a prefix of it, is in a sorted bucket."""
     return routing_key.startswith(SORTED)
 
 
 def group_of(routing_key: bytes) -> bytes:
-    """The group of a key in a sorted bucket: both up to the key's first ``/``.
+    """Return the group of a key in a sorted bucket: the bucket and key up to the key's first ``/``.
 
     >>> group_of(b"sorted/orders\\0ann/2026-12-01")
     b'sorted/orders\\x00ann'
@@ -56,9 +57,10 @@ def group_of(routing_key: bytes) -> bytes:
 
 
 def position(bucket: bytes, key: bytes) -> int:
-    """The position of a key: the first 64 bits of mmh3's 128-bit hash of bucket, NUL, key.
+    """Return the position of a key on the ring.
 
-    Of a key in a sorted bucket only the group counts.
+    The position is the first 64 bits of the 128-bit mmh3 hash of the bucket name, a NUL byte and
+    the key. In a sorted bucket, only the part of the key before its first ``/`` is hashed.
 
     >>> position(b"carts", b"alice")
     14364202662834376535
@@ -67,10 +69,10 @@ def position(bucket: bytes, key: bytes) -> int:
 
 
 def partition_of(position: int, partitions: int) -> int:
-    """The partition, in 0..partitions-1, that contains a position: its top log2(Q) bits.
+    """Return the partition (0..partitions-1) that contains a ring position.
 
-    ``partitions`` is not checked, because this runs for every request: call `check_partitions`
-    once before.
+    The partition is the top log2(``partitions``) bits of the position. This function runs for every
+    request, so it does not validate ``partitions``. Call `check_partitions` once beforehand.
 
     >>> partition_of(2**63, 256)
     128
@@ -79,7 +81,7 @@ def partition_of(position: int, partitions: int) -> int:
 
 
 def check_partitions(partitions: int) -> None:
-    """Raises `ValueError` unless ``partitions`` is a power of two in 1..65536."""
+    """Raise `ValueError` unless ``partitions`` is a power of two in 1..65536."""
     if not 1 <= partitions <= PARTITIONS_MAX or partitions & (partitions - 1):
         raise ValueError(
             f"the number of partitions must be a power of two in 1..{PARTITIONS_MAX}, "

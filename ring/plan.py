@@ -1,9 +1,9 @@
-"""What a change of owners involves: the tokens that move, and who gains and loses partitions.
+"""Computes the effect of a ring change: which tokens move, and which nodes gain or lose replicas.
 
-When a token gets a new owner, its old and new owner need not be the only nodes that lose and gain
-a copy: a third node can become or cease to be a primary, because each node counts once in a
-preference list and zones that are taken are passed over. So gains and losses are found by
-comparing preference lists before and after.
+When a token changes owner, nodes other than its old and new owner can be affected too. A third node
+can become a primary, or stop being one, because a preference list contains each node only once and
+skips zones that already have a primary. Gains and losses are therefore found by comparing the
+preference lists before and after the change.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from .ring import Node, Ring
 
 @dataclass(frozen=True, slots=True)
 class Transfer:
-    """A token that goes from its present owner, ``giver``, to its target owner, ``receiver``.
+    """The move of a token from its current owner, ``giver``, to its new owner, ``receiver``.
 
-    ``size_bytes`` is the size of the partition, or None when it is not known.
+    ``size_bytes`` is the size of the token's partition, or None if the size is unknown.
     """
 
     token: int
@@ -30,10 +30,10 @@ class Transfer:
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """How the primaries of one partition change.
+    """A change in the primaries of one partition (the nodes that hold its replicas).
 
-    ``gainers`` become primaries and ``losers`` cease to be, each in the order of the
-    preference list.
+    ``gainers`` are the nodes that become primaries, and ``losers`` are the nodes that stop being
+    primaries. Both are in preference list order.
     """
 
     partition: int
@@ -44,10 +44,10 @@ class Change:
 def plan(
     present: Sequence[Node], target: Sequence[Node], sizes: Mapping[int, int] | None = None
 ) -> tuple[Transfer, ...]:
-    """The transfers that turn the ``present`` owners into the ``target`` owners, by token. O(Q).
+    """Return the transfers that turn the ``present`` owners into the ``target`` owners.
 
-    ``sizes`` has the bytes of each partition where they are known. Raises `ValueError` when the
-    numbers of tokens differ.
+    The transfers are ordered by token. ``sizes`` maps a partition to its size in bytes, if that is
+    known. Raises `ValueError` if the two sequences have different lengths. O(Q).
     """
     if len(present) != len(target):
         raise ValueError(f"a ring of {len(present)} tokens cannot become one of {len(target)}")
@@ -60,9 +60,10 @@ def plan(
 
 
 def changes(before: Ring, after: Ring) -> tuple[Change, ...]:
-    """The partitions whose set of primaries differs between two rings, in order.
+    """Return a `Change` for each partition whose set of primaries differs between two rings.
 
-    Complexity as `PreferenceLists.all`. Raises `ValueError` when the numbers of partitions differ.
+    The changes are ordered by partition. The complexity is the same as for `PreferenceLists.all`.
+    Raises `ValueError` if the rings have different numbers of partitions.
     """
     if before.partitions != after.partitions:
         raise ValueError(f"{before.partitions} partitions cannot become {after.partitions}")
@@ -73,9 +74,9 @@ def changes(before: Ring, after: Ring) -> tuple[Change, ...]:
 
 
 def change_of(partition: int, old: PreferenceList, new: PreferenceList) -> Change | None:
-    """How a partition's primaries change from ``old`` to ``new``. O(N**2).
+    """Return the primaries that a partition gains and loses between ``old`` and ``new``.
 
-    None when they are the same nodes, in whatever order.
+    Returns None if both lists have the same primaries, in any order. O(N**2).
     """
     gained = tuple(node for node in new.primaries if node not in old.primaries)
     lost = tuple(node for node in old.primaries if node not in new.primaries)

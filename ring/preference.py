@@ -1,22 +1,24 @@
-"""Preference lists: the nodes that hold a partition, and their fallbacks.
+"""Preference lists: the nodes that hold a partition's replicas, and their fallbacks.
 
-Starting at the partition's token and going clockwise, each distinct node counts once
+A list is built by walking clockwise from the partition's token and counting each node once
 (DeCandia et al. 2007, section 4.3):
 
-- The first ones are the *primaries*, as many as `Ring.replicas_in_force`. A node whose *failure
-  domain* already has a primary is passed over. That is its zone if `Ring.zones_in_force`, else its
-  machine.
-- With fewer machines than primaries, each machine has one, then each a second one, and so on.
-- With fewer zones than primaries and `Ring.spreads_over_zones`, the primaries are chosen one by
-  one. Each is the first node whose zone has the fewest primaries so far and, among those nodes,
-  whose machine has the fewest. A list that is already spread evenly without this rule is unchanged.
-- All other nodes are the *fallbacks*: each may stand in for a primary that is down. The first ones
-  are on machines of their own, without a primary; otherwise the order is clockwise.
+- The first `Ring.replicas_in_force` nodes are the *primaries*. The walk skips a node if its
+  *failure domain* already has a primary. The failure domain is the node's zone if
+  `Ring.zones_in_force` is true, and otherwise its machine.
+- If there are fewer machines than primaries, each machine gets one primary, then each gets a
+  second, and so on.
+- If there are fewer zones than primaries and `Ring.spreads_over_zones` is true, the primaries are
+  chosen one at a time. The candidates are the nodes in the zones with the fewest primaries so far.
+  Among them, the first node on a machine with the fewest primaries is chosen. This rule does not
+  change a list that is already spread evenly without it.
+- All other nodes are *fallbacks*, which can stand in for a primary that is down. One node from each
+  machine without a primary comes first. Apart from that, the order is clockwise.
 
-A `PreferenceList` stores the primaries only. Fallbacks are computed when they are asked for:
-with a thousand nodes, each partition has nearly a thousand of them.
+A `PreferenceList` stores only the primaries. Fallbacks are computed on demand, because in a cluster
+of a thousand nodes each partition has nearly a thousand of them.
 
-Lists depend on the ring alone, and not on which nodes are up.
+The lists depend only on the ring, not on which nodes are up.
 """
 
 from __future__ import annotations
@@ -32,10 +34,11 @@ from .ring import Machine, Node, Ring, Zone
 
 @dataclass(frozen=True, slots=True)
 class PreferenceList:
-    """The primaries of a partition, as they were chosen, and the tokens that decide who they are.
+    """The primaries of a partition in the order they were chosen, and the tokens that determine
+    them.
 
-    ``walked`` are consecutive tokens: the partition's own, and those after it up to the last
-    primary's. The owners of other tokens have no influence on the primaries.
+    ``walked`` is the run of consecutive tokens from the partition's own token to the token of the
+    last primary. The owners of all other tokens have no influence on the primaries.
     """
 
     primaries: tuple[Node, ...]
@@ -43,14 +46,14 @@ class PreferenceList:
 
 
 def preference_list(ring: Ring, partition: int) -> PreferenceList:
-    """The preference list of one partition. O(Q); for several look-ups use `PreferenceLists`."""
+    """Return the preference list of one partition. O(Q); use `PreferenceLists` for many lookups."""
     return PreferenceLists(ring).of_partition(partition)
 
 
 class PreferenceLists:
-    """The preference lists of one ring, each computed when it is first asked for.
+    """The preference lists of one ring, each computed on first use and then cached.
 
-    Threads may share an instance: at worst, two of them compute the same list.
+    Threads may share an instance. At worst, two threads compute the same list.
     """
 
     __slots__ = ("_domain_of", "_earlier", "_lists", "_rounds", "_zones", "ring")
@@ -59,22 +62,24 @@ class PreferenceLists:
         self.ring = ring
         self._lists: list[PreferenceList | None] = [None] * ring.partitions
         self._earlier: list[PreferenceList | None] | None = None
-        """The lists of an earlier ring: one that is equal is used again, as the same object."""
+        """The lists of the previous ring. A list that has not changed is reused as the same
+        object."""
         self._domain_of: Callable[[Node], Zone | Machine] = (
             ring.zone_of if ring.zones_in_force else ring.machine_of
         )
         self._rounds = _rounds(Counter(map(self._domain_of, ring.nodes)), ring.replicas_in_force)
         self._zones: dict[Zone, dict[Node, Machine]] = {}
-        """The nodes of each zone with their machines, if primaries are spread over few zones."""
+        """Maps each zone to its nodes and their machines. Empty unless the primaries are spread
+        over fewer zones than there are replicas."""
         if ring.spreads_over_zones and ring.has_few_zones:
             for node in ring.nodes:
                 self._zones.setdefault(ring.zone_of(node), {})[node] = ring.machine_of(node)
 
     def after(self, ring: Ring) -> PreferenceLists:
-        """The preference lists of ``ring``, a later state of this one. O(Q).
+        """Return the preference lists of ``ring``, which is a later version of this ring. O(Q).
 
-        Lists that are known and stay equal are the same objects there, so that callers can
-        find the changed ones by identity.
+        A list that was already computed and has not changed is the same object in the result, so
+        callers can detect changed lists by identity.
         """
         later = PreferenceLists(ring)
         if ring.partitions == self.ring.partitions:
@@ -88,16 +93,17 @@ class PreferenceLists:
         return later
 
     def of_partition(self, partition: int) -> PreferenceList:
-        """The preference list of a partition in 0..Q-1. O(1), at worst O(Q) the first time.
+        """Return the preference list of a partition (0..Q-1).
 
-        Raises `IndexError` for a partition past the end.
+        O(1), except that the first call for a partition takes O(Q) at worst. Raises `IndexError` if
+        the partition number is too large.
         """
         return self._lists[partition] or self._compute(partition)
 
     def all(self) -> Sequence[PreferenceList]:
-        """The preference lists of all partitions, in order; the caller must not change it.
+        """Return the preference lists of all partitions in order. Do not modify the result.
 
-        O(Q * N) the first time if the nodes' tokens are well spread, at worst O(Q**2).
+        The first call takes O(Q * N) if each node's tokens are well spread, and O(Q**2) at worst.
         """
         for partition, known in enumerate(self._lists):
             if known is None:
@@ -105,7 +111,11 @@ class PreferenceLists:
         return cast("list[PreferenceList]", self._lists)
 
     def fallbacks(self, partition: int) -> Iterator[Node]:
-        """The nodes that stand in for the partition's primaries, in order. O(Q) for all."""
+        """Yield the fallbacks that can stand in for a partition's primaries, in order of
+        preference.
+
+        Yielding all of them takes O(Q).
+        """
         primaries, machine_of = self.of_partition(partition).primaries, self.ring.machine_of
         met, machines = set(primaries), set(map(machine_of, primaries))
         passed_over = []
@@ -122,7 +132,7 @@ class PreferenceLists:
         yield from passed_over
 
     def _check(self) -> None:
-        """Asserts the rules in the module's docstring for every list that is known."""
+        """Assert that every cached list follows the rules in the module docstring."""
         ring = self.ring
         for partition, found in enumerate(self._lists):
             if found is None:
@@ -140,9 +150,9 @@ class PreferenceLists:
         return chain(range(partition, self.ring.partitions), range(partition))
 
     def _differs_in_owners_only(self, later: PreferenceLists) -> bool:
-        """Whether both rings choose primaries from the same failure domains, and as many from each.
+        """Return whether both rings choose equally many primaries from the same failure domains.
 
-        Then a list can only change if the owner of a token in its ``walked`` does.
+        If they do, a list can change only if one of its ``walked`` tokens changes owner.
         """
         return (
             self._rounds == later._rounds
@@ -178,7 +188,7 @@ class PreferenceLists:
     def _spread_over_zones(self, partition: int) -> PreferenceList:
         ring = self.ring
         distances: dict[Node, int] = {}
-        """The primaries so far, each with the number of tokens before its first one."""
+        """Maps each primary chosen so far to the distance from the partition to its first token."""
         by_zone: Counter[Zone] = Counter()
         by_machine: Counter[Machine] = Counter()
         for _ in range(sum(self._rounds)):
@@ -191,7 +201,7 @@ class PreferenceLists:
                     by_zone[zone] += 1
                     by_machine[machine] += 1
                     break
-        # In the order of `_in_rounds`, so that the same primaries make the same list.
+        # Use the same order as `_in_rounds`, so that the same primaries give an equal list.
         clockwise = sorted(distances, key=distances.__getitem__)
         machines = [ring.machine_of(node) for node in clockwise]
         round_of = {node: machines[:at].count(machines[at]) for at, node in enumerate(clockwise)}
@@ -201,19 +211,21 @@ class PreferenceLists:
     def _lowest_counts(
         self, chosen: Container[Node], by_zone: Counter[Zone], by_machine: Counter[Machine]
     ) -> tuple[int, int]:
-        """The fewest primaries in the zone, and then on the machine, of a node not yet chosen."""
+        """Return the lowest pair (primaries in its zone, on its machine) of any unchosen node."""
         found = []
         for zone, machines in self._zones.items():
             for node, machine in machines.items():
                 if node not in chosen:
                     found.append((by_zone[zone], by_machine[machine]))
                     if not by_machine[machine]:
-                        break  # No other node of this zone can have fewer.
+                        break  # No other node in this zone can have a lower count.
         return min(found)
 
 
 def _rounds(nodes_by_domain: Counter[Zone | Machine], primaries: int) -> tuple[int, ...]:
-    """How many primaries are chosen in each round, which takes at most one from each domain.
+    """Return the number of primaries to choose in each round.
+
+    A round takes at most one node from each failure domain.
 
     >>> _rounds(Counter(a=3, b=1), 3)
     (2, 1)

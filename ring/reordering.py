@@ -1,8 +1,9 @@
 """Removes a clash by reordering the owners of a short segment of the ring.
 
-The last resort of `ring.claim` where the ring is too tight to exchange a single token (four nodes,
-N = 3). Every node keeps its number of tokens, and the tokens around the segment keep their owners.
-Nodes are numbers, as in `ring.assignment`.
+A clash is a pair of tokens that are too close together and belong to the same node or zone.
+`ring.claim` uses reordering as a last resort if the ring is too constrained to exchange a single
+token, for example with four nodes and N = 3. Every node keeps its number of tokens, and the tokens
+outside the segment keep their owners. Nodes are identified by number, as in `ring.assignment`.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from collections.abc import Sequence
 from typing import Final
 
 STEPS_MAX: Final = 1000
-"""How many owners are tried for one segment. Found by trial: more gain little."""
+"""Maximum number of search steps for one segment. In experiments, more steps helped little."""
 
 
 def reorder(
@@ -23,11 +24,11 @@ def reorder(
     *,
     changes_max: int,
 ) -> list[int] | None:
-    """The segment's owners in an order in which none of them clashes; None when none is found.
+    """Return the segment's owners in an order without clashes, or None if none is found.
 
-    ``before`` and ``after`` are the owners of the spacing - 1 tokens on either side. At most
-    ``changes_max`` tokens get another owner; orders with few changes are tried first.
-    O(`STEPS_MAX`), so a possible order may be missed.
+    ``before`` and ``after`` are the owners of the ``spacing - 1`` tokens on each side of the
+    segment. At most ``changes_max`` tokens change owner, and orders with fewer changes are tried
+    first. The search stops after `STEPS_MAX` steps, so it may miss a valid order.
     """
     search = _Search(segment, before, after, domains)
     for changes in range(2, changes_max + 1):
@@ -37,7 +38,7 @@ def reorder(
 
 
 class _Search:
-    """A depth-first search for an order; ``owners`` is what has been chosen so far."""
+    """A depth-first search for an order without clashes. ``owners`` holds the choices so far."""
 
     def __init__(
         self,
@@ -50,39 +51,40 @@ class _Search:
         self._segment = segment
         self._domains = domains
         self._domains_before = [domains[node] for node in before]
-        """The failure domains of the tokens before the segment, and of ``owners``."""
+        """The failure domains of the tokens before the segment, followed by the domains of
+        ``owners``."""
         self._domains_after = [domains[node] for node in after]
-        self._left = Counter(segment)
-        """How many tokens each node has still to get."""
-        nodes = sorted(self._left)
+        self._remaining = Counter(segment)
+        """Number of tokens that each node has yet to receive."""
+        nodes = sorted(self._remaining)
         self._choices = {old: [old, *(node for node in nodes if node != old)] for old in nodes}
-        """By present owner: the owners to try, the present one first."""
+        """Maps a token's current owner to the owners to try, starting with the current owner."""
         self._steps_left = STEPS_MAX
 
     def extend(self, at: int, changes_left: int) -> bool:
-        """Chooses owners from place ``at`` to the end; returns whether that was possible."""
+        """Try to choose owners from index ``at`` to the end. Return True on success."""
         if at == len(self._segment):
-            return self._fits_before_the_rest()
+            return self._fits_following_tokens()
         old = self._segment[at]
         near = self._domains_before[at:]
         for node in self._choices[old] if changes_left else (old,):
             if self._steps_left <= 0:
                 return False
             domain = self._domains[node]
-            if not self._left[node] or domain in near:
+            if not self._remaining[node] or domain in near:
                 continue
             self._steps_left -= 1
-            self._left[node] -= 1
+            self._remaining[node] -= 1
             self.owners.append(node)
             self._domains_before.append(domain)
             if self.extend(at + 1, changes_left - (node != old)):
                 return True
             self._domains_before.pop()
             self.owners.pop()
-            self._left[node] += 1
+            self._remaining[node] += 1
         return False
 
-    def _fits_before_the_rest(self) -> bool:
+    def _fits_following_tokens(self) -> bool:
         last = self._domains_before[len(self._segment) :]
         return not any(
             domain in last[distance:] for distance, domain in enumerate(self._domains_after)

@@ -1,15 +1,16 @@
-"""Balances the number of replicas that nodes hold, in a ring with exactly N zones.
+"""Balances the number of replicas per node in a ring with exactly N zones.
 
-There each partition has one primary in every zone: the owner of the zone's next token, clockwise.
-So a token's owner is a primary of the partitions between the zone's previous token and this one:
+In such a ring, each partition has one primary in every zone, namely the owner of the zone's next
+token clockwise. A token's owner is therefore a primary of all partitions between the zone's
+previous token and this token:
 
     tokens of the zone    x . . x . . . . x      the owners hold 3 and 5 partitions
 
-Equal numbers of tokens therefore do not make equal loads. `balance_replicas` swaps the owners of
-pairs of tokens where that makes loads more even, costs no move and causes no clash.
+This means that nodes with equal numbers of tokens can have unequal loads. `balance_replicas` swaps
+the owners of two tokens if that evens out the loads, needs no extra move and causes no clash.
 
-Nodes and zones are numbers, as in `ring.assignment`. All arithmetic is in integers, so that every
-machine comes to the same result.
+Nodes and zones are identified by number, as in `ring.assignment`. All arithmetic uses integers, so
+that every machine computes the same result.
 """
 
 from __future__ import annotations
@@ -19,20 +20,21 @@ from typing import Final
 from .assignment import Assignment, Domains, next_token, tokens_in
 
 PASSES_MAX: Final = 4
-"""How many times all moved tokens are gone through."""
+"""Maximum number of passes over the moved tokens."""
 
 TRIES_MAX: Final = 12
-"""How many tokens are tried as a partner for one token, in one pass."""
+"""Maximum number of swap partners to try for one token in one pass."""
 
 SCALE: Final = 1024
-"""Loads are compared in units of 1/1024 of a partition, because fair shares are fractions."""
+"""Fixed-point scale of loads. Fair shares are fractions, so the unit is 1/1024 of a partition."""
 
 
 class ReplicaLoads:
-    """Of how many partitions each node is a primary, kept up to date while owners are swapped.
+    """Tracks each node's load, the number of partitions that it is a primary of, during swaps.
 
-    ``unevenness`` is the sum of the squared distances from the fair shares. The nodes of a zone
-    share all partitions in proportion to their quotas.
+    ``unevenness`` is the sum of the squared differences between the nodes' loads and their fair
+    shares. Each zone holds all partitions, and a node's fair share of them is proportional to its
+    token quota.
     """
 
     def __init__(self, assignment: Assignment, zones: Domains) -> None:
@@ -40,7 +42,7 @@ class ReplicaLoads:
         self._zones = zones
         self._size = assignment.size
         self._tokens = [0] * (max(zones) + 1)
-        """The set of tokens of each zone."""
+        """The tokens of each zone, as a bitmask."""
         zone_quotas = [0] * len(self._tokens)
         for node, zone in enumerate(zones):
             self._tokens[zone] |= assignment.owned[node]
@@ -56,7 +58,7 @@ class ReplicaLoads:
             self._add(owner, self._gap(zones[owner], token))
 
     def swap(self, token: int, other: int) -> None:
-        """Swaps the owners of two tokens. Neither may be the only token of its zone."""
+        """Swap the owners of two tokens. Neither token may be the only token of its zone."""
         first, second = self._assignment.owners[token], self._assignment.owners[other]
         assert first is not None
         assert second is not None
@@ -64,7 +66,7 @@ class ReplicaLoads:
         self._give(other, second, first)
 
     def is_only_token(self, token: int, zone: int) -> bool:
-        """Whether the zone owns this token and no other."""
+        """Return whether ``token`` is the only token that the zone owns."""
         return self._tokens[zone] == 1 << token
 
     def _give(self, token: int, giver: int, receiver: int) -> None:
@@ -86,7 +88,8 @@ class ReplicaLoads:
         self.unevenness += (self.by_node[node] * SCALE - self._fair[node]) ** 2
 
     def _gap(self, zone: int, token: int) -> int:
-        """The distance back to the zone's previous token; the whole ring when there is none."""
+        """Return the distance back to the zone's previous token, or the ring size if it has
+        none."""
         before = self._tokens[zone] & ((1 << token) - 1)
         if before:
             return token - before.bit_length() + 1
@@ -94,23 +97,24 @@ class ReplicaLoads:
         return token + self._size - others.bit_length() + 1 if others else self._size
 
     def _next_owner(self, zone: int, token: int) -> int:
-        """The owner of the zone's next token after this one."""
+        """Return the owner of the zone's next token after ``token``."""
         owner = self._assignment.owners[next_token(self._tokens[zone], token + 1)]
         assert owner is not None
         return owner
 
     def _check(self) -> None:
-        """Asserts that the loads are those of a new count."""
+        """Assert that the incrementally updated loads match a fresh count."""
         new = ReplicaLoads(self._assignment, self._zones)
         assert self.by_node == new.by_node
         assert self.unevenness == new.unevenness
 
 
 def balance_replicas(assignment: Assignment, zones: Domains) -> None:
-    """Swaps owners of moved tokens with others as long as that makes the loads more even.
+    """Even out the nodes' replica counts by swapping the owners of moved tokens with other tokens.
 
-    Nodes keep their number of tokens, no further token moves, and no further token clashes.
-    O(moved tokens * nodes) operations on sets of tokens, at most `PASSES_MAX` * `TRIES_MAX` times.
+    Each node keeps its number of tokens, and neither the number of moves nor the number of clashes
+    increases. Takes O(moved tokens * nodes) bitmask operations, repeated at most `PASSES_MAX` *
+    `TRIES_MAX` times.
     """
     loads = ReplicaLoads(assignment, zones)
     for _ in range(PASSES_MAX):
@@ -122,20 +126,20 @@ def balance_replicas(assignment: Assignment, zones: Domains) -> None:
 
 
 def _improve(assignment: Assignment, loads: ReplicaLoads, zones: Domains, token: int) -> None:
-    """Swaps the token's owner with the first of a few others that makes loads more even."""
+    """Try a few swap partners for ``token``, and keep the first swap that evens out the loads."""
     if not assignment.moved >> token & 1:
-        return  # An earlier swap in this pass returned it to its initial owner.
+        return  # An earlier swap in this pass returned the token to its initial owner.
     size = assignment.size
     owner = assignment.owners[token]
     assert owner is not None
-    # A swap costs no move with a token that has moved as well, nor with one of the initial owner:
-    # that one gives up the other token, and gets this one back.
+    # A swap needs no extra move if the other token has also moved. The same is true if the other
+    # token belongs to this token's initial owner, who gives that token up and gets this one back.
     options = assignment.moved
     giver = assignment.initial[token]
     if giver is not None:
         options |= assignment.owned[giver]
     options &= ~assignment.owned[owner]
-    # Steps of about the golden ratio spread the tries over the ring.
+    # A stride close to the golden ratio spreads the candidates around the ring.
     stride = size * 5 // 8 | 1
     for number in range(TRIES_MAX):
         if not options:
@@ -154,7 +158,7 @@ def _improve(assignment: Assignment, loads: ReplicaLoads, zones: Domains, token:
 
 
 def _may_swap(assignment: Assignment, token: int, other: int) -> bool:
-    """Whether neither owner would get a token near another one of its own."""
+    """Return whether a swap would keep both owners' new tokens away from their other tokens."""
     first, second = assignment.owners[token], assignment.owners[other]
     assert first is not None
     assert second is not None

@@ -1,6 +1,7 @@
-"""`Ring`: which node owns which token, as an immutable value.
+"""The `Ring`, an immutable record of which node owns each token.
 
-Token t is the start of partition t. Each token has one owner; the pair is a virtual node.
+Token t marks the start of partition t. Each token has one owner, and a token together with its
+owner is a virtual node.
 """
 
 from __future__ import annotations
@@ -12,25 +13,27 @@ from types import MappingProxyType
 from .hashing import check_partitions
 
 Node = bytes
-"""A node's id. Its bytes have no meaning here; nodes are ordered by them."""
+"""The id of a node. This package treats ids as opaque bytes, and sorts nodes by them."""
 
 Zone = str | Node
-"""A label of nodes that fail together (a rack, a data centre), or else the node's machine."""
+"""A label for nodes that may fail together, such as a rack or a data centre. For a node without a
+zone, its machine is used instead."""
 
 Machine = str | Node
-"""A label of the nodes that run on one machine, or the id of an unlabelled node."""
+"""A label for the nodes on one machine. For a node without this label, its id is used instead."""
 
 
 @dataclass(frozen=True, slots=True)
 class Ring:
-    """The owner of each token, the configured number of replicas (N), and where the nodes are.
+    """The owner of each token, the number of replicas (N), and each node's zone and machine.
 
-    ``owners[t]`` owns token t. ``zones`` and ``machines`` may lack owners, and may name nodes that
-    own nothing. With ``spreads_over_zones``, replicas are spread evenly over the zones even if
-    there are fewer zones than replicas; without it, zones are ignored in that case.
+    ``owners[t]`` is the owner of token t. ``zones`` and ``machines`` need not list every owner, and
+    may list nodes that own no token. ``spreads_over_zones`` matters only if there are fewer zones
+    than replicas. If it is true, the replicas are then spread evenly over the zones; otherwise the
+    zones are ignored.
 
-    Raises `ValueError` when the number of owners is not a power of two in 1..65536, or when
-    ``replicas`` is below 1. Not hashable.
+    Raises `ValueError` if the number of tokens is not a power of two in 1..65536, or if
+    ``replicas`` is less than 1. A ring is not hashable.
     """
 
     owners: tuple[Node, ...]
@@ -43,58 +46,60 @@ class Ring:
         check_partitions(len(self.owners))
         if self.replicas < 1:
             raise ValueError(f"the number of replicas must be at least 1, not {self.replicas}")
-        # Read-only copies: the caller may change its mappings later.
+        # Keep read-only copies, because the caller may modify its mappings later.
         object.__setattr__(self, "zones", MappingProxyType(dict(self.zones)))
         object.__setattr__(self, "machines", MappingProxyType(dict(self.machines)))
 
     @property
     def partitions(self) -> int:
-        """Q, the number of partitions and of tokens. O(1)."""
+        """The number of partitions (Q), which is also the number of tokens. O(1)."""
         return len(self.owners)
 
     @property
     def nodes(self) -> tuple[Node, ...]:
-        """The distinct owners, sorted. O(Q)."""
+        """The nodes that own at least one token, sorted. O(Q)."""
         return tuple(sorted(set(self.owners)))
 
     @property
     def replicas_in_force(self) -> int:
-        """How many primaries each partition has: N, or the number of owners if it is less. O(Q)."""
+        """The number of primaries per partition: N, or the number of nodes if that is lower.
+        O(Q)."""
         return min(self.replicas, len(set(self.owners)))
 
     @property
     def zones_in_force(self) -> bool:
-        """Whether a partition's primaries are in distinct zones. O(Q).
+        """Whether all primaries of a partition are placed in different zones. O(Q).
 
-        They are when the owners have at least as many zones as a partition has primaries.
+        This is the case if the token owners span at least as many zones as a partition has
+        primaries.
         """
         nodes = set(self.owners)
         return len({self.zone_of(node) for node in nodes}) >= min(self.replicas, len(nodes))
 
     @property
     def has_few_zones(self) -> bool:
-        """Whether the owners are in several zones, but in fewer than there are primaries. O(Q).
+        """Whether the nodes span several zones, but fewer zones than a partition has primaries.
 
-        Only then does ``spreads_over_zones`` have an effect.
+        ``spreads_over_zones`` has an effect only in this case. O(Q).
         """
         return 1 < len(set(map(self.zone_of, set(self.owners)))) < self.replicas_in_force
 
     def tokens_of(self, node: Node) -> tuple[int, ...]:
-        """The tokens that ``node`` owns, ascending. O(Q)."""
+        """Return the tokens that ``node`` owns, in ascending order. O(Q)."""
         return tuple(token for token, owner in enumerate(self.owners) if owner == node)
 
     def zone_of(self, node: Node) -> Zone:
-        """The node's zone, or its machine if it has no zone. O(1)."""
+        """Return the node's zone, or its machine if it has no zone. O(1)."""
         return self.zones[node] if node in self.zones else self.machine_of(node)
 
     def machine_of(self, node: Node) -> Machine:
-        """The node's machine, or its own id if it has none. O(1)."""
+        """Return the node's machine, or the node's own id if it has no machine label. O(1)."""
         return self.machines.get(node, node)
 
     def flip(self, token: int, receiver: Node) -> Ring:
-        """A copy of this ring in which ``receiver`` owns ``token``. O(Q).
+        """Return a copy of this ring in which ``receiver`` owns ``token``. O(Q).
 
-        Raises `IndexError` when there is no such token.
+        Raises `IndexError` if the token does not exist.
         """
         if not 0 <= token < len(self.owners):
             raise IndexError(f"no token {token} in a ring of {len(self.owners)}")

@@ -1,17 +1,17 @@
-"""Deals out the tokens round robin, for a ring with at most N nodes.
+"""Assigns tokens round robin in a ring that has at most N nodes (N is the number of replicas).
 
-There every node is a primary of every partition, so any owners will do. Round robin makes the ring
-ready for further nodes:
+In such a ring, every node is a primary of every partition, so any assignment would work. Round
+robin is used because it prepares the ring for nodes that join later:
 
     N = 3, nodes a and b     slot    0 1 2 0 1 2 0 1 2 ...
                              owner   a b a a b b a b a ...
 
-Token t is in slot (t - first) mod N. Each node has a slot of its own; the tokens of the other slots
-are shared out as the quotas say. A node that joins takes over the tokens of a shared slot, and no
-others have to move.
+Token t belongs to slot (t - first) mod N. Each node has one slot to itself, and the tokens of the
+remaining slots are shared according to the nodes' quotas. A node that joins takes over the tokens
+of a shared slot, so no other tokens have to move.
 
-With N nodes, any N consecutive tokens have N owners, except where the ring closes: Q is a power of
-two, and N may not divide it.
+With N nodes, any N consecutive tokens have N different owners. The exception is the point where the
+ring wraps around, because the number of tokens is a power of two and may not be divisible by N.
 """
 
 from __future__ import annotations
@@ -23,21 +23,21 @@ from typing import Final
 from .ring import Node
 
 PERMUTED_SLOTS_MAX: Final = 6
-"""Up to this many slots, every way to give them to the nodes is tried: at most 720 ways."""
+"""Maximum number of slots for which all assignments of slots to nodes (at most 720) are tried."""
 
 
 def round_robin(
     present: Sequence[Node], quotas: Mapping[Node, int], slots: int
 ) -> tuple[Node, ...] | None:
-    """Owners by token, round robin and as ``quotas`` say, with the fewest moves from ``present``.
+    """Return the round-robin owners that meet ``quotas`` with the fewest moves from ``present``.
 
-    ``quotas`` has at most as many nodes as there are ``slots``. None when the nodes cannot each
-    have a slot without exceeding a quota. O(slots * (Q + ways * nodes * slots)), where ways are
-    the permutations that are tried.
+    The result is indexed by token. ``quotas`` must not have more nodes than there are ``slots``.
+    Returns None if it is impossible to give each node a whole slot without exceeding its quota.
+    O(slots * (Q + ways * nodes * slots)), where ways is the number of permutations tried.
     """
     nodes = sorted(quotas)
     best: tuple[int, int, tuple[int, ...]] | None = None
-    # The first token decides where the ring closes, and there a node may come twice too soon.
+    # `first` determines where the pattern wraps around. A node's tokens may be too close there.
     for first in range(min(slots, len(present))):
         slot_of = _slots_by_token(len(present), slots, first)
         sizes = [slot_of.count(slot) for slot in range(slots)]
@@ -45,7 +45,7 @@ def round_robin(
         for slot, owner in zip(slot_of, present, strict=True):
             if owner in held:
                 held[owner][slot] += 1
-        for own_slots in _ways(nodes, quotas, slots):
+        for own_slots in _slot_permutations(nodes, quotas, slots):
             kept = 0
             for node, slot in zip(nodes, own_slots, strict=True):
                 if sizes[slot] > quotas[node]:
@@ -66,14 +66,14 @@ def _slots_by_token(size: int, slots: int, first: int) -> list[int]:
     return [(token - first) % size % slots for token in range(size)]
 
 
-def _ways(
+def _slot_permutations(
     nodes: Sequence[Node], quotas: Mapping[Node, int], slots: int
 ) -> Iterator[tuple[int, ...]]:
-    """Ways to give each node a slot, as slots in the order of ``nodes``."""
+    """Yield the ways to give each node its own slot, as tuples in the order of ``nodes``."""
     if slots <= PERMUTED_SLOTS_MAX:
         yield from permutations(range(slots), len(nodes))
         return
-    # The first slots have one token more when N does not divide Q.
+    # If N does not divide Q, the first slots have one extra token.
     by_quota = sorted(nodes, key=lambda node: (-quotas[node], node))
     yield tuple(by_quota.index(node) for node in nodes)
 
@@ -89,14 +89,14 @@ def _deal(
     for owner in target:
         if owner is not None:
             left[owner] -= 1
-    # In shared slots, owners keep what they have as far as their quotas allow.
+    # In shared slots, the current owners keep their tokens as far as their quotas allow.
     for token, owner in enumerate(present):
         if target[token] is None and left.get(owner, 0) > 0:
             target[token] = owner
             left[owner] -= 1
     for token, owner in enumerate(target):
         if owner is None:
-            # To the node that lacks most, so that nodes alternate in a shared slot.
+            # Choose the node with the largest deficit, so that nodes alternate in a shared slot.
             receiver = max(sorted(left), key=left.__getitem__)
             target[token] = receiver
             left[receiver] -= 1

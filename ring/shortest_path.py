@@ -1,19 +1,21 @@
-"""Chooses the owners of all tokens at once, by a shortest path around the ring.
+"""Chooses the owners of all tokens together, using a shortest-path search around the ring.
 
-`ring.claim` needs this where tokens can hardly move one at a time: with four nodes and N = 3,
-a node that gets a token must give up one nearby, and so on.
+`ring.claim` needs this if tokens can hardly be moved one at a time. With four nodes and N = 3, for
+example, a node that gains a token must give up a nearby token, which forces the next move, and so
+on.
 
-The path takes one token a step (Viterbi's algorithm). A state is the failure domains of the last
-spacing - 1 tokens; the next owner must be in none of them. A token costs `MOVE_COST` when it
-leaves its present owner.
+The search advances by one token per step (Viterbi's algorithm). A state consists of the failure
+domains of the last ``spacing - 1`` tokens, and the next owner must not be in any of these domains.
+Moving a token away from its current owner costs `MOVE_COST`.
 
-Quotas are met by *prices* of nodes (Lagrange multipliers, changed along the subgradient): after
-each path, a node that got more than its quota becomes dearer, and one that got less cheaper.
-The costs of moves differ a little (`JITTER`), so that a small change of prices changes the owners
-of few tokens. The result may miss quotas by a few tokens, which `ring.claim` then corrects.
+To meet the quotas, each node has a *price* per token (a Lagrange multiplier, adjusted along the
+subgradient). After each search, a node that received more than its quota becomes more expensive,
+and a node that received less becomes cheaper. The costs of moves vary slightly (`JITTER`), so that
+a small change in prices affects only a few tokens. The result may miss the quotas by a few tokens,
+which `ring.claim` then corrects.
 
-Nodes are numbers, as in `ring.assignment`. All costs are integers, so that every machine finds
-the same path.
+Nodes are identified by number, as in `ring.assignment`. All costs are integers, so that every
+machine finds the same path.
 """
 
 from __future__ import annotations
@@ -24,44 +26,48 @@ from operator import ne
 from typing import Final
 
 MOVE_COST: Final = 1000
-"""The least that a token costs when it leaves its present owner."""
+"""Base cost of moving a token away from its current owner."""
 
 JITTER: Final = 300
-"""Each move costs 0 to 299 more than `MOVE_COST`, as a hash decides."""
+"""Range of the hash-based extra cost of a move, which adds 0 to 299 to `MOVE_COST`."""
 
 ROUNDS_MAX: Final = 30
-"""How many paths are computed, each with new prices. Found by trial: more gain little."""
+"""Maximum number of searches, each with updated prices. In experiments, more helped little."""
 
 MISSES_ACCEPTED: Final = 2
-"""The search ends when the nodes' distances from their quotas add up to this much or less.
+"""The search ends once the total deviation of all nodes from their quotas is at most this value.
 
-That is one token too many and one too few, which one chain of moves corrects.
+A deviation of 2 means that one node has a token too many and another has a token too few, which a
+single chain of moves can correct.
 """
 
 SLOWDOWN: Final = 6
-"""Prices change by half as much after this many rounds, by a third after twice as many, etc."""
+"""Number of rounds after which price adjustments have shrunk to half their initial size. After
+twice as many rounds they are a third of that size, and so on."""
 
 UNREACHED: Final = 1 << 60
-"""The cost of a state that no path leads to: far more than any path costs."""
+"""Cost of an unreachable state, which is far higher than the cost of any real path."""
 
 WORK_MAX: Final = 100_000
-"""Bound on the steps of one path, in tokens * (transitions + nodes). `ROUNDS_MAX` paths of this
-size take about 1 s."""
+"""Maximum work for one search, measured as tokens * (transitions + nodes). `ROUNDS_MAX` searches of
+this size take about 1 s."""
 
 
 def cheapest_owners(
     present: Sequence[int | None], quotas: Sequence[int], domains: Sequence[int], spacing: int
 ) -> list[int] | None:
-    """Owners by token without a clash, nearly as ``quotas`` say, and with few moves; or None.
+    """Return an owner for each token, with no clashes, few moves, and ``quotas`` almost met.
 
-    ``present`` has the present owners, None for a token without one. The result is None
+    ``present`` lists the current owners, with None for an unowned token. Returns None in these
+    cases:
 
-    - if ``spacing`` is 1, since nothing can clash,
-    - if the search would take more than `WORK_MAX`,
-    - if no path is found. The first spacing - 1 tokens in a row that do not clash are the *anchor*:
-      they keep their owners, and the path starts and ends there. So there may be other solutions.
+    - ``spacing`` is 1, so no tokens can clash.
+    - The search would exceed `WORK_MAX`.
+    - No path is found. The path starts and ends at the *anchor*, which is the first run of
+      ``spacing - 1`` tokens without a clash. The anchor's tokens keep their owners, so the search
+      may miss a solution that would change them.
 
-    O(tokens * (domains**spacing + nodes)) for each of at most `ROUNDS_MAX` paths.
+    Each of the up to `ROUNDS_MAX` searches takes O(tokens * (domains**spacing + nodes)).
     """
     if spacing < 2:
         return None
@@ -94,16 +100,18 @@ def cheapest_owners(
 
 
 class _Search:
-    """Finds the shortest path from the anchor around the ring and back to it.
+    """Finds the shortest path around the ring that starts and ends at the anchor.
 
-    Failure domains are numbered from 0. States are numbered, too.
+    The anchor is a run of tokens that keep their owners. Failure domains and states are both
+    identified by numbers that start at 0.
     """
 
     @classmethod
     def from_anchor(
         cls, present: Sequence[int | None], domains: Sequence[int], spacing: int
     ) -> _Search | None:
-        """The search from the first possible anchor, or None when there is no anchor."""
+        """Create a search that starts at the first usable anchor, or return None if there is
+        none."""
         for start in range(len(present) - spacing + 2):
             anchor = [owner for owner in present[start : start + spacing - 1] if owner is not None]
             if len({domains[owner] for owner in anchor}) == spacing - 1:
@@ -130,7 +138,7 @@ class _Search:
         states = list(permutations(distinct, len(anchor)))
         numbers = {state: number for number, state in enumerate(states)}
         self._sources: list[list[int]] = [[] for _ in states]
-        """By state: the states from which one step leads to it."""
+        """For each state, the states from which it can be reached in one step."""
         for number, state in enumerate(states):
             for domain in distinct:
                 if domain not in state:
@@ -142,7 +150,7 @@ class _Search:
         """The states in which a path may end."""
 
     def shortest_path(self, prices: Sequence[int]) -> list[int] | None:
-        """The cheapest owners by token at these prices; None when no path closes the ring."""
+        """Return the cheapest owner list at these prices, or None if no path completes the ring."""
         costs = [UNREACHED] * len(self._sources)
         costs[self._start] = 0
         taken: list[tuple[list[int], list[int]]] = []
@@ -156,7 +164,7 @@ class _Search:
             ]
             taken.append((steps, cheapest))
         state = min(self._closing, key=costs.__getitem__)
-        # Half, because prices may be negative.
+        # Compare with half of `UNREACHED`, because negative prices may have lowered the cost.
         if costs[state] >= UNREACHED // 2:
             return None
         owners = self._anchor.copy()
@@ -167,14 +175,14 @@ class _Search:
 
 
 def _fits_before(state: tuple[int, ...], anchor: tuple[int, ...]) -> bool:
-    """Whether nothing clashes when the anchor's tokens follow directly after this state."""
+    """Return whether the anchor's tokens can directly follow ``state`` without a clash."""
     joined, spacing = (*state, *anchor), len(anchor) + 1
     return all(len(set(joined[at : at + spacing])) == spacing for at in range(len(state)))
 
 
 def _jitter(token: int, node: int) -> int:
-    """A number in 0..JITTER - 1: a hash of the two."""
-    # Knuth's multiplicative hash (TAOCP vol. 3, 6.4), of both numbers.
+    """Hash ``token`` and ``node`` to a number in 0..JITTER - 1."""
+    # Knuth's multiplicative hash (TAOCP vol. 3, 6.4), applied to both numbers.
     mixed = (token * 2654435761 ^ node * 2246822519) & 0xFFFFFFFF
     mixed = (mixed ^ mixed >> 15) * 2654435761 & 0xFFFFFFFF
     return (mixed >> 8) * JITTER >> 24
