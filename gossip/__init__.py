@@ -1,14 +1,15 @@
-"""Group membership by gossip: SWIM, with Lifeguard's suspicion.
+"""Gossip-based group membership, using SWIM with Lifeguard's suspicion mechanism.
 
-Each node knows all members, probes them in turn, and reports which ones are alive, suspect, down or
-have left. Members publish small payloads about themselves to all others.
+Each node knows all members of the cluster, probes them in turn, and reports whether each is alive,
+suspect, down or has left. Members can also publish small payloads about themselves to all other
+members.
 
-`Swim` is the protocol without I/O: events go in, actions come out. `Agent` runs it on trio over
-any transport.
+`Swim` implements the protocol without I/O: it takes events and returns actions. `Agent` runs it on
+trio over any transport.
 
 Sources: Das, Gupta, Motivala, "SWIM: Scalable Weakly-consistent Infection-style Process Group
-Membership Protocol" (DSN 2002); Dadgar, Phillips, Currey, "Lifeguard: Local Health Awareness
-for More Accurate Failure Detection" (DSN-W 2018).
+Membership Protocol" (DSN 2002); Dadgar, Phillips, Currey, "Lifeguard: Local Health Awareness for
+More Accurate Failure Detection" (DSN-W 2018).
 """
 
 from __future__ import annotations

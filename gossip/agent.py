@@ -1,11 +1,13 @@
-"""`Agent`: runs `Swim` on trio. It keeps the timer, encodes, decodes, and calls subscribers.
+"""Runs the `Swim` state machine on trio.
 
-It has no sockets. The owner passes in ``send``, and gives received bytes to `Agent.receive`. Only
-`run`, `leave` and `wait_alive` wait; the other methods are plain functions, to be called from
-trio's thread.
+The `Agent` manages the timer, encodes and decodes messages, and notifies subscribers. It has no
+sockets: you supply a ``send`` function and pass received bytes to `Agent.receive`. Only `run`,
+`leave` and `wait_alive` are async. The other methods are synchronous and must be called from the
+trio thread.
 
-The actions of a step are carried out within the call that caused them, so none pile up. A ``send``
-or a subscriber may call the agent again; the outermost call then carries out all actions, in order.
+Each call performs the actions that it causes before it returns, so actions never accumulate.
+``send`` and subscribers may call back into the agent. In that case, the outermost call performs all
+actions in order.
 """
 
 from __future__ import annotations
@@ -43,9 +45,9 @@ Subscriber = Callable[[Change], None]
 
 @dataclass(frozen=True, slots=True)
 class AgentStatistics:
-    """Traffic since the start, and the figures of the protocol.
+    """Traffic counters since the agent was created, together with the protocol's statistics.
 
-    ``malformed`` counts received payloads that were not valid messages.
+    ``malformed`` is the number of received byte strings that were not valid messages.
     """
 
     bytes_sent: int
@@ -56,15 +58,18 @@ class AgentStatistics:
 
 
 class Agent:
-    """Membership of one node in a cluster.
+    """Runs the membership protocol for one node of a cluster.
 
-    ``me`` is this node's record: its id, its name, and the address by which others reach it; leave
-    the incarnation at 0. ``seeds`` are addresses to find the cluster by. ``send(address, payload)``
-    must not block, and may drop the payload. An exception that it raises comes out of the method
-    that caused the call. ``clock`` returns monotonic seconds.
+    ``me`` describes this node: its id, its name, and the address at which other nodes can reach it.
+    Leave its incarnation at 0. ``seeds`` are the addresses to contact in order to find the cluster.
+    ``clock`` returns monotonic time in seconds.
 
-    Raises `GossipError` when the cluster id is too long, or when ``me`` is out of the bounds of
-    `Member`.
+    ``send(address, payload)`` transmits a message. It must not block, and it may drop the message.
+    If it raises an exception, the exception propagates from the agent method that triggered the
+    send.
+
+    Raises `GossipError` if the cluster id is too long, or if a field of ``me`` exceeds the limits
+    of `Member`.
     """
 
     def __init__(
@@ -98,19 +103,19 @@ class Agent:
         self._malformed = 0
 
     async def run(self) -> None:
-        """Runs the protocol until it is cancelled."""
+        """Run the protocol until cancelled."""
         while True:
             stepped = self._stepped
-            # Any step may bring the deadline forward.
+            # Wake up after every step, because a step may move the deadline earlier.
             with trio.move_on_after(max(0.0, self._swim.deadline - self._clock())):
                 await stepped.wait()
             if self._swim.deadline <= self._clock():
                 self._step(Tick())
 
-    # --- for the transport --------------------------------------------------------------
+    # --- called by the transport ------------------------------------------------------------------
 
     def receive(self, payload: bytes) -> None:
-        """Handles the bytes of a message. Bytes that are not a valid message are only counted."""
+        """Process a received message. Invalid messages are counted and otherwise ignored."""
         self._bytes_received += len(payload)
         try:
             message = decode(payload)
@@ -120,38 +125,39 @@ class Agent:
         self._step(Received(message))
 
     def link_lost(self, address: str) -> None:
-        """Reports that a connection to this address was refused or lost.
+        """Report that a connection to ``address`` was refused or lost.
 
-        The member there becomes suspect and is probed at once.
+        The member at that address becomes suspect and is probed immediately.
         """
         self._step(LinkLost(address))
 
     def link_made(self, address: str) -> None:
-        """Reports a new connection to this address.
+        """Report a new connection to ``address``.
 
-        If no live member is known there, or it is suspect, it is contacted at once.
+        The agent contacts the address immediately if the member there is suspect, or if the address
+        belongs to a seed or former member and no live member is known there.
         """
         self._step(LinkMade(address))
 
-    # --- for the owner ------------------------------------------------------------------
+    # --- called by the application ----------------------------------------------------------------
 
     @property
     def me(self) -> Member:
-        """This node's record, with its payloads."""
+        """This node's member record, including its payloads."""
         return self._swim.me
 
     def members(self) -> tuple[Member, ...]:
-        """All known members, this node included, ordered by node id. O(n log n)."""
+        """Return all known members, including this node, ordered by node id. O(n log n)."""
         return self._swim.members()
 
     def member(self, node: bytes) -> Member | None:
-        """The record of a node, or None when it is unknown. O(1)."""
+        """Return the member with this node id, or None if it is unknown. O(1)."""
         return self._swim.member(node)
 
     def subscribe(self, callback: Subscriber) -> Callable[[], None]:
-        """Calls ``callback`` with each later change, in order; returns a function that ends it.
+        """Call ``callback`` with each future change, in order. Return a function that unsubscribes.
 
-        The callback must not raise, and may call this agent.
+        The callback must not raise exceptions. It may call this agent's methods.
         """
         self._subscribers.append(callback)
 
@@ -162,31 +168,31 @@ class Agent:
         return unsubscribe
 
     def set_payload(self, topic: int, version: int, data: bytes) -> None:
-        """Publishes a payload about this node to all others.
+        """Publish a payload about this node to all other members.
 
-        ``topic`` is 0 to 15, and ``data`` has at most 3 KiB. ``version`` must be above the last
-        one, also from before a restart: use the wall clock in ms, or one more than the version in
-        ``me.payloads`` if that is greater. Raises `GossipError` otherwise; then nothing has
-        changed.
+        ``topic`` must be from 0 to 15, and ``data`` must not exceed 3 KiB. ``version`` must be
+        higher than the topic's previous version, even across restarts. Use the wall clock in
+        milliseconds, or the version in ``me.payloads`` plus one if that is greater. If an argument
+        is invalid, this method raises `GossipError` and changes nothing.
 
-        If the cluster turns out to have a higher version from before a restart, that payload holds,
-        and subscribers get it as a `PayloadChanged` of this node.
+        If the cluster still holds a higher version from before this node restarted, that older
+        payload wins. Subscribers then receive it as a `PayloadChanged` for this node.
         """
         self._step(SetPayload(topic, version, data))
 
     def set_address(self, address: str) -> None:
-        """Publishes the address by which others reach this node from now on."""
+        """Announce that other nodes should now use ``address`` to reach this node."""
         self._step(SetAddress(address))
 
     def set_seeds(self, seeds: Sequence[str]) -> None:
-        """Finds the cluster by these addresses from now on."""
+        """Replace the seed addresses that are used to find the cluster."""
         self._swim.set_seeds(seeds)
 
     async def leave(self) -> None:
-        """Announces that this node leaves, and waits until that is sent, at most ``leave_s``.
+        """Announce that this node is leaving, and wait up to ``leave_s`` until the news is sent.
 
-        `run` must still be running, and may be cancelled afterwards. Until then the agent answers
-        others, but probes nobody.
+        `run` must still be running, and you can cancel it afterwards. Until you do, the agent
+        replies to other nodes but no longer probes them.
         """
         self._step(Leave())
         with trio.move_on_after(self._config.leave_s):
@@ -194,12 +200,12 @@ class Agent:
                 await self._stepped.wait()
 
     async def wait_alive(self, count: int) -> None:
-        """Waits until at least ``count`` members are alive, this node included."""
+        """Wait until at least ``count`` members are alive, including this node."""
         while sum(member.state is State.ALIVE for member in self.members()) < count:
             await self._stepped.wait()
 
     def statistics(self) -> AgentStatistics:
-        """The present figures, and counts since the start."""
+        """Return the current statistics. Counters start at 0 when the agent is created."""
         return AgentStatistics(
             bytes_sent=self._bytes_sent,
             bytes_received=self._bytes_received,

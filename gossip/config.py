@@ -1,6 +1,7 @@
 """The settings of the gossip protocol.
 
-The defaults are for a LAN: in a cluster of three, a dead node is down within four seconds.
+The defaults suit a LAN. With them, a cluster of three declares a dead node down within four
+seconds.
 """
 
 from __future__ import annotations
@@ -12,80 +13,88 @@ from .errors import GossipError
 
 @dataclass(frozen=True, slots=True)
 class GossipConfig:
-    """Settings, checked once. All nodes of a cluster should have the same.
+    """Settings of the gossip protocol. All nodes of a cluster should use the same values.
 
-    Raises `GossipError` when a value is out of its range. *Live* members are alive or suspect.
+    The constructor raises `GossipError` if a value is out of range. Below, *live* members are the
+    members that are alive or suspect.
     """
 
     period_s: float = 0.5
-    """Time from one probe to the next, and how long a probe may take in all. A longer period saves
-    traffic and detects failures later. 0.05 to 60; 0.5 suits a LAN, 2 a WAN."""
+    """Interval between probes, which is also the time limit for one probe. A longer period reduces
+    traffic but detects failures later. Use 0.5 on a LAN and 2 on a WAN. Range: 0.05 to 60."""
 
     ack_timeout_s: float = 0.2
-    """How long a direct ping may take before other members are asked to ping the target as well.
-    Above the slowest usual round trip, and at most half of ``period_s``, so that indirect probes
-    can be answered in time. 0.001 to 30."""
+    """Time to wait for the reply to a direct ping before asking other members to ping the target
+    too. Set it above the slowest normal round trip. It must be at most half of ``period_s``, to
+    leave time for these indirect probes. Range: 0.001 to 30."""
 
     helpers: int = 3
-    """How many members are asked for an indirect probe (k in the SWIM paper). 0 to 10."""
+    """Number of members that are asked to ping a target that does not reply to a direct ping (k in
+    the SWIM paper). Range: 0 to 10."""
 
     suspicion_periods: float = 3.0
-    """The shortest time from suspect to down is this * ``period_s`` * log10(live members), with a
-    logarithm of at least 1. Less detects failures earlier, and declares more slow nodes down by
-    mistake. 1 to 20."""
+    """Determines the minimum time before a suspect member is declared down, which is
+    ``suspicion_periods * period_s * max(1, log10(live members))``. A lower value detects failures
+    sooner, but wrongly declares more slow nodes down. Range: 1 to 20."""
 
     suspicion_factor: float = 3.0
-    """The longest time from suspect to down, as a multiple of the shortest. It applies while no
-    other node confirms the suspicion (beta in the Lifeguard paper, which uses 6). 1 to 20."""
+    """Maximum time before a suspect member is declared down, as a multiple of the minimum time. The
+    maximum applies as long as no other node confirms the suspicion. This is beta in the Lifeguard
+    paper, which uses 6. Range: 1 to 20."""
 
     confirmations: int = 3
-    """How many other nodes must suspect the member to bring the time down to the shortest (K in the
-    Lifeguard paper). 0 to 7."""
+    """Number of other nodes that must confirm a suspicion to reduce its timeout to the minimum (K
+    in the Lifeguard paper). Range: 0 to 7."""
 
     local_health_max: int = 4
-    """A node that is slow or cut off stretches its own timeouts, up to 1 + this times (S in the
-    Lifeguard paper, which uses 8). More prevents more wrong suspicions; less detects failures
-    earlier. 0 to 8; 0 turns it off."""
+    """Limits how far a node extends its own timeouts when it seems to be slow or cut off itself.
+    The timeouts grow by a factor of at most ``1 + local_health_max``. A higher value prevents more
+    false suspicions, and a lower value detects failures sooner. This is S in the Lifeguard paper,
+    which uses 8. Range: 0 (disabled) to 8."""
 
     gossip_interval_s: float = 0.1
-    """Time from one round of gossip messages to the next. None are sent while no updates wait.
-    0.01 to 10."""
+    """Interval between rounds of gossip messages. No gossip messages are sent while there are no
+    pending updates. Range: 0.01 to 10."""
 
     gossip_fanout: int = 2
-    """How many members get a message in each round. 1 to 10."""
+    """Number of members that receive a gossip message in each round. Range: 1 to 10."""
 
     retransmit_factor: float = 2.0
-    """Each node sends an update this * log2(live members + 1) times (lambda in the SWIM paper).
-    1 to 10."""
+    """Determines how often each node sends an update: ``retransmit_factor * log2(live members +
+    1)`` times. This is lambda in the SWIM paper. Range: 1 to 10."""
 
     piggyback_bytes_max: int = 1400
-    """How many bytes of updates one message carries. A single larger update is sent alone.
-    128 to 4,096."""
+    """Maximum total size of the updates in one message. An update that is larger than this is sent
+    on its own. Range: 128 to 4,096."""
 
     queue_max: int = 4096
-    """How many updates wait to be sent. Beyond it, the one that was sent most often is dropped;
-    push-pull makes up for it. 16 to 1,000,000."""
+    """Maximum number of updates waiting to be sent. If the queue is full, the update that has been
+    sent most often is dropped, and a later push-pull (a comparison of member tables) repairs any
+    loss. Range: 16 to 1,000,000."""
 
     sync_interval_s: float = 5.0
-    """Time from one push-pull with a random member to the next, on average. 0.1 to 600."""
+    """Average interval between push-pulls, in which a node compares its member table with the table
+    of a random member. Range: 0.1 to 600."""
 
     reconnect_interval_s: float = 1.0
-    """Time between attempts to reach a member that is down or has left, or a seed without a live
-    member. 0.1 to 600."""
+    """Interval between attempts to contact a member that is down or has left, or a seed address at
+    which no live member is known. Range: 0.1 to 600."""
 
     stall_s: float = 0.5
-    """If a timer fires this late, the process itself stood still, and the time does not count
-    against other nodes. 0.05 to 60."""
+    """If a timer fires later than this, the node assumes that its own process was paused, and does
+    not count the delay against other nodes. Range: 0.05 to 60."""
 
     forget_after_s: float = 86_400.0
-    """How long a member that is down or has left stays in the table. 1 to 10,000,000."""
+    """Time for which a member that is down or has left stays in the member table. Range: 1 to
+    10,000,000."""
 
     members_max: int = 4096
-    """How many members the table holds. For a new one, the member that is down or has left for the
-    longest is forgotten; if there is none, the new one is ignored. 2 to 65,536."""
+    """Maximum size of the member table. If the table is full, a new member replaces the member that
+    went down or left earliest. If all members are live, the new member is ignored. Range: 2 to
+    65,536."""
 
     leave_s: float = 1.0
-    """How long `Agent.leave` waits for the news to be disseminated. 0 to 60."""
+    """Maximum time that `Agent.leave` waits for its announcement to be sent. Range: 0 to 60."""
 
     def __post_init__(self) -> None:
         for name, low, high in _RANGES:
@@ -105,7 +114,7 @@ _RANGES: tuple[tuple[str, float, float], ...] = (
     ("helpers", 0, 10),
     ("suspicion_periods", 1, 20),
     ("suspicion_factor", 1, 20),
-    # One less than `ACCUSERS_MAX`: the first accuser is no confirmation.
+    # One less than `ACCUSERS_MAX`, because the first accuser does not count as a confirmation.
     ("confirmations", 0, 7),
     ("local_health_max", 0, 8),
     ("gossip_interval_s", 0.01, 10),

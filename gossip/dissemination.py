@@ -1,10 +1,10 @@
-"""The queue of updates that are still to be sent to other nodes, those sent least often first.
+"""The queue of updates waiting to be gossiped. Updates that were sent least often go first.
 
-An entry is a key, (node, topic), that names what changed. Its content is looked up when it is sent,
-so it is never stale.
+A queue entry is only a key, (node, topic), that identifies the changed data. The data itself is
+looked up at the time of sending, so it is never stale.
 
-Source: Das et al. 2002 (SWIM), section 4.1: updates travel on pings and acks, and each one is sent
-lambda * log(n) times.
+Source: Das et al. 2002 (SWIM), section 4.1, in which updates are piggybacked on pings and acks, and
+each update is sent lambda * log(n) times.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ import math
 from collections.abc import Callable
 
 CORE = -1
-"""Takes the place of the topic where the member's state, incarnation, address or name changed."""
+"""Used instead of a topic for a change to a member's state, incarnation, address or name."""
 
 Key = tuple[bytes, int]
 
 
 def retransmissions(members: int, factor: float) -> int:
-    """How often an update is sent in a cluster of this size: factor * log2(members + 1).
+    """Return the number of times to send each update: factor * log2(members + 1), rounded up.
 
     >>> retransmissions(3, 2.0), retransmissions(1000, 2.0)
     (4, 20)
@@ -28,7 +28,7 @@ def retransmissions(members: int, factor: float) -> int:
 
 
 class UpdateQueue:
-    """At most ``keys_max`` keys, in tiers: tier t has those that were sent t times.
+    """A queue of up to ``keys_max`` keys, grouped in tiers. Tier t holds the keys sent t times.
 
     `discard` is O(1), and `put` is O(tiers) at worst.
     """
@@ -38,7 +38,7 @@ class UpdateQueue:
         self._tiers: list[dict[Key, None]] = [{}]
         self._tier_of: dict[Key, int] = {}
         self.dropped = 0
-        """How many keys were removed because the queue was full."""
+        """Number of keys that were dropped because the queue was full."""
 
     def __len__(self) -> int:
         return len(self._tier_of)
@@ -47,7 +47,7 @@ class UpdateQueue:
         return key in self._tier_of
 
     def put(self, key: Key) -> None:
-        """Adds a key that changed. Its count starts at 0, even if it is in the queue already."""
+        """Add a key whose data has changed. If it is already queued, reset its send count to 0."""
         self.discard(key)
         if len(self._tier_of) >= self._keys_max:
             self._drop_one()
@@ -55,21 +55,21 @@ class UpdateQueue:
         self._tier_of[key] = 0
 
     def discard(self, key: Key) -> None:
-        """Removes a key, if it is there."""
+        """Remove a key if it is in the queue."""
         tier = self._tier_of.pop(key, None)
         if tier is not None:
             del self._tiers[tier][key]
 
     def discard_node(self, node: bytes) -> None:
-        """Removes all keys of a node. O(keys)."""
+        """Remove all keys that belong to ``node``. O(keys)."""
         for key in [key for key in self._tier_of if key[0] == node]:
             self.discard(key)
 
     def take(self, *, bytes_max: int, sends_max: int, bytes_of: Callable[[Key], int]) -> list[Key]:
-        """The next keys that fit into ``bytes_max`` together, counted as sent once more.
+        """Return the next keys whose updates fit into ``bytes_max``, and count each as sent.
 
-        The first one is taken even if it is larger. Keys that were sent ``sends_max`` times leave
-        the queue. O(keys taken).
+        The first key is returned even if its update alone exceeds the limit. A key is removed from
+        the queue once it has been sent ``sends_max`` times. O(keys returned).
         """
         chosen: list[Key] = []
         left = bytes_max
@@ -95,7 +95,7 @@ class UpdateQueue:
         return chosen
 
     def _drop_one(self) -> None:
-        # One that was sent most often: it is the most likely to be known everywhere.
+        # Drop the key that was sent most often, because all nodes most likely have its update.
         for tier in reversed(self._tiers):
             if tier:
                 self.discard(next(iter(tier)))
@@ -103,7 +103,7 @@ class UpdateQueue:
                 return
 
     def _check(self) -> None:
-        """Asserts that each key is in exactly one tier, and that the queue is within its bound."""
+        """Assert that each key is in exactly one tier, and that the queue is within its limit."""
         assert len(self._tier_of) <= self._keys_max
         assert sum(len(tier) for tier in self._tiers) == len(self._tier_of)
         for key, tier in self._tier_of.items():

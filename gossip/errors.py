@@ -1,7 +1,7 @@
-"""The error that this package raises."""
+"""The exception that this package raises."""
 
 from __future__ import annotations
 
 
 class GossipError(Exception):
-    """An argument is out of its bounds, or bytes are not a valid message. Nothing has changed."""
+    """Raised for an out-of-range argument or an invalid message. The failed call has no effect."""

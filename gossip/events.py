@@ -10,7 +10,7 @@ from .messages import Message
 
 @dataclass(frozen=True, slots=True)
 class Tick:
-    """`Swim.deadline` has passed."""
+    """The time given by `Swim.deadline` has passed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,7 +36,7 @@ class LinkMade:
 
 @dataclass(frozen=True, slots=True)
 class SetPayload:
-    """This node publishes a new payload under a topic."""
+    """A request to publish a new payload of this node under ``topic``."""
 
     topic: int
     version: int
@@ -45,12 +45,12 @@ class SetPayload:
 
 @dataclass(frozen=True, slots=True)
 class Leave:
-    """This node leaves the cluster on purpose."""
+    """A request for this node to leave the cluster gracefully."""
 
 
 @dataclass(frozen=True, slots=True)
 class SetAddress:
-    """Others reach this node by another address from now on."""
+    """A request to announce a new address at which other nodes can reach this node."""
 
     address: str
 
@@ -60,7 +60,7 @@ Event = Tick | Received | LinkLost | LinkMade | SetPayload | SetAddress | Leave
 
 @dataclass(frozen=True, slots=True)
 class Send:
-    """Give this message to the transport, which may lose it."""
+    """An instruction to send ``message`` to ``address``. Delivery need not be reliable."""
 
     address: str
     message: Message
@@ -68,10 +68,10 @@ class Send:
 
 @dataclass(frozen=True, slots=True)
 class MemberChanged:
-    """The state, incarnation, address or name of a member changed; it may be this node.
+    """The state, incarnation, address or name of a member has changed. The member may be this node.
 
-    ``before`` is None for a new member. ``after`` is None when a member is forgotten, long after
-    it went down or left.
+    ``before`` is None for a new member. ``after`` is None if the member was removed from the member
+    table, which happens long after it went down or left.
     """
 
     before: Member | None
@@ -80,10 +80,11 @@ class MemberChanged:
 
 @dataclass(frozen=True, slots=True)
 class PayloadChanged:
-    """A member published a new payload.
+    """A member has published a new payload.
 
-    For this node itself it means that the cluster still has a payload from before a restart, with a
-    higher version. To replace it, set the payload again with a version above that one.
+    If ``node`` is this node's own id, the cluster still holds a payload with a higher version from
+    before this node restarted. To replace that payload, publish yours again with an even higher
+    version.
     """
 
     node: bytes

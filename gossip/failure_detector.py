@@ -1,19 +1,24 @@
-"""The failure detector: probes one member each period, and makes it suspect if no answer comes.
+"""The failure detector, which probes one member per period and suspects it if it does not reply.
 
-    0               ack_timeout                  period        (both times the local health)
+The timeline of a probe follows. Both timeouts are multiplied by the local health multiplier (see
+`gossip.suspicion`).
+
+    0               ack_timeout                  period
     ping target     ping it again; ask others    no ack: the
                     for an indirect probe        target is suspect
 
-An indirect probe is a ping by another member, a *helper*. It answers with the target's ack, or with
-a `Nack` if it gets none. A helper that answers neither suggests that this node itself is cut off.
+In an indirect probe, another member, called a *helper*, pings the target. The helper forwards the
+target's ack, or replies with a `Nack` if it gets no ack. If a helper sends neither, this node may
+itself be cut off.
 
-The second direct ping is memberlist's: the first one may just have been lost. At 5 % loss it
-leaves a tenth of the wrong suspicions, each of which all nodes would send on and the member refute.
+The second direct ping is taken from memberlist, and covers the case that the first ping was simply
+lost. At 5% packet loss, it reduces false suspicions to a tenth. Each false suspicion is costly,
+because all nodes gossip it and the member has to refute it.
 
-Members are probed in turn, in a new random order each round (SWIM, 4.3), so a dead one is probed
-within two rounds. Suspects come first.
+Members are probed round robin, in a new random order for each round (SWIM, 4.3), so a dead member
+is probed within two rounds. Suspect members are probed first.
 
-Sources: Das et al. 2002 (SWIM), section 3.1 (indirect probes by k members) and 4.3; Dadgar et al.
+Sources: Das et al. 2002 (SWIM), sections 3.1 (indirect probes by k members) and 4.3; Dadgar et al.
 2018 (Lifeguard), section IV.A (`Nack`s and local health).
 """
 
@@ -34,47 +39,47 @@ from .table import MemberTable
 NEVER = float("inf")
 
 RELAYS_MAX = 256
-"""How many pings on behalf of other nodes wait for an answer; further requests are ignored."""
+"""Maximum number of pending pings on behalf of other nodes. Further requests are ignored."""
 
 
 @dataclass(slots=True)
 class Probe:
-    """A probe of one member that waits for an answer."""
+    """A probe of one member that has not been answered yet."""
 
     target: Member
     helpers_at: float
-    """When helpers are to be asked; `NEVER` once they are."""
+    """Time at which to ask other members to ping the target, or `NEVER` once they were asked."""
     ends_at: float
     helpers: list[bytes] = field(default_factory=list)
     nacks: set[bytes] = field(default_factory=set)
-    """The helpers that answered with a `Nack`."""
+    """The helpers that replied with a `Nack`."""
 
     @property
     def deadline(self) -> float:
-        """When the next thing is due."""
+        """The time of this probe's next timeout."""
         return min(self.helpers_at, self.ends_at)
 
     def postpone(self, seconds: float) -> None:
-        """Gives the target and the helpers more time."""
+        """Extend the probe's timeouts by ``seconds``."""
         self.helpers_at += seconds
         self.ends_at += seconds
 
 
 @dataclass(slots=True)
 class Relay:
-    """A ping that this node sent as a helper of ``origin``."""
+    """A ping that this node sent on behalf of the node ``origin``, for an indirect probe."""
 
     origin: bytes
     origin_address: str
     origin_sequence: int
     target: bytes
     nack_at: float
-    """When a `Nack` is to be sent; `NEVER` once it is."""
+    """Time at which to send a `Nack` to ``origin``, or `NEVER` once it was sent."""
     ends_at: float
 
     @property
     def deadline(self) -> float:
-        """When the next thing is due."""
+        """The time of this relay's next timeout."""
         return min(self.nack_at, self.ends_at)
 
 
@@ -84,19 +89,20 @@ class ProbeOrder:
     def __init__(self, generator: random.Random) -> None:
         self._random = generator
         self._round: list[bytes] = []
-        """The members that are still to be probed in this round, the last one first."""
+        """The members still to be probed in this round. The next member is at the end of the
+        list."""
         self._suspects: dict[bytes, None] = {}
 
     def add(self, node: bytes) -> None:
-        """Adds a new member at a random place in the present round."""
+        """Insert a new member at a random position in the current round."""
         self._round.insert(self._random.randint(0, len(self._round)), node)
 
     def add_suspect(self, node: bytes) -> None:
-        """Puts a member before all others, once."""
+        """Schedule one extra probe of a suspect member, ahead of the regular round."""
         self._suspects[node] = None
 
     def next(self, table: MemberTable) -> Member | None:
-        """The next live member to probe; None when there is none."""
+        """Return the next live member to probe, or None if there is none."""
         while self._suspects:
             node = next(iter(self._suspects))
             del self._suspects[node]
@@ -114,18 +120,18 @@ class ProbeOrder:
                 return member
 
     def drop_forgotten(self, table: MemberTable) -> None:
-        """Removes the nodes that are no longer in the table. O(n)."""
+        """Remove the nodes that are no longer in the member table. O(n)."""
         self._round = [node for node in self._round if table.get(node) is not None]
         self._suspects = {node: None for node in self._suspects if table.get(node) is not None}
 
     def _check(self, own_node: bytes) -> None:
-        """Asserts that this node does not probe itself."""
+        """Assert that this node does not probe itself."""
         assert own_node not in self._round
         assert own_node not in self._suspects
 
 
 class FailureDetector:
-    """The probes of one node, and its pings on behalf of others."""
+    """Manages this node's probes, and the pings that it sends on behalf of other nodes."""
 
     def __init__(
         self,
@@ -146,51 +152,52 @@ class FailureDetector:
         self._random = generator
         self._probes: dict[int, Probe] = {}
         self._relays: dict[int, Relay] = {}
-        # Random, so that an ack to a ping from before a restart matches no probe.
+        # Start at a random number, so that an ack for a ping from before a restart matches no
+        # probe.
         self._sequence = generator.getrandbits(48)
         self._probe_at = now + config.period_s * generator.random()
         self.order = ProbeOrder(generator)
 
     @property
     def probes_count(self) -> int:
-        """How many probes wait for an answer."""
+        """The number of probes that are waiting for a reply."""
         return len(self._probes)
 
     @property
     def relays_count(self) -> int:
-        """How many pings on behalf of others wait for an answer."""
+        """The number of pings on behalf of other nodes that are waiting for a reply."""
         return len(self._relays)
 
     # --- timers -------------------------------------------------------------------------
 
     @property
     def next_probe_at(self) -> float:
-        """When the next member is to be probed."""
+        """The time at which the next regular probe is due."""
         return self._probe_at
 
     @property
     def is_waiting(self) -> bool:
-        """Whether any ping waits for an answer."""
+        """Whether any ping is waiting for a reply."""
         return bool(self._probes or self._relays)
 
     def deadline(self) -> float:
-        """When `expire` is next due. A ping must be waiting."""
+        """Return the time at which `expire` must next be called. Requires `is_waiting`."""
         probes = [probe.deadline for probe in self._probes.values()]
         relays = [relay.deadline for relay in self._relays.values()]
         return min(probes + relays)
 
     def postpone(self, seconds: float) -> None:
-        """Gives probes more time, because this process stood still and could not hear answers."""
+        """Extend all probes after this process was paused and could not receive replies."""
         for probe in self._probes.values():
             probe.postpone(seconds)
 
     def expire(self, now: float) -> None:
-        """Asks helpers, ends probes without an answer, and sends `Nack`s, as they are due."""
+        """Handle due timeouts: start indirect probes, fail unanswered probes, and send `Nack`s."""
         self._expire_probes(now)
         self._expire_relays(now)
 
     def probe_if_due(self, now: float) -> None:
-        """Probes the next member, once a period."""
+        """Probe the next member if a period has passed since the last regular probe."""
         if now < self._probe_at:
             return
         self._probe_at = now + self._config.period_s * self._health.multiplier
@@ -199,23 +206,23 @@ class FailureDetector:
             self._probe(now, target)
 
     def on_link_lost(self, now: float, address: str) -> None:
-        """Makes the member at this address suspect, and probes it at once."""
+        """Mark the member at ``address`` as suspect, and probe it immediately."""
         member = self._membership.table.peer_at(address)
         if member is None:
             return
         self._membership.suspect(now, member.node)
-        # A transport may report each of its attempts. One probe at a time is enough.
+        # The transport may report every failed connection attempt. One probe at a time is enough.
         if all(probe.target.node != member.node for probe in self._probes.values()):
             self._probe(now, member)
 
     def on_link_made(self, now: float, address: str) -> None:
-        """Probes the member at this address at once if it is suspect."""
+        """Probe the member at ``address`` immediately if it is suspect."""
         member = self._membership.table.peer_at(address)
         if member is not None and member.state is State.SUSPECT:
             self._probe(now, member)
 
     def stop(self) -> None:
-        """Ends all probes, because this node has left."""
+        """Cancel all probes, because this node has left the cluster."""
         self._probes.clear()
 
     # --- probes -------------------------------------------------------------------------
@@ -257,11 +264,12 @@ class FailureDetector:
         self._counters.probes_failed += 1
         target = self._membership.table.get(probe.target.node)
         if probe.helpers:
-            # Helpers that answered nothing at all: perhaps it is this node that is cut off.
+            # Each helper that did not reply at all suggests that this node itself is cut off.
             self._health.worse(len(probe.helpers) - len(probe.nacks))
         elif target is not None and target.state is State.ALIVE:
-            # Without helpers, nobody knows which side is cut off. Counted once for each suspicion,
-            # so that one dead member of two does not slow this node down for long.
+            # Without helpers, there is no way to tell which side is cut off. Count this only once
+            # per suspicion, so that a dead peer in a two-node cluster does not slow this node down
+            # for long.
             self._health.worse()
         self._membership.suspect(now, probe.target.node)
 
@@ -277,17 +285,17 @@ class FailureDetector:
     # --- messages -----------------------------------------------------------------------
 
     def on_ping(self, sender: Member, sequence: int, target: bytes) -> None:
-        """Answers a ping, unless it is for another node."""
+        """Reply to a ping, unless it is addressed to a different node id."""
         if target and target != self._membership.me.node:
-            # That node had this address before.
+            # The ping is meant for a node that used to have this address.
             self._counters.misdirected += 1
             return
         self._outbox.send(sender.address, Ack(sequence), to=sender.node)
 
     def on_ack(self, sender: bytes, sequence: int) -> None:
-        """Ends a probe, or passes the ack on to the node that asked for the ping.
+        """Complete a probe, or forward the ack to the node on whose behalf the ping was sent.
 
-        Only the target itself and the probe's helpers are believed.
+        An ack is accepted only from the target itself or from one of the probe's helpers.
         """
         probe = self._probes.get(sequence)
         if probe is not None and (sender == probe.target.node or sender in probe.helpers):
@@ -302,13 +310,13 @@ class FailureDetector:
         self._counters.late_acks += 1
 
     def on_nack(self, sender: bytes, sequence: int) -> None:
-        """Records that a helper can be reached, and gets no ack from the target either."""
+        """Record that a helper is reachable, but did not get an ack from the target either."""
         probe = self._probes.get(sequence)
         if probe is not None and sender in probe.helpers:
             probe.nacks.add(sender)
 
     def on_ping_request(self, now: float, origin: Member, request: PingRequest) -> None:
-        """Pings a member on behalf of another node."""
+        """Ping a member on behalf of the node ``origin``."""
         if len(self._relays) >= RELAYS_MAX:
             self._counters.relays_refused += 1
             return
@@ -329,7 +337,7 @@ class FailureDetector:
         return self._sequence
 
     def _check(self) -> None:
-        """Asserts that this node does not probe itself, and that relays are within their bound."""
+        """Assert that this node does not probe itself, and that relays are within their limit."""
         self.order._check(self._membership.me.node)
         assert len(self._relays) <= RELAYS_MAX
         for probe in self._probes.values():

@@ -1,21 +1,23 @@
-"""What is known about a member, and how two records of it are merged.
+"""The record that describes a cluster member, and the rules for merging two such records.
 
-Of two records of one node, the winner is
+If two records describe the same node, the winner is chosen as follows:
 
-1. the one with the higher incarnation. Only the node itself raises its incarnation, and so refutes
-   what others say about it.
-2. At equal incarnations, the worse state: alive < suspect < down < left. Only the node itself
-   says that it has left, so that stands above what others conclude.
-3. At equal states, the greater address, then the greater name. That is arbitrary, but the same
-   everywhere. The node itself refutes a wrong address or name (`gossip.membership`).
+1. The higher incarnation number wins. Only the node itself increases its incarnation, which is how
+   it refutes claims that other nodes make about it.
+2. If the incarnations are equal, the worse state wins: alive < suspect < down < left. "Left" ranks
+   highest because it comes from the node itself, whereas other nodes only infer suspect and down.
+3. If the states are also equal, the greater address wins, and then the greater name. This rule is
+   arbitrary, but gives the same result on every node. The node itself refutes a wrong address or
+   name (see `gossip.membership`).
 
-Payloads are merged one by one: the higher version wins and, at equal versions, the greater bytes.
+Payloads are merged separately for each topic. The higher version wins, and if the versions are
+equal, the greater bytes win.
 
-Merging is commutative, associative and idempotent, so nodes come to know the same in whatever
-order they receive updates.
+Merging is commutative, associative and idempotent, so all nodes converge regardless of the order in
+which they receive updates.
 
-Source: Das et al. 2002 (SWIM), section 4.2. There "down" is final. Here a node may refute it, since
-nodes restart under their old id.
+Source: Das et al. 2002 (SWIM), section 4.2. In the paper, "down" is final. Here a node may refute
+it, because nodes keep their id when they restart.
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ from typing import Annotated, NamedTuple
 import msgspec
 from msgspec import Meta
 
-# With these bounds, a member with all its payloads fits into one message.
+# These limits ensure that a member with all its payloads fits into one message.
 NODE_BYTES_MAX = 32
 NAME_LENGTH_MAX = 128
 ADDRESS_LENGTH_MAX = 256
@@ -44,7 +46,7 @@ Topic = Annotated[int, Meta(ge=0, le=TOPIC_MAX)]
 
 
 class State(enum.IntEnum):
-    """The state of a member. At equal incarnations, the higher value wins."""
+    """The state of a member. If two records have the same incarnation, the higher value wins."""
 
     ALIVE = 0
     SUSPECT = 1
@@ -53,14 +55,15 @@ class State(enum.IntEnum):
 
 
 class Payload(NamedTuple):
-    """What a member publishes about itself under one topic. The bytes have no meaning here."""
+    """Data that a member publishes about itself under one topic. The protocol treats it as
+    opaque."""
 
     version: Annotated[int, Meta(ge=0, le=VERSION_MAX)]
     data: Annotated[bytes, Meta(max_length=PAYLOAD_BYTES_MAX)]
 
 
 class Member(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """A record of one node. ``payloads``, by topic, must not be changed in place."""
+    """The record of one cluster member. ``payloads`` is keyed by topic and must not be modified."""
 
     node: NodeId
     name: Annotated[str, Meta(max_length=NAME_LENGTH_MAX)]
@@ -71,22 +74,22 @@ class Member(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
 
     @property
     def is_live(self) -> bool:
-        """Whether the member takes part in the protocol: it is alive or suspect."""
+        """Whether the member is alive or suspect, and therefore takes part in the protocol."""
         return self.state <= State.SUSPECT
 
     def precedence(self) -> tuple[int, int, str, str]:
-        """Sort key of the records of one node: the greatest wins."""
+        """Return the key for comparing records of the same node. The greater key wins a merge."""
         return (self.incarnation, self.state, self.address, self.name)
 
     def core(self) -> Member:
-        """The record without its payloads."""
+        """Return this record without its payloads."""
         if not self.payloads:
             return self
         return msgspec.structs.replace(self, payloads={})
 
 
 def merge(one: Member, other: Member) -> Member:
-    """The record that holds after both were received; ``one`` itself if ``other`` has no news."""
+    """Merge two records of the same node. Return ``one`` itself if ``other`` adds nothing new."""
     assert one.node == other.node
     winner = other if other.precedence() > one.precedence() else one
     payloads = _merge_payloads(one.payloads, other.payloads) if other.payloads else one.payloads
@@ -105,12 +108,12 @@ def _merge_payloads(
     }
     if not newer:
         return ours
-    # In the order of topics, so that equal members are encoded to equal bytes.
+    # Sort by topic, so that equal members encode to equal bytes.
     return dict(sorted({**ours, **newer}.items()))
 
 
 def fingerprint(member: Member) -> int:
-    """A 63-bit hash of the record. Payloads count by their versions, not by their bytes."""
+    """Return a 63-bit hash of the record. It covers the payloads' versions, but not their data."""
     versions = [(topic, payload.version) for topic, payload in sorted(member.payloads.items())]
     content = msgspec.msgpack.encode((member.node, member.precedence(), versions))
     return int.from_bytes(hashlib.blake2b(content, digest_size=8).digest(), "big") >> 1

@@ -1,20 +1,21 @@
-"""`Membership`: what this node believes about all members. Updates go in, changes come out.
+"""This node's view of all members. `Membership` takes updates and produces change events.
 
     an update from another node ---+                     +--> the member table
-    an unanswered probe -----------+--> merge, refute ---+--> the queue of updates to send on
+    an unanswered probe -----------+--> merge, refute ---+--> the queue of updates to gossip
     an expired suspicion ----------+                     +--> the changes to report
 
-`gossip.swim` decides whom to talk to, and when.
+`gossip.swim` decides which nodes to contact, and when.
 
 Invariants:
 
-- Exactly the members that are suspect have a `Suspicion`.
-- Only this node raises its own incarnation.
-- Its payloads come from `set_payload`, or from the cluster after a restart.
+- A member has a `Suspicion` if and only if its state is suspect.
+- Only this node increases its own incarnation.
+- This node's payloads come from `set_payload`, or from other nodes after a restart.
 
 Sources: Das et al. 2002 (SWIM), section 4.2 (suspicion and refutation); Dadgar et al. 2018
-(Lifeguard), IV.B (confirmations). In a push-pull, "down" only makes a live member suspect, as in
-memberlist: otherwise the halves of a healed network would declare each other's members down.
+(Lifeguard), IV.B (confirmations). As in memberlist, a "down" record that arrives in a push-pull
+only makes a live member suspect. Otherwise, after a network partition heals, each side would
+declare the other side's members down.
 """
 
 from __future__ import annotations
@@ -50,18 +51,18 @@ class Membership:
         self._health = health
         self._suspicions: dict[bytes, Suspicion] = {}
         self._next_expiry: float | None = None
-        """The earliest deadline of a suspicion; None when it must be computed again."""
+        """The earliest deadline of any suspicion, or None if it must be recomputed."""
         self._changes: list[Change] = []
         self.table = MemberTable(me, members_max=config.members_max)
         self.queue = UpdateQueue(config.queue_max)
         self.me = me.core()
-        """The own record without payloads, as each message carries it."""
+        """This node's record without its payloads, which is included in every message."""
         self.refutations = 0
         self.not_admitted = 0
         self.queue.put((me.node, CORE))
 
     def take_changes(self) -> list[Change]:
-        """The changes since the last call, in order."""
+        """Return the changes since the previous call, in order."""
         if not self._changes:
             return []
         changes, self._changes = self._changes, []
@@ -70,13 +71,13 @@ class Membership:
     # --- updates about other members ----------------------------------------------------
 
     def apply(self, now: float, update: Update, *, from_push_pull: bool = False) -> None:
-        """Merges an update that was received. O(1)."""
+        """Merge a received update into the member table. O(1)."""
         member = update.member
         if member.node == self.me.node:
             self._apply_to_me(now, member)
             return
         known = self.table.get(member.node)
-        if known is None and not self._make_room(now, member):
+        if known is None and not self._try_admit(now, member):
             return
         if from_push_pull and known is not None and known.is_live and member.state is State.DOWN:
             member = msgspec.structs.replace(member, state=State.SUSPECT)
@@ -86,7 +87,7 @@ class Membership:
             self._confirm(merged.node, update.accusers)
 
     def suspect(self, now: float, node: bytes) -> None:
-        """Makes a live member suspect, because this node could not reach it."""
+        """Mark a live member as suspect, because this node could not reach it."""
         known = self.table.get(node)
         if known is None or not known.is_live:
             return
@@ -94,35 +95,37 @@ class Membership:
         self._confirm(node, (self.me.node,))
 
     def expire_suspicions(self, now: float) -> None:
-        """Declares the suspects down that have not refuted in time."""
+        """Mark a suspect member as down if it has not refuted the suspicion in time."""
         for node in [node for node in self._suspicions if self._deadline_of(node) <= now]:
             known = self.table.get(node)
             assert known is not None
             self._store(now, known, msgspec.structs.replace(known, state=State.DOWN))
 
     def next_expiry(self) -> float:
-        """When the next suspect is declared down. There must be one."""
+        """Return the time at which the next suspicion expires. There must be at least one
+        suspect."""
         if self._next_expiry is None:
             self._next_expiry = min(self._deadline_of(node) for node in self._suspicions)
         return self._next_expiry
 
     def postpone(self, seconds: float) -> None:
-        """Gives suspects more time, because this process stood still and could not hear them."""
+        """Extend all suspicions after this process was paused and could not receive refutations."""
         self._next_expiry = None
         for suspicion in self._suspicions.values():
             suspicion.started_at += seconds
 
     def forget_gone(self, now: float) -> None:
-        """Removes the members that have been down, or have left, for ``forget_after_s``. O(n)."""
+        """Remove the members that went down or left at least ``forget_after_s`` ago. O(n)."""
         for node in self.table.gone_before(now - self._config.forget_after_s):
             self._forget(node)
 
     # --- this node ----------------------------------------------------------------------
 
     def set_payload(self, now: float, topic: int, version: int, data: bytes) -> None:
-        """Publishes a payload. Raises `GossipError` if a value is out of bounds.
+        """Publish a payload of this node.
 
-        The version must be above the last one.
+        Raises `GossipError` if an argument is out of range, or if ``version`` is not higher than
+        the topic's previous version.
         """
         if not 0 <= topic <= TOPIC_MAX:
             raise GossipError(f"topic {topic}; it must be from 0 to {TOPIC_MAX}")
@@ -141,7 +144,7 @@ class Membership:
         self.queue.put((me.node, topic))
 
     def set_address(self, now: float, address: str) -> None:
-        """Publishes another address, with a higher incarnation so that others take it over."""
+        """Publish a new address, with a higher incarnation so that other nodes accept it."""
         me = self.table.me
         if address != me.address:
             incarnation = min(me.incarnation + 1, INCARNATION_MAX)
@@ -149,12 +152,12 @@ class Membership:
             self._store(now, me, after)
 
     def leave(self, now: float) -> None:
-        """Sets this node's state to left."""
+        """Set this node's state to left."""
         me = self.table.me
         self._store(now, me, msgspec.structs.replace(me, state=State.LEFT))
 
     def _apply_to_me(self, now: float, member: Member) -> None:
-        """Refutes a record of this node that others would believe, and learns its payloads."""
+        """Handle a record about this node: refute it if necessary, and adopt newer payloads."""
         me = self.table.me
         if _must_be_refuted(me, member):
             if member.state is State.SUSPECT:
@@ -163,19 +166,19 @@ class Membership:
             incarnation = min(member.incarnation + 1, INCARNATION_MAX)
             self._store(now, me, msgspec.structs.replace(me, incarnation=incarnation))
             me = self.table.me
-        # Newer payloads are from before a restart: this node must go on from their versions.
+        # Newer payloads date from before a restart. This node must continue from their versions.
         published = Member(me.node, me.name, me.address, payloads=member.payloads)
         self._store(now, me, merge(me, published))
 
     # --- updates to send ----------------------------------------------------------------
 
     def full_update(self, node: bytes) -> Update | None:
-        """The whole record of a node, or None when it is unknown."""
+        """Return an update with a node's complete record, or None if the node is unknown."""
         member = self.table.get(node)
         return None if member is None else self._update(member, member.payloads)
 
     def next_updates(self) -> tuple[Update, ...]:
-        """The next updates that one message carries, counted as sent."""
+        """Return the queued updates to attach to the next message, and count them as sent."""
         if not self.queue:
             return ()
         found: dict[Key, Update] = {}
@@ -198,10 +201,11 @@ class Membership:
         )
 
     def buddy_update(self, node: bytes, address: str) -> Update | None:
-        """What this node must read first in a message: that it is not believed to be alive there.
+        """Return the update that tells ``node`` that it is not considered alive at ``address``.
 
-        None if it is alive at this address, or unknown. (Lifeguard's "buddy system": a suspect
-        learns of the suspicion at the first opportunity, and refutes it.)
+        Returns None if the member is unknown, or is alive at that address. The update goes first in
+        any message to the member, so that a suspect learns of the suspicion as early as possible
+        and can refute it (Lifeguard's "buddy system").
         """
         known = self.table.get(node)
         if known is None or (known.state is State.ALIVE and known.address == address):
@@ -214,8 +218,8 @@ class Membership:
         payloads = {topic: member.payloads[topic] for topic in topics if topic != CORE}
         update = self._update(member, payloads)
         if member.state is State.DOWN and CORE not in topics:
-            # Only the payload is new. "Down" may be old, as after a network split, and must not
-            # override "alive" on nodes that can reach the member.
+            # Only the payload is new. The "down" state may be outdated, for example after a network
+            # partition, and must not override "alive" on nodes that can reach the member.
             return Update(msgspec.structs.replace(update.member, state=State.SUSPECT))
         return update
 
@@ -229,7 +233,7 @@ class Membership:
     # --- keeping table, suspicions, queue and changes consistent ------------------------
 
     def _store(self, now: float, before: Member | None, after: Member) -> None:
-        """Puts a record into the table, and queues and reports what changed."""
+        """Store a record in the table, queue its changes for gossip, and report them."""
         if after is before or after == before:
             return
         self._next_expiry = None
@@ -267,12 +271,12 @@ class Membership:
         return self._suspicions[node].deadline(
             self._config,
             members=self.table.live_count,
-            # Without the suspects: a node that does not answer cannot confirm either.
+            # Exclude suspects, because a node that does not reply cannot confirm a suspicion.
             confirmers=self.table.count(State.ALIVE) - 1,
         )
 
-    def _make_room(self, now: float, member: Member) -> bool:
-        """Whether a new member can be added. Forgets one that is gone if the table is full."""
+    def _try_admit(self, now: float, member: Member) -> bool:
+        """Return whether a new member can be added, evicting a down or left member if necessary."""
         if self.table.is_forgotten(member):
             return False
         if self.table.is_full:
@@ -288,7 +292,7 @@ class Membership:
         self._changes.append(MemberChanged(self.table.forget(node), None))
 
     def _check(self) -> None:
-        """Asserts the invariants of this class, of the table and of the queue."""
+        """Assert the invariants of this class, of the table and of the queue."""
         self.table._check()
         self.queue._check()
         suspects = {member.node for member in self.table if member.state is State.SUSPECT}
@@ -302,7 +306,7 @@ class Membership:
 
 
 def _must_be_refuted(me: Member, other: Member) -> bool:
-    """Whether other nodes would believe this record rather than the node's own, or might."""
+    """Return whether other nodes might prefer ``other`` to this node's own record, ``me``."""
     if other.incarnation != me.incarnation:
         return other.incarnation > me.incarnation
     if (other.address, other.name) != (me.address, me.name):

@@ -5,12 +5,12 @@
     Gossip                 updates only
     TableSummary, RangeDigests, Digests, States      a push-pull: `gossip.push_pull`
 
-Every message has the sender's own record, and may carry updates about any member. So a ping also
-tells a node that it is suspect.
+Every message includes the sender's own record, and may carry updates about any member. For example,
+a ping can also tell its receiver that it is suspect.
 
-The encoding is a MessagePack array of a version number and the content. Every field is checked when
-it is decoded, and a message that does not fit exactly raises `GossipError`. The number of a kind
-of body is its ``tag``, which is never used again for another kind.
+A message is encoded as a MessagePack array that holds a version number and the content. Decoding
+validates every field, and raises `GossipError` unless the message matches the schema exactly. Each
+type of body is identified by its ``tag`` number, which must never be reused for another type.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from .members import ACCUSERS_MAX, Address, Member, NodeId, State
 
 VERSION: Final = 1
 MESSAGE_BYTES_MAX: Final = 60 * 1024
-# This many fit into a message, even with the longest ids.
+# These limits ensure that a message is small enough even with the longest node ids.
 DIGESTS_PER_MESSAGE_MAX: Final = 1024
 RANGES_PER_MESSAGE_MAX: Final = 512
 
@@ -38,14 +38,14 @@ Fingerprint = Annotated[int, Meta(ge=0, le=2**63 - 1)]
 
 
 class Update(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """A record of a member, with all, some or none of its payloads."""
+    """A member's record as it is sent in a message, with all, some or none of its payloads."""
 
     member: Member
     accusers: Annotated[tuple[NodeId, ...], Meta(max_length=ACCUSERS_MAX)] = ()
-    """If the member is suspect: the nodes that could not reach it."""
+    """The nodes that could not reach the member, if it is suspect."""
 
     def bytes_max(self) -> int:
-        """An upper bound of the encoded size."""
+        """Return an upper bound on the encoded size of this update."""
         member = self.member
         size = 48 + len(member.node) + len(member.name.encode()) + len(member.address.encode())
         for payload in member.payloads.values():
@@ -56,14 +56,14 @@ class Update(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
 
 
 class Ping(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag=1):
-    """Asks for an `Ack`. If ``target`` is not empty, only the node with this id answers."""
+    """A request for an `Ack`. If ``target`` is not empty, only the node with that id replies."""
 
     sequence: Sequence
     target: Annotated[bytes, Meta(max_length=32)]
 
 
 class PingRequest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag=2):
-    """Asks for an indirect probe: to ping ``target``, and to answer with `Ack` or `Nack`."""
+    """A request to ping ``target`` on the sender's behalf, and to reply with `Ack` or `Nack`."""
 
     sequence: Sequence
     target: NodeId
@@ -71,23 +71,23 @@ class PingRequest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
 
 
 class Ack(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag=3):
-    """Answers a `Ping`; or a `PingRequest`, whose target has answered."""
+    """The reply to a `Ping`, or to a `PingRequest` whose target has responded."""
 
     sequence: Sequence
 
 
 class Nack(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag=4):
-    """Answers a `PingRequest` whose target has not answered (Lifeguard)."""
+    """The reply to a `PingRequest` whose target has not responded (from Lifeguard)."""
 
     sequence: Sequence
 
 
 class Gossip(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag=5):
-    """Carries updates and nothing else."""
+    """An empty body, for a message that only carries updates."""
 
 
 class TableSummary(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag=6):
-    """Starts a push-pull. A node whose table has the same summary does not answer."""
+    """Starts a comparison of member tables. The receiver replies only if its summary differs."""
 
     summary: Fingerprint
 
@@ -100,9 +100,9 @@ class Digest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
 
 
 class Digests(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag=7):
-    """The fingerprints of all members that the sender knows in ``low < node <= high``.
+    """The fingerprints of all members known to the sender with ``low < node <= high``.
 
-    An empty ``low`` is the beginning, an empty ``high`` the end.
+    An empty ``low`` or ``high`` means that the range is unbounded on that side.
     """
 
     low: Annotated[bytes, Meta(max_length=32)]
@@ -111,22 +111,29 @@ class Digests(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_field
 
 
 class States(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag=8):
-    """The end of a push-pull: the updates are records that differ; asks for those of ``wanted``."""
+    """The last step of a comparison of member tables (a push-pull).
+
+    The message's updates are the records that differ. ``wanted`` lists the nodes whose records the
+    receiver should send back.
+    """
 
     wanted: Annotated[tuple[NodeId, ...], Meta(max_length=DIGESTS_PER_MESSAGE_MAX)] = ()
 
 
 class RangeDigest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The XOR of the fingerprints in a range that ends with ``high``; empty: the last range."""
+    """The XOR of the member fingerprints in a range of node ids.
+
+    The range ends at ``high``, which is empty for the last range.
+    """
 
     high: Annotated[bytes, Meta(max_length=32)]
     fingerprint: Fingerprint
 
 
 class RangeDigests(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag=9):
-    """The sender's whole table as ranges of node ids, one after the other.
+    """A summary of the sender's whole member table, as consecutive ranges of node ids.
 
-    The receiver answers with its `Digests` of the ranges that differ.
+    The receiver replies with its `Digests` for the ranges that differ from its own table.
     """
 
     entries: Annotated[tuple[RangeDigest, ...], Meta(max_length=RANGES_PER_MESSAGE_MAX)]
@@ -136,7 +143,7 @@ Body = Ping | PingRequest | Ack | Nack | Gossip | TableSummary | Digests | State
 
 
 class Message(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """What one node sends to another. ``sender`` has no payloads."""
+    """A message from one node to another. ``sender`` is the sender's record without payloads."""
 
     cluster: Annotated[bytes, Meta(max_length=CLUSTER_BYTES_MAX)]
     sender: Member
@@ -155,14 +162,14 @@ _MESSAGE_DECODER = msgspec.msgpack.Decoder(Message)
 
 
 def encode(message: Message) -> bytes:
-    """The bytes of a message, at most `MESSAGE_BYTES_MAX`."""
+    """Encode a message. The result is at most `MESSAGE_BYTES_MAX` bytes long."""
     payload = _ENCODER.encode((VERSION, message))
     assert len(payload) <= MESSAGE_BYTES_MAX, len(payload)
     return payload
 
 
 def decode(payload: bytes) -> Message:
-    """The message in these bytes. Raises `GossipError` if they are anything but one message."""
+    """Decode a message. Raises `GossipError` unless ``payload`` is exactly one valid message."""
     if len(payload) > MESSAGE_BYTES_MAX:
         raise GossipError(f"message of {len(payload)} bytes; at most {MESSAGE_BYTES_MAX} allowed")
     try:
@@ -180,6 +187,6 @@ def decode(payload: bytes) -> Message:
 
 
 def _are_complete(ranges: RangeDigests) -> bool:
-    """Whether each node id is in exactly one range, so that an answer has each digest once."""
+    """Return whether each node id falls in exactly one range, so a reply repeats no digest."""
     *inner, last = [b"", *(entry.high for entry in ranges.entries)]
     return bool(inner) and not last and all(low < high for low, high in pairwise(inner))

@@ -1,4 +1,4 @@
-"""`Outbox`: the messages that one step of the protocol sends, with the updates that they carry."""
+"""Collects the messages that one protocol step sends, and attaches pending updates to them."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from .statistics import Counters
 
 
 class Outbox:
-    """Builds messages from this node, and keeps them until `take`."""
+    """Builds this node's outgoing messages, and holds them until `take` is called."""
 
     def __init__(self, cluster: bytes, membership: Membership, counters: Counters) -> None:
         self._cluster = cluster
@@ -18,21 +18,21 @@ class Outbox:
         self._waiting: list[Send] = []
 
     def take(self) -> list[Send]:
-        """The messages since the last call, in order."""
+        """Return the messages added since the previous call, in order."""
         waiting, self._waiting = self._waiting, []
         return waiting
 
     def send(self, address: str, body: Body, *, to: bytes) -> None:
-        """Sends a message to a member, with the next updates from the queue.
+        """Add a message for a member, and attach the next updates from the queue.
 
-        If the member is believed to be anything but alive, it reads that first.
+        If this node does not consider the member alive, the first update tells the member so.
         """
         buddy_update = self._membership.buddy_update(to, address)
         updates = self._membership.next_updates()
         self.send_with(address, body, updates if buddy_update is None else (buddy_update, *updates))
 
     def send_with(self, address: str, body: Body, updates: tuple[Update, ...] = ()) -> None:
-        """Sends a message with these updates only: none is taken from the queue."""
+        """Add a message that carries only the given ``updates``, and none from the queue."""
         self._counters.sent += 1
         message = Message(self._cluster, self._membership.me, body, updates)
         self._waiting.append(Send(address, message))

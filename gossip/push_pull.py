@@ -1,21 +1,21 @@
-"""Anti-entropy by push-pull: two nodes compare their member tables and exchange what differs.
+"""Anti-entropy by push-pull: two nodes compare their member tables and exchange the differences.
 
     A                             B
-      TableSummary         ->                      no answer if B's summary is equal
+      TableSummary         ->                      no reply if B's summary is equal
                            <-    RangeDigests      a fingerprint for each range of node ids
       Digests              ->                      one for each member, in the ranges that differ
-                           <-    States(wanted)    ids of the records that B lacks or has otherwise
-                           <-    States            the records that A lacks or has otherwise
+                           <-    States(wanted)    ids of A's records that differ or that B lacks
+                           <-    States            B's records that differ or that A lacks
       States               ->                      the records that B asked for
 
-B does not cut a small table into ranges. It sends the `Digests` of the whole table, and the
-remaining steps are the same with A and B exchanged. If few of n members differ, about 40 * sqrt(n)
-bytes are sent instead of 30 * n.
+If B's table is small, B does not divide it into ranges. It replies with the `Digests` of the whole
+table, and the remaining steps run with the roles of A and B reversed. If only a few of n members
+differ, using ranges takes about 40 * sqrt(n) bytes instead of 30 * n.
 
-These are functions of a table; `gossip.swim` sends the messages.
+The functions in this module only inspect a table. `gossip.swim` sends the messages.
 
 Sources: Demers et al., "Epidemic Algorithms for Replicated Database Maintenance" (PODC 1987),
-section 1.3 (checksums before contents); the push-pull of whole states is memberlist's.
+section 1.3 (checksums before contents). The push-pull of complete states is taken from memberlist.
 """
 
 from __future__ import annotations
@@ -39,10 +39,11 @@ RANGE_MEMBERS_MIN = 16
 
 
 def first_answer(table: MemberTable) -> RangeDigests | Digests:
-    """The answer to a `TableSummary` that differs: ranges, or all digests if they are few.
+    """Return the reply to a `TableSummary` that differs from this table's summary.
 
-    There are about as many ranges as members in a range, so that both steps cost the same.
-    O(n log n).
+    The reply has a digest for each range of members, or for each member if the table is small. The
+    number of ranges is about equal to the number of members per range, so that both steps of the
+    comparison cost the same. O(n log n).
     """
     width = max(RANGE_MEMBERS_MIN, math.isqrt(len(table)))
     if len(table) <= 2 * width:
@@ -61,7 +62,10 @@ def first_answer(table: MemberTable) -> RangeDigests | Digests:
 def differing_ranges(
     table: MemberTable, theirs: Sequence[RangeDigest]
 ) -> list[tuple[bytes, bytes]]:
-    """The ranges (low, high) whose fingerprints differ; adjacent ones are joined. O(n log n)."""
+    """Return the ranges (low, high) in which ``table`` differs from the peer's digests.
+
+    Adjacent ranges are joined. O(n log n).
+    """
     nodes = _nodes(table)
     ranges: list[tuple[bytes, bytes]] = []
     low = b""
@@ -80,10 +84,10 @@ def digest_pages(
     *,
     page_entries: int = DIGESTS_PER_MESSAGE_MAX,
 ) -> list[Digests]:
-    """The digests of ``low < node <= high``, in as many messages as they need. O(n log n).
+    """Return the digests of the members with ``low < node <= high``, split into messages.
 
-    The messages cover the range without a gap. There is at least one: an empty one says that no
-    member is known in the range.
+    The messages cover the range without gaps. There is always at least one message, because an
+    empty message tells the peer that no member is known in the range. O(n log n).
     """
     nodes = _within(_nodes(table), low, high)
     pages = []
@@ -97,10 +101,11 @@ def digest_pages(
 
 
 def differences(table: MemberTable, page: Digests) -> tuple[list[bytes], list[bytes]]:
-    """The nodes in this page's range to send records of, and those to ask for.
+    """Compare a peer's page of digests with ``table``, and return (nodes to send, nodes to
+    request).
 
-    To send: what we know and the other node lacks or has otherwise. To ask for: the same the other
-    way round. Both are ordered by node id. O(n).
+    The first list has the nodes in the page's range whose local record the peer lacks or has in a
+    different version. The second list is the reverse. Both are ordered by node id. O(n).
     """
     theirs = {entry.node: entry.fingerprint for entry in page.entries}
     ours = {
@@ -114,7 +119,7 @@ def differences(table: MemberTable, page: Digests) -> tuple[list[bytes], list[by
 
 
 def split(updates: Iterable[Update], bytes_max: int) -> list[tuple[Update, ...]]:
-    """The updates in groups of at most ``bytes_max``; a larger update is a group of its own."""
+    """Split updates into groups of at most ``bytes_max``. A larger update gets its own group."""
     groups: list[list[Update]] = [[]]
     left = bytes_max
     for update in updates:
@@ -132,7 +137,7 @@ def _nodes(table: MemberTable) -> list[bytes]:
 
 
 def _within(nodes: list[bytes], low: bytes, high: bytes) -> list[bytes]:
-    """Those of the sorted nodes with ``low < node <= high``."""
+    """Return the ids in the sorted list ``nodes`` with ``low < node <= high``."""
     return nodes[bisect_right(nodes, low) : bisect_right(nodes, high) if high else len(nodes)]
 
 

@@ -1,4 +1,4 @@
-"""The figures of the protocol on one node."""
+"""Statistics about the gossip protocol on one node."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 @dataclass(slots=True)
 class Counters:
-    """Counts since the start; `SwimStatistics` says what they are."""
+    """Mutable event counters. `SwimStatistics` documents the fields."""
 
     sent: int = 0
     received: int = 0
@@ -24,9 +24,9 @@ class Counters:
 
 @dataclass(frozen=True, slots=True)
 class SwimStatistics:
-    """The present figures, and counts since the start."""
+    """A snapshot of the protocol's current state, and of its counters since it started."""
 
-    # Members by state, this node included.
+    # Number of members in each state, including this node.
     alive: int
     suspect: int
     down: int
@@ -34,34 +34,34 @@ class SwimStatistics:
 
     incarnation: int
     local_health: int
-    """The factor for this node's timeouts; 1 when all is well."""
+    """The factor by which this node extends its timeouts. It is 1 if the node is healthy."""
     rumours_waiting: int
-    """Updates that are still to be sent to others."""
+    """Number of updates that are waiting to be sent to other nodes."""
     rumours_dropped: int
-    """Updates that left the queue because it was full."""
+    """Number of updates that were dropped because the queue was full."""
     probes_waiting: int
     relays_waiting: int
-    """Pings on behalf of other nodes that wait for an answer."""
+    """Number of pings on behalf of other nodes that are waiting for a reply."""
 
-    # Counts since the start.
+    # Counters since the protocol started.
     refutations: int
     not_admitted: int
-    """Updates about new members for which the table had no room."""
+    """Number of updates about new members that were ignored because the table was full."""
     sent: int
     received: int
     other_cluster: int
-    """Messages of another cluster."""
+    """Number of received messages that belong to another cluster."""
     from_self: int
-    """Messages with this node's own id as the sender."""
+    """Number of received messages whose sender has this node's own id."""
     misdirected: int
-    """Pings for another node, which had this address before."""
+    """Number of pings that were meant for another node, which used to have this address."""
     late_acks: int
-    """Acks that nothing waited for."""
+    """Number of acks that matched no pending ping."""
     relays_refused: int
-    """Requests to ping for others beyond the bound."""
+    """Number of indirect probe requests that were ignored because too many were pending."""
     probes: int
     probes_failed: int
     syncs: int
-    """Push-pulls that this node started."""
+    """Number of member table comparisons (push-pulls) that this node started."""
     stalls: int
-    """Times when this process stood still."""
+    """Number of times that this process was found to have been paused."""

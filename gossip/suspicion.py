@@ -1,10 +1,10 @@
-"""How long a suspicion lasts, and how much a node trusts its own judgement (Lifeguard).
+"""Suspicion timeouts and local health, Lifeguard's two defences against false failure reports.
 
-1. A suspicion lasts long at first. Each further node that suspects the same member shortens it. So
-   a node that is slow itself, and suspects many, finds nobody who agrees, and the suspects have
-   time to refute.
-2. A node has signs that it is slow or cut off itself: unanswered probes, missing `Nack`s, and
-   suspicions of itself. They stretch its own timeouts (*local health*).
+1. A suspicion starts with a long timeout, and each additional node that suspects the same member
+   shortens it. If a node suspects many members only because it is slow itself, no other node
+   agrees, so the suspects have time to refute the suspicion.
+2. A node watches for signs that it is itself slow or cut off: unanswered probes, missing `Nack`s,
+   and being suspected by other nodes. These signs extend its own timeouts (*local health*).
 
 Source: Dadgar et al. 2018 (Lifeguard), sections IV.A to IV.C.
 """
@@ -20,12 +20,13 @@ from .config import GossipConfig
 def suspicion_timeout(
     config: GossipConfig, *, members: int, confirmations: int, confirmers: int
 ) -> float:
-    """Seconds from suspect to down.
+    """Return the number of seconds after which a suspect member is declared down.
 
-    ``members`` are live, and ``confirmers`` of them could confirm the suspicion: all that are alive
-    except this node. ``confirmations`` of them have. The time falls from the longest to the
-    shortest by the logarithm, so the first confirmation counts most. When nobody could confirm, as
-    in a cluster of two, it is the shortest at once.
+    ``members`` is the number of live members. ``confirmers`` is the number that could confirm the
+    suspicion (all alive members except this node), and ``confirmations`` is the number that have
+    done so. The timeout falls logarithmically from its maximum to its minimum, so the first
+    confirmation has the largest effect. If no member could confirm, as in a cluster of two, the
+    minimum applies from the start.
 
     >>> config = GossipConfig()
     >>> suspicion_timeout(config, members=2, confirmations=0, confirmers=0)
@@ -45,20 +46,24 @@ def suspicion_timeout(
 
 @dataclass(slots=True)
 class Suspicion:
-    """When a member became suspect, and the *accusers*: the nodes that could not reach it."""
+    """The time at which a member became suspect, and the nodes that could not reach it
+    (accusers)."""
 
     started_at: float
     accusers: list[bytes] = field(default_factory=list)
 
     def confirm(self, accuser: bytes, accusers_max: int) -> bool:
-        """Adds an accuser; returns False if it is known already or there are enough."""
+        """Add an accuser. Return False if it is already listed or the list is full."""
         if accuser in self.accusers or len(self.accusers) >= accusers_max:
             return False
         self.accusers.append(accuser)
         return True
 
     def deadline(self, config: GossipConfig, *, members: int, confirmers: int) -> float:
-        """When the member is declared down, unless it refutes or the numbers change."""
+        """Return the time at which the member will be declared down unless it refutes.
+
+        The result changes if the number of accusers or of members changes.
+        """
         return self.started_at + suspicion_timeout(
             config,
             members=members,
@@ -68,7 +73,10 @@ class Suspicion:
 
 
 class LocalHealth:
-    """Lifeguard's local health multiplier: from 1, when all is well, to 1 + ``score_max``."""
+    """Lifeguard's local health multiplier, which extends timeouts while this node seems unhealthy.
+
+    It ranges from 1 (healthy) to ``1 + score_max``.
+    """
 
     def __init__(self, score_max: int) -> None:
         self._score_max = score_max
@@ -76,13 +84,13 @@ class LocalHealth:
 
     @property
     def multiplier(self) -> int:
-        """The factor for this node's own timeouts."""
+        """The factor by which this node's own timeouts are multiplied."""
         return 1 + self._score
 
     def worse(self, by: int = 1) -> None:
-        """Records signs that this node is slow or cut off."""
+        """Record signs that this node is slow or cut off."""
         self._score = min(self._score_max, self._score + by)
 
     def better(self) -> None:
-        """Records that a probe was answered in time."""
+        """Record that a probe was answered in time."""
         self._score = max(0, self._score - 1)

@@ -1,28 +1,29 @@
-"""`Swim`: the membership protocol as a state machine. An event goes in, actions come out.
+"""The SWIM membership protocol as a state machine that takes events and returns actions.
 
-It has no sockets, tasks or clock: time and random generator are passed in, so the same events give
-the same actions.
+`Swim` has no sockets, tasks or clock. The caller supplies the time and the random number generator,
+so the same events always produce the same actions.
 
-The parts of SWIM, and what each does:
+The protocol has four parts:
 
-    failure detection     `gossip.failure_detector`   probes members; those that do not answer
-                                                      become suspect
+    failure detection     `gossip.failure_detector`   probes members, and suspects members that
+                                                      do not reply
     membership            `gossip.membership`         merges updates, refutes, expires suspicions
     dissemination         `gossip.dissemination`      sends each update a few times, on pings and
                                                       acks and in `Gossip` messages
     anti-entropy          `gossip.push_pull`          compares whole tables with a random member
 
-The states of a member, as each node sees them for itself:
+Each node tracks the state of every member independently, with these transitions:
 
-    from        to         when
-    alive       suspect    it did not answer a probe, its link was lost, or an update says so
-    suspect     alive      it refuted, with a higher incarnation
-    suspect     down       it did not refute in time (`gossip.suspicion`), or an update says so
-    down        alive      it refuted after all, or restarted: both with a higher incarnation
-    any         left       it said so itself
-    left        alive      it came back, with a higher incarnation
+    from        to         when the member
+    alive       suspect    misses a probe, loses its connection, or is reported as suspect
+    suspect     alive      refutes the suspicion with a higher incarnation
+    suspect     down       does not refute in time (`gossip.suspicion`), or is reported as down
+    down        alive      refutes late or restarts, in both cases with a higher incarnation
+    any         left       announces that it is leaving
+    left        alive      rejoins with a higher incarnation
 
-An update can skip a state. Members that are down or have left are forgotten after a long time.
+An update can skip a state. Members that are down or have left are removed from the table after a
+long time.
 
 Sources: Das et al. 2002 (SWIM), sections 3 and 4; Dadgar et al. 2018 (Lifeguard), section IV.
 """
@@ -74,28 +75,29 @@ from .push_pull import differences, differing_ranges, digest_pages, first_answer
 from .statistics import Counters, SwimStatistics
 from .suspicion import LocalHealth
 
-SEEDS_AT_ONCE_MAX = 3
-"""How many addresses are tried together while no other member is known."""
+CONCURRENT_SEEDS_MAX = 3
+"""Maximum number of addresses to contact concurrently while no other live member is known."""
 
 LEAVE_MESSAGES_MAX = 32
-"""How many members are told directly that this node leaves; the others learn it by gossip."""
+"""Maximum number of members that a leaving node notifies directly. Gossip informs the rest."""
 
 SUSPECT_PROBERS = 8
-"""About how many nodes probe a new suspect at once. In a smaller cluster, all do."""
+"""Approximate number of nodes that give priority to probing a newly suspect member. In a cluster
+with fewer nodes, all of them do."""
 
 OVERHEAD_BYTES_MAX = 8192
-"""An upper bound of what a `States` message has besides its updates."""
+"""Upper bound on the size of a `States` message, excluding its updates."""
 
 FORGET_INTERVAL_S = 60.0
-"""How often the table is searched for members to forget."""
+"""Interval between scans of the table for members that went down or left long ago."""
 
 
 class Swim:
-    """The protocol on one node. Not thread-safe; no method waits.
+    """The state machine of the protocol for one node. It never blocks, and is not thread-safe.
 
-    ``me`` is this node's record, with incarnation 0 after every start. ``seeds`` are addresses to
-    find the cluster by. Raises `GossipError` when the cluster id is too long, or when ``me`` is out
-    of the bounds of `Member`.
+    ``me`` is this node's record, and its incarnation should be 0 on every start. ``seeds`` are the
+    addresses to contact in order to find the cluster. Raises `GossipError` if the cluster id is too
+    long, or if a field of ``me`` exceeds the limits of `Member`.
     """
 
     def __init__(
@@ -131,29 +133,29 @@ class Swim:
         self._reconnect_turn = 0
         self._gossip_at = now
         self._sync_at = now + config.sync_interval_s * generator.random()
-        self._ask_wait_s = config.period_s
-        self._ask_at = math.inf
-        """When to ask members whose payloads are missing."""
+        self._payload_backoff_s = config.period_s
+        self._payload_sync_at = math.inf
+        """The time at which to contact a member whose payloads are missing."""
         self._reconnect_at = now
         self._forget_at = now + FORGET_INTERVAL_S
         self._deadline = max(now, self._next_deadline())
 
     @property
     def me(self) -> Member:
-        """This node's record, with its payloads."""
+        """This node's member record, including its payloads."""
         return self._membership.table.me
 
     def members(self) -> tuple[Member, ...]:
-        """All known members, this node included, ordered by node id. O(n log n)."""
+        """Return all known members, including this node, ordered by node id. O(n log n)."""
         return self._membership.table.snapshot()
 
     def member(self, node: bytes) -> Member | None:
-        """The record of a node, or None when it is unknown. O(1)."""
+        """Return the member with this node id, or None if it is unknown. O(1)."""
         return self._membership.table.get(node)
 
     @property
     def is_leaving_told(self) -> bool:
-        """Whether this node has left and has sent that as often as it sends any update."""
+        """Whether this node has left the cluster and has finished gossiping that it has left."""
         if self._membership.me.state is not State.LEFT:
             return False
         return (
@@ -163,13 +165,13 @@ class Swim:
 
     @property
     def deadline(self) -> float:
-        """When the next `Tick` is due; never before the last step."""
+        """The time at which the next `Tick` is due. It is never earlier than the last step."""
         return self._deadline
 
     def step(self, now: float, event: Event) -> list[Action]:
-        """Handles one event and returns the messages to send, then the changes to report.
+        """Handle one event. Return the messages to send, followed by the changes to report.
 
-        Raises `GossipError` for a `SetPayload` out of bounds; then nothing has changed.
+        For an invalid `SetPayload`, this method raises `GossipError` and changes nothing.
         """
         self._handle_stall(now)
         match event:
@@ -190,12 +192,13 @@ class Swim:
             case Leave():
                 self._leave(now)
         changes = self._take_changes(now)
-        # Not before now: what became due by this very event is not late.
+        # Clamp to `now`, so that work that became due through this event does not look like a
+        # stall.
         self._deadline = max(now, self._next_deadline())
         return [*self._outbox.take(), *changes]
 
     def statistics(self) -> SwimStatistics:
-        """The present figures, and counts since the start."""
+        """Return the current statistics. Counters start at 0 when this object is created."""
         table, queue = self._membership.table, self._membership.queue
         counters = {name: getattr(self._counters, name) for name in Counters.__slots__}
         return SwimStatistics(
@@ -229,7 +232,7 @@ class Swim:
         if membership.me.state is State.LEFT:
             return earliest
         if has_peers:
-            earliest = min(earliest, detector.next_probe_at, self._sync_at, self._ask_at)
+            earliest = min(earliest, detector.next_probe_at, self._sync_at, self._payload_sync_at)
         if self._unreached_addresses():
             earliest = min(earliest, self._reconnect_at)
         return earliest
@@ -244,13 +247,13 @@ class Swim:
         if self._membership.me.state is State.ALIVE:
             self._detector.probe_if_due(now)
             self._sync_if_due(now)
-            self._ask_for_payloads_if_due(now)
+            self._sync_payloads_if_due(now)
             self._reconnect_if_due(now)
-        # Last, so that updates from the steps above are sent at once.
+        # Gossip last, so that updates from the steps above are sent immediately.
         self._gossip_if_due(now)
 
     def _handle_stall(self, now: float) -> None:
-        """If this process stood still, gives others the time in which it could not hear them."""
+        """Detect that this process was paused, and extend other members' deadlines by the pause."""
         late = now - self._deadline
         if late <= self._config.stall_s or not self._membership.table.peers():
             return
@@ -279,54 +282,58 @@ class Swim:
             peer = self._random.choice(peers)
             self._start_push_pull(peer.address)
 
-    def _ask_for_payloads_if_due(self, now: float) -> None:
-        """Starts a push-pull with a live member of which no payload is known.
+    def _sync_payloads_if_due(self, now: float) -> None:
+        """Start a push-pull with a live member for which this node has no payloads.
 
-        After a restart this node learns by a ping that a member is alive, but its payloads may have
-        been sent around before. If it published any, they are known long before the next sync.
+        After a restart, this node learns from a ping that a member is alive, but the gossip about
+        that member's payloads may have ended earlier. This push-pull fetches any such payloads long
+        before the next periodic push-pull would.
         """
-        if now < self._ask_at:
+        if now < self._payload_sync_at:
             return
         silent = [peer for peer in self._membership.table.peers() if not peer.payloads]
-        self._ask_at = math.inf
-        if silent and self._ask_wait_s < self._config.sync_interval_s:
+        self._payload_sync_at = math.inf
+        if silent and self._payload_backoff_s < self._config.sync_interval_s:
             self._start_push_pull(self._random.choice(silent).address)
-            self._ask_wait_s *= 2  # It may have none.
-            self._ask_at = now + self._ask_wait_s
+            self._payload_backoff_s *= (
+                2  # Back off, because the member may have no payloads at all.
+            )
+            self._payload_sync_at = now + self._payload_backoff_s
 
     def _reconnect_if_due(self, now: float) -> None:
-        """Starts a push-pull with an address where no live member is known.
+        """Start a push-pull with a seed or former member at whose address no live member is known.
 
-        That heals network splits. It also finds a node that left and was started again without
-        seeds. The addresses are tried in turn, not at random, so each is tried within a known time.
+        This heals network partitions. It also finds a node that left and was restarted without
+        seeds. The addresses are tried round robin rather than at random, so each is tried within a
+        bounded time.
         """
         if now < self._reconnect_at:
             return
         peers = self._membership.table.peers()
-        at_once, wait = (1, self._config.reconnect_interval_s)
+        attempts, wait = (1, self._config.reconnect_interval_s)
         if not peers:
-            at_once, wait = (SEEDS_AT_ONCE_MAX, self._config.period_s)
+            attempts, wait = (CONCURRENT_SEEDS_MAX, self._config.period_s)
         self._reconnect_at = now + wait
         unreached = self._unreached_addresses()
-        for _ in range(min(at_once, len(unreached))):
+        for _ in range(min(attempts, len(unreached))):
             self._reconnect_turn += 1
             self._start_push_pull(unreached[self._reconnect_turn % len(unreached)])
 
     def set_seeds(self, seeds: Sequence[str]) -> None:
-        """Finds the cluster by these addresses from now on."""
+        """Replace the seed addresses that are used to find the cluster."""
         self._seeds, self._unreached = tuple(seeds), None
 
     def _on_link_made(self, now: float, address: str) -> None:
-        """Contacts a node that was cut off or restarted, without waiting for its turn."""
+        """Immediately contact a node that was cut off or restarted, now that it is connected."""
         if address in self._unreached_addresses():
             self._start_push_pull(address)
         else:
             self._detector.on_link_made(now, address)
 
     def _unreached_addresses(self) -> list[str]:
-        """Addresses of seeds, and of members that are down or have left, without a live member.
+        """Return the addresses of seeds and of down or left members that no live member uses.
 
-        Computed again after a member's address or liveness changed.
+        The result is cached until a member's address or liveness changes.
         """
         if self._unreached is None:
             me = self._membership.table.me
@@ -334,7 +341,7 @@ class Swim:
             gone = [m.address for m in self._membership.table if not m.is_live and m is not me]
             reached.add(me.address)
             wanted = [address for address in (*self._seeds, *gone) if address not in reached]
-            # Each once, in a fixed order: a seed may be a member that is down.
+            # Remove duplicates but keep the order. A seed may also be a member that is down.
             self._unreached = list(dict.fromkeys(wanted))
         return self._unreached
 
@@ -356,7 +363,7 @@ class Swim:
             self._membership.apply(now, update, from_push_pull=from_push_pull)
         self._handle_body(now, message)
         if was_alone and self._membership.table.peers():
-            # The first contact with the cluster: learn all its members.
+            # This is the first contact with the cluster, so fetch the full member table.
             self._start_push_pull(sender.address)
 
     def _handle_body(self, now: float, message: Message) -> None:
@@ -366,7 +373,7 @@ class Swim:
                 self._detector.on_ping(sender, sequence, target)
             case Ack(sequence):
                 self._detector.on_ack(sender.node, sequence)
-                self._contradict(sender)
+                self._prompt_refutation(sender)
             case Nack(sequence):
                 self._detector.on_nack(sender.node, sequence)
             case PingRequest():
@@ -384,12 +391,13 @@ class Swim:
             case States(wanted):
                 self._send_states(sender, wanted, ())
             case Gossip():
-                self._contradict(sender)
+                self._prompt_refutation(sender)
 
-    def _contradict(self, sender: Member) -> None:
-        """Answers a node that is not believed to be alive, where it would get no other answer.
+    def _prompt_refutation(self, sender: Member) -> None:
+        """Tell ``sender`` if this node does not consider it alive, so that it can refute that.
 
-        The answer tells it so. It then refutes with a higher incarnation, so one message is enough.
+        This is used for messages that would otherwise get no reply. One message is enough, because
+        the sender then refutes with a higher incarnation.
         """
         known = self._membership.table.get(sender.node)
         if known is None or known.precedence() <= sender.precedence():
@@ -408,13 +416,13 @@ class Swim:
 
     def _start_push_pull(self, address: str) -> None:
         self._counters.syncs += 1
-        # Without updates from the queue: perhaps there is no node at this address.
+        # Attach no queued updates, because there may be no node at this address.
         self._outbox.send_with(address, TableSummary(self._membership.table.summary))
 
     def _send_states(self, to: Member, to_send: Iterable[bytes], to_ask: Iterable[bytes]) -> None:
         wanted = tuple(to_ask)
         if wanted:
-            # In a message of its own, because both together may not fit into one.
+            # Send the request separately, because it may not fit into one message with the records.
             self._outbox.send_with(to.address, States(wanted))
         known = [self._membership.full_update(node) for node in to_send]
         bytes_max = MESSAGE_BYTES_MAX - OVERHEAD_BYTES_MAX
@@ -431,15 +439,18 @@ class Swim:
                     self._unreached = None
                 if change.after is not None:
                     self._update_probe_order(change.before, change.after)
-                    self._note_missing_payloads(now, change.before, change.after)
+                    self._schedule_payload_sync(now, change.before, change.after)
         return changes
 
-    def _note_missing_payloads(self, now: float, before: Member | None, after: Member) -> None:
-        """Has a member asked that is live again, if only this node has published payloads."""
+    def _schedule_payload_sync(self, now: float, before: Member | None, after: Member) -> None:
+        """Schedule a push-pull if a member has just become live and its payloads are unknown.
+
+        This applies only if this node has published payloads itself.
+        """
         is_back = after.is_live and (before is None or not before.is_live)
         if is_back and self.me.payloads and not after.payloads:
-            self._ask_wait_s = self._config.period_s
-            self._ask_at = min(self._ask_at, now + self._ask_wait_s)
+            self._payload_backoff_s = self._config.period_s
+            self._payload_sync_at = min(self._payload_sync_at, now + self._payload_backoff_s)
 
     def _update_probe_order(self, before: Member | None, after: Member) -> None:
         if after.node == self._membership.me.node or not after.is_live:
@@ -451,7 +462,7 @@ class Swim:
             self._detector.order.add(after.node)
 
     def _check(self) -> None:
-        """Asserts the invariants of all parts."""
+        """Assert the invariants of all components."""
         self._membership._check()
         self._detector._check()
 
@@ -461,7 +472,8 @@ def _reached_at(member: Member | None) -> tuple[str, bool] | None:
 
 
 def _checked(me: Member) -> Member:
-    """The record without payloads. Raises `GossipError` if other nodes would refuse it."""
+    """Return ``me`` without payloads. Raises `GossipError` if other nodes would reject the
+    record."""
     try:
         return msgspec.msgpack.decode(msgspec.msgpack.encode(me.core()), type=Member)
     except msgspec.MsgspecError as error:

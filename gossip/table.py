@@ -1,12 +1,12 @@
-"""`MemberTable`: the records of all members that a node knows, its own included.
+"""The table of all members that a node knows, including the node itself.
 
 Invariants:
 
-- There are at most ``members_max`` members, and the own one is always among them.
-- ``summary`` is the XOR of all fingerprints: equal summaries mean equal tables, except for a
-  collision in 63 bits.
-- The incarnation of a forgotten member is kept. Otherwise nodes that still know it as down or left
-  would bring it back, again and again.
+- The table has at most ``members_max`` members, and always contains this node.
+- ``summary`` is the XOR of the fingerprints of all members. Two tables with equal summaries are
+  equal, unless the 63-bit hashes collide.
+- When a member is removed from the table, its incarnation is kept. Otherwise, nodes that still list
+  the member as down or left would keep adding it back.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from .members import Member, State, fingerprint
 
 
 class MemberTable:
-    """Records by node id, with the figures that the protocol needs at each step kept up to date."""
+    """Member records by node id, with incrementally updated counts, fingerprints and peer list."""
 
     def __init__(self, me: Member, *, members_max: int) -> None:
         self._own_node = me.node
         self._members_max = members_max
         self._members: dict[bytes, Member] = {}
         self._changed_at: dict[bytes, float] = {}
-        """When each member came into its state."""
+        """The time at which each member entered its current state."""
         self._fingerprints: dict[bytes, int] = {}
         self._forgotten: dict[bytes, int] = {}
         self._counts: Counter[State] = Counter()
@@ -42,35 +42,35 @@ class MemberTable:
 
     @property
     def me(self) -> Member:
-        """The own record."""
+        """This node's own record."""
         return self._members[self._own_node]
 
     @property
     def is_full(self) -> bool:
-        """Whether a member must be forgotten before a new one can be added."""
+        """Whether a member must be removed before a new member can be added."""
         return len(self._members) >= self._members_max
 
     def get(self, node: bytes) -> Member | None:
-        """The record of a node, or None when it is unknown."""
+        """Return the member with this node id, or None if it is unknown."""
         return self._members.get(node)
 
     def fingerprint(self, node: bytes) -> int:
-        """The fingerprint of a known member. O(1)."""
+        """Return the fingerprint (a hash of the record) of a known member. O(1)."""
         return self._fingerprints[node]
 
     def count(self, state: State) -> int:
-        """How many members are in this state. O(1)."""
+        """Return the number of members in ``state``. O(1)."""
         return self._counts[state]
 
     @property
     def live_count(self) -> int:
-        """How many members are alive or suspect, the own one included. O(1)."""
+        """The number of members that are alive or suspect, including this node. O(1)."""
         return self._counts[State.ALIVE] + self._counts[State.SUSPECT]
 
     def peers(self) -> list[Member]:
-        """The other members that are alive or suspect. The caller must not change the list.
+        """Return the other members that are alive or suspect. Do not modify the result.
 
-        O(1), but O(n) the first time after one was added or removed.
+        O(1), except that the first call after a peer was added or removed takes O(n).
         """
         if self._peers is None:
             self._peers = self._find_peers()
@@ -78,15 +78,15 @@ class MemberTable:
         return self._peers
 
     def snapshot(self) -> tuple[Member, ...]:
-        """All members, ordered by node id. O(n log n)."""
+        """Return all members, ordered by node id. O(n log n)."""
         return tuple(sorted(self._members.values(), key=lambda member: member.node))
 
     def peer_at(self, address: str) -> Member | None:
-        """The peer with this address, or None. O(n)."""
+        """Return the live peer that has this address, or None. O(n)."""
         return next((peer for peer in self.peers() if peer.address == address), None)
 
     def put(self, member: Member, *, now: float) -> None:
-        """Adds a record, or replaces the one of the same node. O(1)."""
+        """Add a record, or replace the existing record of the same node. O(1)."""
         assert member.node in self._members or not self.is_full
         before = self._members.get(member.node)
         if before is not None:
@@ -102,7 +102,7 @@ class MemberTable:
         self._update_peers(before, member)
 
     def forget(self, node: bytes) -> Member:
-        """Removes a member that is down or has left, and returns its last record. O(1)."""
+        """Remove a member that is down or has left, and return its last record. O(1)."""
         member = self._members.pop(node)
         assert not member.is_live
         self._counts[member.state] -= 1
@@ -114,7 +114,7 @@ class MemberTable:
         return member
 
     def is_forgotten(self, member: Member) -> bool:
-        """Whether this record only repeats that a forgotten member is down or has left."""
+        """Return whether this record is only old news about a member that was already removed."""
         incarnation = self._forgotten.get(member.node)
         return (
             incarnation is not None
@@ -123,7 +123,8 @@ class MemberTable:
         )
 
     def gone_before(self, moment: float) -> list[bytes]:
-        """The nodes that went down or left at ``moment`` or earlier, the first one first. O(n)."""
+        """Return the nodes that went down or left no later than ``moment``, earliest first.
+        O(n)."""
         gone = [
             (self._changed_at[member.node], member.node)
             for member in self._members.values()
@@ -142,13 +143,14 @@ class MemberTable:
             return
         was_live = before is not None and before.is_live
         if was_live and after.is_live:
-            # Suspicions, refutations and payloads: nearly all changes in a big cluster.
+            # The fast path for suspicions, refutations and payloads, which are nearly all the
+            # changes in a large cluster.
             self._peers[self._peer_positions[after.node]] = after
         elif was_live or after.is_live:
             self._peers = None
 
     def _check(self) -> None:
-        """Asserts the invariants in the module's docstring."""
+        """Assert the invariants listed in the module docstring."""
         assert self._own_node in self._members
         assert len(self._members) <= self._members_max
         assert len(self._forgotten) <= self._members_max
