@@ -1,6 +1,6 @@
-"""Shopping carts that merge: `dynamo_py.carts`, a data type for values that several devices change.
+"""A shopping cart CRDT that several devices can change concurrently.
 
-The resolver `dynamo_py.resolve.cart` merges them.
+Use the resolver `dynamo_py.resolve.cart` to merge concurrent versions of a cart.
 """
 
 from __future__ import annotations

@@ -1,26 +1,29 @@
-"""A shopping cart whose copies merge without losing an item or bringing a removed one back.
+"""A shopping cart whose versions merge without losing items or bringing removed items back.
 
-Dynamo's own cart merges two versions by the union of their items, and so "deleted items can
-resurface" (DeCandia et al. 2007, section 4.4): a union cannot tell "this copy has not seen the item
-yet" from "this copy has removed it". This cart can. Each addition has a unique tag, and a cart
-consists of the additions in it and of all tags that it has *seen*. A tag that was seen but is not
-in the cart was removed. A merge keeps an addition if both carts hold it, or if one holds it and the
-other has not seen it (an observed-remove set without tombstones; Bieniusa et al. 2012). That is the
-join of a semilattice: the order and the number of merges do not matter.
+The cart in the Dynamo paper merges two versions by taking the union of their items, so "deleted
+items can resurface" (DeCandia et al. 2007, section 4.4). A union cannot distinguish "this version
+has not seen the item yet" from "this version has removed the item".
 
-Consequences:
+This cart can distinguish them. Each addition has a unique tag, and a cart stores both its current
+additions and all tags that it has ever *seen*. If a tag was seen but is not in the cart, its
+addition was removed. A merge keeps an addition if both carts contain it, or if one contains it and
+the other has not seen it (an observed-remove set without tombstones; Bieniusa et al. 2012). This is
+the join of a semilattice, so the order and the number of merges do not matter.
 
-- An addition made at the same time as a removal on another device stays.
-- A removal takes out all additions of the item that its device has seen, and no others.
+As a result:
+
+- If one device adds an item while another device removes it, the new addition stays.
+- Removing an item removes exactly the additions of it that the device has seen.
 - The quantity of an item is the sum of its additions.
 
-Two ways to save space are wrong. Additions of one item must not be summed up into one: a removal
-made elsewhere meanwhile would not cover the sum. And an empty cart must not be deleted from the
-store: its seen tags keep older copies empty. They take one range for each device that has ever
-added anything (`dynamo_py.carts.tags`), and nothing for a removal.
+Two ways to save space look tempting but are wrong. First, do not combine the additions of an item
+into one, because a concurrent removal on another device would not cover the combined addition.
+Second, do not delete an empty cart from the store, because its seen tags stop older versions from
+bringing items back. The seen tags need one range for each device that has ever added an item (see
+`dynamo_py.carts.tags`), and a removal needs no space.
 
-Invariants: the tag of every addition is among the seen ones. Additions are sorted by tag, so equal
-carts are equal values.
+Invariants: the tag of every addition is among the seen tags. Additions are sorted by tag, so carts
+with the same state compare equal.
 """
 
 from __future__ import annotations
@@ -33,13 +36,13 @@ from typing import NamedTuple
 from dynamo_py.carts.tags import NOTHING, Tag, TagSet
 
 ITEM_CHARACTERS_MAX = 200
-"""How long the name of an item may be."""
+"""Maximum length of an item's name."""
 QUANTITY_MAX = 1_000_000
-"""How many pieces one action may add."""
+"""Maximum quantity of a single addition."""
 
 
 class Addition(NamedTuple):
-    """``quantity`` pieces of ``item``, added by one action of a customer."""
+    """One action in which a customer added ``quantity`` units of ``item`` to a cart."""
 
     tag: Tag
     item: str
@@ -48,16 +51,17 @@ class Addition(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Cart:
-    """One version of a cart, immutable. A new one is empty: ``Cart()``."""
+    """An immutable version of a shopping cart. ``Cart()`` creates an empty cart."""
 
     additions: tuple[Addition, ...] = ()
     seen: TagSet = NOTHING
 
     def add(self, tag: Tag, item: str, quantity: int = 1) -> Cart:
-        """The cart with ``quantity`` more of ``item``, or the same cart if it has seen ``tag``.
+        """Return a cart with ``quantity`` more units of ``item``.
 
-        ``tag`` must be new for each action. An action that is repeated with its tag, on this or on
-        another version of the cart, then counts once.
+        Use a new ``tag`` for each action. If the cart has already seen the tag, it is returned
+        unchanged. An action that you retry with the same tag therefore counts only once, even if
+        you apply it to a different version of the cart.
         """
         assert 0 < quantity <= QUANTITY_MAX
         if tag in self.seen:
@@ -66,11 +70,11 @@ class Cart:
         return Cart(tuple(additions), self.seen.union(TagSet.of(tag)))
 
     def remove(self, item: str) -> Cart:
-        """The cart without ``item``. What other devices add at the same time stays."""
+        """Return a cart without ``item``. Concurrent additions on other devices survive a merge."""
         return Cart(tuple(each for each in self.additions if each.item != item), self.seen)
 
     def merge(self, other: Cart) -> Cart:
-        """Both carts as one. Commutative, associative and idempotent."""
+        """Return the merge of both carts. Merging is commutative, associative and idempotent."""
         mine, theirs = set(self.additions), set(other.additions)
         kept = {
             *(mine & theirs),
@@ -80,7 +84,7 @@ class Cart:
         return Cart(tuple(sorted(kept)), self.seen.union(other.seen))
 
     def contents(self) -> dict[str, int]:
-        """The quantity of each item, by the item's name, sorted."""
+        """Return the quantity of each item, keyed and sorted by item name."""
         quantities: dict[str, int] = {}
         for each in sorted(self.additions, key=lambda addition: addition.item):
             quantities[each.item] = quantities.get(each.item, 0) + each.quantity
@@ -95,5 +99,5 @@ class Cart:
 
 
 def merge_all(carts: Iterable[Cart]) -> Cart:
-    """All ``carts`` as one; an empty cart without any."""
+    """Merge all ``carts``. Return an empty cart if there are none."""
     return reduce(Cart.merge, carts, Cart())

@@ -1,7 +1,7 @@
-"""Carts as bytes: readable JSON, and the same bytes for equal carts.
+"""Encodes carts as readable JSON. Equal carts always produce the same bytes.
 
-Every field is checked when a cart is decoded. Another value under the same key raises `BrokenCart`,
-so that it is not taken for an empty cart and overwritten.
+Decoding validates every field. If a key holds a value that is not a cart, decoding raises
+`BrokenCart`, so that the value is not mistaken for an empty cart and overwritten.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ _Counter = Annotated[int, msgspec.Meta(ge=1)]
 
 
 class BrokenCart(InvalidRequest):
-    """The value is not a cart, or one of a newer format."""
+    """Raised if a value is not a valid cart, or is a cart in a newer format."""
 
 
 class _Document(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The JSON document: additions as [device, counter, item, quantity], seen tags as ranges."""
+    """A cart in JSON. Additions are [device, counter, item, quantity]; seen tags are ranges."""
 
     format: int
     additions: list[tuple[_Device, _Counter, _Item, _Quantity]]
@@ -36,7 +36,7 @@ class _Document(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def encode_cart(cart: Cart) -> bytes:
-    """The bytes of a cart. Equal carts have equal bytes."""
+    """Encode a cart as JSON. Equal carts always produce the same bytes."""
     return msgspec.json.encode(
         _Document(
             FORMAT,
@@ -47,7 +47,7 @@ def encode_cart(cart: Cart) -> bytes:
 
 
 def decode_cart(value: bytes) -> Cart:
-    """The cart in ``value``; raises `BrokenCart`."""
+    """Decode a cart. Raises `BrokenCart` if ``value`` is not a valid cart."""
     try:
         return _cart_of(msgspec.json.decode(value, type=_Document))
     except msgspec.DecodeError as error:
@@ -55,12 +55,12 @@ def decode_cart(value: bytes) -> Cart:
 
 
 def merge_values(values: Sequence[bytes]) -> bytes:
-    """Merge the siblings of a cart into one value: a resolver for `Bucket.update`."""
+    """Merge encoded carts into one encoded cart. Use it as a resolver for `Bucket.update`."""
     return encode_cart(merge_all(decode_cart(value) for value in values))
 
 
 def merge_documents(values: Sequence[object]) -> object:
-    """As `merge_values`, for a bucket whose codec has decoded the values."""
+    """Merge carts like `merge_values`, for a bucket whose codec has already decoded the JSON."""
     try:
         carts = [_cart_of(msgspec.convert(value, _Document)) for value in values]
     except msgspec.ValidationError as error:
@@ -85,11 +85,11 @@ def _cart_of(document: _Document) -> Cart:
             for first, last in ranges
         ),
     )
-    _refuse_contradictions(cart)
+    _check_consistency(cart)
     return cart
 
 
-def _refuse_contradictions(cart: Cart) -> None:
+def _check_consistency(cart: Cart) -> None:
     tags = [each.tag for each in cart.additions]
     if len(set(tags)) != len(tags):
         raise BrokenCart("not a cart: two additions have one tag")

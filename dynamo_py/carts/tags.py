@@ -1,12 +1,12 @@
-"""Sets of tags, stored as ranges: which additions a cart has ever seen.
+"""Sets of tags, stored as ranges. A cart uses such a set to track the additions that it has seen.
 
-A tag is a device and a counter. Each device counts its additions from 1, so its tags are one range,
-however many of them were removed since. The set is still exact: an addition that a copy has not
-seen yet stays a gap. A version vector, with one number for each device, would count the gap as
-seen, and its item would be lost.
+A tag consists of a device name and a counter. Each device numbers its additions from 1, so its tags
+form a single range, no matter how many of the additions were removed later. The set is still exact,
+because an addition that a version of the cart has not seen yet leaves a gap. A plain version
+vector, with one number per device, would treat the gap as seen, and the item would be lost.
 
-Invariants: devices are sorted, each with at least one range; ranges are sorted and do not touch
-each other. So equal sets are equal values.
+Invariants: devices are sorted, and each has at least one range. Ranges are sorted, and neither
+overlap nor touch. Sets with the same tags therefore compare equal.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from typing import NamedTuple
 
 
 class Tag(NamedTuple):
-    """The unique id of one addition. ``counter`` starts at 1."""
+    """The unique id of one addition to a cart. Each device's ``counter`` starts at 1."""
 
     device: str
     counter: int
 
 
 class Range(NamedTuple):
-    """The counters from ``first`` to ``last``, both included."""
+    """The counters from ``first`` to ``last``, inclusive."""
 
     first: int
     last: int
@@ -33,22 +33,24 @@ class Range(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class TagSet:
-    """An immutable set of tags, made with `of` or `from_ranges`."""
+    """An immutable set of tags. Create it with `of` or `from_ranges`."""
 
     ranges: tuple[tuple[str, tuple[Range, ...]], ...] = ()
 
     @classmethod
     def of(cls, *tags: Tag) -> TagSet:
-        """The set of ``tags``."""
+        """Return the set that contains ``tags``."""
         return cls.from_ranges((tag.device, Range(tag.counter, tag.counter)) for tag in tags)
 
     @classmethod
     def from_ranges(cls, ranges: Iterable[tuple[str, Range]]) -> TagSet:
-        """The set of all tags in ``ranges``, which may be in any order. O(n log n)."""
+        """Return the set of all tags in ``ranges``, which may be in any order. O(n log n)."""
         by_device: dict[str, list[Range]] = {}
         for device, each in ranges:
             by_device.setdefault(device, []).append(each)
-        return cls(tuple((device, _joined(by_device[device])) for device in sorted(by_device)))
+        return cls(
+            tuple((device, _merge_ranges(by_device[device])) for device in sorted(by_device))
+        )
 
     def __contains__(self, tag: Tag) -> bool:
         return any(
@@ -59,7 +61,7 @@ class TagSet:
         )
 
     def union(self, other: TagSet) -> TagSet:
-        """The tags that are in either set."""
+        """Return the tags that are in either set."""
         if self == other:
             return self
         return TagSet.from_ranges(
@@ -82,8 +84,8 @@ class TagSet:
 NOTHING = TagSet()
 
 
-def _joined(ranges: list[Range]) -> tuple[Range, ...]:
-    """The same counters in as few ranges as possible, sorted."""
+def _merge_ranges(ranges: list[Range]) -> tuple[Range, ...]:
+    """Merge overlapping and adjacent ranges, and return them sorted."""
     joined: list[Range] = []
     for each in sorted(ranges):
         if joined and each.first <= joined[-1].last + 1:

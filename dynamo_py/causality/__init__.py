@@ -1,4 +1,8 @@
-"""Causality of one key: version vectors, records of siblings, the hybrid clock. All pure."""
+"""Tracks which writes to a key are concurrent and which supersede each other.
+
+This package has version vectors, records of siblings (concurrent values) and the hybrid logical
+clock. None of it does any I/O.
+"""
 
 from __future__ import annotations
 

@@ -1,9 +1,13 @@
-"""Attempts: the names of the tries of one write, and a bounded memory of the youngest.
+"""Identifiers for the attempts of a write, and bounded lists of the most recent attempts.
 
-An attempt is 8 bytes of hybrid timestamp, big endian, and the write id. A put that is repeated has
-several attempts with one write id. Attempts sort by age, so the youngest few of a union are the
-same in whatever order its parts were merged. Memories are sorted, each attempt once, so that equal
-memories are equal bytes.
+A put that is retried has several attempts, which all share one write id. An attempt is identified
+by its hybrid timestamp (8 bytes, big-endian) followed by the write id.
+
+Records and contexts keep a *memory*, which is a tuple of the newest attempts. Attempts sort by age,
+so merging several memories selects the same newest attempts in any order. A memory is sorted and
+has no duplicates, so equal memories encode to equal bytes.
+
+A *lane* is a sequence of write ids from one client (see `dynamo_py.causality.write_ids`).
 """
 
 from __future__ import annotations
@@ -18,12 +22,13 @@ import msgspec
 from dynamo_py.causality.write_ids import LANE_BYTES, MARKER
 
 ATTEMPTS_MAX = 8
-"""Number of recent attempts that a record or a context remembers, 26 bytes each."""
+"""Maximum number of recent attempts that a record or a context keeps. Each takes 26 bytes."""
 LANES_MAX = 1024
-"""Maximum number of lanes whose last attempt a record remembers beyond those. The bound only
-matters for a key that is written by that many clients while the collector cannot trim it."""
+"""Maximum number of lanes (a client's sequences of writes) whose last attempt a record keeps in
+addition to its recent attempts. The limit only matters if that many clients write to a key while
+the tombstone collector cannot trim its record."""
 LANE_KEPT_MS = 300_000
-"""How long a lane stays at least in a record that is trimmed while its key is in use."""
+"""Minimum time for which a lane is kept when the record of a key that is in use is trimmed."""
 
 TIMESTAMP_BYTES = 8
 WRITE_ID_BYTES_MAX = 16
@@ -36,48 +41,49 @@ Attempt: TypeAlias = Annotated[
 
 
 def attempt_of(timestamp: int, write_id: bytes) -> bytes:
-    """The name of the attempt of ``write_id`` that got its dot at ``timestamp``."""
+    """Return the identifier of the attempt of ``write_id`` that was accepted at ``timestamp``."""
     return timestamp.to_bytes(TIMESTAMP_BYTES, "big") + write_id
 
 
 def timestamp_of(attempt: bytes) -> int:
-    """The hybrid timestamp in an attempt's name."""
+    """Return the hybrid timestamp of an attempt."""
     return int.from_bytes(attempt[:TIMESTAMP_BYTES], "big")
 
 
 def write_ids_of(attempts: Iterable[bytes]) -> set[bytes]:
-    """The write ids in the names of ``attempts``."""
+    """Return the write ids of ``attempts``."""
     return {attempt[TIMESTAMP_BYTES:] for attempt in attempts}
 
 
 def youngest(attempts: Iterable[bytes]) -> tuple[bytes, ...]:
-    """The `ATTEMPTS_MAX` youngest of ``attempts``, which holds each once; oldest first."""
+    """Return the newest `ATTEMPTS_MAX` of ``attempts``, which must be distinct, oldest first."""
     return tuple(sorted(attempts)[-ATTEMPTS_MAX:])
 
 
 def with_one_more(memory: tuple[bytes, ...], attempt: bytes) -> tuple[bytes, ...]:
-    """``memory`` after one more ``attempt``, which is not in it."""
+    """Return ``memory`` with a new ``attempt`` added, keeping only the newest `ATTEMPTS_MAX`."""
     if memory and attempt < memory[-1]:
         return youngest((*memory, attempt))
-    return (*memory, attempt)[-ATTEMPTS_MAX:]  # The usual case: it is the youngest.
+    return (*memory, attempt)[-ATTEMPTS_MAX:]  # Usually the new attempt is the newest.
 
 
 def has_attempt_of(memory: tuple[bytes, ...], write_id: bytes) -> bool:
-    """Whether an attempt of the write ``write_id`` is in ``memory``."""
-    # Usually there is none, which a search in the joined bytes shows at a fraction of the cost.
+    """Return whether ``memory`` contains an attempt of the write ``write_id``."""
+    # Usually there is no match, and a substring search shows that at a fraction of the cost.
     return write_id in b"".join(memory) and write_id in write_ids_of(memory)
 
 
 def has_lane(entry: bytes) -> bool:
-    """Whether ``entry`` is an attempt of a write whose id has a lane."""
+    """Return whether ``entry`` is an attempt whose write id belongs to a lane."""
     return entry.startswith(MARKER, TIMESTAMP_BYTES) and len(entry) == _LANE_ATTEMPT_BYTES
 
 
 def last_of_lanes(attempts: Iterable[bytes], other_ids: Iterable[bytes]) -> list[bytes]:
-    """Those of ``attempts``, which have lanes, after which no write of their lane is known.
+    """Return the ``attempts`` that are the last known write of their lane.
 
-    ``other_ids`` are the ids of further known writes. A client continues a lane only after a write
-    with a single attempt, so only the last write of a lane has to be remembered.
+    A lane is a sequence of writes from one client, and all ``attempts`` must belong to a lane.
+    ``other_ids`` are the ids of other known writes. A client continues a lane only after a write
+    that needed a single attempt, so only the last write of each lane has to be remembered.
     """
     by_id = {attempt[TIMESTAMP_BYTES:]: attempt for attempt in sorted(attempts)}
     last = {write_id[:LANE_BYTES]: write_id for write_id in sorted((*by_id, *other_ids))}
@@ -85,7 +91,7 @@ def last_of_lanes(attempts: Iterable[bytes], other_ids: Iterable[bytes]) -> list
 
 
 def is_continued(attempt: bytes, memory: Iterable[bytes], write_id: bytes) -> bool:
-    """Whether ``write_id``, or an attempt in ``memory``, comes later in the lane of ``attempt``."""
+    """Return whether ``write_id``, or a write in ``memory``, follows ``attempt`` in its lane."""
     own_id = attempt[TIMESTAMP_BYTES:]
     lane = own_id[:LANE_BYTES]
     if write_id > own_id and write_id.startswith(lane):
@@ -95,9 +101,9 @@ def is_continued(attempt: bytes, memory: Iterable[bytes], write_id: bytes) -> bo
 
 
 def without_earlier_of_lane(entries: tuple[bytes, ...], write_id: bytes) -> tuple[bytes, ...]:
-    """``entries`` without the attempt that comes before ``write_id`` in its lane."""
+    """Return ``entries`` without the attempt that precedes ``write_id`` in the same lane."""
     lane, joined = write_id[:LANE_BYTES], b"".join(entries)
-    at = joined.find(lane) - TIMESTAMP_BYTES  # Much faster than a look at each entry.
+    at = joined.find(lane) - TIMESTAMP_BYTES  # Much faster than checking each entry.
     attempt = joined[at : at + _LANE_ATTEMPT_BYTES] if at >= 0 else b""
     if not (has_lane(attempt) and attempt in entries and is_continued(attempt, (), write_id)):
         return entries
@@ -106,7 +112,7 @@ def without_earlier_of_lane(entries: tuple[bytes, ...], write_id: bytes) -> tupl
 
 
 def repeated_in(attempts: set[bytes]) -> list[bytes]:
-    """The sorted ids of the writes that have more than one attempt in ``attempts``."""
+    """Return the sorted ids of the writes that have more than one attempt in ``attempts``."""
     if len(write_ids_of(attempts)) == len(attempts):
         return []  # The usual case.
     ids = sorted(attempt[TIMESTAMP_BYTES:] for attempt in attempts)
@@ -114,5 +120,5 @@ def repeated_in(attempts: set[bytes]) -> list[bytes]:
 
 
 def is_memory(attempts: Sequence[bytes]) -> bool:
-    """Whether ``attempts`` are sorted, without duplicates, and at most `ATTEMPTS_MAX`."""
+    """Return whether ``attempts`` is sorted, has no duplicates, and is within `ATTEMPTS_MAX`."""
     return len(attempts) <= ATTEMPTS_MAX and all(map(lt, attempts, attempts[1:]))

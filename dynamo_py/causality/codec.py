@@ -1,15 +1,16 @@
-"""Records and contexts as bytes: on disk, on the wire, and as clients keep them.
+"""The binary encoding of records and contexts, which is used on disk, on the wire and by clients.
 
-One byte with the format's number, then positional MessagePack. The decoder accepts exactly the
-types of `dynamo_py.causality.siblings` and no trailing bytes. Equal objects are equal bytes, so
-replicas are compared by bytes alone.
+An encoding is one byte with the format number, followed by MessagePack with positional fields. The
+decoder accepts exactly the types in `dynamo_py.causality.siblings`, and rejects trailing bytes.
+Equal objects encode to equal bytes, so replicas can be compared without decoding them.
 
-    format 1  records and contexts without attempts; still read
+    format 1  records and contexts without attempts; read but no longer written
     format 2  records without named fields, and all contexts
-    format 3  records with a sibling that has named fields
+    format 3  records with a sibling that has named fields, such as a content type
 
-A record is written in the lowest of formats 2 and 3 that can hold it. So what an older release
-wrote keeps its bytes, and an older reader meets format 3 only where named fields are used.
+A record is written in format 3 only if format 2 cannot represent it. Records written by an older
+release therefore keep the same bytes, and an older reader encounters format 3 only if named fields
+are in use.
 """
 
 from __future__ import annotations
@@ -43,7 +44,8 @@ WITH_FIELDS = b"\x03"
 
 
 class _RecordWithFields(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
-    """A record of format 3, before its siblings without fields are told apart."""
+    """A decoded record of format 3, in which even siblings without fields are
+    `SiblingWithFields`."""
 
     vector: VersionVector
     siblings: tuple[SiblingWithFields, ...]
@@ -51,21 +53,21 @@ class _RecordWithFields(msgspec.Struct, array_like=True, forbid_unknown_fields=T
     superseded: tuple[Attempt, ...]
 
 
-class _Numbered(msgspec.Struct, array_like=True):
-    """The first field of a record. Its decoder skips the rest."""
+class _VectorOnly(msgspec.Struct, array_like=True):
+    """Only the first field of a record, its version vector. Decoding skips the other fields."""
 
     vector: VersionVector
 
 
 _encode = msgpack_encode()
-_numbered = msgspec.msgpack.Decoder(_Numbered)
+_vectors = msgspec.msgpack.Decoder(_VectorOnly)
 _records = msgspec.msgpack.Decoder(Record)
 _records_with_fields = msgspec.msgpack.Decoder(_RecordWithFields)
 _contexts = msgspec.msgpack.Decoder(Context)
 
 
 def encode_record(record: Record) -> bytes:
-    """The canonical bytes of ``record``."""
+    """Encode a record. Equal records always produce the same bytes."""
     number, large = FORMAT, None
     for sibling in record.siblings:
         if type(sibling) is SiblingWithFields:
@@ -75,19 +77,19 @@ def encode_record(record: Record) -> bytes:
     if large is None:
         return number + _encode(record)
     segments = encode_in_segments(_encode, partial(_with_value, record, large), large.value or b"")
-    # Joined with the number at once: one copy, not two.
+    # Join the format number in the same step, so that the large value is copied only once.
     return Segments(number + segments.before, segments.value, segments.after).joined()
 
 
 def _with_value(record: Record, sibling: Sibling, value: Any) -> Record:
-    """``record`` with another value in place of that of ``sibling``."""
+    """Return a copy of ``record`` in which the value of ``sibling`` is replaced by ``value``."""
     changed = msgspec.structs.replace(sibling, value=value)
     siblings = tuple(changed if each is sibling else each for each in record.siblings)
     return msgspec.structs.replace(record, siblings=siblings)
 
 
 def decode_record(data: bytes) -> Record:
-    """The record in ``data``; raises `ProtocolError` if it is not exactly one."""
+    """Decode a record. Raises `ProtocolError` unless ``data`` is exactly one valid record."""
     if data[:1] not in (FORMAT, WITHOUT_ATTEMPTS):
         if data[:1] == WITH_FIELDS:
             return _decode_with_fields(data)
@@ -102,7 +104,10 @@ def decode_record(data: bytes) -> Record:
 
 
 def decode_outline(data: bytes) -> Record:
-    """As `decode_record`, but one large value may be empty: for whoever does not read values."""
+    """Decode a record for a caller that does not need its values.
+
+    This works like `decode_record`, except that one large value may be replaced by empty bytes.
+    """
     if len(data) < LARGE_VALUE_BYTES or has_fields(data):
         return decode_record(data)
     return decode_record(without_large(data, start=1))
@@ -121,19 +126,20 @@ def _decode_with_fields(data: bytes) -> Record:
 
 
 def number_of(record: bytes | None) -> int:
-    """Return the number of an encoded record of a strong bucket; 0 if there is none."""
-    return 0 if record is None else _numbered.decode(memoryview(record)[1:]).vector.number
+    """Return the version number of an encoded record from a strong bucket, or 0 for None."""
+    return 0 if record is None else _vectors.decode(memoryview(record)[1:]).vector.number
 
 
 def has_fields(data: bytes) -> bool:
-    """Whether the encoded record ``data`` has named fields, which release 0.1 cannot read."""
+    """Return whether the encoded record has named fields, which release 0.1 cannot read."""
     return data[:1] == WITH_FIELDS
 
 
 def without_fields(data: bytes) -> bytes:
-    """The encoded record ``data`` as release 0.1 reads it.
+    """Remove the named fields from an encoded record, so that release 0.1 can read it.
 
-    Raises `WrongState` for a counter, a set or a map, which it would take for the value.
+    Raises `WrongState` if the record holds a counter, a set or a map, because release 0.1 would
+    mistake the CRDT's internal state for the value.
     """
     if not has_fields(data):
         return data
@@ -146,22 +152,23 @@ def without_fields(data: bytes) -> bytes:
 
 
 def encode_context(context: Context) -> bytes:
-    """The canonical bytes of ``context``."""
+    """Encode a context. Equal contexts always produce the same bytes."""
     return FORMAT + _encode(context)
 
 
 def decode_context(data: bytes) -> Context:
-    """The context in ``data`` (empty bytes: nothing seen); raises `InvalidRequest`.
+    """Decode a context that a client has sent. Empty bytes mean that the client has seen nothing.
 
-    It comes from a client, so only bytes that `encode_context` gives, or gave in format 1, are
-    accepted: a vector in another form would spread, and equal replicas would differ by bytes.
+    Raises `InvalidRequest` unless ``data`` is exactly the canonical encoding, in the current format
+    or in format 1. A version vector in any other form would spread to the replicas, and replicas
+    with equal content would then have different bytes.
     """
     if not data:
         return NOTHING_SEEN
     try:
         context = _contexts.decode(memoryview(data)[1:])
         if context.is_canonical() and (
-            data == encode_context(context) or data == _as_before(context)
+            data == encode_context(context) or data == _encode_format_1(context)
         ):
             return context
     except UNREADABLE:
@@ -169,6 +176,6 @@ def decode_context(data: bytes) -> Context:
     raise InvalidRequest("this is not a context: pass on, unchanged, what a get or a put returned")
 
 
-def _as_before(context: Context) -> bytes:
-    """The bytes of ``context`` in format 1, without its attempts."""
+def _encode_format_1(context: Context) -> bytes:
+    """Encode ``context`` in format 1, which omits its attempts."""
     return WITHOUT_ATTEMPTS + _encode((context.vector, context.timestamp))

@@ -1,26 +1,28 @@
-"""Data types whose concurrent changes merge: counters, sets, and maps.
+"""CRDTs: counters, sets and maps whose concurrent changes merge automatically.
 
-A map's fields are counters, sets, registers, flags and further maps.
+The fields of a map are counters, sets, registers, flags or nested maps.
 
-Theory. Each replica that changes a value does so as an *actor* of its own, one change after the
-other. A state has a part for each actor, with an entry for everything that this actor has changed:
-the sum of its additions to a counter, the value that it gave to a register or a flag, each member
-that it added to a set. An entry has the time of its change. A part also has the time of its actor's
-latest change that the state has *seen*.
+Each replica that changes a value acts as a separate *actor*, and makes its changes sequentially.
+The state of a value has one *part* per actor. A part has an entry for each item that the actor has
+changed: the total that it added to a counter, the value that it assigned to a register or a flag,
+or a member that it added to a set. Each entry carries the time of its change. A part also records
+the time of the actor's latest change that this state has *seen*.
 
-A merge takes the later of one actor's two entries for the same thing. An entry that only one state
-has is kept if the other state has not seen its change; otherwise it was removed there. So no change
-is lost or counts twice, and a member that one client adds while another one removes it stays. A
+If two states both have an entry from the same actor for the same item, a merge keeps the later
+entry. If only one state has the entry, the merge keeps it unless the other state has seen that
+change, which means that the entry was removed there. As a result, no change is lost or counted
+twice, and if one client adds a member while another removes it, the member stays. The size of a
 state does not grow with the number of changes.
 
-A client removes only what it has seen: it sends the times that it has read along with its change.
-Without them a replica removes everything that it has itself.
+A client removes only the entries that it has seen: along with its change, it sends the per-actor
+times from its last read. If it sends no times, the removal applies to all matching entries that the
+replica has.
 
-A counter or a set by itself is stored as the field of a map whose name is empty. A map inside of a
-map is not stored: it exists while there is a field whose name begins with the map's.
+A standalone counter or set is stored as a map field with an empty name. A nested map has no entry
+of its own. It exists for as long as the name of some field starts with the map's name.
 
-Sources: Shapiro et al. 2011 (counters and sets that merge); Almeida et al. 2018, section 7 (maps
-whose fields merge, under one causal context).
+Sources: Shapiro et al. 2011 (counter and set CRDTs); Almeida et al. 2018, section 7 (maps of CRDTs
+that share one causal context).
 """
 
 from __future__ import annotations
@@ -38,59 +40,65 @@ from dynamo_py.errors import UNREADABLE, InvalidRequest, ProtocolError, WrongSta
 DataType = Literal["counter", "set", "map"]
 DATA_TYPES: tuple[str, ...] = get_args(DataType)
 END = "end"
-"""Stands for a data type where a client gives a value of any kind another end, and leaves it."""
+"""Sent instead of a data type to change only the expiry time of a value, whatever its type."""
 TYPE_FIELD = "type"
-"""The named field of a sibling that has its data type."""
+"""Name of the sibling field that stores the value's data type."""
 AMOUNT_MAX = 2**63 - 1
-"""The largest sum of all that one actor adds to a counter or subtracts from it."""
+"""Maximum absolute value of the net amount that one actor adds to a counter."""
 WITHIN = "\0"
-"""Separates the name of a map from that of a field in it: ``address`` NUL ``street``."""
+"""Separates a nested map's name from the name of a field in it: ``address`` NUL ``street``."""
 PARTS_MAX = 8
-"""Parts of a state that `TypeState.folded` leaves as they are."""
+"""Maximum number of per-actor parts that a state can have before `TypeState.folded` combines
+them."""
 DEPTH_MAX = 16
-"""How many names a field's path may have: those of the maps around it, and its own."""
+"""Maximum number of names in a field's path, counting the enclosing maps and the field itself."""
 
 _time = itemgetter(0)
-"""The time of an entry that is a pair of a time and a value."""
-Place = TypeVar("Place", str, bytes)
+"""Extracts the time from a (time, value) entry."""
+EntryKey = TypeVar("EntryKey", str, bytes)
 Entry = TypeVar("Entry")
 TimedEntry = TypeVar("TimedEntry", bound=tuple[int, Any])
 
 
 class Operation(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """What a client changes at once, in the order of these attributes.
+    """A set of changes to a counter, set or map, applied together in the order of the attributes.
 
-    Each attribute is a set or mapping of names of a map's fields; a counter or a set by itself has
-    the empty name. Members of sets and values of registers are bytes that only clients understand.
+    Each attribute is a set of map field names, or a mapping keyed by field name. A standalone
+    counter or set uses the empty name. Set members and register values are opaque bytes that only
+    clients interpret.
     """
 
     dropped: frozenset[str] = frozenset()
-    """Fields that are removed with all that they hold."""
+    """Fields to remove, together with all their contents."""
     amounts: dict[str, int] = {}
-    """What is added to counters."""
+    """Amounts to add to counters."""
     removed: dict[str, tuple[bytes, ...]] = {}
-    """Members that are removed from sets."""
+    """Members to remove from sets."""
     added: dict[str, tuple[bytes, ...]] = {}
-    """Members that are added to sets."""
+    """Members to add to sets."""
     values: dict[str, bytes] = {}
-    """What is assigned to registers."""
+    """Values to assign to registers."""
     flags: dict[str, bool] = {}
-    """Flags that are set, and those that are unset."""
+    """Flags to set (True) or to unset (False)."""
     seen: dict[int, int] | None = None
-    """What the client has seen (`TypeState.seen_times`). Only that is removed, dropped or unset;
-    with None, everything that the replica has."""
+    """The per-actor times that the client saw when it read the value (`TypeState.seen_times`).
+    Removing, dropping and unsetting affect only entries up to these times. With None, they affect
+    all entries that the replica has."""
 
     @property
     def names(self) -> set[str]:
-        """The fields that exist after the change."""
+        """The names of the fields that this operation creates or updates."""
         return {*self.amounts, *self.added, *self.values, *self.flags}
 
 
 class ActorEntries(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The entries of one actor, by the name of a field. In each pair the time comes first."""
+    """One actor's part of a CRDT state: its entries, keyed by field name.
+
+    Entries that are pairs have the form (time, value).
+    """
 
     seen: int = 0
-    """The time of the actor's latest change that is included."""
+    """The time of the actor's latest change that this part includes."""
     amounts: dict[str, tuple[int, int]] = {}
     members: dict[str, dict[bytes, int]] = {}
     values: dict[str, tuple[int, bytes]] = {}
@@ -98,7 +106,8 @@ class ActorEntries(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
 
     @property
     def by_type(self) -> tuple[tuple[str, Collection[str]], ...]:
-        """The types, each with the names of its fields that have an entry here."""
+        """Pairs of a field type and the names of the fields of that type that have an entry
+        here."""
         return (
             ("counter", self.amounts),
             ("set", self.members),
@@ -107,26 +116,27 @@ class ActorEntries(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
         )
 
     def merge(self, other: ActorEntries) -> ActorEntries:
-        """The merge of the same actor's parts in two states."""
+        """Merge this part with the same actor's part from another state."""
         if self == other:
             return self
         seen = self.seen, other.seen
         members = {
-            name: _joined(self.members.get(name, {}), other.members.get(name, {}), int, seen)
+            name: _merge_entries(self.members.get(name, {}), other.members.get(name, {}), int, seen)
             for name in self.members | other.members
         }
         return ActorEntries(
             max(seen),
-            _joined(self.amounts, other.amounts, _time, seen),
+            _merge_entries(self.amounts, other.amounts, _time, seen),
             _not_empty(members),
-            _joined(self.values, other.values, _time, seen),
-            _joined(self.flags, other.flags, _time, seen),
+            _merge_entries(self.values, other.values, _time, seen),
+            _merge_entries(self.flags, other.flags, _time, seen),
         )
 
     def without(self, change: Operation, until: int) -> ActorEntries:
-        """This part after ``change`` has removed entries up to the time ``until``.
+        """Return this part without the entries that ``change`` removes or replaces.
 
-        Entries that the change replaces go, however new they are.
+        A removal affects only entries whose time is at most ``until``. Entries that the change
+        replaces are dropped regardless of their time.
         """
         if not (change.dropped or change.removed or change.added or change.values or change.flags):
             return self  # The change only adds to counters.
@@ -145,10 +155,10 @@ class ActorEntries(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
         unset = [name for name, is_set in change.flags.items() if not is_set]
         return ActorEntries(
             self.seen,
-            _kept(self.amounts, change, until),
+            _surviving_entries(self.amounts, change, until),
             _not_empty(members),
-            _kept(self.values, change, until, replaced=change.values),
-            _kept(
+            _surviving_entries(self.values, change, until, replaced=change.values),
+            _surviving_entries(
                 self.flags,
                 change,
                 until,
@@ -158,7 +168,7 @@ class ActorEntries(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
         )
 
     def with_change(self, change: Operation, now: int) -> ActorEntries:
-        """This part after its own actor has made ``change`` at ``now``."""
+        """Return this part after its own actor has applied ``change`` at the time ``now``."""
         amounts = {}
         for name, amount in change.amounts.items():
             total = amount + self.amounts.get(name, (0, 0))[1]
@@ -171,7 +181,7 @@ class ActorEntries(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
             if members
         }
         values = {name: (now, value) for name, value in change.values.items()}
-        # `without` has kept a flag that was set after the client read it: it stays set.
+        # If `without` kept a flag, it was set after the client read it, so it must stay set.
         flags = {
             name: (now, is_set)
             for name, is_set in change.flags.items()
@@ -187,13 +197,13 @@ class ActorEntries(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
 
 
 class TypeState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """A counter, a set or a map, as one replica knows it or merged over several."""
+    """The CRDT state of a counter, set or map, either from one replica or merged from several."""
 
     parts: dict[int, ActorEntries] = {}
-    """By actor, a number of 64 bits."""
+    """Each actor's entries, keyed by the actor's 64-bit id."""
 
     def merge(self, other: TypeState) -> TypeState:
-        """Both states in one. The operation is commutative, associative and idempotent."""
+        """Return the merge of both states. Merging is commutative, associative and idempotent."""
         nothing = ActorEntries()
         return TypeState(
             {
@@ -203,10 +213,11 @@ class TypeState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
         )
 
     def changed(self, change: Operation, actor: int, now: int) -> TypeState:
-        """The state after ``change`` by ``actor``. ``now`` must be later than its last change.
+        """Return the state after ``actor`` has applied ``change`` at the time ``now``.
 
-        Raises `InvalidRequest` for maps that are nested too deeply, and `WrongState` for a counter
-        that would leave its range or a field that has another type.
+        ``now`` must be later than the actor's previous change. Raises `InvalidRequest` if maps are
+        nested too deeply. Raises `WrongState` if a counter would overflow, or if a field already
+        has a different type.
         """
         for name in change.names:
             if WITHIN in name:
@@ -221,20 +232,23 @@ class TypeState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
         return changed
 
     def _seen_until(self, actor: int, seen: Mapping[int, int] | None) -> int:
-        """The time up to which a client that has ``seen`` this knows the changes of ``actor``."""
+        """Return the time up to which a client has seen the changes of ``actor``."""
         if seen is None:
             return self.parts[actor].seen
         if actor < 0 and actor not in seen:
-            # It has read the state before some parts became this one.
+            # The client read the state before `folded` combined several parts into this part.
             return max((time for each, time in seen.items() if each not in self.parts), default=0)
         return seen.get(actor, 0)
 
     def folded(self, actor: int) -> TypeState:
-        """The state with one part in place of all, if there are more than `PARTS_MAX`.
+        """Return the state with all per-actor parts combined, if it has more than `PARTS_MAX`.
 
-        Only for a process that has the one copy there is: a merge with a copy that still has the
-        parts would count additions twice. That is done before the first change by ``actor``, after
-        which the new part is named; its number is negative, as that of no actor is.
+        Call this only if this process holds the only replica. Merging the result with a replica
+        that still has the original parts would count additions twice.
+
+        Folding happens only before the first change by ``actor``. The id of the combined part is
+        derived from ``actor``, and is negative so that it cannot collide with the id of a real
+        actor.
         """
         if len(self.parts) <= PARTS_MAX or actor in self.parts:
             return self
@@ -242,7 +256,7 @@ class TypeState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
         members: dict[str, dict[bytes, int]] = {}
         values: dict[str, tuple[int, bytes]] = {}
         flags: dict[str, tuple[int, bool]] = {}
-        # As readers see them: the latest of several values is the one of the highest actor.
+        # Break ties as readers do: among values with the same time, the highest actor wins.
         for _, part in sorted(self.parts.items()):
             for name, (time, amount) in part.amounts.items():
                 before = amounts.get(name, (0, 0))
@@ -265,32 +279,35 @@ class TypeState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
         if names <= {""}:
             parts = self.parts.values()
             if len({each for part in parts for each, fields in part.by_type if fields}) < 2:
-                return  # A counter or a set by itself.
+                return  # A standalone counter or set.
         types = self.types
         for name in names:
-            for each in (name, *_maps_around(name)):
+            for each in (name, *_enclosing_maps(name)):
                 if len(types.get(each, ())) > 1:
                     shown = each.replace(WITHIN, ".")
                     raise WrongState(f"the field {shown!r} is of another type: remove it first")
 
     def emptied(self) -> TypeState:
-        """A state that has seen the same changes and holds nothing: merging it removes this one."""
+        """Return an empty state that has seen the same changes as this state.
+
+        Merging the result with this state removes all of this state's contents.
+        """
         return TypeState({actor: ActorEntries(part.seen) for actor, part in self.parts.items()})
 
     def seen(self, actor: int) -> int:
-        """The time of the latest change by ``actor`` that is included; 0 if there is none."""
+        """Return the time of the latest included change by ``actor``, or 0 if there is none."""
         return self.parts[actor].seen if actor in self.parts else 0
 
     @property
     def seen_times(self) -> dict[int, int]:
-        """The time up to which this includes the changes of each actor, for `Operation.seen`."""
+        """The time of each actor's latest included change, for use as `Operation.seen`."""
         return {actor: part.seen for actor, part in self.parts.items()}
 
     @property
     def types(self) -> dict[str, set[str]]:
-        """The types of each field and of the maps around it.
+        """The set of types of each field, including nested maps.
 
-        There are several if clients created the field at the same time.
+        A field has several types if clients concurrently created it with different types.
         """
         found: dict[str, set[str]] = {}
         for part in self.parts.values():
@@ -298,20 +315,20 @@ class TypeState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
                 for name in names:
                     found.setdefault(name, set()).add(data_type)
         for name in [name for name in found if WITHIN in name]:
-            for around in _maps_around(name):
+            for around in _enclosing_maps(name):
                 found.setdefault(around, set()).add("map")
         return found
 
     def amount(self, name: str = "") -> int:
-        """The value of a counter; 0 if there is none."""
+        """Return the value of a counter, or 0 if it does not exist."""
         return sum(part.amounts.get(name, (0, 0))[1] for part in self.parts.values())
 
     def members(self, name: str = "") -> set[bytes]:
-        """The members of a set; none if there is no such set."""
+        """Return the members of a set, or an empty set if it does not exist."""
         return set().union(*(part.members.get(name, ()) for part in self.parts.values()))
 
     def value(self, name: str) -> bytes:
-        """The value of a register that exists; the latest one if clients assigned several."""
+        """Return the value of an existing register. Among concurrent values, the latest wins."""
         assigned = (
             (part.values[name][0], actor, part.values[name][1])
             for actor, part in self.parts.items()
@@ -320,28 +337,34 @@ class TypeState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
         return max(assigned)[2]
 
     def is_set(self, name: str) -> bool:
-        """Whether a flag is set; also if clients set and unset it at the same time."""
+        """Return whether a flag is set. If it was set and unset concurrently, it counts as set."""
         return any(part.flags.get(name, (0, False))[1] for part in self.parts.values())
 
 
-def _joined(
-    mine: Mapping[Place, Entry],
-    theirs: Mapping[Place, Entry],
+def _merge_entries(
+    mine: Mapping[EntryKey, Entry],
+    theirs: Mapping[EntryKey, Entry],
     time_of: Callable[[Any], int],
     seen: tuple[int, int],
-) -> dict[Place, Entry]:
-    """One actor's entries from two states, of which each has ``seen`` its changes up to a time."""
+) -> dict[EntryKey, Entry]:
+    """Merge one actor's entries from two states.
+
+    ``seen`` gives, for each of the two states, the time up to which it has seen the actor's
+    changes.
+    """
     if mine == theirs:
         return dict(mine)
-    i_saw, they_saw = seen
-    joined = {at: entry for at, entry in mine.items() if at in theirs or time_of(entry) > they_saw}
+    my_seen, their_seen = seen
+    joined = {
+        at: entry for at, entry in mine.items() if at in theirs or time_of(entry) > their_seen
+    }
     for at, entry in theirs.items():
-        if time_of(entry) > (time_of(mine[at]) if at in mine else i_saw):
+        if time_of(entry) > (time_of(mine[at]) if at in mine else my_seen):
             joined[at] = entry
     return joined
 
 
-def _kept(
+def _surviving_entries(
     fields: Mapping[str, TimedEntry],
     change: Operation,
     until: int,
@@ -349,7 +372,7 @@ def _kept(
     replaced: Collection[str] = (),
     removed: Collection[str] = (),
 ) -> dict[str, TimedEntry]:
-    """The fields of one actor that remain after ``change``."""
+    """Return the entries in one actor's ``fields`` that survive ``change``."""
     if not (fields and (change.dropped or replaced or removed)):
         return dict(fields)
     return {
@@ -361,22 +384,22 @@ def _kept(
 
 
 def _is_dropped(name: str, change: Operation) -> bool:
-    """Whether ``change`` drops a field, or a map around it."""
+    """Return whether ``change`` drops the field ``name`` or a map that contains it."""
     if name in change.dropped:
         return True
-    return WITHIN in name and any(around in change.dropped for around in _maps_around(name))
+    return WITHIN in name and any(around in change.dropped for around in _enclosing_maps(name))
 
 
 def _check_path(name: str) -> None:
-    """Refuse a field that is nested too deeply, or lies in a map without a name."""
+    """Raise `InvalidRequest` if a field is nested too deeply or its path has an empty name."""
     if name.count(WITHIN) >= DEPTH_MAX:
         raise InvalidRequest(f"a field can have at most {DEPTH_MAX - 1} maps around it")
     if not all(name.split(WITHIN)):
         raise InvalidRequest("a field's name is empty")
 
 
-def _maps_around(name: str) -> Iterator[str]:
-    """The names of the maps in which a field lies, the innermost first."""
+def _enclosing_maps(name: str) -> Iterator[str]:
+    """Yield the names of the maps that contain a field, from the innermost to the outermost."""
     while WITHIN in name:
         name = name.rpartition(WITHIN)[0]
         yield name
@@ -386,7 +409,7 @@ def _not_empty(fields: Mapping[str, dict[bytes, int]]) -> dict[str, dict[bytes, 
     return {name: members for name, members in fields.items() if members}
 
 
-# --- as bytes ---------------------------------------------------------------------------------
+# --- encoding -------------------------------------------------------------------------------------
 
 _encode = msgspec.msgpack.Encoder().encode
 _states = msgspec.msgpack.Decoder(TypeState)
@@ -394,12 +417,12 @@ _changes = msgspec.msgpack.Decoder(Operation)
 
 
 def encode_state(state: TypeState) -> bytes:
-    """``state`` as the value of a sibling."""
+    """Encode ``state`` for storage as the value of a sibling."""
     return _encode(state)
 
 
 def decode_state(data: bytes) -> TypeState:
-    """The state in ``data``; raises `ProtocolError`."""
+    """Decode a CRDT state. Raises `ProtocolError` if ``data`` is invalid."""
     try:
         return _states.decode(data)
     except UNREADABLE as error:
@@ -407,31 +430,31 @@ def decode_state(data: bytes) -> TypeState:
 
 
 def encode_change(change: Operation) -> bytes:
-    """``change`` as a client sends it."""
+    """Encode ``change`` for a client's request."""
     dropped, *others = msgspec.structs.astuple(change)
     return _encode((sorted(dropped), *others))
 
 
 def decode_change(data: bytes) -> Operation:
-    """The change in ``data``, which comes from a client; raises `InvalidRequest`."""
+    """Decode a change that a client has sent. Raises `InvalidRequest` if ``data`` is invalid."""
     try:
         return _changes.decode(data)
     except UNREADABLE as error:
         raise InvalidRequest(f"not a change of a counter, set or map: {error}") from None
 
 
-# --- in a record ------------------------------------------------------------------------------
+# --- data types in records ------------------------------------------------------------------------
 
 
 def data_type_of(sibling: Sibling) -> str:
-    """``"counter"``, ``"set"``, ``"map"``, or empty for a value without a data type."""
+    """Return the sibling's data type (``counter``, ``set`` or ``map``), or "" for a plain value."""
     if type(sibling) is not SiblingWithFields:
         return ""
     return dict(sibling.fields).get(TYPE_FIELD, b"").decode(errors="replace")
 
 
 def merged_state(siblings: Iterable[Sibling], data_type: str) -> TypeState:
-    """The merge of those siblings that have this data type."""
+    """Return the merged CRDT state of all siblings that have the given data type."""
     states = [
         decode_state(sibling.value)
         for sibling in siblings

@@ -1,12 +1,14 @@
-"""The hybrid logical clock: timestamps close to wall time that rise while it steps back a little.
+"""A hybrid logical clock, whose timestamps stay close to wall time.
 
-Pure: the wall clock is passed in. A timestamp is one integer of 64 bits: milliseconds since
-1970 in the upper 48, a counter in the lower 16. It orders causally related events, and says
-about when they were; it never decides what a merge keeps (Kulkarni et al. 2014).
+Timestamps keep increasing even if the wall clock steps back a little. A timestamp is a 64-bit
+integer, with milliseconds since 1970 in the upper 48 bits and a counter in the lower 16. Timestamps
+order causally related events and give their approximate time, but they never decide which values
+survive a merge (Kulkarni et al. 2014). The module is pure, because the caller supplies the wall
+clock.
 
-A wall clock that was a day ahead and is set right would leave the hybrid one a day ahead. So that
-goes back with it, as it does when a node is restarted. A write that supersedes others gets a higher
-timestamp than they have even then.
+If a wall clock runs a day ahead and is then corrected, a strictly monotonic hybrid clock would stay
+a day ahead. This clock therefore follows large backward steps, just as it does when a node
+restarts. Even then, a write gets a higher timestamp than the writes that it supersedes.
 """
 
 from __future__ import annotations
@@ -16,35 +18,43 @@ from collections.abc import Callable
 COUNTER_BITS = 16
 TIMESTAMP_MAX = 2**64 - 1
 AHEAD_MS_MAX = 10_000
-"""No hybrid clock is further ahead of its wall clock than this. A timestamp that is gets refused:
-taking it in would drag every clock of the cluster along with one wrong one."""
+"""Maximum time by which a hybrid clock may be ahead of its wall clock. Received timestamps that are
+further ahead are ignored, because otherwise one wrong clock would drag every clock in the cluster
+forward."""
 _AHEAD_MAX = AHEAD_MS_MAX + 1 << COUNTER_BITS
 
 
 class HybridClock:
-    """One node's hybrid clock."""
+    """The hybrid logical clock of one node."""
 
     def __init__(
         self, wall_ms: Callable[[], int], *, own_wall_ms: Callable[[], int] | None = None
     ) -> None:
-        """``own_wall_ms`` is this machine's time, where ``wall_ms`` is what the nodes agree on."""
+        """Create a clock that follows ``wall_ms``, the time that the nodes agree on.
+
+        ``own_wall_ms`` is this machine's own time, and defaults to ``wall_ms``.
+        """
         self._wall_ms = wall_ms
         self._own_wall_ms = own_wall_ms or wall_ms
         self._last = 0
         self.refused = 0
-        """How many timestamps from elsewhere were too far ahead."""
+        """Number of received timestamps that were ignored because they were too far ahead."""
 
     def now(self) -> int:
-        """A timestamp higher than all that were returned or observed so far.
+        """Return a timestamp that is higher than all timestamps returned or observed so far.
 
-        Unless they are more than `AHEAD_MS_MAX` ahead: the wall clock was set back since.
+        The exception is when earlier timestamps are more than `AHEAD_MS_MAX` ahead of the wall
+        clock, because the wall clock has been set back. The clock then returns to wall time.
         """
         wall, last = self._wall_ms() << COUNTER_BITS, self._last
         self._last = last + 1 if wall <= last < wall + _AHEAD_MAX else wall
         return self._last
 
     def after(self, seen: int) -> int:
-        """A timestamp for a write that supersedes one of ``seen``, however far ahead that is."""
+        """Return a timestamp for a write that supersedes a write with the timestamp ``seen``.
+
+        The result is higher than ``seen``, even if ``seen`` is far in the future.
+        """
         now = self.now()
         if now > seen:
             return now
@@ -54,15 +64,16 @@ class HybridClock:
         return after
 
     def several(self, count: int) -> range:
-        """``count`` timestamps in a row, the first of which is as that of `now`."""
+        """Return ``count`` consecutive timestamps, starting at the value that `now` would
+        return."""
         first = self.now()
         self._last = first + count - 1
         return range(first, first + count)
 
     def observe(self, timestamp: int) -> None:
-        """Move the clock past a timestamp from elsewhere.
+        """Advance the clock past a timestamp received from another process.
 
-        One that lies more than `AHEAD_MS_MAX` in the future is counted and ignored.
+        A timestamp that is more than `AHEAD_MS_MAX` in the future is counted and ignored.
         """
         if timestamp <= self._last:
             return
@@ -72,23 +83,24 @@ class HybridClock:
             self._last = timestamp
 
     def own(self) -> int:
-        """The time by this machine's clock, right or wrong, as the first timestamp of it."""
+        """Return this machine's uncorrected wall time as a timestamp with a counter of 0."""
         return timestamp_at(self._own_wall_ms())
 
 
 def later(now: int, seen: int) -> int:
-    """The higher of ``now`` and the timestamp after ``seen``.
+    """Return ``now``, or the timestamp just after ``seen`` if that is higher.
 
-    For a write that supersedes one with a timestamp too far ahead for the clock to follow.
+    Use this for a write that supersedes a write whose timestamp is too far ahead for the clock to
+    follow.
     """
     return now if now > seen else min(seen + 1, TIMESTAMP_MAX)
 
 
 def timestamp_at(wall_ms: int) -> int:
-    """The least timestamp of a millisecond since 1970."""
+    """Return the lowest timestamp for a wall time given in milliseconds since 1970."""
     return wall_ms << COUNTER_BITS
 
 
 def milliseconds(timestamp: int) -> int:
-    """The wall-clock part of a timestamp, in milliseconds since 1970."""
+    """Return the wall-clock part of a timestamp, in milliseconds since 1970."""
     return timestamp >> COUNTER_BITS

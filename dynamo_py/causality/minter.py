@@ -1,10 +1,12 @@
-"""Issues dots, so that no two writes ever share one.
+"""Issues dots, the unique identifiers of writes. No two writes ever get the same dot.
 
-A copy of a key counts its writes under an *actor* of its own, kept in memory. A copy whose actor is
-not remembered, or which has seen less than the actor issued (it was dropped, or its commit failed),
-gets a new actor that nobody has used. So a copy that lost a write never claims, by a vector entry,
-to have seen it. Nothing here is stored: to forget an actor is always safe, and the memory is
-bounded.
+A dot consists of an *actor* and a counter. Each replica of a key counts its writes under its own
+actor, which is kept only in memory. The replica gets a new, unused actor in two cases: if its actor
+has been evicted from memory, or if its record lacks a dot that the actor issued (because the record
+was dropped, or a commit failed). This ensures that a replica that has lost a write never claims in
+its version vector to have seen that write.
+
+Nothing here is stored on disk. Evicting an actor is always safe, so memory use is bounded.
 """
 
 from __future__ import annotations
@@ -15,32 +17,35 @@ from collections.abc import Sequence
 from dynamo_py.causality.version_vector import Actor, Dot, VersionVector
 
 REMEMBERED_MIN = 100_000
-"""The actors of so many copies, those written last, are remembered, and at most of twice as many.
-Each takes about 150 bytes; one forgotten early costs a vector entry more in its record."""
+"""Number of most recently written keys whose actors are always kept in memory. At most twice as
+many are kept, and each takes about 150 bytes. If an actor is evicted and its key is written again,
+the key's version vector grows by one entry."""
 
 
 class Minter:
-    """The one source of dots in a process. Not thread-safe: it belongs to the event loop."""
+    """Issues all dots (write identifiers) of a process. Use it only from the event loop's
+    thread."""
 
     def __init__(self, random_: random.Random, *, remembered_min: int = REMEMBERED_MIN) -> None:
         self._random = random_
         self._remembered_min = remembered_min
-        # Two plain tables: an ordered one is rebuilt now and then, which takes up to 40 ms.
+        # Two plain dicts, because an OrderedDict is occasionally rebuilt, which takes up to 40 ms.
         self._recent: dict[bytes, Dot] = {}
         self._earlier: dict[bytes, Dot] = {}
-        """Dropped once `_recent` is full. No key is in both."""
+        """The previous generation, discarded when `_recent` fills up. No key is in both dicts."""
         self._lives = 0
         self._boot = random_.getrandbits(64)
 
     @property
     def boot(self) -> int:
-        """The random number in all dots that are issued now."""
+        """The random number that is part of every newly issued actor."""
         return self._boot
 
     def mint(self, key: bytes, vector: VersionVector) -> Dot:
-        """A new dot for a write to the copy of ``key``, whose record has ``vector``.
+        """Return a new dot for a write to ``key``, whose local record has the version ``vector``.
 
-        The caller reads the copy, calls this, and stores the record without an ``await`` between.
+        The caller must read the record, call this method, and store the updated record without an
+        ``await`` in between.
         """
         recent = self._recent
         last = recent.get(key)
@@ -56,7 +61,7 @@ class Minter:
         return dot
 
     def mint_first(self, keys: Sequence[bytes]) -> list[Dot]:
-        """As `mint` for each of some different keys, of whose copies there is no record."""
+        """Return a new dot for each of several distinct keys that have no local record yet."""
         assert len(keys) <= self._remembered_min, "all are remembered"
         first, self._lives = self._lives + 1, self._lives + len(keys)
         dots = [Dot(self._boot, life, 1) for life in range(first, self._lives + 1)]
@@ -69,22 +74,23 @@ class Minter:
         return dots
 
     def _new_life(self, vector: VersionVector) -> int:
-        """A life that is not in ``vector``: a forged context may name one in advance."""
+        """Return a ``life`` number that ``vector`` does not use. A forged context may preempt
+        one."""
         self._lives += 1
         while (vector.entries or vector.cloud) and vector.highest(Actor(self._boot, self._lives)):
             self._lives += 1
         return self._lives
 
     def forget(self, key: bytes) -> None:
-        """Forget the actor of a copy that was dropped."""
+        """Evict the actor of a key whose local record was dropped."""
         self._recent.pop(key, None)
         self._earlier.pop(key, None)
 
     def draw_boot(self) -> None:
-        """Use new actors for all keys.
+        """Choose a new random ``boot`` number, so that all keys get new actors.
 
-        After a failed commit other nodes may hold records with the latest dots, which this node has
-        lost.
+        This is needed after a failed commit, because other nodes may hold records with recent dots
+        that this node has lost.
         """
         self._boot = self._random.getrandbits(64)
         self._recent, self._earlier = {}, {}

@@ -1,33 +1,39 @@
-"""The record of one key: which writes were seen, and the siblings that nothing has superseded.
+"""The record of one key: the writes that it has seen, and the values that are still current.
 
-Pure: a time to compare with is passed in.
+This module is pure. Functions that need the current time take it as an argument.
 
-Theory. A record is a pair of sets: the dots *seen* (a version vector) and, among them, the
-*siblings*, each a dot with its value or tombstone. A dot that was seen and has no sibling was
-superseded. A merge keeps a sibling if both records have it, or if one has it and the other has not
-seen its dot. That is the join of a semilattice, so order and number of merges do not matter, and no
-concurrent value is ever dropped.
+A *dot* uniquely identifies one write. A record consists of the set of dots that it has *seen* (a
+version vector), and of its *siblings*. A sibling is a seen dot together with its value or
+tombstone. A dot that was seen but has no sibling has been superseded. A merge keeps a sibling if
+both records have it, or if one record has it and the other has not seen its dot. This is the join
+of a semilattice, so the order and the number of merges do not matter, and no concurrent value is
+ever dropped.
 
-Repeated writes. A client that got no answer repeats its put under the same *write id*, perhaps
-through another coordinator, so that one write can have two dots: two *attempts*. Siblings with one
-write id are one value, and superseding one attempt supersedes them all, also one that surfaces
-later from a node that was cut off. For that,
+A client that gets no reply retries its put with the same *write id*, possibly through a different
+coordinator. One write can therefore have two dots, called *attempts*. Siblings with the same write
+id count as one value. Superseding one attempt supersedes all of them, including an attempt that
+arrives later from a node that was cut off. This requires the following bookkeeping:
 
-- a record remembers in ``superseded`` the `ATTEMPTS_MAX` youngest attempts that are gone from it;
-- a context remembers in ``seen`` the youngest attempts that its client has seen;
-- a write of which two attempts are known to be gone is *retired*: its id stays in ``retired``;
-- an attempt that falls out of ``superseded`` moves to ``retired`` if it is the last known write of
-  its lane (`dynamo_py.causality.write_ids`). Earlier writes of a lane have no second attempt.
+- A record keeps its `ATTEMPTS_MAX` newest superseded attempts in ``superseded``.
+- A context keeps the newest attempts that its client has seen in ``seen``.
+- If two attempts of a write are known to be superseded, the write is *retired*: its id stays in
+  ``retired``.
+- An attempt that is evicted from ``superseded`` moves to ``retired`` if it is the last known write
+  of its lane (see `dynamo_py.causality.write_ids`). Earlier writes of a lane never have a second
+  attempt.
 
-Both memories follow from the history of the key alone. As long as nothing has fallen out of them, a
-merge is commutative, associative and idempotent. After that the order of merges can decide which
-attempts were recognised, but the result is still an upper bound of both sides: replicas that go on
-merging end with the same record.
+Both bounded lists of attempts depend only on the history of the key. As long as nothing has been
+evicted from them, merging is commutative, associative and idempotent. After an eviction, the order
+of merges can affect which attempts are recognized as the same write. The result is still an upper
+bound of both inputs, so replicas that keep merging converge on the same record.
 
-Invariants: every sibling's dot is in the vector; no sibling's write id is retired or remembered as
-superseded; siblings, retired ids and attempts are sorted, so that equal records are equal bytes.
+Invariants:
 
-Sources: Bieniusa et al. 2012 (the optimised observed-remove set); Almeida et al. 2014 (the dotted
+- The version vector contains the dot of every sibling.
+- No sibling has a write id that is retired or listed as superseded.
+- Siblings, retired ids and attempts are sorted, so equal records encode to equal bytes.
+
+Sources: Bieniusa et al. 2012 (the optimized observed-remove set); Almeida et al. 2014 (the dotted
 version vector set).
 """
 
@@ -62,11 +68,11 @@ NEVER_EXPIRES = 0
 
 
 class Sibling(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """One value, or one tombstone (``value`` is None), and the write that stored it.
+    """One value of a key, or a tombstone if ``value`` is None, with the metadata of its write.
 
-    ``timestamp`` is the coordinator's hybrid timestamp, ``write_id`` the client's name for the
-    write. ``retried`` marks a repeated attempt. From ``expires_ms``, milliseconds since 1970, the
-    value counts as a tombstone (0: never).
+    ``timestamp`` is the coordinator's hybrid timestamp, and ``write_id`` is the id that the client
+    gave the write. ``retried`` is true if the sibling was stored by a retry. ``expires_ms`` is the
+    time, in milliseconds since 1970, from which the value counts as a tombstone; 0 means never.
     """
 
     dot: Dot
@@ -78,37 +84,38 @@ class Sibling(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_field
 
     @property
     def attempt(self) -> bytes:
-        """The name of the attempt that stored this sibling."""
+        """The identifier of the write attempt that stored this sibling."""
         return attempt_of(self.timestamp, self.write_id)
 
     @property
     def original_timestamp(self) -> int:
-        """When the value was first written. Only a restored value is older than ``timestamp``."""
+        """The time of the original write. It differs from ``timestamp`` only for a restored
+        value."""
         return original_timestamp_of(self.write_id) or self.timestamp
 
     def is_value_at(self, now_ms: int) -> bool:
-        """Whether this is a value at ``now_ms``: neither a tombstone nor expired."""
+        """Return whether this sibling is neither a tombstone nor expired at ``now_ms``."""
         if self.value is None:
             return False
         return self.expires_ms == NEVER_EXPIRES or now_ms < self.expires_ms
 
 
 class SiblingWithFields(Sibling, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """A sibling with named fields, such as a content type. There is at least one.
+    """A sibling that has at least one named field, such as a content type.
 
-    ``fields`` holds names and values, sorted by name. A node or client that does not know a name
-    keeps the field and passes it on.
+    ``fields`` holds (name, value) pairs, sorted by name. A node or client that does not recognize a
+    name must keep the field and pass it on.
     """
 
     fields: tuple[tuple[str, bytes], ...] = ()
 
 
 class Context(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """What a client has seen of a key; opaque bytes to the client.
+    """The writes to a key that a client has seen. Clients treat a context as opaque bytes.
 
-    ``timestamp`` is the highest hybrid timestamp among it: the next write gets a higher one, so
-    that timestamps rise along a causal chain. ``seen`` holds the youngest attempts: a client that
-    has seen one attempt has seen the write.
+    ``timestamp`` is the highest hybrid timestamp of these writes. The client's next write gets a
+    higher timestamp, so timestamps increase along a causal chain. ``seen`` lists the newest write
+    attempts. A client that has seen one attempt of a retried write has seen that write.
     """
 
     vector: VersionVector = VersionVector()
@@ -116,7 +123,7 @@ class Context(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_field
     seen: tuple[Attempt, ...] = ()
 
     def merge(self, other: Context) -> Context:
-        """A context that covers what either of them covers."""
+        """Return a context that covers all writes covered by either context."""
         return Context(
             self.vector.merge(other.vector),
             max(self.timestamp, other.timestamp),
@@ -124,7 +131,7 @@ class Context(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_field
         )
 
     def with_write(self, sibling: Sibling) -> Context:
-        """This context and ``sibling``, without the rest of the sibling's record."""
+        """Return this context extended by the write of ``sibling``, but by no other sibling."""
         attempt = sibling.attempt
         return Context(
             self.vector.with_dot(sibling.dot),
@@ -133,17 +140,20 @@ class Context(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_field
         )
 
     def before(self, write_id: bytes) -> Context:
-        """What a write may supersede with this context: nothing, if that has seen the write itself.
+        """Return the context that the write ``write_id`` should use to supersede other writes.
 
-        Such a context was read between two attempts. An attempt that superseded the earlier one
-        would supersede the whole write, itself too.
+        Normally that is this context. If this context has already seen the write itself, it was
+        read between two attempts of the write, and the empty context is returned instead. Otherwise
+        the retry would supersede the earlier attempt, and with it the whole write, including the
+        retry.
         """
         return NOTHING_SEEN if has_attempt_of(self.seen, write_id) else self
 
     def is_canonical(self) -> bool:
-        """Whether this is the canonical form of its content. Only bytes from outside can differ.
+        """Return whether this context is in canonical form. Only untrusted input can fail this.
 
-        A forged attempt younger than ``timestamp`` would stay for ever, and push out all others.
+        It also checks that no attempt is newer than ``timestamp``. A forged attempt from the future
+        would stay in the record forever and evict all real attempts.
         """
         is_in_time = not self.seen or timestamp_of(self.seen[-1]) <= self.timestamp
         return self.vector.is_canonical() and is_memory(self.seen) and is_in_time
@@ -153,12 +163,12 @@ NOTHING_SEEN = Context()
 
 
 def unmatchable_context(write_id: bytes) -> Context:
-    """Return a context that names the write ``write_id``, and matches no state of a strong key."""
+    """Return a context that refers to ``write_id`` and matches no state of a strong key."""
     return Context(seen=(attempt_of(0, write_id),))
 
 
 class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """The state of one key on one replica, or merged over several."""
+    """The state of one key, either on one replica or merged from several replicas."""
 
     vector: VersionVector = VersionVector()
     siblings: tuple[Sibling, ...] = ()
@@ -166,15 +176,15 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
     superseded: tuple[Attempt, ...] = ()
 
     def update(self, context: Context, write: Sibling) -> Record:
-        """The record after ``write`` of a client that had seen ``context``.
+        """Return the record after applying ``write`` from a client that has seen ``context``.
 
-        Siblings that the context covers are superseded; the others stay beside the new one.
-        ``write.dot`` must be new, issued for this very record (`dynamo_py.causality.minter`). The
-        caller asks `has_write` first, so that a repeated write is not stored twice.
+        The write supersedes the siblings that the context covers, and all other siblings remain.
+        ``write.dot`` must be newly issued for this record (see `dynamo_py.causality.minter`). Call
+        `has_write` first, so that a retried write is not stored twice.
         """
         assert not self.vector.covers(write.dot), "a dot is issued once"
-        if context.vector == self.vector and self._gone_leave(self.siblings, context.seen):
-            # The usual case: a client overwrites the one value that it has read.
+        if context.vector == self.vector and self._is_simple_overwrite(self.siblings, context.seen):
+            # The usual case: a client overwrites the single value that it has read.
             return self.overwritten(write, context.seen)
         context = context.before(write.write_id)
         vector = self.vector.merge(context.vector).with_dot(write.dot)
@@ -185,18 +195,19 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
         if not (gone or context.seen or self.retired):
             return Record(vector, siblings, self.retired, self.superseded)
         attempts = {*self.superseded, *context.seen}
-        return _remembering(vector, siblings, attempts, gone, old=self.retired)
+        return _build_record(vector, siblings, attempts, gone, old=self.retired)
 
     def overwritten(self, write: Sibling, memory: tuple[bytes, ...]) -> Record:
-        """As `update`, if ``write`` replaces the only sibling, which was not retried.
+        """Return the record after ``write`` has replaced its only sibling. A fast path of `update`.
 
-        ``memory`` is ``superseded`` with that sibling's attempt.
+        The replaced sibling must not come from a retry. ``memory`` must be ``superseded`` with that
+        sibling's attempt added.
         """
         vector, retired, before = self.vector.with_dot(write.dot), self.retired, self.superseded
         oldest = before[0] if len(before) == ATTEMPTS_MAX else b""
         if oldest == memory[0] or len(retired) >= LANES_MAX:
-            return _remembering(vector, (write,), set(before), list(self.siblings), old=retired)
-        # The usual case changes only the lanes of the write and of the attempt that falls out.
+            return _build_record(vector, (write,), set(before), list(self.siblings), old=retired)
+        # Usually, only two lanes change: the lane of the write and the lane of the evicted attempt.
         if retired:
             retired = without_earlier_of_lane(retired, write.write_id)
         if has_lane(oldest) and not is_continued(oldest, memory, write.write_id):
@@ -204,22 +215,23 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
         return Record(vector, (write,), retired, memory)
 
     def left_by(self, context: Context) -> list[Sibling]:
-        """The siblings that an `update` with ``context`` would leave beside its own."""
+        """Return the siblings that would survive an `update` with ``context``."""
         covered_ids = self._covered_ids(context)
         return [sibling for sibling in self.siblings if sibling.write_id not in covered_ids]
 
     def _covered_ids(self, context: Context) -> set[bytes]:
-        """The ids of writes that ``context`` covers by any of their attempts."""
+        """Return the ids of the writes of which ``context`` covers at least one attempt."""
         covered = {s.write_id for s in self.siblings if context.vector.covers(s.dot)}
         if len(covered) < len(self.siblings):
             covered |= write_ids_of(context.seen)
         return covered
 
     def merge(self, other: Record) -> Record:
-        """The join of both records: commutative, idempotent, an upper bound of both.
+        """Merge two records. The result includes every write that either record has seen.
 
-        Associative as long as nothing has fallen out of ``superseded``. Of two records of a strong
-        bucket the one with the higher number is the join: it was made from the other.
+        Merging is commutative and idempotent. It is also associative as long as no attempt has been
+        evicted from ``superseded``. In a strong bucket, the record with the higher version number
+        wins, because it was derived from the other record.
         """
         if self is other or self == other:
             return self
@@ -231,7 +243,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
         retired = (*self.retired, *other.retired)
         if (
             not (retired or kept or theirs_gone)
-            and self._gone_leave(gone, other.superseded)
+            and self._is_simple_overwrite(gone, other.superseded)
             and not any(map(has_lane, {*self.superseded, gone[0].attempt} - {*other.superseded}))
         ):
             return Record(vector, other.siblings, (), other.superseded)
@@ -244,16 +256,16 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
             gone += [s for s in kept if s.write_id in gone_ids]
             kept = [s for s in kept if s.write_id not in gone_ids]
         siblings = tuple(sorted(kept, key=_by_dot))
-        # Earlier releases never drop a lane. Their records would differ from ours for ever, unless
-        # a side that has seen all writes keeps its entries.
+        # Older releases never drop a lane. To converge with their records, keep all `retired`
+        # entries of an input that has already seen every write.
         final = [each for side in (self, other) if side.vector == vector for each in side.retired]
-        return _remembering(vector, siblings, attempts, gone, old=retired, final=final)
+        return _build_record(vector, siblings, attempts, gone, old=retired, final=final)
 
-    def _gone_leave(self, gone: Sequence[Sibling], memory: tuple[bytes, ...]) -> bool:
-        """Whether ``memory`` is what this record remembers after ``gone`` are superseded.
+    def _is_simple_overwrite(self, gone: Sequence[Sibling], memory: tuple[bytes, ...]) -> bool:
+        """Return whether superseding just one sibling, ``gone``, gives the attempts in ``memory``.
 
-        The usual case, and a quick check for it: one value was overwritten by a client that had
-        seen all that this record has, so no other attempt needs to be looked for.
+        This is a quick test for the usual case, in which a client that has seen the whole record
+        overwrites one value. There is then no need to search for other attempts.
         """
         return (
             len(gone) == 1
@@ -262,18 +274,20 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
         )
 
     def descends(self, other: Record) -> bool:
-        """Whether merging ``other`` would change nothing."""
+        """Return whether this record already includes ``other``, so a merge would change
+        nothing."""
         return self is other or self == other or self.merge(other) == self
 
     def timestamp(self) -> int:
-        """The highest timestamp of a sibling or a remembered attempt; 0 if there is none."""
+        """Return the highest timestamp of any sibling or superseded attempt, or 0 if none
+        exists."""
         highest = timestamp_of(self.superseded[-1]) if self.superseded else 0
         for sibling in self.siblings:
             highest = max(highest, sibling.timestamp)
         return highest
 
     def has_write(self, write_id: bytes) -> bool:
-        """Whether an attempt of this write is known here, superseded or not."""
+        """Return whether this record knows any attempt of the write, even a superseded one."""
         return (
             write_id in self.retired
             or any(s.write_id == write_id for s in self.siblings)
@@ -281,20 +295,21 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
         )
 
     def may_lack_since(self, timestamp: int) -> bool:
-        """Whether superseded attempts since ``timestamp`` may have fallen out of the memory."""
+        """Return whether attempts made since ``timestamp`` may have been evicted from the
+        record."""
         is_full = len(self.superseded) == ATTEMPTS_MAX
         return is_full and timestamp_of(self.superseded[0]) > timestamp
 
     def may_lack_lanes(self) -> bool:
-        """Whether the last write of some lane may have fallen out of the memory."""
+        """Return whether the last write of some client's lane may have been evicted."""
         return len(self.retired) >= LANES_MAX
 
     def sibling_of(self, write_id: bytes) -> Sibling | None:
-        """The first sibling of the write ``write_id``, or None."""
+        """Return the first sibling that the write ``write_id`` stored, or None."""
         return next((s for s in self.siblings if s.write_id == write_id), None)
 
     def context(self) -> Context:
-        """A context that covers everything this record has seen."""
+        """Return a context that covers every write that this record has seen."""
         if len(self.siblings) == 1:
             seen = with_one_more(self.superseded, self.siblings[0].attempt)
         else:
@@ -302,7 +317,10 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
         return Context(self.vector, timestamp_of(seen[-1]) if seen else 0, seen)
 
     def values(self, now_ms: int) -> tuple[Sibling, ...]:
-        """The siblings that are values at ``now_ms``, oldest first, one for each write."""
+        """Return the siblings that are neither deleted nor expired at ``now_ms``, oldest first.
+
+        A write that was stored more than once because of a retry appears only once.
+        """
         if len(self.siblings) == 1:
             return self.siblings if self.siblings[0].is_value_at(now_ms) else ()
         firsts: dict[bytes, Sibling] = {}
@@ -312,10 +330,11 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
         return tuple(firsts.values())
 
     def winner(self, now_ms: int) -> Sibling | None:
-        """The youngest write, if it is a value at ``now_ms``, else None.
+        """Return the value that readers see in a last-write-wins bucket.
 
-        It is what readers see where the last write wins. A younger delete hides older values. A
-        write is as old as its first attempt.
+        That is the newest write. The result is None if the newest write is a delete or has expired
+        at ``now_ms``, so a newer delete hides older values. The age of a retried write is the age
+        of its first attempt.
         """
         firsts = {s.write_id: s for s in sorted(self.siblings, key=_by_age, reverse=True)}
         if not firsts:
@@ -324,12 +343,12 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
         return next((s for s in self.values(now_ms) if s.write_id == youngest), None)
 
     def writes(self) -> int:
-        """The number of writes among the siblings, tombstones included."""
+        """Return the number of distinct writes among the siblings, including tombstones."""
         siblings = self.siblings
         return len(siblings) if len(siblings) < 2 else len({s.write_id for s in siblings})
 
     def _split_by(self, other: Record) -> tuple[list[Sibling], list[Sibling]]:
-        """This record's siblings: those that a merge with ``other`` keeps, and the others."""
+        """Split the siblings into (kept, superseded) for a merge with ``other``."""
         theirs = {s.dot for s in other.siblings}
         kept: list[Sibling] = []
         gone: list[Sibling] = []
@@ -356,7 +375,7 @@ EMPTY = Record()
 
 
 def with_fields(sibling: Sibling, fields: Mapping[str, bytes]) -> Sibling:
-    """``sibling`` with named fields in place of those that it has."""
+    """Return a copy of ``sibling`` whose named fields are replaced by ``fields``."""
     known = {name: getattr(sibling, name) for name in Sibling.__struct_fields__}
     if not fields:
         return Sibling(**known)
@@ -364,14 +383,14 @@ def with_fields(sibling: Sibling, fields: Mapping[str, bytes]) -> Sibling:
 
 
 def merge_all(records: Iterable[Record]) -> Record:
-    """The join of all ``records``; the empty record if there are none."""
+    """Merge all ``records``. Return the empty record if there are none."""
     merged = EMPTY
     for record in records:
         merged = merged.merge(record)
     return merged
 
 
-def _remembering(
+def _build_record(
     vector: VersionVector,
     siblings: tuple[Sibling, ...],
     attempts: set[bytes],
@@ -380,10 +399,11 @@ def _remembering(
     old: Sequence[bytes],
     final: Sequence[bytes] = (),
 ) -> Record:
-    """A record of ``siblings`` that remembers ``attempts`` and those of ``gone`` as superseded.
+    """Build a record of ``siblings`` that lists ``attempts`` and ``gone`` as superseded.
 
-    ``old`` are the entries of ``retired`` so far. Its attempts stay if their lane has not gone on,
-    or if they are in ``final``. Writes of which two attempts are superseded are retired.
+    ``old`` holds the previous entries of ``retired``. An attempt in ``old`` is kept if its lane has
+    no later write, or if it is in ``final``. A write is retired if two of its attempts are
+    superseded.
     """
     attempts.update(s.attempt for s in gone)
     memory = youngest(attempts)

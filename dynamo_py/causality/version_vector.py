@@ -1,17 +1,20 @@
-"""Dots and version vectors: which writes of one key a copy has seen.
+"""Dots and version vectors, which track the writes to one key that a replica has seen.
 
-Theory. A *dot* is one write: the actor that issued it and that actor's counter. A version
-vector is a set of dots, kept small: for each actor the counter up to which *all* its dots
-are in the set (``entries``), and, apart, the few dots above a gap (``cloud``). A gap comes
-about when a client is told of its own write but not of the sibling that the same actor
-minted just before: the context it holds must cover the one and not the other, or its next
-put would silently bury a value that it never saw. The set grows only by union, which is
-commutative, associative and idempotent; a vector is kept in one canonical form (sorted, no
-cloud dot that the entries cover or could take in), so equal sets are equal objects and
-equal bytes.
+A *dot* identifies one write by the actor that issued it and by that actor's counter. A version
+vector, a kind of vector clock, is a compact set of dots. For each actor, ``entries`` stores the
+counter up to which *all* dots are in the set. The few dots above a gap are stored separately, in
+``cloud``.
 
-Sources: Parker et al. 1983 (version vectors); Preguiça et al. 2010 (dotted version
-vectors); Almeida et al. 2018, section 7.2 (causal contexts as a vector and a dot cloud).
+A gap occurs when a client learns the dot of its own write, but not the dot of a sibling that the
+same actor issued just before. The client's context must cover its own write without covering the
+sibling. Otherwise, its next put would silently overwrite a value that it never saw.
+
+A set grows only by union, which is commutative, associative and idempotent. A vector is always in
+canonical form: it is sorted, and the cloud has no dot that an entry covers or could absorb. Equal
+sets are therefore equal objects, and encode to equal bytes.
+
+Sources: Parker et al. 1983 (version vectors); Preguiça et al. 2010 (dotted version vectors);
+Almeida et al. 2018, section 7.2 (causal contexts as a vector and a dot cloud).
 """
 
 from __future__ import annotations
@@ -22,17 +25,18 @@ from typing import Annotated, Final, NamedTuple
 import msgspec
 
 ORDERED: Final = 0
-"""The ``boot`` of the dots of strong buckets, of which a majority of replicas accepts one after the
-other. Their counter is a *number*: it covers all that are lower, and those between were not used.
-No process draws this one."""
+"""The reserved ``boot`` value of dots in strong buckets, which no process uses for its own actors.
+In a strong bucket, a majority of replicas accepts writes one at a time, so a dot's counter is the
+key's version *number*. A number covers all lower numbers, because any numbers that it skips were
+never used."""
 
 
 class Actor(NamedTuple):
-    """Issues the dots of one copy of a key, within one process.
+    """The identity under which one process issues the dots (write identifiers) for one key.
 
-    ``boot`` is 64 random bits, drawn when the process starts and never stored; ``life`` numbers the
-    actors of that process. Nothing of it survives a restart, so a restored old disk cannot bring an
-    actor back, and no two writes share a dot.
+    ``boot`` is a random 64-bit number that is chosen when the process starts and is not persisted.
+    ``life`` numbers the actors within that process. An actor never survives a restart, so restoring
+    an old disk cannot revive it, and no two writes get the same dot.
     """
 
     boot: int
@@ -40,7 +44,7 @@ class Actor(NamedTuple):
 
 
 class Dot(NamedTuple):
-    """One write: its actor, flattened, and that actor's counter (from 1)."""
+    """The unique id of one write: the two fields of its `Actor`, and a counter that starts at 1."""
 
     boot: Annotated[int, msgspec.Meta(ge=0)]
     life: Annotated[int, msgspec.Meta(ge=0)]
@@ -55,11 +59,11 @@ class Dot(NamedTuple):
 class VersionVector(
     msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False
 ):
-    """An immutable set of dots of one key.
+    """An immutable set of dots (write identifiers) for one key.
 
-    ``entries`` holds, as a dot, the highest counter of each actor below which nothing is
-    missing; ``cloud`` the dots above a gap. Both are sorted. Vectors are short (one entry for
-    each actor that wrote since tombstones were collected), so a linear search is the fastest.
+    For each actor, ``entries`` holds the highest dot up to which the set has no gaps. ``cloud``
+    holds the dots above a gap. Both are sorted. Vectors are short, with one entry per actor that
+    has written since tombstones were last collected, so linear search is the fastest lookup.
     """
 
     entries: tuple[Dot, ...] = ()
@@ -67,25 +71,25 @@ class VersionVector(
 
     @property
     def number(self) -> int:
-        """The highest number of an `ORDERED` dot; 0 if there is none."""
+        """The version number of a key in a strong bucket (its `ORDERED` counter), or 0 if unset."""
         entries = self.entries
         return entries[0][2] if entries and entries[0][0] == ORDERED else 0
 
     def covers(self, dot: Dot) -> bool:
-        """Whether ``dot`` is in the set. O(entries)."""
+        """Return whether ``dot`` is in the set. O(entries)."""
         for boot, life, counter in self.entries:
             if boot == dot[0] and life == dot[1]:
                 return dot[2] <= counter or dot in self.cloud
         return dot in self.cloud
 
     def ends_with(self, dot: Dot) -> bool:
-        """Whether ``dot`` is the highest of its actor in the set."""
+        """Return whether ``dot`` is the highest dot of its actor in the set."""
         if self.cloud:
             return self.highest(dot.actor) == dot.counter
         return dot in self.entries
 
     def highest(self, actor: Actor) -> int:
-        """The highest counter of ``actor`` in the set, 0 if there is none."""
+        """Return the highest counter of ``actor`` in the set, or 0 if it has none."""
         counters = [
             counter
             for boot, life, counter in self.entries + self.cloud
@@ -94,11 +98,11 @@ class VersionVector(
         return max(counters, default=0)
 
     def descends(self, other: VersionVector) -> bool:
-        """Whether every dot of ``other`` is in this set (equal sets descend each other)."""
+        """Return whether this set contains every dot of ``other``. This is true for equal sets."""
         return self is other or self == other or self.merge(other) == self
 
     def merge(self, other: VersionVector) -> VersionVector:
-        """The union of both sets."""
+        """Return the union of both sets."""
         if self is other or self == other or not (other.entries or other.cloud):
             return self
         if not (self.entries or self.cloud):
@@ -111,9 +115,9 @@ class VersionVector(
         return _canonical(counters, (*self.cloud, *other.cloud))
 
     def with_dot(self, dot: Dot) -> VersionVector:
-        """The set with ``dot`` added."""
+        """Return this set with ``dot`` added."""
         if not self.cloud:
-            # The usual case: the dot follows an entry, or begins one.
+            # The usual case: the dot directly follows its actor's entry, or starts a new entry.
             for index, entry in enumerate(self.entries):
                 if entry[0] == dot[0] and entry[1] == dot[1]:
                     if dot[2] == entry[2] + 1 or (dot[0] == ORDERED and dot[2] > entry[2]):
@@ -127,7 +131,7 @@ class VersionVector(
         return _canonical(counters, (*self.cloud, dot))
 
     def is_canonical(self) -> bool:
-        """Whether this is the canonical form of its set. Only bytes from outside can differ."""
+        """Return whether this vector is in canonical form. Only untrusted input can fail this."""
         before = (-1, -1)
         for boot, life, _ in self.entries:
             if before >= (boot, life):
@@ -143,15 +147,16 @@ class VersionVector(
 
 
 def vector_of(dots: Iterable[Dot]) -> VersionVector:
-    """The vector of exactly these ``dots``."""
+    """Return the version vector that contains exactly these ``dots``."""
     return _canonical({}, dots)
 
 
 def _canonical(counters: Mapping[tuple[int, int], int], loose: Iterable[Dot]) -> VersionVector:
-    """The canonical vector of the dots up to ``counters`` and the ``loose`` ones.
+    """Return the canonical vector of all dots up to ``counters``, plus the ``loose`` dots.
 
-    In rising order a loose dot that closes the gap is taken into its actor's entry, one that
-    is covered falls away, and the rest stays as the cloud.
+    The loose dots are processed in ascending order. A dot that directly follows its actor's entry
+    extends the entry, a dot that is already covered is dropped, and the remaining dots form the
+    cloud.
     """
     highest = dict(counters)
     cloud = []
