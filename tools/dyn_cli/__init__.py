@@ -1,1 +1,1 @@
-"""The admin program, `dyn-cli`."""
+"""The `dyn-cli` command-line tool."""

@@ -7,15 +7,16 @@ import os
 import signal
 import sys
 
-NEW_OBJECTS = 100_000
-"""Python looks for garbage when this many more objects were made than freed. Imports make tens of
-thousands, and no garbage: by Python's default of 700 a short command would search all the time."""
+GC_THRESHOLD = 100_000
+"""The garbage collector's threshold, in objects allocated minus objects freed. Imports allocate
+tens of thousands of objects and leave no garbage, so with Python's default of 700 a short command
+would run many useless collections."""
 
 
 def main() -> None:
     """Run the command line of this process, and exit with its status."""
-    gc.set_threshold(NEW_OBJECTS)
-    # The imports take a while: Ctrl-C then ends the process, without a traceback.
+    gc.set_threshold(GC_THRESHOLD)
+    # Imports are slow. If the user presses Ctrl-C during them, exit without a traceback.
     before = signal.getsignal(signal.SIGINT)
     if before is signal.default_int_handler:
         signal.signal(signal.SIGINT, signal.SIG_DFL)
@@ -24,12 +25,15 @@ def main() -> None:
 
     signal.signal(signal.SIGINT, before)
     status = run(sys.argv[1:])
-    gc.freeze()  # Python would search all objects once more before it exits.
+    gc.freeze()  # Avoids a last scan of all objects when the interpreter exits.
     sys.exit(status)
 
 
 def _check_system() -> None:
-    """End with one line where the store cannot run. Elsewhere it is imported when it is needed."""
+    """Exit with a one-line error if the platform or the Python version is not supported.
+
+    On a supported system this imports nothing, so that `dynamo_py` is loaded only when needed.
+    """
     if os.name != "posix" or sys.version_info < (3, 11):
         try:
             import dynamo_py  # noqa: F401

@@ -1,7 +1,7 @@
-"""The entry point of `dyn-cli`: runs a command line and returns its exit status.
+"""The top-level command of `dyn-cli`, and its error reporting.
 
-Commands are functions, grouped in modules by subject. Whatever they raise is caught here and
-printed as one line on stderr or, with ``--json``, as one document on stdout.
+Commands are functions, grouped in modules by subject. Any exception that they raise is caught here
+and printed as one line on stderr or, with ``--json``, as one JSON document on stdout.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from dyn_cli.framework.failures import (
     status_of,
 )
 from dyn_cli.framework.options import separated
-from dyn_cli.framework.output import PROGRAM, close_output, note, print_json, speaker
+from dyn_cli.framework.output import PROGRAM, close_output, note, print_json, program_name
 
-_NODE = {"run": "dyn_cli.node.run:run"}  # Its many options are made when it is used.
+_NODE = {"run": "dyn_cli.node.run:run"}  # Lazy, because building its many options is slow.
 _SECURITY = {
     "init": "dyn_cli.security.certificates:init",
     "renew": "dyn_cli.security.certificates:renew",
@@ -62,7 +62,7 @@ COMMANDS = LazyCommands(
         "security": CommandGroup(
             "security",
             commands=LazyCommands(_SECURITY),
-            help="Make certificates, and say who may do what.",
+            help="Manage certificates, users and permissions.",
         ),
         "bench": "dyn_cli.bench.commands:bench_commands",
     }
@@ -87,20 +87,20 @@ def cli() -> None:
     Exit status:
       0  success
       1  not found, or a check failed
-      2  wrong usage
-      3  no node answered
-      4  too few replicas answered, or time ran out
-      5  refused
+      2  invalid command line
+      3  no node responded
+      4  quorum not met, or timeout
+      5  request rejected
     """
 
 
 def run(arguments: Sequence[str], program: click.Group = cli, name: str = PROGRAM) -> int:
     """Run a command line and return its exit status."""
-    speaker[0] = name
+    program_name[0] = name
     try:
         status = program.main(list(arguments), prog_name=name, standalone_mode=False)
         return int(status or ExitStatus.DONE)
-    except SystemExit:  # Only click raises it: the reader of a help text has gone.
+    except SystemExit:  # Only click raises this, if stdout is closed while it prints help.
         return ExitStatus.OUTPUT_CLOSED
     except (Exception, KeyboardInterrupt, BaseExceptionGroup) as error:
         cause = _unwrapped(error)
@@ -108,7 +108,8 @@ def run(arguments: Sequence[str], program: click.Group = cli, name: str = PROGRA
         return status_of(cause)
 
 
-# Before click 8.2 a group without a command prints its help by itself, and succeeds.
+# Before click 8.2 this error does not exist: a group that is run without a command prints its help
+# and exits successfully.
 _HELP_WANTED = getattr(click.exceptions, "NoArgsIsHelpError", ())
 
 
@@ -135,7 +136,11 @@ def _report(error: BaseException, arguments: Sequence[str]) -> None:
 
 
 def error_document(error: BaseException) -> dict[str, object]:
-    """The JSON document for an error: its type, its message and, from the store, its facts."""
+    """Return the JSON document for an error.
+
+    It contains the error's type and message. Errors from the store add their details, such as
+    ``retryable`` and ``outcome``.
+    """
     from dynamo_py.errors import ConditionFailed, DynamoError
 
     described: dict[str, object] = {"type": type(error).__name__, "message": message_of(error)}
@@ -155,7 +160,7 @@ def error_document(error: BaseException) -> dict[str, object]:
 
 
 def _no_node_text(error: BaseException) -> str:
-    """Why no node could be reached, and what to do about it; empty for other errors."""
+    """Explain why no node could be reached and what to do. Return "" for any other error."""
     if status_of(error) is not ExitStatus.NO_NODE_ANSWERED:
         return ""
     from dynamo_py.errors import NodeUnavailable
@@ -166,13 +171,13 @@ def _no_node_text(error: BaseException) -> str:
     for address, reason in sorted(error.reasons.items()):
         addresses.setdefault(reason.replace(address, "the node"), []).append(address)
     text = "; ".join(f"{', '.join(named)}: {reason}" for reason, named in addresses.items())
-    if any(not reason.startswith(_NOBODY_THERE) for reason in addresses):
+    if any(not reason.startswith(_UNREACHABLE_REASONS) for reason in addresses):
         return f"no node answered at {text}"
     is_from_variable = set(error.reasons) <= set(separated(os.environ.get("DYN_NODES", "")))
     return f"no node answered at {text} ({_ADVICE_ON_VARIABLE if is_from_variable else _ADVICE})"
 
 
-_NOBODY_THERE = ("connection refused", "no answer")
+_UNREACHABLE_REASONS = ("connection refused", "no answer")
 _ADVICE = f"start nodes here with {PROGRAM} dev up, or name others with --node or DYN_NODES"
 _ADVICE_ON_VARIABLE = (
     f"DYN_NODES names them: change or unset it, or start nodes with {PROGRAM} dev up"
@@ -180,7 +185,11 @@ _ADVICE_ON_VARIABLE = (
 
 
 def _wants_json(arguments: Sequence[str]) -> bool:
-    """Whether ``--json`` was given, found without click: it may have failed to parse the rest."""
+    """Return whether ``--json`` is among the arguments.
+
+    This does not use click, because the error being reported may be that click could not parse the
+    command line.
+    """
     before_dashes = list(arguments)
     if "--" in before_dashes:
         before_dashes = before_dashes[: before_dashes.index("--")]
@@ -188,7 +197,10 @@ def _wants_json(arguments: Sequence[str]) -> bool:
 
 
 def _unwrapped(error: BaseException) -> BaseException:
-    """The only exception of a group; `KeyboardInterrupt` if it is anywhere in it."""
+    """Unwrap exception groups that contain a single exception.
+
+    If there is a `KeyboardInterrupt` anywhere in the group, return a `KeyboardInterrupt`.
+    """
     while isinstance(error, BaseExceptionGroup):
         if error.subgroup(KeyboardInterrupt) is not None:
             return KeyboardInterrupt()

@@ -317,6 +317,13 @@ def test_every_command_has_common_options_and_a_help_line_that_fits():
         assert {"--node", "--json", "--timeout"} <= names, path
 
 
+def test_no_group_truncates_the_summary_of_a_command():
+    for path, command in every_command(main.cli):
+        if isinstance(command, click.Group):
+            listing = command.get_help(click.Context(command, terminal_width=78))
+            assert "..." not in listing.partition("Commands:")[2], path
+
+
 def test_every_option_has_help():
     for path, command in every_command(main.cli):
         for param in command.params:

@@ -35,12 +35,17 @@ if TYPE_CHECKING:
 @click.argument("directory", metavar="DIR")
 @buckets_option
 @prefix_option
-@click.option("--check", "is_check", is_flag=True, help="Read the backup, and name what is wrong.")
+@click.option(
+    "--check",
+    "is_check",
+    is_flag=True,
+    help="Check the existing backup in DIR instead of taking a new one.",
+)
 @click.option(
     "--keep",
     type=click.IntRange(min=1),
     metavar="N",
-    help="Back up into a new dated folder in DIR, and keep the newest N backups there.",
+    help="Back up into a new dated directory in DIR, and keep only the newest N backups.",
 )
 def backup(
     settings: Settings,
@@ -50,17 +55,18 @@ def backup(
     is_check: bool,
     keep: int | None,
 ) -> Answer:
-    """Save all keys of a running cluster in DIR.
+    """Back up a running cluster to DIR.
 
-    DIR is a new folder, or a URL such as s3://backups/monday. It gets all keys with all their
-    values, properties of buckets, users and rights. Each key is as it was at some moment of the
-    backup. To resume after an interruption, run the same command again.
+    DIR is a new directory, or a URL such as s3://backups/monday. The backup contains all keys with
+    all their values, bucket properties, users and rights. It is not a point-in-time snapshot: each
+    key is saved as it was at some moment during the backup. After an interruption, run the same
+    command again to resume.
 
-    With --keep, each run creates a new folder in DIR. Old backups are deleted only after the new
-    one has passed its check.
+    With --keep, each run creates a new directory inside DIR. Old backups are deleted only after the
+    new backup has passed its check.
 
-    With --check it needs no cluster: it reads every byte of a backup, names what is damaged or
-    missing, and counts the keys of each bucket.
+    With --check, no cluster is needed. The command reads every byte of an existing backup, reports
+    damaged or missing files, and counts the keys in each bucket.
     """
     from dynamo_py.backup.format import Scope
     from dynamo_py.backup.places import place_of

@@ -13,21 +13,33 @@ from dyn_cli.framework.output import Answer
 
 @command("restore")
 @click.argument("directory", metavar="DIR")
-@click.option("--merge", is_flag=True, help="Onto existing keys: values written later stay.")
-@click.option("--replace", is_flag=True, help="Onto existing keys: make all as in the backup.")
+@click.option(
+    "--merge",
+    is_flag=True,
+    help="Restore over existing keys, but keep values that are newer than the backup.",
+)
+@click.option(
+    "--replace",
+    is_flag=True,
+    help="Restore over existing keys, and make the cluster match the backup.",
+)
 @buckets_option
 @click.option(
     "--as",
     "rename_to",
     metavar="BUCKET",
     callback=checked_bucket_if_any,
-    help="Restore the one --bucket under this name.",
+    help="Restore a single --bucket under this name.",
 )
 @prefix_option
-@click.option("--skip-damaged", is_flag=True, help="Restore the files that are not damaged.")
-@click.option("--force", is_flag=True, help="Do not ask before anything is replaced.")
-@click.option("--dry-run", is_flag=True, help="Only show what would change.")
-@click.option("--verify", is_flag=True, help="Only compare; exit with 1 if anything differs.")
+@click.option("--skip-damaged", is_flag=True, help="Skip damaged files and restore the rest.")
+@click.option("--force", is_flag=True, help="Do not ask for confirmation before replacing data.")
+@click.option("--dry-run", is_flag=True, help="Show what would change, without writing anything.")
+@click.option(
+    "--verify",
+    is_flag=True,
+    help="Only compare the cluster with the backup. The exit status is 1 if they differ.",
+)
 def restore(
     settings: Settings,
     directory: str,
@@ -36,22 +48,24 @@ def restore(
     prefix: str,
     **flags: bool,
 ) -> Answer:
-    """Bring the keys of a backup into a running cluster.
+    """Restore a backup into a running cluster.
 
-    The cluster may have any size and partition count. The whole backup is checked before the first
-    write. If keys of the backup exist in the cluster, choose --merge or --replace:
+    The cluster may have any number of nodes and partitions. The whole backup is checked before
+    anything is written. If some of the backup's keys already exist in the cluster, you must choose
+    --merge or --replace:
 
     \b
-      the key is now           --merge            --replace
-      deleted, or never there  comes back         comes back
-      written later            stays              as in the backup
-      written earlier          as in the backup   as in the backup
-      not in the backup        stays              deleted
+      key in the cluster        --merge      --replace
+      deleted or missing        restored     restored
+      newer than the backup     kept         restored
+      older than the backup     restored     restored
+      not in the backup         kept         deleted
 
-    With --bucket and --prefix, --replace deletes only there. Expired values are not restored.
+    With --bucket or --prefix, --replace deletes only matching keys. Expired values are not
+    restored.
 
-    At the end the cluster is compared with the backup, and the exit status is 1 if any key is not
-    as this table says. After an interruption, run the same command again to resume.
+    Finally, the cluster is compared with the backup. The exit status is 1 if any key does not match
+    the table above. After an interruption, run the same command again to resume.
     """
     from dyn_cli.backups.restore_job import Flags, run_restore
     from dynamo_py.backup.format import Scope

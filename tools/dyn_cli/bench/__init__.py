@@ -1,1 +1,1 @@
-"""`dyn-cli bench`: loads, and what they cost."""
+"""The `dyn-cli bench` commands, which generate load and measure its cost."""

@@ -1,4 +1,4 @@
-"""`dyn-cli bench`: measures a cluster under load."""
+"""The command lines of `dyn-cli bench run` and `dyn-cli bench load`."""
 
 from __future__ import annotations
 
@@ -31,22 +31,23 @@ _COUNT = Number(1, RECORDS_MAX)
 _bucket_option = click.option(
     "--bucket",
     default=LoadPlan.bucket,
-    help="The bucket. The value size is appended to its name, as in bench-100.",
+    help="The bucket's base name. The value size is appended, as in bench-100.",
 )
 _seed_option = click.option(
     "--seed",
     type=int,
     default=LoadPlan.seed,
-    help="The same seed gives the same operations and values.",
+    help="Random seed. The same seed produces the same operations and values.",
 )
 
 
 @click.group("bench", cls=CommandGroup)
 def bench_commands() -> None:
-    """Measure a cluster under load."""
+    """Benchmark a cluster."""
 
 
-# Those that are neither repeated nor about the output are called as the fields of `LoadPlan`.
+# Options that are not parameters of `run` arrive in ``common``, named like the fields of
+# `LoadPlan`.
 @bench_commands.command("run")
 @click.option(
     "--workload",
@@ -54,20 +55,20 @@ def bench_commands() -> None:
     type=click.Choice(list(WORKLOADS)),
     multiple=True,
     default=("put", "get"),
-    help="put, get, or one of YCSB's workloads a to f; may be repeated.",
+    help="The workload: put, get, or one of the YCSB workloads a to f. May be repeated.",
 )
 @click.option(
     "--keys",
     "choice",
     type=click.Choice([each.value for each in Choice]),
-    help="How records are chosen: equally often, or some much more often than others."
-    "  [default: depends on the workload]",
+    help="The key distribution: uniform, skewed (zipf), or skewed towards new records"
+    " (latest).  [default: depends on the workload]",
 )
 @click.option(
     "--records",
     type=_COUNT,
     default=LoadPlan.records,
-    help="How many records the bucket has.",
+    help="Number of records in the bucket.",
 )
 @click.option("--sample", type=_COUNT, help="Use only this many of the records, evenly spaced.")
 @click.option(
@@ -76,21 +77,21 @@ def bench_commands() -> None:
     type=Number(1, VALUE_BYTES_MAX),
     multiple=True,
     default=(LoadPlan.value_bytes,),
-    help="The size of a value; may be repeated.",
+    help="Size of each value in bytes. May be repeated.",
 )
 @click.option(
     "--overlap/--no-overlap",
     "overlaps",
     default=None,
-    help="Whether several writes of one record may be in flight at once, which leaves siblings."
-    "  [default: no for uniform keys, else yes]",
+    help="Allow concurrent writes to the same record, which create siblings.  [default:"
+    " off for uniform keys, otherwise on]",
 )
 @_bucket_option
 @click.option(
     "--prepare/--no-prepare",
     "prepares",
     default=True,
-    help="Before the load, put missing records and read the contexts of all.",
+    help="Before the benchmark, write any missing records and read the context of every record.",
 )
 @_seed_option
 @click.option(
@@ -99,21 +100,21 @@ def bench_commands() -> None:
     type=Number(1, IN_FLIGHT_MAX),
     multiple=True,
     default=(LoadPlan.in_flight,),
-    help="How many requests are in flight at once; may be repeated.",
+    help="Number of concurrent requests. May be repeated.",
 )
 @click.option(
     "--separate",
     "is_separate",
     is_flag=True,
-    help="Give each request in flight its own client and connections.",
+    help="Give each concurrent request its own client and connections.",
 )
 @click.option(
     "--rate",
     "rate_per_s",
     type=click.FloatRange(0, min_open=True),
     metavar="NUMBER",
-    help="Begin this many operations per second, whether or not earlier ones have ended, instead of"
-    " keeping --in-flight.",
+    help="Start this many operations per second, without waiting for earlier ones to"
+    " finish (an open loop). Overrides --in-flight.",
 )
 @click.option(
     "--seconds",
@@ -130,20 +131,21 @@ def bench_commands() -> None:
     type=click.FloatRange(0),
     metavar="SECONDS",
     default=LoadPlan.warm_up_s,
-    help="How long the load runs before it is measured.",
+    help="How long to run the load before measuring.",
 )
 @click.option(
     "--turns",
     type=_COUNT,
     default=1,
-    help="How often to measure everything; the table shows medians.",
+    help="Number of times to run each measurement. The table shows the medians.",
 )
 @click.option(
     "--dir",
     "directory",
     type=click.Path(file_okay=False, path_type=Path),
     default=Path(DIRECTORY),
-    help="The directory of the dev cluster, if it is one, to show what its processes use.",
+    help="If the target is a dev cluster, its directory. This is needed to report the"
+    " nodes' resource usage.",
 )
 @click.option(
     "--output",
@@ -163,10 +165,10 @@ def run(
     output: Path | None,
     **common: Any,
 ) -> ExitStatus:
-    """Measure puts, gets or YCSB's workloads.
+    """Benchmark puts, gets or the YCSB workloads.
 
-    Options that may be repeated are combined: each combination is one measurement. Latencies are
-    those that clients see.
+    If you repeat options, every combination of their values is measured. Latencies are measured at
+    the client.
     """
     if output is not None and not output.parent.is_dir():
         raise Refused(f"{output}: there is no directory {output.parent}")
@@ -183,7 +185,8 @@ def run(
             seed=seed + turn - 1,
             **common,
         )
-        # Turns are outermost: a change of the machine's speed affects all combinations alike.
+        # Loop over turns outermost, so that a change in the machine's speed affects all
+        # combinations equally.
         for turn, value_bytes, in_flight, workload in product(
             range(1, turns + 1), value_sizes, in_flights, workloads
         )
@@ -215,7 +218,7 @@ def _run(
                 note(summary(rows[-1]))
         return rows
 
-    # A pause of this process would count as latency.
+    # Any pause in this process would be measured as latency.
     rows = run_alone(measure_all)
     results = Results(machine=this_machine(), rows=tuple(rows))
     if output is not None:
@@ -228,25 +231,25 @@ def _run(
 
 
 @bench_commands.command("load")
-@click.option("--records", type=_COUNT, required=True, help="How many records to put.")
+@click.option("--records", type=_COUNT, required=True, help="Number of records to write.")
 @click.option(
     "--from",
     "begin",
     type=Number(0, RECORDS_MAX),
     default=0,
-    help="The number of the first record.",
+    help="Start with the record that has this number.",
 )
 @click.option(
     "--value-bytes",
     type=Number(1, VALUE_BYTES_MAX),
     default=LoadPlan.value_bytes,
-    help="The size of a value.",
+    help="Size of each value in bytes.",
 )
 @click.option(
     "--in-flight",
     type=Number(1, IN_FLIGHT_MAX),
     default=2048,
-    help="How many records are in flight at once.",
+    help="Number of records to write concurrently.",
 )
 @click.option("--again", is_flag=True, help="Overwrite existing records.")
 @_bucket_option
@@ -261,10 +264,9 @@ def load(
     bucket: str,
     seed: int,
 ) -> ExitStatus:
-    """Fill a bucket with many records.
+    """Fill a bucket with records for `bench run`.
 
-    They are put in the order in which nodes store them, which is the fastest. `bench run` can then
-    use them.
+    Records are written in the order in which nodes store them, because that is fastest.
     """
     import random
     import time
@@ -290,9 +292,9 @@ def load(
                 on_records=lambda done: show(f"{done:,} of {records:,} records"),
             )
 
-    began_s = time.monotonic()
+    started_s = time.monotonic()
     loaded = with_store_in_trio(settings, work, timeout_s=None)
-    seconds = time.monotonic() - began_s
+    seconds = time.monotonic() - started_s
     if settings.is_json:
         print_json({"records": loaded.records, "seconds": seconds, "errors": loaded.errors})
     else:

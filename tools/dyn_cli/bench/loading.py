@@ -1,4 +1,4 @@
-"""Puts records into a bucket: those that a measurement needs, or many in bulk."""
+"""Writes records to a bucket, either to prepare a measurement or as a bulk load."""
 
 from __future__ import annotations
 
@@ -26,17 +26,19 @@ if TYPE_CHECKING:
 IN_FLIGHT = 64
 CURSORS_MAX = 1_000
 KEYS_PER_CURSOR = 100
-"""Scans begin at every 100th key."""
+"""Number of keys between two starting points of the benchmark's scans."""
 SAMPLED = 8
-"""How many records a bulk load looks up first, to find out whether the bucket has them already."""
+"""Number of records that a bulk load looks up first, to detect that they already exist."""
 ATTEMPTS_MAX = 5
 WORKERS = 2
-"""So many share the records in flight: while one waits for its last ones, another goes on."""
-PORTION_RECORDS = 8192
-"""So many records a worker hands over at once, if more than `overwrite_many` has in flight may be:
-it then sends the next ones while nodes still answer. At the end of each portion it has to wait."""
-PORTION_BYTES_MAX = 16 * 1024 * 1024
-"""A portion has fewer records where their values add up to more."""
+"""Number of tasks that share a bulk load. While one waits for the end of its batch, the other keeps
+sending."""
+BATCH_RECORDS = 8192
+"""Number of records per batch if the requested concurrency reaches the limit of `overwrite_many`.
+That method then sends new records while earlier ones are still in flight, so a worker has to wait
+only at the end of each large batch."""
+BATCH_BYTES_MAX = 16 * 1024 * 1024
+"""Maximum total size of the values in one batch."""
 
 
 # --- before a measurement -------------------------------------------------------------------------
@@ -45,9 +47,9 @@ PORTION_BYTES_MAX = 16 * 1024 * 1024
 async def prepare_records(
     numbers: Iterable[int], bucket: Bucket, values: Values, contexts: Contexts, *, timeout_s: float
 ) -> int:
-    """Read these records, put the missing ones, and remember all contexts; how many were missing.
+    """Read the given records, write any that are missing, and save all their contexts.
 
-    Raises the first `DynamoError`.
+    Return the number of records that were missing. Raises the first `DynamoError` that occurs.
     """
     left = iter(numbers)
     added = 0
@@ -69,9 +71,10 @@ async def prepare_records(
 
 
 async def count_inserted(bucket: Bucket, count: int, *, timeout_s: float) -> int:
-    """The number of records, at least ``count``: earlier loads may have inserted more.
+    """Return the number of records in the bucket, which is at least ``count``.
 
-    Found by a binary search, which assumes that there are no gaps.
+    Earlier runs may have inserted more records. This finds them with a binary search, which assumes
+    that record numbers have no gaps.
     """
 
     async def exists(number: int) -> bool:
@@ -92,7 +95,7 @@ async def count_inserted(bucket: Bucket, count: int, *, timeout_s: float) -> int
 
 
 async def scan_starts(bucket: Bucket) -> list[str | None]:
-    """Up to `CURSORS_MAX` cursors, evenly spaced in the bucket; None stands for its beginning."""
+    """Return up to `CURSORS_MAX` evenly spaced scan cursors. None means the start of the bucket."""
     starts: list[str | None] = [None]
     scanned = bucket.scan()
     seen = 0
@@ -113,9 +116,9 @@ class Loaded:
     """The result of a bulk load."""
 
     records: int = 0
-    """How many were put."""
+    """Number of records that were written."""
     errors: Counter[str] = field(default_factory=Counter)
-    """How many were given up, by the class of their last error."""
+    """Number of records that could not be written, by the class name of their last error."""
 
 
 async def load(
@@ -130,12 +133,13 @@ async def load(
     timeout_s: float,
     on_records: Callable[[int], None] = lambda done: None,
 ) -> Loaded:
-    """Put the records from ``begin`` to ``end - 1``; ``on_records`` gets the number of those done.
+    """Write the records numbered ``begin`` to ``end - 1``, reporting progress to ``on_records``.
 
-    They are put in the order of (partition, key), the primary key of the nodes' tables: each page
-    on disk is filled once. A put that fails is tried `ATTEMPTS_MAX` times.
+    Records are written in (partition, key) order, which is the primary key of the nodes' tables, so
+    each disk page is filled only once. Each write is attempted up to `ATTEMPTS_MAX` times.
 
-    Without ``again`` raises `Refused` if some records that are looked up exist already.
+    Unless ``again`` is set, a sample of the records is looked up first, and `Refused` is raised if
+    any of them exists.
     """
     bucket = store.bucket(bucket_name, codec="raw")
     if not again:
@@ -146,18 +150,18 @@ async def load(
     def partition(number: int) -> int:
         return partition_of(position_of(prefix + key_of(number)), partitions)
 
-    # Sorting ten million records takes some ten seconds. In a thread, since connections must be
-    # served meanwhile.
+    # Sorting ten million records takes about ten seconds. It runs in a thread, because the
+    # connections must be served in the meantime.
     numbers = await trio.to_thread.run_sync(
         lambda: in_partition_order(begin, end, partitions=partitions, partition_of=partition)
     )
     waiting, loaded = iter(numbers), Loaded()
-    size = _portion_size(in_flight, values.size_bytes)
+    size = _batch_size(in_flight, values.size_bytes)
 
     async def work() -> None:
-        while portion := {key_of(number): values.draw() for number in islice(waiting, size)}:
-            errors = await _put(bucket, portion, timeout_s)
-            loaded.records += len(portion) - len(errors)
+        while batch := {key_of(number): values.draw() for number in islice(waiting, size)}:
+            errors = await _put(bucket, batch, timeout_s)
+            loaded.records += len(batch) - len(errors)
             loaded.errors.update(type(error).__name__ for error in errors.values())
             on_records(loaded.records + loaded.errors.total())
 
@@ -165,16 +169,16 @@ async def load(
     return loaded
 
 
-def _portion_size(in_flight: int, value_bytes: int) -> int:
-    """How many records a worker hands over at once, so that all have ``in_flight`` at most."""
+def _batch_size(in_flight: int, value_bytes: int) -> int:
+    """Return the batch size per worker that keeps at most ``in_flight`` records in flight."""
     size = -(-in_flight // WORKERS)
     if size >= IN_FLIGHT_MAX * VALUES_MAX:
-        size = max(size, PORTION_RECORDS)
-    return min(size, max(1, PORTION_BYTES_MAX // value_bytes))
+        size = max(size, BATCH_RECORDS)
+    return min(size, max(1, BATCH_BYTES_MAX // value_bytes))
 
 
 async def _refuse_existing(bucket: Bucket, begin: int, end: int, timeout_s: float) -> None:
-    """Look up `SAMPLED` evenly spaced records and the last one; raise `Refused` if one exists."""
+    """Raise `Refused` if the last record or any of `SAMPLED` evenly spaced records exists."""
     step = max(1, math.ceil((end - begin) / SAMPLED))
     for number in (*range(begin, end, step), end - 1):
         if (await bucket.get(key_of(number), timeout=timeout_s)).exists:
@@ -187,17 +191,17 @@ async def _refuse_existing(bucket: Bucket, begin: int, end: int, timeout_s: floa
 async def _put(
     bucket: Bucket, records: dict[bytes, bytes], timeout_s: float
 ) -> Mapping[bytes | str, DynamoError]:
-    """Put records; returns the last error of each for which all attempts failed."""
-    given_up: dict[bytes | str, DynamoError] = {}
+    """Write records with retries. Return the last error of each record that was not written."""
+    failed: dict[bytes | str, DynamoError] = {}
     for attempt in range(ATTEMPTS_MAX):
         try:
             await bucket.overwrite_many(records, timeout=timeout_s)
         except SomeFailed as failure:
             errors = failure.errors
         else:
-            return given_up
-        given_up |= {key: error for key, error in errors.items() if not error.retryable}
-        records = {key: records[key] for key in records if key in errors.keys() - given_up.keys()}
+            return failed
+        failed |= {key: error for key, error in errors.items() if not error.retryable}
+        records = {key: records[key] for key in records if key in errors.keys() - failed.keys()}
         if records and attempt < ATTEMPTS_MAX - 1:
             await trio.sleep(2.0**attempt / 10)
-    return given_up | {key: errors[key] for key in records}
+    return failed | {key: errors[key] for key in records}

@@ -1,14 +1,14 @@
-"""Closed and open loops: when operations begin, and which of them are counted.
+"""Closed and open load loops, which decide when operations start and which ones are counted.
 
-A closed loop keeps a number of operations in flight and begins one when another ends. It measures
-throughput.
+A closed loop keeps a fixed number of operations in flight, and starts a new operation whenever one
+finishes. It measures throughput.
 
-An open loop begins a number of operations per second, whether or not earlier ones have ended. It
-measures what users feel, who do not wait for each other. A latency counts from the moment at which
-the operation was due, so that a stall is part of every latency that it delays. (To measure from the
-actual start is known as coordinated omission.)
+An open loop starts a fixed number of operations per second, whether or not earlier ones have
+finished. It measures the latency that independent users experience. Latency is measured from the
+time at which an operation was due, so a stall shows up in every operation that it delays. Measuring
+from the actual start would hide stalls, a mistake known as coordinated omission.
 
-A `DynamoError` of an operation is counted; any other exception ends the loop.
+If an operation raises `DynamoError`, the error is counted. Any other exception ends the loop.
 """
 
 from __future__ import annotations
@@ -26,15 +26,16 @@ from dynamo_py.errors import DynamoError
 from dynamo_py.runtime.lifetimes import in_parallel
 
 KEPT_BITS = 11
-"""How many leading bits of a latency are kept, as in HdrHistogram (Gil Tene): 0.1 %."""
+"""Number of leading bits kept of each latency, as in Gil Tene's HdrHistogram. This gives a
+precision of 0.1 %."""
 
 
 class OperationLatencies:
-    """Latencies, each exact to 0.1 %, in bounded memory."""
+    """A histogram of latencies, with a precision of 0.1 % and bounded memory use."""
 
     def __init__(self) -> None:
         self._counts: Counter[int] = Counter()
-        """How often there was a latency of up to so many ns."""
+        """The count for each histogram bucket, keyed by the bucket's upper bound in nanoseconds."""
         self.sum_ns = self.highest_ns = 0
 
     def record(self, latency_ns: int) -> None:
@@ -45,37 +46,39 @@ class OperationLatencies:
         self.highest_ns = max(self.highest_ns, latency_ns)
 
     def add(self, other: OperationLatencies) -> None:
-        """Add all those of another object."""
+        """Merge another histogram into this one."""
         self._counts += other._counts
         self.sum_ns += other.sum_ns
         self.highest_ns = max(self.highest_ns, other.highest_ns)
 
     @property
     def count(self) -> int:
-        """The number of latencies."""
+        """The number of recorded latencies."""
         return self._counts.total()
 
     def percentile_ns(self, percent: float) -> int:
-        """The lowest latency that at least ``percent`` per cent do not exceed; 0 without any."""
+        """Return the latency at the given percentile, or 0 if the histogram is empty."""
         wanted, seen = self.count * percent / 100, 0
-        for latency_ns, often in sorted(self._counts.items()):
-            seen += often
+        for latency_ns, occurrences in sorted(self._counts.items()):
+            seen += occurrences
             if seen >= wanted:
                 return min(latency_ns, self.highest_ns)
         return self.highest_ns
 
 
 class OperationRecorder:
-    """Latencies and errors of the operations in a window of time.
+    """Records the latencies and errors of the operations within a measurement window.
 
-    In a closed loop those count that end in it; in an open loop those that are due in it, whenever
-    they end. Before it the load warms up: connections open, and caches fill. Times are passed in.
+    In a closed loop, an operation counts if it finishes within the window. In an open loop, it
+    counts if it was due within the window, regardless of when it finishes. The time before the
+    window is the warm-up, during which connections open and caches fill. The caller passes in all
+    times.
     """
 
     def __init__(
         self, begin_s: float, end_s: float = math.inf, operations_max: int | None = None
     ) -> None:
-        """The window ends at ``end_s``, or with so many operations."""
+        """Set the window, which ends at ``end_s`` or after ``operations_max`` operations."""
         assert begin_s <= end_s
         assert end_s < math.inf or operations_max is not None
         self.begin_s = begin_s
@@ -84,7 +87,7 @@ class OperationRecorder:
         self.latencies: defaultdict[OperationKind, OperationLatencies] = defaultdict(
             OperationLatencies
         )
-        """Of successful operations."""
+        """The latencies of successful operations, by kind of operation."""
         self.errors: Counter[str] = Counter()
         """The number of failed operations, by the class of the error."""
         self.operations = 0
@@ -92,12 +95,12 @@ class OperationRecorder:
         self._last_s = begin_s
 
     def is_over(self, now_s: float) -> bool:
-        """Whether an operation that begins now would not count."""
+        """Return whether the window has ended, so that new operations no longer count."""
         return now_s >= self._end_s or self.ended >= self._operations_max
 
     @property
     def ended(self) -> int:
-        """The number of operations, failed ones included."""
+        """The number of counted operations, including failed ones."""
         return self.operations + sum(self.errors.values())
 
     def succeeded(self, kind: OperationKind, *, at_s: float, latency_s: float) -> None:
@@ -119,65 +122,67 @@ class OperationRecorder:
 
     @property
     def seconds(self) -> float:
-        """The length of the window; up to the last operation where their number ended it."""
+        """The length of the window. If ``operations_max`` was reached, it ends at the last
+        operation."""
         ended_s = self._last_s if self.ended >= self._operations_max else self._end_s
         return ended_s - self.begin_s
 
 
 IN_FLIGHT_MAX = 10_000
-"""Operations of an open loop that may be in flight at once. Further ones count as errors."""
-STARTS_AT_ONCE_MAX = 64
-"""After this many starts without a pause, a late open loop lets the other tasks run."""
+"""Maximum number of concurrent operations in an open loop. Any excess is counted as errors."""
+STARTS_PER_CHECKPOINT = 64
+"""An open loop that is behind schedule yields to other tasks after starting this many
+operations."""
 TOO_MANY = "too many under way"
 
 
 class Work(Protocol):
-    """The operations that a loop carries out."""
+    """The operations that a load loop executes."""
 
     @property
     def draw(self) -> Callable[[], OperationKind]:
-        """Returns the kind of the next operation."""
+        """A function that picks the kind of the next operation."""
         ...
 
-    async def carry_out(self, kind: OperationKind, worker: int) -> None:
-        """Do one operation, in bounded time. ``worker`` is below the number that is in flight."""
+    async def execute(self, kind: OperationKind, worker: int) -> None:
+        """Execute one operation, in bounded time. ``worker`` is less than the concurrency limit."""
         ...
 
 
 async def closed_loop(work: Work, recorder: OperationRecorder, *, in_flight: int) -> None:
-    """Keep ``in_flight`` operations in flight until the recorder's window is over.
+    """Keep ``in_flight`` operations in flight until the recorder's window ends.
 
-    Operations that are in flight then are awaited, and do not count.
+    Operations that are still in flight at that point are awaited, but not counted.
     """
     workers = iter(range(in_flight))
 
     async def run() -> None:
         worker = next(workers)
-        began_s = trio.current_time()
-        while not recorder.is_over(began_s):
+        started_s = trio.current_time()
+        while not recorder.is_over(started_s):
             kind = work.draw()
             try:
-                await work.carry_out(kind, worker)
+                await work.execute(kind, worker)
             except DynamoError as error:
                 recorder.failed(type(error).__name__, at_s=trio.current_time())
-                # An error may be raised without any wait: let the other tasks run.
+                # The operation may have failed without ever yielding, so let other tasks run.
                 await trio.lowlevel.checkpoint()
             else:
                 now_s = trio.current_time()
-                recorder.succeeded(kind, at_s=now_s, latency_s=now_s - began_s)
-            began_s = trio.current_time()
+                recorder.succeeded(kind, at_s=now_s, latency_s=now_s - started_s)
+            started_s = trio.current_time()
 
     await in_parallel(run, in_flight)
 
 
 async def open_loop(work: Work, recorder: OperationRecorder, *, per_second: float) -> None:
-    """Begin ``per_second`` operations a second until the window is over; then wait for them."""
+    """Start operations at a fixed rate until the window ends, then wait for them to finish."""
     in_flight = 0
 
     async def one(kind: OperationKind, number: int, due_s: float) -> None:
         nonlocal in_flight
         try:
-            await work.carry_out(kind, number % IN_FLIGHT_MAX)
+            await work.execute(kind, number % IN_FLIGHT_MAX)
         except DynamoError as error:
             recorder.failed(type(error).__name__, at_s=due_s)
         else:
@@ -185,16 +190,17 @@ async def open_loop(work: Work, recorder: OperationRecorder, *, per_second: floa
         finally:
             in_flight -= 1
 
-    began_s = trio.current_time()
+    started_s = trio.current_time()
     async with trio.open_nursery() as nursery:
         for number in count():
-            due_s = began_s + number / per_second  # A sum of pauses would add up rounding errors.
+            # Summing intervals would accumulate rounding errors.
+            due_s = started_s + number / per_second
             if recorder.is_over(due_s):
                 break
-            # Operations that are overdue begin at once, since their users would have come in time.
+            # Start overdue operations immediately, because real users would have arrived on time.
             if due_s > trio.current_time():
                 await trio.sleep_until(due_s)
-            elif number % STARTS_AT_ONCE_MAX == 0:
+            elif number % STARTS_PER_CHECKPOINT == 0:
                 await trio.lowlevel.checkpoint()
             if in_flight < IN_FLIGHT_MAX:
                 in_flight += 1

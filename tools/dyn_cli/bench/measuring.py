@@ -1,4 +1,4 @@
-"""Carries out a plan: prepares the records, warms up, measures, and returns the results."""
+"""Runs one benchmark plan: prepares the records, warms up, measures, and returns the results."""
 
 from __future__ import annotations
 
@@ -31,16 +31,18 @@ async def measure(
     prepares: bool = True,
     access: ConnectOptions | None = None,
 ) -> ResultRow:
-    """Carry out a plan on the cluster at ``addresses``; ``servers`` are its nodes on this machine.
+    """Run a benchmark plan against the cluster at ``addresses``.
 
-    Without ``prepares`` the records must exist. Their contexts are then read at the first
-    overwrite. Errors while connecting and preparing are raised; errors of the load are counted.
-    ``access`` is that of the environment if it is not given.
+    ``servers`` are the cluster's local processes, whose resource usage is reported. If ``prepares``
+    is false, the records must already exist, and each record's context is read before its first
+    overwrite. ``access`` defaults to the credential and TLS settings in the environment.
+
+    Errors while connecting or preparing are raised. Errors during the load are only counted.
     """
     options = access or options_from(os.environ)
     async with AsyncExitStack() as stack:
         buckets = []
-        for _ in range(plan.clients):  # Each with its own connections.
+        for _ in range(plan.clients):  # Each client has its own connections.
             store = await stack.enter_async_context(connect(*addresses, **options))
             buckets.append(store.bucket(plan.bucket_name, codec="raw"))
         return await _measure_through(plan, buckets, servers, prepares=prepares)
@@ -101,7 +103,7 @@ async def _measure_through(
 
 
 async def work_of(plan: LoadPlan, buckets: Sequence[Bucket], *, prepares: bool) -> StoreWork:
-    """The plan's operations, after its records are prepared."""
+    """Prepare the plan's records, and return the object that executes its operations."""
     generator = random.Random(plan.seed)
     values, contexts = Values(plan.value_bytes, generator), Contexts()
     bucket, timeout_s = buckets[0], plan.timeout_s

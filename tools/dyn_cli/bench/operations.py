@@ -1,7 +1,7 @@
-"""The operations of a workload, carried out on the store.
+"""Executes the operations of a workload against the store.
 
-Overwrites pass on the last context that the client has seen of the record. If it has none, or the
-context does not cover all values, they read the record first, as an application would.
+An overwrite passes the last context that the client has seen for the record. If there is none, or
+if it does not cover all siblings, the record is read first, as an application would do.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ if TYPE_CHECKING:
 
 SCAN_KEYS_MAX = 100
 DRAWS_MAX = 16
-"""How often another record is drawn where the drawn one is being written."""
+"""Maximum number of random draws to find a record that is not currently being written."""
 
 
 class StoreWork:
-    """Implements `loops.Work`. Worker k uses bucket k modulo their number."""
+    """Implements `loops.Work` for the store. Worker k uses ``buckets[k % len(buckets)]``."""
 
     def __init__(
         self,
@@ -40,10 +40,13 @@ class StoreWork:
         overlaps: bool,
         timeout_s: float,
     ) -> None:
-        """Scans begin at one of ``cursors``; ``overlaps`` allows concurrent writes of a record."""
+        """Set up a workload. Each scan starts at a random one of ``cursors``.
+
+        ``overlaps`` allows concurrent writes to the same record.
+        """
         self._buckets = buckets
         self.draw = mix(workload, generator)
-        """Returns the kind of the next operation."""
+        """A function that picks the kind of the next operation."""
         self._overwrites = workload.overwrites
         self._chooser = chooser
         self._values = values
@@ -54,7 +57,7 @@ class StoreWork:
         self._overlaps = overlaps
         self._timeout_s = timeout_s
         self._being_written: set[int] = set()
-        self._carry_out = {
+        self._executors = {
             OperationKind.READ: self._read,
             OperationKind.UPDATE: self._update,
             OperationKind.INSERT: self._insert,
@@ -62,20 +65,20 @@ class StoreWork:
             OperationKind.READ_MODIFY_WRITE: self._read_modify_write,
         }
         self.contexts_read = 0
-        """Overwrites that had to read the record first."""
+        """Number of overwrites that had to read the record first."""
         self.left_siblings = 0
-        """Puts after which the record had several values."""
+        """Number of puts that left the record with siblings."""
         self.missing = 0
-        """Reads that found nothing."""
+        """Number of reads that found no value."""
 
-    def carry_out(self, kind: OperationKind, worker: int) -> Coroutine[Any, Any, None]:
-        """Do one operation; raises `DynamoError`. The timeout applies to each of its requests."""
-        return self._carry_out[kind](self._buckets[worker % len(self._buckets)])
+    def execute(self, kind: OperationKind, worker: int) -> Coroutine[Any, Any, None]:
+        """Execute one operation. The timeout applies to each request. Raises `DynamoError`."""
+        return self._executors[kind](self._buckets[worker % len(self._buckets)])
 
     async def _read(self, bucket: Bucket) -> None:
         number = self._chooser()
         found = await bucket.get(key_of(number), timeout=self._timeout_s)
-        if self._overwrites:  # Otherwise nobody needs the context.
+        if self._overwrites:  # Only overwrites need the context.
             self._contexts.remember(number, found.context.data)
         self.missing += not found.exists
 
@@ -117,11 +120,12 @@ class StoreWork:
                 raise found
 
     def _choose_to_write(self) -> int:
-        """A record that no other operation is writing, unless writes may overlap."""
+        """Choose a record to write. Unless overlaps are allowed, avoid records being written."""
         number = self._chooser()
         if not self._overlaps:
             draws = 1
-            # Bounded, since writes of nearly all records may be in flight when a node hangs.
+            # Limit the attempts, because nearly all records may have a write in flight if a node
+            # hangs.
             while number in self._being_written and draws < DRAWS_MAX:
                 number = self._chooser()
                 draws += 1
@@ -138,14 +142,14 @@ class StoreWork:
         try:
             done = await bucket.put(key_of(number), value, context=context, timeout=self._timeout_s)
         except DynamoError:
-            # The put may have happened, so the known context may no longer cover all values.
+            # The put may have been applied, so the saved context may no longer cover all values.
             self._contexts.forget(number)
             raise
         self._remember(number, done)
 
     def _remember(self, number: int, done: Stored) -> None:
         if done.siblings_count > 1:
-            # This context does not cover the other values: the next overwrite has to read them.
+            # This context does not cover the siblings, so the next overwrite has to read them.
             self._contexts.forget(number)
             self.left_siblings += 1
         else:

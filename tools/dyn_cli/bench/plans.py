@@ -1,4 +1,4 @@
-"""Plans: what `bench run` measures, one for each combination of its options."""
+"""Benchmark plans. `bench run` creates one plan for each combination of its options."""
 
 from __future__ import annotations
 
@@ -20,30 +20,31 @@ from dyn_cli.framework.options import REQUEST_TIMEOUT_S
 
 @dataclass(frozen=True, kw_only=True)
 class LoadPlan:
-    """One measurement. The defaults are those of `bench run`."""
+    """The parameters of one measurement. `bench run` takes its defaults from this class."""
 
     workload: OperationMix
     choice: Choice | None = None
-    """None: as the workload has it."""
+    """The key distribution, or None for the workload's default."""
     records: int = 10_000
     sample: int | None = None
-    """Operations choose from so many records, which are evenly spaced; None: from all."""
+    """If set, operations use only this many evenly spaced records instead of all records."""
     value_bytes: int = 100
     in_flight: int = 64
     is_separate: bool = False
-    """Whether each request in flight has a client with its own connections; else all share one."""
+    """Whether each concurrent request has its own client and connections, instead of sharing
+    them."""
     rate_per_s: float | None = None
-    """Operations a second of an open loop; None for a closed loop."""
+    """Operations per second for an open loop, or None for a closed loop."""
     overlaps: bool | None = None
-    """Whether several writes of one record may be in flight at once.
+    """Whether concurrent writes to the same record are allowed.
 
-    By default they may not with uniform keys. With others, avoiding it would mean to choose another
-    record, which would take away the skew.
+    By default they are allowed unless keys are uniform. With a skewed distribution, avoiding
+    overlaps would mean choosing other records, which would remove the skew.
     """
     warm_up_s: float = 1.0
     seconds: float = 5.0
     operations: int | None = None
-    """The number of operations that ends the measurement, instead of ``seconds``."""
+    """If set, the measurement ends after this many operations instead of after ``seconds``."""
     bucket: str = "bench"
     seed: int = 1
     turn: int = 1
@@ -51,17 +52,17 @@ class LoadPlan:
 
     @property
     def chosen_by(self) -> Choice:
-        """How records are chosen."""
+        """The key distribution in effect."""
         return self.choice or self.workload.choice
 
     @property
     def may_overlap(self) -> bool:
-        """``overlaps``, or its default."""
+        """The value of ``overlaps``, with its default applied."""
         return self.chosen_by is not Choice.UNIFORM if self.overlaps is None else self.overlaps
 
     @property
     def bucket_name(self) -> str:
-        """The bucket for values of this size."""
+        """The bucket's full name, which includes the value size."""
         return bucket_named(self.bucket, self.value_bytes)
 
     @property
@@ -70,13 +71,13 @@ class LoadPlan:
         return self.in_flight if self.is_separate else 1
 
     def prepared_numbers(self) -> range:
-        """The records that operations choose from, and which must exist."""
+        """Return the numbers of the records that operations choose from. These must exist."""
         chosen = self.sample or self.records
         step = self.records // chosen
         return range(0, step * chosen, step)
 
     def chooser(self, inserted: Inserted, generator: random.Random) -> Chooser:
-        """What chooses the records."""
+        """Return a function that picks the record for each operation."""
         if self.chosen_by is Choice.LATEST:
             return latest(lambda: inserted.count, generator)
         kind = scrambled_zipfian if self.chosen_by is Choice.ZIPF else uniform
@@ -86,5 +87,5 @@ class LoadPlan:
 
 
 def bucket_named(bucket: str, value_bytes: int) -> str:
-    """The bucket for values of one size; a bucket for each size gives every record that size."""
+    """Return the bucket name for a value size. Each size has its own bucket, so sizes never mix."""
     return f"{bucket}-{value_bytes}"

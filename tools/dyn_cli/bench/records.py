@@ -1,6 +1,6 @@
-"""The records of a load: their keys and values, and what the client knows of them.
+"""The keys and values of benchmark records, and the client's state for each record.
 
-A record is identified by its number, from 0. Random generators are passed in.
+Records are numbered from 0. The caller passes in all random generators.
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ from collections.abc import Callable, Iterator
 from itertools import chain
 
 RECORDS_MAX = 1_000_000_000
-"""All keys have nine digits, so that they sort by number."""
+"""Maximum number of records. Every key has nine digits, so that keys sort in numeric order."""
 CONTEXTS_MAX = 200_000
-"""How many contexts a client remembers. Each takes about 200 bytes."""
+"""Maximum number of contexts that a client caches. Each takes about 200 bytes."""
 _POOL_BYTES = 65_536
 
 
 def key_of(number: int) -> bytes:
-    """The key of a record: 10 bytes, which sort by number.
+    """Return the 10-byte key of a record. Keys sort in numeric order.
 
     >>> key_of(42)
     b'k000000042'
@@ -28,7 +28,7 @@ def key_of(number: int) -> bytes:
 
 
 class Values:
-    """Random values of one size, which do not compress and are rarely equal."""
+    """Generates random values of a fixed size, which are incompressible and rarely equal."""
 
     def __init__(self, value_bytes: int, generator: random.Random) -> None:
         self.size_bytes = value_bytes
@@ -36,16 +36,16 @@ class Values:
         self._random = generator.random
 
     def draw(self) -> bytes:
-        """The next value."""
+        """Return the next value."""
         start = int(self._random() * _POOL_BYTES)
         return self._pool[start : start + self.size_bytes]
 
 
 class Inserted:
-    """Counts the records while some are being inserted.
+    """Tracks the number of records while inserts are in flight.
 
-    Inserts get numbers in order. ``count`` stops at the lowest one that is in flight, so every
-    record below it has been put.
+    Inserts get consecutive numbers, but may finish out of order. ``count`` never passes an insert
+    that is still in flight, so every record below it has been written.
     """
 
     def __init__(self, count: int) -> None:
@@ -55,13 +55,14 @@ class Inserted:
         self._finished: set[int] = set()
 
     def next_number(self) -> int:
-        """The number of the next record to insert."""
+        """Allocate the number of the next record to insert."""
         number = self._next
         self._next += 1
         return number
 
     def finish(self, number: int) -> None:
-        """Count the record as inserted, also after an error: the put may have happened."""
+        """Mark an insert as finished. Call this after an error too: the put may have been
+        applied."""
         assert self.count <= number < self._next
         self._finished.add(number)
         while self.count in self._finished:
@@ -70,10 +71,10 @@ class Inserted:
 
 
 class Contexts:
-    """The last context that the client has seen of each record; the least recently used one goes.
+    """An LRU cache of the last context that the client has seen for each record.
 
-    An application passes on the context that it has read. A load must do the same: each of its
-    overwrites would add a sibling otherwise.
+    An application passes the context from its last read when it overwrites a key. A benchmark must
+    do the same, because otherwise every overwrite would add a sibling.
     """
 
     def __init__(self, bound: int = CONTEXTS_MAX) -> None:
@@ -85,7 +86,7 @@ class Contexts:
         return len(self._by_number)
 
     def get(self, number: int) -> bytes | None:
-        """The last context of a record; None if it is not known."""
+        """Return the record's last context, or None if it is not cached."""
         context = self._by_number.get(number)
         if context is not None:
             self._by_number.move_to_end(number)
@@ -106,9 +107,10 @@ class Contexts:
 def in_partition_order(
     begin: int, end: int, *, partitions: int, partition_of: Callable[[int], int]
 ) -> Iterator[int]:
-    """The numbers from ``begin`` to ``end - 1``, sorted by (partition, key) as on a node's disk.
+    """Return the numbers ``begin`` to ``end - 1`` in a node's storage order, (partition, key).
 
-    ``partition_of`` is called for every number before this returns. Takes four bytes for each.
+    ``partition_of`` is called for every number before this function returns. It uses four bytes of
+    memory per number.
     """
     assert end <= RECORDS_MAX
     numbers = [array("I") for _ in range(partitions)]

@@ -1,7 +1,7 @@
-"""Results of measurements: as a JSON document, and as a table with medians over turns.
+"""Benchmark results, as a JSON document and as a table of medians over repeated runs (turns).
 
-docs/PERFORMANCE.md explains each field of the document. An unknown figure is null. ``version``
-changes when a field changes its meaning or is removed; readers ignore fields that they do not know.
+docs/PERFORMANCE.md explains each field of the document. Unknown values are null. ``version``
+changes if a field is removed or changes its meaning. Readers must ignore unknown fields.
 """
 
 from __future__ import annotations
@@ -30,11 +30,12 @@ class Latency(msgspec.Struct, frozen=True, kw_only=True):
     mean_ms: float
     max_ms: float
     percentiles_ms: dict[str, float]
-    """By per cent, as in ``"99.9"``."""
+    """Latencies keyed by percentile, such as ``"99.9"``."""
 
 
 class ServerCost(msgspec.Struct, frozen=True, kw_only=True):
-    """What one server process used per operation, and its memory at the end."""
+    """One server process's resource usage per operation, and its memory use at the end of the
+    run."""
 
     name: str
     cpu_us_per_operation: float | None = None
@@ -42,11 +43,11 @@ class ServerCost(msgspec.Struct, frozen=True, kw_only=True):
     anonymous_bytes: int | None = None
     written_bytes_per_operation: float | None = None
     commits_per_operation: float | None = None
-    """Group commits, each with one fdatasync."""
+    """Group commits per operation. Each group commit makes one fdatasync call."""
 
 
 class ResultRow(msgspec.Struct, frozen=True, kw_only=True):
-    """One measurement."""
+    """The result of one measurement."""
 
     target: str = "dynamo-py"
     workload: str
@@ -55,38 +56,39 @@ class ResultRow(msgspec.Struct, frozen=True, kw_only=True):
     value_bytes: int
     loop: Literal["closed", "open"]
     in_flight: int | None
-    """Requests in flight of a closed loop."""
+    """Number of concurrent requests, for a closed loop."""
     rate_per_s: float | None
-    """Operations that an open loop began per second."""
+    """Number of operations started per second, for an open loop."""
     connections: int
     """The number of clients. Each has its own connections, which its requests share."""
     turn: int
     seconds: float
     operations: int
-    """Successful operations."""
+    """Number of successful operations."""
     per_second: float
     errors: dict[str, int]
     latency: Latency
     by_kind: dict[str, Latency] = {}
-    """Empty if all operations were of one kind."""
+    """Latencies by kind of operation. Empty if all operations were of the same kind."""
     client_cpu_us_per_operation: float | None = None
     servers: tuple[ServerCost, ...] = ()
     contexts_read: int = 0
-    """Overwrites that had to read the record first, since its context was not known."""
+    """Number of overwrites that had to read the record first, because its context was unknown."""
     left_siblings: int = 0
-    """Puts after which the record had several values."""
+    """Number of puts that left the record with siblings."""
     missing: int = 0
-    """Reads that found nothing."""
+    """Number of reads that found no value."""
 
     def of_servers(self, figure: Callable[[ServerCost], float | None]) -> float | None:
-        """The sum of a figure; None if one server does not have it, or if there are none."""
+        """Sum a metric over all servers. Return None if there are no servers or any value is
+        unknown."""
         figures = [figure(server) for server in self.servers]
         known = [each for each in figures if each is not None]
         return sum(known) if known and len(known) == len(figures) else None
 
 
 class MeasuringMachine(msgspec.Struct, frozen=True, kw_only=True):
-    """The machine of the measurements."""
+    """The machine on which the measurements ran."""
 
     cores: int
     system: str
@@ -94,7 +96,7 @@ class MeasuringMachine(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Results(msgspec.Struct, frozen=True, kw_only=True):
-    """The document."""
+    """The top level of the JSON document."""
 
     format: Literal["dynamo-py-bench"] = "dynamo-py-bench"
     version: int = 1
@@ -103,7 +105,7 @@ class Results(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def this_machine() -> MeasuringMachine:
-    """The machine that this program runs on."""
+    """Describe the machine that this program is running on."""
     return MeasuringMachine(
         cores=len(os.sched_getaffinity(0)),
         system=platform.platform(),
@@ -112,7 +114,7 @@ def this_machine() -> MeasuringMachine:
 
 
 def latency_of(found: OperationLatencies) -> Latency:
-    """The figures of these latencies."""
+    """Summarize a latency histogram."""
     return Latency(
         count=found.count,
         mean_ms=found.sum_ns / found.count / 1e6 if found.count else 0.0,
@@ -122,7 +124,7 @@ def latency_of(found: OperationLatencies) -> Latency:
 
 
 def write(results: msgspec.Struct, path: Path) -> None:
-    """Write the document as indented JSON; raises `Refused` if the file cannot be written."""
+    """Write results as indented JSON. Raises `Refused` if the file cannot be written."""
     try:
         path.write_bytes(msgspec.json.format(msgspec.json.encode(results), indent=1) + b"\n")
     except OSError as error:
@@ -149,7 +151,8 @@ FIGURES: dict[str, tuple[Figure, int]] = {
         0,
     ),
 }
-"""Columns that show the median of all turns, with so many decimals."""
+"""The numeric columns of the table. Each has a function that extracts the value from a row, and a
+number of decimals. The table shows the median over all turns."""
 COLUMNS = ("workload", "keys", "value B", "in flight", *FIGURES, "errors")
 LEGEND = (
     "mean to max: latency in ms. client µs to commits: for one operation; bytes written to disk and"
@@ -158,7 +161,7 @@ LEGEND = (
 
 
 def show(rows: Sequence[ResultRow]) -> None:
-    """Print a table of all measurements, and notes that it has no columns for."""
+    """Print a table of all measurements, followed by any counts that have no column."""
     print_table(COLUMNS, [cells(turns) for turns in by_measurement(rows)])
     print_text(LEGEND)
     for count, noun, what in (
@@ -171,7 +174,7 @@ def show(rows: Sequence[ResultRow]) -> None:
 
 
 def by_measurement(rows: Iterable[ResultRow]) -> list[list[ResultRow]]:
-    """The turns of each measurement, in the order of the first turns."""
+    """Group rows that are repeats of the same measurement, in order of first appearance."""
     turns: dict[tuple[str, ...], list[ResultRow]] = {}
     for row in rows:
         turns.setdefault(_load(row), []).append(row)
@@ -179,7 +182,7 @@ def by_measurement(rows: Iterable[ResultRow]) -> list[list[ResultRow]]:
 
 
 def cells(turns: Sequence[ResultRow]) -> tuple[str, ...]:
-    """The cells of one measurement, one for each of `COLUMNS`."""
+    """Return the table cells for the repeats of one measurement, in the order of `COLUMNS`."""
     errors = sum((Counter(row.errors) for row in turns), Counter[str]())
     return (
         *_load(turns[0]),
@@ -195,19 +198,19 @@ def _load(row: ResultRow) -> tuple[str, ...]:
 
 
 def middle(figures: Iterable[float | None]) -> float | None:
-    """The median; None if one of the figures is not known."""
+    """Return the median, or None if any value is unknown."""
     found = list(figures)
     known = [each for each in found if each is not None]
     return median(known) if known and len(known) == len(found) else None
 
 
 def number(value: float | None, digits: int) -> str:
-    """A figure with so many decimals; ``-`` if it is not known."""
+    """Format a number with ``digits`` decimals, or as ``-`` if it is unknown."""
     return "-" if value is None else f"{value:,.{digits}f}"
 
 
 def summary(row: ResultRow) -> str:
-    """A row in one line, to show progress."""
+    """Summarize a measurement in one line, for progress output."""
     workload, _, value_bytes, in_flight = _load(row)
     percentiles = row.latency.percentiles_ms
     return (

@@ -1,6 +1,7 @@
-"""What the servers of a load use: CPU, memory and disk from /proc, commits from their metrics.
+"""Measures the resource usage of server processes during a benchmark.
 
-Only for servers on this machine: the nodes of a dev cluster, or given processes.
+CPU, memory and disk usage come from the operating system, and commit counts from the servers'
+metrics. This works only for processes on this machine, such as the nodes of a dev cluster.
 """
 
 from __future__ import annotations
@@ -25,30 +26,30 @@ if TYPE_CHECKING:
 
 COMMITS = "dynamo_commits_total"
 METRICS_S = 5.0
-"""How long a node may take to answer with its metrics."""
+"""Timeout for fetching a node's metrics."""
 
 
 class Used(NamedTuple):
-    """What a process has used since its start, and its memory now. None: not known."""
+    """A process's cumulative resource usage and its current memory use. Unknown values are None."""
 
     cpu_s: float
     """User and system time of all threads."""
     rss_bytes: int
     anonymous_bytes: int
-    """The part of the resident memory that belongs to no file: heap and stacks."""
+    """Resident memory that is not backed by a file: the heap and the stacks."""
     written_bytes: int | None
-    """Bytes sent to disks; the kernel may not allow reading the counter."""
+    """Bytes written to disk, or None if the kernel does not allow reading this counter."""
     commits: float | None = None
 
 
 def used(pid: int) -> Used | None:
-    """What the process has used; None if it has ended."""
+    """Return the resource usage of a process, or None if it has exited."""
     process, written = Path("/proc", str(pid)), None
     try:
         with suppress(PermissionError):
             written = named_numbers((process / "io").read_text())["write_bytes"]
         status = named_numbers((process / "status").read_text())
-        # A zombie has no memory: its parent has not collected its exit status yet.
+        # A zombie (exited, but not yet reaped) has no memory fields, which raises KeyError.
         memory = status["VmRSS"] * 1024, status["RssAnon"] * 1024
         return Used(cpu_s(pid), *memory, written)
     except (OSError, KeyError):
@@ -56,14 +57,13 @@ def used(pid: int) -> Used | None:
 
 
 def cpu_s(pid: int) -> float:
-    """The CPU time of a process; raises `OSError` if it has ended."""
-    return time.clock_gettime(
-        ~pid << 3 | 2
-    )  # The clock's number is made as by clock_getcpuclockid.
+    """Return the CPU time of a process. Raises `OSError` if it has exited."""
+    # The clock id is computed in the same way as by clock_getcpuclockid(3).
+    return time.clock_gettime(~pid << 3 | 2)
 
 
 def named_numbers(text: str) -> dict[str, int]:
-    """The numbers in the ``name: number unit`` lines of a file in /proc.
+    """Parse the ``name: number unit`` lines of a file in /proc.
 
     >>> named_numbers("Name: python 3\\nVmRSS:      12 kB")
     {'VmRSS': 12}
@@ -74,18 +74,18 @@ def named_numbers(text: str) -> dict[str, int]:
 
 
 class Server(NamedTuple):
-    """A process that serves the load."""
+    """A server process that handles the benchmark's requests."""
 
     name: str
     pid: int
     http: str | None = None
-    """``host:port`` where it serves /metrics; None if it does not."""
+    """The ``host:port`` at which the server serves /metrics, or None if it has no metrics."""
     access: ConnectOptions | None = None
-    """The credential and the TLS settings for /metrics, where it needs them."""
+    """The credential and TLS settings for /metrics, if it requires them."""
 
 
 def servers_of(cluster: DevCluster) -> tuple[Server, ...]:
-    """The running nodes of a dev cluster."""
+    """Return the running nodes of a dev cluster."""
     pids = [(node, cluster.pid(node.number)) for node in cluster.nodes]
     return tuple(
         Server(node.name, pid, node.http, cluster.access) for node, pid in pids if pid is not None
@@ -93,7 +93,7 @@ def servers_of(cluster: DevCluster) -> tuple[Server, ...]:
 
 
 def servers_at(directory: Path, addresses: Sequence[str]) -> tuple[Server, ...]:
-    """The nodes of the dev cluster in ``directory``, if it is the one at ``addresses``."""
+    """Return the nodes of the dev cluster in ``directory``, or () unless it is at ``addresses``."""
     from dyn_cli.dev.cluster import DevCluster
 
     try:
@@ -104,7 +104,7 @@ def servers_at(directory: Path, addresses: Sequence[str]) -> tuple[Server, ...]:
 
 
 async def take_samples(servers: Sequence[Server]) -> list[Used | None]:
-    """What each server has used since its start."""
+    """Return each server's cumulative resource usage."""
     samples = []
     for server in servers:
         seen, commits = used(server.pid), metric(await metrics_page(server), COMMITS)
@@ -113,7 +113,7 @@ async def take_samples(servers: Sequence[Server]) -> list[Used | None]:
 
 
 async def metrics_page(server: Server) -> str:
-    """The server's page of metrics; empty if it has none or does not answer in time."""
+    """Fetch the server's /metrics page. Return "" if it has none or does not respond in time."""
     if server.http is None:
         return ""
     return await trio.to_thread.run_sync(_get_metrics, server.http, server.access)
@@ -132,14 +132,17 @@ def _get_metrics(address: str, access: ConnectOptions | None) -> str:
 
 @cache
 def _context(trusted: str, credential: str) -> SSLContext:
-    """Made once, since that would count as CPU of the client. Dev clusters know certificates."""
+    """Create a TLS context for a dev cluster, whose credential is always a certificate.
+
+    The context is cached, because creating it would count towards the client's CPU time.
+    """
     from dynamo_py.net.tls.core import connecting_context
 
     return connecting_context(trusted, credential.removeprefix("cert:"))
 
 
 def metric(page: str, name: str) -> float | None:
-    """The value of a metric without labels on a Prometheus page; None if it is not there."""
+    """Return the value of an unlabelled metric on a Prometheus page, or None if it is missing."""
     for line in page.splitlines():
         found, _, value = line.partition(" ")
         if found == name:
@@ -154,7 +157,7 @@ def costs(
     *,
     operations: int,
 ) -> tuple[ServerCost, ...]:
-    """What each server used per operation, from samples taken before and after them."""
+    """Compute each server's usage per operation from samples taken before and after a run."""
     return tuple(
         _cost(server.name, was, now, operations)
         for server, was, now in zip(servers, before, after, strict=True)

@@ -1,14 +1,14 @@
-"""Workloads: which operations, how often, and on which records.
+"""Benchmark workloads, each of which defines a mix of operations and a key distribution.
 
-`put` and `get` are a single operation each. A to F are the core workloads of YCSB (Cooper et al.,
-SoCC 2010), and so are the choosers, after Gray et al., "Quickly generating billion-record synthetic
-databases" (SIGMOD 1994):
+The workloads `put` and `get` each consist of one kind of operation. A to F are the core workloads
+of YCSB (Cooper et al., SoCC 2010). The key distributions also come from YCSB, and follow Gray et
+al., "Quickly generating billion-record synthetic databases" (SIGMOD 1994):
 
-* uniform: every record as often as any other;
-* zipf: a few records most of the time, scattered over all numbers;
-* latest: mostly those that were inserted last.
+- uniform: every record is equally likely.
+- zipf: a few records, scattered over the whole range, get most of the operations.
+- latest: the most recently inserted records get most of the operations.
 
-A record is its number here, from 0. Random generators are passed in.
+Records are identified by their number, from 0. The caller passes in all random generators.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ from itertools import accumulate
 THETA = 0.99
 """The skew of the Zipfian distribution, as in YCSB."""
 SCRAMBLED_ITEMS = 10_000_000_000
-"""The number of items that YCSB draws from before it scatters them over the records. It does not
-depend on the number of records, so neither does the skew."""
+"""The number of items that YCSB draws from before it hashes them onto the records. It is a
+constant, so the skew does not depend on the number of records."""
 _EXACT_TERMS = 1_000
 
 _FNV_OFFSET = 0xCBF29CE484222325
@@ -37,15 +37,15 @@ class OperationKind(Enum):
 
     READ = "read"
     UPDATE = "update"
-    """Overwrites a record, with the context that was last seen."""
+    """Overwrites a record, passing the last context that the client has seen."""
     INSERT = "insert"
-    """Puts a new record."""
+    """Writes a new record."""
     SCAN = "scan"
     READ_MODIFY_WRITE = "read-modify-write"
 
 
 class Choice(Enum):
-    """How records are chosen."""
+    """A key distribution, which determines how records are chosen."""
 
     UNIFORM = "uniform"
     ZIPF = "zipf"
@@ -58,17 +58,17 @@ class OperationMix:
 
     name: str
     shares: tuple[tuple[OperationKind, float], ...]
-    """The share of each kind; they add up to 1."""
+    """The fraction of operations of each kind. The fractions add up to 1."""
     choice: Choice
-    """The default way to choose records."""
+    """The default key distribution."""
 
     def has(self, kind: OperationKind) -> bool:
-        """Whether the workload has operations of this kind."""
+        """Return whether the workload has operations of this kind."""
         return any(each is kind for each, _ in self.shares)
 
     @property
     def overwrites(self) -> bool:
-        """Whether it puts records that exist."""
+        """Whether the workload overwrites existing records."""
         return self.has(OperationKind.UPDATE) or self.has(OperationKind.READ_MODIFY_WRITE)
 
 
@@ -92,34 +92,34 @@ WORKLOADS = {
 
 
 def mix(workload: OperationMix, generator: random.Random) -> Callable[[], OperationKind]:
-    """Draws kinds of operations with the shares of a workload."""
+    """Return a function that picks random kinds of operations in the workload's proportions."""
     kinds, draw = [kind for kind, _ in workload.shares], generator.random
     bounds = list(accumulate(share for _, share in workload.shares))[:-1]
     return lambda: kinds[bisect_right(bounds, draw())]
 
 
-# --- which record ---------------------------------------------------------------------------------
+# --- key distributions ----------------------------------------------------------------------------
 
 Chooser = Callable[[], int]
-"""Returns the number of the record of the next operation."""
+"""A function that returns the number of the record for the next operation."""
 
 
 def uniform(count: int, generator: random.Random) -> Chooser:
-    """Chooses each of ``count`` records equally often."""
+    """Return a chooser that picks each of ``count`` records with equal probability."""
     draw = generator.random
     return lambda: int(draw() * count)
 
 
 def scrambled_zipfian(count: int, generator: random.Random) -> Chooser:
-    """Chooses a few of ``count`` records most of the time, scattered over all numbers."""
+    """Return a chooser that favours a few of ``count`` records, scattered over the whole range."""
     ranks = Zipfian(SCRAMBLED_ITEMS, generator)
     return lambda: fnv_64(ranks.choose()) % count
 
 
 def latest(inserted: Callable[[], int], generator: random.Random) -> Chooser:
-    """Chooses mostly the records that were inserted last.
+    """Return a chooser that favours the most recently inserted records.
 
-    ``inserted`` returns the number of records: at least 1, and never less than before.
+    ``inserted`` returns the current number of records, which must be at least 1 and never decrease.
     """
     ranks = Zipfian(inserted(), generator)
 
@@ -132,7 +132,7 @@ def latest(inserted: Callable[[], int], generator: random.Random) -> Chooser:
 
 
 def spread(chooser: Chooser, *, chosen: int, count: int) -> Chooser:
-    """Chooses among ``chosen`` of ``count`` records, which are evenly spaced."""
+    """Map a chooser over ``chosen`` records onto evenly spaced records out of ``count``."""
     assert 0 < chosen <= count
     step = count // chosen
     return lambda: chooser() * step
@@ -150,7 +150,7 @@ class Zipfian:
         self.grow(count)
 
     def grow(self, count: int) -> None:
-        """Draw from ``count`` items from now on; not fewer than before."""
+        """Increase the number of items to ``count``. The number must never decrease."""
         assert count >= self._count
         if count == self._count:
             return
@@ -160,12 +160,12 @@ class Zipfian:
         else:
             self._zeta = zeta(count)
         self._count = count
-        # With one or two items, the first two cases of `choose` are all there is.
+        # With one or two items, `choose` always returns from one of its first two cases.
         rest = 1 - zeta(2) / self._zeta if count > 2 else 1.0
         self._eta = (1 - (2 / count) ** (1 - THETA)) / rest
 
     def choose(self) -> int:
-        """A number from 0, the most frequent one, to ``count - 1``."""
+        """Return a random item from 0 to ``count - 1``. Item 0 is the most frequent."""
         drawn = self._random()
         share = drawn * self._zeta
         if share < 1:
@@ -177,9 +177,9 @@ class Zipfian:
 
 
 def zeta(count: int) -> float:
-    """The sum of ``k ** -THETA`` for k from 1 to ``count``, to ten digits.
+    """Return the sum of ``k ** -THETA`` for k from 1 to ``count``, accurate to ten digits.
 
-    Terms after the first thousand are summed by the Euler-Maclaurin formula.
+    Terms after the first thousand are approximated with the Euler-Maclaurin formula.
 
     >>> round(zeta(10_000_000_000), 6)
     26.469028
@@ -195,7 +195,7 @@ def zeta(count: int) -> float:
 
 
 def fnv_64(number: int) -> int:
-    """YCSB's hash of a number: the absolute value of FNV-1a over its eight bytes."""
+    """Return YCSB's hash of a number: the absolute value of FNV-1a over its eight bytes."""
     hashed = _FNV_OFFSET
     for _ in range(8):
         hashed = ((hashed ^ (number & 0xFF)) * _FNV_PRIME) & _64_BITS

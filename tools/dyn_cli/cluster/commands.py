@@ -1,4 +1,4 @@
-"""`cluster status` and `cluster wait`: the members, and the conditions to wait for."""
+"""The `cluster` command group, with `cluster status` and `cluster wait`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from dynamo_py.client.bucket import Store
     from dynamo_py.wire.client.cluster import Status
 
-ELSEWHERE = LazyCommands(
+_LAZY_COMMANDS = LazyCommands(
     {
         "join": "dyn_cli.cluster.membership:join",
         "leave": "dyn_cli.cluster.membership:leave",
@@ -31,40 +31,42 @@ ELSEWHERE = LazyCommands(
         "fencing": "dyn_cli.cluster.fencing:fencing",
     }
 )
-SHOWN = ("name", "address", "zone", "machine", "weight", "membership", "state")
-FIGURES = ("tokens", "bytes", "keys", "hints")
+NODE_COLUMNS = ("name", "address", "zone", "machine", "weight", "membership", "state")
+STAT_COLUMNS = ("tokens", "bytes", "keys", "hints")
 
 
-@click.group("cluster", cls=CommandGroup, commands=ELSEWHERE)
+@click.group("cluster", cls=CommandGroup, commands=_LAZY_COMMANDS)
 def cluster_commands() -> None:
     """Show the cluster's state, and add or remove nodes."""
 
 
 @cluster_commands.command("status")
 async def status(store: Store, timeout_s: float) -> Answer:
-    """Show all nodes, and what the cluster is waiting for.
+    """Show all nodes, and anything the cluster is waiting for.
 
     \b
-    membership   member, joining or leaving
-    state        up, suspect (has stopped answering just now), drained or down
-    tokens       how many parts of the ring the node owns
-    bytes, keys  what it stores: replicas, and deleted keys until they are collected
-    hints        writes that it holds for nodes that did not answer
-    machine      shown where nodes share one
+    Columns:
+      membership   member, joining or leaving
+      state        up, suspect (just stopped responding), drained or down
+      tokens       the number of parts of the ring that the node owns
+      bytes, keys  stored data, including replicas and tombstones (deleted keys
+                   that have not been purged yet)
+      hints        writes that the node holds for nodes that did not respond
+      machine      shown only if several nodes share a machine
     """
     found = await store.admin.status(timeout=timeout_s)
     return Answer(_document(found), _text(found))
 
 
 def _document(found: Status) -> dict[str, object]:
-    """Stats of nodes that do not answer are null."""
+    """Return the status as a JSON document. The stats of unreachable nodes are null."""
     return {
         "cluster": found.cluster,
         "table_version": found.table_version,
         "converged": found.converged,
         "nodes": [
-            {name: getattr(node, name) for name in ("name", "id", *SHOWN, "release")}
-            | {name: known(getattr(node, name)) for name in FIGURES}
+            {name: getattr(node, name) for name in ("name", "id", *NODE_COLUMNS, "release")}
+            | {name: known(getattr(node, name)) for name in STAT_COLUMNS}
             for node in found.nodes
         ],
         "waiting_for": found.waiting_for,
@@ -77,7 +79,7 @@ def _text(found: Status) -> Iterator[str | TextTable]:
     agreement = "converged" if found.converged else "not converged"
     yield f"cluster {found.cluster}, table version {found.table_version}, {agreement}"
     has_machines = any(node.machine for node in found.nodes)
-    columns = [name for name in (*SHOWN, *FIGURES) if name != "machine" or has_machines]
+    columns = [name for name in (*NODE_COLUMNS, *STAT_COLUMNS) if name != "machine" or has_machines]
     rows = [[getattr(node, name) for name in columns] for node in found.nodes]
     yield TextTable(columns, [["?" if cell == -1 else cell for cell in row] for row in rows])
     if len({node.release for node in found.nodes if node.release}) > 1:
@@ -107,12 +109,13 @@ def _conditions(ctx: click.Context, param: click.Parameter, value: str) -> tuple
 def wait(settings: Settings, conditions: tuple[str, ...]) -> Answer:
     """Wait until the cluster meets one or more conditions.
 
-    Shows what is still missing. Without --timeout it waits as long as it takes, also while nodes
-    do not answer. At the beginning one has to; with --timeout they may still be starting.
+    While waiting, the command shows what is still pending. Without --timeout, at least one node
+    must respond at the start; after that, the command waits indefinitely, even if nodes stop
+    responding. With --timeout, it also waits for the nodes to start.
 
     \b
     Example:
       dyn-cli cluster wait --for converged,hints --timeout 60
     """
-    found = wait_for(settings, [CONDITIONS[name].begin() for name in conditions])
+    found = wait_for(settings, [CONDITIONS[name].new_check() for name in conditions])
     return Answer(_document(found), (CONDITIONS[name].done.format(found) for name in conditions))

@@ -1,4 +1,4 @@
-"""`config get` and `config set`: the settings of a running node."""
+"""The commands `config get` and `config set`, for the settings of a running node."""
 
 from __future__ import annotations
 
@@ -29,13 +29,14 @@ def config_commands() -> None:
 async def get_config(store: Store, timeout_s: float, node: str) -> Answer:
     """Show the settings of a running node.
 
-    NODE is by default the one that is asked.
+    NODE defaults to the node that dyn-cli connects to.
 
     \b
-    set by  the option, environment variable or file that has set it
-    change  now: `config set` changes it while the node runs
-            restart: it is read at the node's start
-            never: it holds for the node, or the cluster, as long as that exists
+    Columns:
+      set by  the option, environment variable or file that set the value
+      change  now: `config set` can change it while the node runs
+              restart: a new value takes effect when the node restarts
+              never: it is fixed for the lifetime of the node or cluster
     """
     found = await store.admin.config(node, timeout=timeout_s)
     rows = [
@@ -49,15 +50,17 @@ async def get_config(store: Store, timeout_s: float, node: str) -> Answer:
 @config_commands.command("set")
 @click.argument("node")
 @click.argument("changes", nargs=-1, metavar="NAME=VALUE…")
-@click.option("--force", is_flag=True, help="Do not ask before security is required.")
+@click.option(
+    "--force", is_flag=True, help="Do not ask for confirmation of security.mode=required."
+)
 def set_config(settings: Settings, node: str, changes: Sequence[str], force: bool) -> Answer:
-    """Change settings of a node while it runs.
+    """Change the settings of a running node.
 
-    All that are given are changed, or none. They last until the node restarts. `config get` shows
-    which can be changed.
+    Either all the changes are applied or none is. They last until the node restarts. `config get`
+    shows which settings can be changed.
 
-    Before security.mode=required it shows users, admins and members, and asks whether they are
-    right. Where nobody can be asked, --force is needed if there are several admins.
+    Before it sets security.mode=required, the command lists the users, admins and members, and asks
+    you to confirm them. Without a terminal, you must pass --force if there is more than one admin.
     """
     if "=" in node:
         raise usage_error(f"name the node first: config set NODE {node}")
@@ -103,5 +106,5 @@ def _document(found: Config) -> dict[str, object]:
 
 
 def _text(value: str) -> str:
-    """A value for people; nothing where there is none."""
+    """Format a JSON value for a table cell. Null and the empty list are left blank."""
     return "" if value in ("null", "[]") else value

@@ -1,4 +1,4 @@
-"""`cluster drain`: takes a node out of service, so that it can be stopped."""
+"""The `cluster drain` command, which takes a node out of service so that it can be stopped."""
 
 from __future__ import annotations
 
@@ -19,17 +19,19 @@ if TYPE_CHECKING:
 
 @command("drain")
 @click.argument("node")
-@click.option("--force", is_flag=True, help="Do it even if requests fail then.")
+@click.option(
+    "--force", is_flag=True, help="Drain the node even if requests would fail without it."
+)
 def drain(settings: Settings, node: str, force: bool) -> Answer:
-    """Let NODE take no requests until it is restarted.
+    """Take NODE out of service until it is restarted.
 
-    Clients turn to other nodes, and NODE delivers the writes that it holds for others. When this
-    command returns, NODE may be stopped; after a restart it serves as before.
+    Clients switch to other nodes, and NODE delivers its hints (the writes that it holds for other
+    nodes). When the command returns, you can stop NODE. After a restart, it serves requests again.
 
-    Refused if the other nodes would be too few for quorums.
+    The command is rejected if too few nodes would remain to form quorums.
     """
 
-    async def drain_it(store: Store) -> Drained:
+    async def drain_node(store: Store) -> Drained:
         with progress_line(f"draining {node}") as show:
             return await store.admin.drain(
                 node,
@@ -37,7 +39,7 @@ def drain(settings: Settings, node: str, force: bool) -> Answer:
                 on_progress=lambda hints: show(f"{node} delivers {counted(hints, 'hint')}"),
             )
 
-    done = with_store(settings, drain_it, timeout_s=settings.timeout_s)
+    done = with_store(settings, drain_node, timeout_s=settings.timeout_s)
     was = "was drained already" if done.already else "is drained"
     return Answer(
         {"node": node, "already": done.already, "left": [each._asdict() for each in done.left]},

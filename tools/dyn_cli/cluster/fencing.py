@@ -1,4 +1,4 @@
-"""`cluster fencing`: shows or raises the fencing tokens of locks."""
+"""The `cluster fencing` command, which shows or raises the fencing tokens of locks."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ if TYPE_CHECKING:
     "--above",
     type=click.IntRange(min=0),
     metavar="TOKEN",
-    help="Make all future tokens greater than this.",
+    help="Make all future fencing tokens greater than TOKEN.",
 )
 @click.option("--force", is_flag=True, help="Accept a TOKEN of 2^52 or more.")
 async def fencing(store: Store, timeout_s: float, above: int | None, force: bool) -> Answer:
     """Show or raise the fencing tokens of locks.
 
-    Without options, prints an upper bound of all tokens issued so far. Raising tokens needs an
-    admin and cannot be undone. Locks that are held stay held.
+    Without options, print an upper bound on all fencing tokens issued so far. Raising the tokens
+    requires admin rights and cannot be undone. It does not release locks that are currently held.
     """
     if above is None:
         if force:

@@ -1,4 +1,4 @@
-"""`hints`: the hints that nodes hold, and how fast they are delivered."""
+"""The `hints` command, which shows the hints that nodes hold and how fast they are delivered."""
 
 from __future__ import annotations
 
@@ -15,17 +15,18 @@ if TYPE_CHECKING:
 
 @command("hints")
 async def hints(store: Store, timeout_s: float) -> Answer:
-    """Show writes held for nodes that were down.
+    """Show writes held for nodes that were down (hinted handoff).
 
-    When a node does not answer, another one holds its writes as hints, and delivers them once it is
-    back.
+    If a node does not respond, another node stores its writes as hints and delivers them when the
+    node is back.
 
     \b
-    holder      the node that holds the hints
-    for         the node that gets them
-    oldest      how long ago the oldest one was written
-    per minute  how many are being delivered
-    time left   until all are delivered, at that rate
+    Columns:
+      holder      the node that holds the hints
+      for         the node that will receive them
+      oldest      the age of the oldest hint
+      per minute  the current delivery rate
+      time left   the time until all hints are delivered at that rate
     """
     found = await store.admin.hints(timeout=timeout_s)
     document = {
@@ -72,13 +73,13 @@ def _text(found: HintFigures) -> Iterator[str | TextTable]:
 
 
 def _unknown(found: HintFigures) -> list[str]:
-    """The nodes whose hints are not known, with the reason."""
+    """Return a line for each node whose hints could not be counted, with the reason."""
     counting = [f"{name} has not counted its hints yet" for name in found.counting]
     return counting + [f"{name} does not answer: its hints are not known" for name in found.silent]
 
 
 async def pending_hints(store: Store, status: Status) -> list[str]:
-    """What is missing until no node holds hints, one reason an item."""
+    """Return a line for each batch of undelivered or uncounted hints, or [] if there are none."""
     found = await store.admin.hints()
     pending = _unknown(found)
     for kept in found.kept:

@@ -1,4 +1,4 @@
-"""The condition "replicas are in sync", checked by asking the cluster until it holds."""
+"""The condition "all replicas are in sync", which is checked by polling the cluster."""
 
 from __future__ import annotations
 
@@ -12,38 +12,39 @@ if TYPE_CHECKING:
     from dynamo_py.wire.client.cluster import PairSync, Status, Sync
 
 EXAMPLES_MAX = 3
-"""How many problems are listed while waiting; the progress counts all pairs."""
+"""Maximum number of problems listed while waiting. The progress line still counts all pairs."""
 
 
 class InSync:
-    """Holds once every two primaries' copies were compared after the first question, and equal.
+    """A condition that holds once all replicas have been compared again and found equal.
 
-    The first question makes all nodes compare their copies at once. They finish by themselves,
-    even if nobody asks again. Differences in writes of the last 5 s do not count.
+    Every pair of primaries of a partition must have been compared after the first call of
+    `pending`. That call makes all nodes start comparing immediately, and they finish even if
+    polling stops. Differences in writes from the last 5 s are ignored.
     """
 
     def __init__(self, partitions: Collection[int] | None = None) -> None:
-        """Only ``partitions`` count; all of them where it is None."""
+        """Check only ``partitions``, or all partitions if it is None."""
         self._partitions = partitions
         self._asked_s: float | None = None
         self.report: Sync | None = None
-        """The cluster's last answer."""
+        """The cluster's response to the latest poll."""
         self.pairs, self.elapsed_s = 0, 0.0
-        """The number of pairs, and the time since the first question."""
+        """The number of replica pairs to check, and the time since the first poll."""
         self.left: list[PairSync] = []
-        """The pairs that are not known to be equal yet."""
+        """The replica pairs that are not yet known to be equal."""
 
     async def pending(self, store: Store, status: Status) -> list[str]:
-        """What is missing until the condition holds; empty once it does."""
+        """Poll the cluster and return the reasons why the condition does not hold yet, if any."""
         import trio
 
         is_due = self._asked_s is None or any(not pair.problem for pair in self.left)
         now_s = trio.current_time()
         if self._asked_s is None:
             self._asked_s = now_s
-        # The node measures a comparison's age later than this, so a pair that is younger than
-        # `elapsed_s` was certainly compared after the first question. Equal pairs that were
-        # compared at about that moment cannot be told apart, and are compared again.
+        # The node measures a comparison's age after this point, so a comparison whose age is less
+        # than `elapsed_s` certainly happened after the first poll. Comparisons from around the time
+        # of the first poll are ambiguous, so those pairs are compared again.
         self.elapsed_s = now_s - self._asked_s
         self.report = await store.admin.sync(compare=is_due)
         only = self._partitions
@@ -56,7 +57,7 @@ class InSync:
         if not self.left:
             return []
         done = self.pairs - len(self.left)
-        # At the pace so far.
+        # Estimated from the rate so far.
         eta = f", about {len(self.left) * self.elapsed_s / done:.0f} s left" if done else ""
         problems = described([pair for pair in self.left if pair.problem])
         text = f"{done} of {counted(self.pairs, 'pair')} of copies compared{eta}"
@@ -64,7 +65,10 @@ class InSync:
 
 
 def described(pairs: Collection[PairSync]) -> list[str]:
-    """One line for each problem of two nodes, with the partition or the number of partitions."""
+    """Describe the pairs' problems, with one line per combination of two nodes and a problem.
+
+    A line names the affected partition, or the number of partitions if there are several.
+    """
     partitions: dict[tuple[str, str, str], list[int]] = {}
     for pair in pairs:
         problem = pair.problem or "not compared again yet"

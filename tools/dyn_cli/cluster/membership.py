@@ -1,6 +1,6 @@
-"""Changes of members: `cluster join`, `leave`, `remove`, `replace`, `commit` and `clear`.
+"""The commands `cluster join`, `leave`, `remove`, `replace`, `commit` and `clear`.
 
-The nodes decide whether a change may lose data, and refuse it with the reason.
+The safety checks run on the nodes, which reject a change that may lose data and report why.
 """
 
 from __future__ import annotations
@@ -18,12 +18,16 @@ if TYPE_CHECKING:
     from dynamo_py.wire.client.members import Changed, Loss
 
 CHANGE_S = 20.0
-"""For changes and plans: the node that is asked asks all others first."""
+"""Default timeout for membership changes and plans. It is long because the node that receives the
+request first contacts all other nodes."""
 
 _stage = click.option(
-    "--stage", "staged", is_flag=True, help="Do not start yet: wait for `dyn-cli cluster commit`."
+    "--stage",
+    "staged",
+    is_flag=True,
+    help="Only stage the change. `dyn-cli cluster commit` applies it.",
 )
-_force = click.option("--force", is_flag=True, help="Do it even if data may be lost.")
+_force = click.option("--force", is_flag=True, help="Proceed even if data may be lost.")
 
 
 @command("join", timeout_s=CHANGE_S)
@@ -31,10 +35,10 @@ _force = click.option("--force", is_flag=True, help="Do it even if data may be l
 @click.argument("seed", required=False, expose_value=False)
 @_stage
 async def join(store: Store, timeout_s: float, node: str, staged: bool) -> Answer:
-    """Let a node that waits to join become a member.
+    """Admit a node that is waiting to join.
 
-    NODE was started with --stage. Without --stage a node joins by itself, and this command is not
-    needed. A NODE that is leaving stays a member instead. SEED has no effect.
+    This is needed only if NODE was started with --stage; other nodes join automatically. If NODE is
+    leaving, the command cancels that and NODE remains a member. SEED is ignored.
     """
     done = await store.admin.join(node, staged=staged, timeout=timeout_s)
     return _answer(done, f"{node} is already {'staged or ' if staged else ''}a member")
@@ -45,9 +49,9 @@ async def join(store: Store, timeout_s: float, node: str, staged: bool) -> Answe
 @_stage
 @_force
 async def leave(store: Store, timeout_s: float, node: str, **options: Any) -> Answer:
-    """Move a node's data to the others, then stop it.
+    """Move a node's data to the other nodes, then stop it.
 
-    For a NODE that is up. Refused if fewer nodes than replicas would be left.
+    NODE must be up. The command is rejected if fewer nodes than replicas would remain.
     """
     return _answer(await store.admin.leave(node, timeout=timeout_s, **options))
 
@@ -57,17 +61,19 @@ async def leave(store: Store, timeout_s: float, node: str, **options: Any) -> An
 @_stage
 @_force
 async def remove(store: Store, timeout_s: float, node: str, **options: Any) -> Answer:
-    """Remove a dead node for good.
+    """Permanently remove a dead node.
 
-    The other nodes take over its tokens, and copy its partitions from the replicas that are left.
-    Writes that only NODE had are lost. Refused while NODE is up (use leave), while another node
-    may need its data, and if fewer nodes than replicas would be left.
+    The other nodes take over its tokens and copy its partitions from the remaining replicas. Writes
+    that only NODE had are lost.
 
-    Where most nodes are lost, the others go on once these are removed with --force. It says first
-    what may be lost.
+    The command is rejected if NODE is up (use `leave` instead), if another node may still need its
+    data, or if fewer nodes than replicas would remain.
+
+    If a majority of the nodes is lost, remove them with --force so that the rest can continue. The
+    command first reports which data may be lost.
     """
     removing = store.admin.remove(node, timeout=timeout_s, **options)
-    done = await _telling_loss(store, removing, node, is_forced=options["force"])
+    done = await _with_loss_report(store, removing, node, is_forced=options["force"])
     return _answer(done, f"{node} is removed already")
 
 
@@ -77,51 +83,55 @@ async def remove(store: Store, timeout_s: float, node: str, **options: Any) -> A
 @_stage
 @_force
 async def replace(store: Store, timeout_s: float, old: str, new: str, **options: Any) -> Answer:
-    """Remove a dead node for good, and give its tokens to another.
+    """Permanently remove a dead node and give its tokens to NEW.
 
-    NEW is a member, or waits to join since it was started with --stage. Refused as remove is.
+    NEW must be a member, or a node that was started with --stage and is waiting to join. The
+    command is rejected in the same cases as `remove`.
     """
     replacing = store.admin.replace(old, new, timeout=timeout_s, **options)
-    done = await _telling_loss(store, replacing, old, is_forced=options["force"])
+    done = await _with_loss_report(store, replacing, old, is_forced=options["force"])
     return _answer(done, f"{old} is replaced by {new} already")
 
 
 @command("commit", timeout_s=CHANGE_S)
 @_force
 async def commit(store: Store, timeout_s: float, force: bool) -> Answer:
-    """Start all staged changes."""
+    """Apply all staged membership changes."""
     committing = store.admin.commit(force=force, timeout=timeout_s)
-    return _answer(await _telling_loss(store, committing, is_forced=force))
+    return _answer(await _with_loss_report(store, committing, is_forced=force))
 
 
 @command("clear", timeout_s=CHANGE_S)
 async def clear(store: Store, timeout_s: float) -> Answer:
-    """Drop all staged changes.
+    """Discard all staged membership changes.
 
-    Nodes that wait to join are turned away and stop. They can start again with an empty data
-    directory.
+    Nodes that are waiting to join are rejected and shut down. You can start them again with an
+    empty data directory.
     """
     return _answer(await store.admin.clear(timeout=timeout_s), "nothing was staged")
 
 
-async def _telling_loss(
+async def _with_loss_report(
     store: Store, change: Awaitable[Changed], *nodes: str, is_forced: bool
 ) -> Changed:
-    """Remove ``nodes``; say what may be lost, before it is done by force or when it is refused."""
+    """Await a change that removes ``nodes``, and report which data may be lost.
+
+    The report is printed before a forced change, or after a change has been rejected.
+    """
     from dynamo_py.errors import WrongState
 
     if is_forced:
-        await _tell_loss(store, *nodes)
+        await _print_loss(store, *nodes)
         return await change
     try:
         return await change
     except WrongState as error:
         refusal = error
-    await _tell_loss(store, *nodes)
+    await _print_loss(store, *nodes)
     raise refusal
 
 
-async def _tell_loss(store: Store, *nodes: str) -> None:
+async def _print_loss(store: Store, *nodes: str) -> None:
     from dynamo_py.errors import DynamoError
 
     try:
@@ -132,7 +142,7 @@ async def _tell_loss(store: Store, *nodes: str) -> None:
 
 
 def loss_lines(loss: Loss) -> list[str]:
-    """What may be lost, in words; empty if nothing was on the lost nodes."""
+    """Describe the data that may be lost. Return [] if the lost nodes held no data."""
     nodes = ", ".join(loss.nodes)
     parts = (
         (loss.gone, "lost with {}: all copies of {}% of the keys, but for hints that others hold"),
@@ -149,12 +159,12 @@ def loss_lines(loss: Loss) -> list[str]:
     return [text.format(nodes, share) for share, text in shares]
 
 
-def _answer(done: Changed, if_nothing: str = "nothing was changed") -> Answer:
-    return Answer({"done": done.done, "staged": done.staged}, _text(done, if_nothing))
+def _answer(done: Changed, no_change_text: str = "nothing was changed") -> Answer:
+    return Answer({"done": done.done, "staged": done.staged}, _text(done, no_change_text))
 
 
-def _text(done: Changed, if_nothing: str) -> Iterator[str]:
-    yield from done.done or [if_nothing]
+def _text(done: Changed, no_change_text: str) -> Iterator[str]:
+    yield from done.done or [no_change_text]
     just_staged = {line.removeprefix("staged: ") for line in done.done}
     yield from (f"also staged: {line}" for line in done.staged if line not in just_staged)
     if done.staged:

@@ -1,4 +1,4 @@
-"""`cluster plan`: what the staged changes of members would move."""
+"""The `cluster plan` command, which previews the staged membership changes."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ if TYPE_CHECKING:
 
 @command("plan", timeout_s=CHANGE_S)
 async def plan(store: Store, timeout_s: float) -> Answer:
-    """Show what the staged changes would move.
+    """Show which data the staged changes would move.
 
-    Each figure is shown as it is now and, after an arrow, as it would be. If nothing is staged, the
-    plan shows what a change in progress has still to move.
+    A value that would change is shown as "current → planned". If nothing is staged, the plan shows
+    the data that a change in progress still has to move.
     """
     found = await store.admin.plan(timeout=timeout_s)
     sizes = ("bytes", "bytes_after")

@@ -1,6 +1,6 @@
-"""`repair` and `check`: whether all replicas are equal, and whether a node can be stopped.
+"""The commands `repair` and `check`, which compare replicas and report if a node can be stopped.
 
-The nodes do the comparing, and finish it even where the command is interrupted.
+The comparison runs on the nodes, so it finishes even if the command is interrupted.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import click
 
 from dyn_cli.cluster.in_sync import InSync, described
-from dyn_cli.cluster.waiting import ASK_AGAIN_S, wait_for
+from dyn_cli.cluster.waiting import POLL_S, wait_for
 from dyn_cli.framework.command import command
 from dyn_cli.framework.connection import with_store_in_trio
 from dyn_cli.framework.failures import AnswerIsNo, ExitStatus
@@ -24,21 +24,22 @@ if TYPE_CHECKING:
     from dynamo_py.wire.client.cluster import PairSync, Status
 
 CHECK_S = 10.0
-"""How long `check` waits for copies that differ at first, where there is no ``--timeout``."""
+"""How long `check` waits by default for differing replicas to become equal."""
 
 
 @command("repair")
 @click.option(
     "--bucket",
     expose_value=False,
-    help="Has no effect: every partition holds keys of every bucket.",
+    help="Ignored, because every partition holds keys of every bucket.",
 )
 @click.option("--partition", type=Number(min=0), help="Wait for this partition only.")
 def repair(settings: Settings, partition: int | None) -> Answer:
-    """Compare all replicas now, repair differences, and wait.
+    """Compare and repair all replicas now (anti-entropy).
 
-    Nodes also do this by themselves, every few seconds. You can interrupt the command: the nodes
-    finish the work, and calling it again shows how far they are.
+    The command waits until all replicas are equal. Nodes also run anti-entropy automatically every
+    few seconds. If you interrupt the command, the nodes still finish the repair, and running it
+    again shows their progress.
     """
     condition = InSync(None if partition is None else {partition})
     wait_for(settings, [condition.pending])
@@ -52,24 +53,24 @@ def repair(settings: Settings, partition: int | None) -> Answer:
 
 
 class Checked(NamedTuple):
-    """What a check has found."""
+    """The result of `check`."""
 
     in_sync: bool
     out_of_sync: Sequence[PairSync]
     silent: Sequence[str]
-    """Nodes that did not answer."""
+    """The nodes that did not respond."""
     node: str | None
     reasons: Sequence[str]
-    """Why ``node`` should not be stopped; empty if it can be."""
+    """The reasons why ``node`` should not be stopped. Empty if stopping it is safe."""
 
 
 @command("check")
 @click.argument("node", required=False)
 def check(settings: Settings, node: str | None) -> Answer:
-    """Check that all replicas are equal, and NODE can be stopped.
+    """Check that replicas are equal and NODE is safe to stop.
 
-    Compares all replicas again. Those that differ get 10 s, or --timeout, to become equal. Exits
-    with 1 if some still differ, or if NODE should not be stopped.
+    The command compares all replicas, and waits up to 10 s (or --timeout) for differing replicas to
+    become equal. The exit status is 1 if some still differ, or if NODE should not be stopped.
 
     \b
     Example:
@@ -87,13 +88,13 @@ async def _check(store: Store, node: str | None, timeout_s: float) -> Checked:
     import trio
 
     condition = InSync()
-    ends_s = trio.current_time() + timeout_s
+    deadline_s = trio.current_time() + timeout_s
     while True:
         status = await store.admin.status()
         pending = await condition.pending(store, status)
-        if not pending or trio.current_time() >= ends_s:
+        if not pending or trio.current_time() >= deadline_s:
             break
-        await trio.sleep(ASK_AGAIN_S)
+        await trio.sleep(POLL_S)
     names = [seen.name for seen in status.nodes]
     if node is not None and node not in names:
         raise AnswerIsNo(f"the cluster has no node {node!r}: its nodes are {', '.join(names)}")
@@ -106,7 +107,7 @@ async def _check(store: Store, node: str | None, timeout_s: float) -> Checked:
 def _reasons(
     node: str, status: Status, pairs: Sequence[PairSync], left: Sequence[PairSync]
 ) -> list[str]:
-    """Why ``node`` should not be stopped, one reason an item."""
+    """Return the reasons why ``node`` should not be stopped, if any."""
     reasons = []
     for seen in status.nodes:
         if seen.name != node and seen.state != "up":

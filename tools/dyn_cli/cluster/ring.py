@@ -1,4 +1,4 @@
-"""`cluster ring`: the owner of each token."""
+"""The `cluster ring` command, which shows the owner of each token."""
 
 from __future__ import annotations
 
@@ -16,15 +16,16 @@ if TYPE_CHECKING:
 SYMBOLS = string.ascii_uppercase + string.ascii_lowercase
 TOKENS_PER_LINE = 32
 NOT_A_MEMBER = "?"
-"""An owner that is no longer a member: other nodes are about to take over its tokens."""
+"""The symbol for a token whose owner is no longer a member. Another node will take it over."""
 
 
 @command("ring")
 async def ring(store: Store, timeout_s: float) -> Answer:
-    """Show which node owns which part of the ring.
+    """Show which node owns each part of the ring.
 
-    The ring is divided into equal parts, the tokens. Each has one owner, shown by a letter. A key's
-    replicas are on the owner of its token, and on the nodes that come next on the ring.
+    The ring is divided into equal parts, called tokens. Each token has one owner, which is shown as
+    a letter. A key's replicas are stored on the owner of its token and on the next nodes along the
+    ring.
     """
     found = await store.admin.ring(timeout=timeout_s)
     nodes = [
@@ -59,7 +60,7 @@ def _text(found: Ring) -> Iterator[str | TextTable]:
         rows.append((symbols.get(index, ""), node.name, node.zone, node.state, count, share))
     yield TextTable(("", "name", "zone", "state", "tokens", "share"), rows)
     if len(found.nodes) > len(SYMBOLS):
-        return  # There are not enough letters. --json has the owners.
+        return  # There are more nodes than letters. --json still lists the owners.
     yield ""
     width = len(str(total - 1))
     for first in range(0, total, TOKENS_PER_LINE):

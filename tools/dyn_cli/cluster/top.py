@@ -1,4 +1,4 @@
-"""`top`: what clients ask of the cluster just now, its busiest and largest keys, slow requests."""
+"""The `top` command, which shows request rates, the busiest and largest keys, and slow requests."""
 
 from __future__ import annotations
 
@@ -22,38 +22,41 @@ from dyn_cli.framework.output import (
     text_of,
     typed,
 )
-from dyn_cli.framework.terminal import ask_until, screen
+from dyn_cli.framework.terminal import poll_until, screen
 
 if TYPE_CHECKING:
     from dynamo_py.client.bucket import Store
     from dynamo_py.wire.client.activity import Activity, NodeActivity, SlowRequest
 
 MEASURED_S = 2.0
-"""How long nodes measure before the stats are shown: they begin with the first question."""
+"""Default time for which nodes collect stats before they are shown. Nodes start collecting when
+they are first asked."""
 ROWS_MAX = 10
-"""Rows of each table for people."""
+"""Maximum number of rows per table in text output."""
 
 
 @command("top")
-@click.option("--once", is_flag=True, help="Print once, on a terminal too.")
+@click.option("--once", is_flag=True, help="Print once and exit, even on a terminal.")
 @click.option(
     "--interval",
     "interval_s",
     type=SECONDS,
     default=MEASURED_S,
-    help="Seconds between two looks.",
+    help="Time between refreshes.",
 )
 def top(settings: Settings, once: bool, interval_s: float) -> Answer | None:
-    """Show the busiest keys and groups, and slow requests.
+    """Show request rates, the busiest keys, and slow requests.
 
-    On a terminal it refreshes them every 2 s, until Ctrl-C. Elsewhere, and with --json, it
-    measures for that long and prints once. You see the keys that you may read.
+    On a terminal, the display refreshes at every --interval until you press Ctrl-C. Without a
+    terminal, or with --json, the command measures for one interval and prints once. It shows only
+    keys that you are allowed to read.
 
     \b
-    half       half of the requests took at most so long
-    p99        99 of 100 did
-    in flight  requests that wait for their answer
-    longest    the stage of a slow request that took the longest
+    Columns:
+      half       median latency
+      p99        99th percentile latency
+      in flight  requests that are waiting for a response
+      longest    the stage of a slow request that took the most time
     """
     if once or settings.is_json or not is_terminal(sys.stdout):
         found = with_store_in_trio(
@@ -62,7 +65,7 @@ def top(settings: Settings, once: bool, interval_s: float) -> Answer | None:
             timeout_s=settings.timeout_s or interval_s + REQUEST_TIMEOUT_S,
         )
         return Answer(_document(found), _text(found))
-    with suppress(KeyboardInterrupt):  # As people leave it.
+    with suppress(KeyboardInterrupt):  # Ctrl-C is the normal way to quit.
         with_store_in_trio(
             settings, lambda store: _follow(store, interval_s), timeout_s=settings.timeout_s
         )
@@ -88,27 +91,33 @@ async def _follow(store: Store, interval_s: float) -> None:
             draw(text_of(_text(await store.admin.activity())))
             return False
 
-        await ask_until(draw_again, draw, again_s=interval_s)
+        await poll_until(draw_again, draw, poll_s=interval_s)
 
 
-# --- for programs ---------------------------------------------------------------------------------
+# --- JSON output ----------------------------------------------------------------------------------
 
 
 def _document(found: Activity) -> dict[str, object]:
-    """An unknown rate or latency is null."""
+    """Return the activity as a JSON document. Unknown rates and latencies are null."""
     from dynamo_py.client.activity import busiest, busiest_groups, highest, latest_slow, took_us
 
     nodes = found.nodes
     return {
         "nodes": [_stats(node.node, [node]) for node in nodes],
-        "busiest": [_place(key) | {"per_second": round(rate, 2)} for key, rate in busiest(nodes)],
-        "largest": [_place(key) | {"bytes": n} for key, n in highest(n.large for n in nodes)],
-        "siblings": [_place(key) | {"values": n} for key, n in highest(n.siblings for n in nodes)],
+        "busiest": [
+            _key_document(key) | {"per_second": round(rate, 2)} for key, rate in busiest(nodes)
+        ],
+        "largest": [
+            _key_document(key) | {"bytes": n} for key, n in highest(n.large for n in nodes)
+        ],
+        "siblings": [
+            _key_document(key) | {"values": n} for key, n in highest(n.siblings for n in nodes)
+        ],
         "slow": [
             {
                 "node": node,
                 "what": each.what,
-                **_place(each.key),
+                **_key_document(each.key),
                 "ms": took_us(each) / 1000,
                 "age_s": each.age_ms / 1000,
                 "stages": [{"stage": stage, "ms": took / 1000} for stage, took in each.stages],
@@ -126,7 +135,7 @@ def _document(found: Activity) -> dict[str, object]:
 
 
 def _stats(name: str, nodes: Sequence[NodeActivity]) -> dict[str, Any]:
-    """The stats of some nodes together."""
+    """Return the combined request stats of ``nodes``."""
     from dynamo_py.client.activity import latency_us, per_second
 
     document: dict[str, Any] = {"name": name, "in_flight": sum(node.in_flight for node in nodes)}
@@ -139,7 +148,7 @@ def _stats(name: str, nodes: Sequence[NodeActivity]) -> dict[str, Any]:
     return document
 
 
-def _place(routing: bytes) -> dict[str, object]:
+def _key_document(routing: bytes) -> dict[str, object]:
     bucket, _, key = routing.partition(b"\0")
     return {"bucket": shown(bucket), "key": shown(key)}
 
@@ -149,7 +158,7 @@ def _group(routing: bytes) -> dict[str, object]:
     return {"bucket": shown(bucket), "group": shown(group)}
 
 
-# --- for people -----------------------------------------------------------------------------------
+# --- text output ----------------------------------------------------------------------------------
 
 
 def _text(found: Activity) -> Iterator[str | TextTable]:

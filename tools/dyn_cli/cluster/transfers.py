@@ -1,4 +1,4 @@
-"""`cluster transfers`: the partitions that are being copied between nodes, and their progress."""
+"""The `cluster transfers` command, which shows the progress of partitions moving between nodes."""
 
 from __future__ import annotations
 
@@ -22,25 +22,26 @@ from dyn_cli.framework.output import (
     span,
     text_of,
 )
-from dyn_cli.framework.terminal import ask_until, screen
+from dyn_cli.framework.terminal import poll_until, screen
 
 if TYPE_CHECKING:
     from dynamo_py.client.bucket import Store
     from dynamo_py.wire.client.cluster import Status, TransferFigures, Transfers
 
 COPIED = "copied"
-"""The state of a partition that is copied, and whose token has yet to change its owner."""
-ASK_AGAIN_S = 0.5
+"""The state of a transfer whose data has been copied, but whose token has not changed owner yet."""
+POLL_S = 0.5
 NONE_RUNNING = "no transfers are running"
 
 
 @command("transfers")
 @click.option("--follow", is_flag=True, help="Show progress until all transfers are complete.")
 def transfers(settings: Settings, follow: bool) -> Answer | None:
-    """Show data that moves between nodes.
+    """Show data that is moving between nodes.
 
-    Adding or removing a node moves tokens with their partitions: each partition is copied to its
-    new nodes, its token changes owner, and nodes that no longer need it delete their copy.
+    Adding or removing a node moves tokens and their partitions. Each partition is first copied to
+    its new nodes. Then its token changes owner, and nodes that no longer need the partition delete
+    it.
     """
     if not follow:
         found = ask(settings, lambda store, timeout_s: store.admin.transfers(timeout=timeout_s))
@@ -55,7 +56,7 @@ def transfers(settings: Settings, follow: bool) -> Answer | None:
 
 
 def _document(found: Transfers) -> dict[str, object]:
-    """An unknown rate or ETA is null."""
+    """Return the transfers as a JSON document. Unknown rates and time estimates are null."""
     documents = []
     for each in found.transfers:
         per_second, left_s = rate(each), eta_s(each)
@@ -83,14 +84,14 @@ def _document(found: Transfers) -> dict[str, object]:
 
 
 def rate(each: TransferFigures) -> float | None:
-    """Bytes a second since copying began; None before the first byte, and once all is copied."""
+    """Return the average bytes per second, or None if copying has not started or has finished."""
     if each.state == COPIED or not each.bytes or not each.age_ms:
         return None
     return each.bytes * 1000 / each.age_ms
 
 
 def eta_s(each: TransferFigures) -> float | None:
-    """Seconds until the partition is copied, at the rate so far; None before there is one."""
+    """Estimate the seconds until the partition is copied. Return None if there is no rate yet."""
     if each.state == COPIED:
         return 0.0
     per_second = rate(each)
@@ -117,22 +118,22 @@ def _table(found: Transfers) -> TextTable:
 def _text(found: Transfers) -> Iterator[str | TextTable]:
     if found.transfers:
         yield _table(found)
-    yield from _outside_the_table(found)
+    yield from _other_pending(found)
     if not _unfinished(found):
         yield NONE_RUNNING
 
 
-# --- what is missing ------------------------------------------------------------------------------
+# --- pending work ---------------------------------------------------------------------------------
 
 
 def _unfinished(found: Transfers) -> list[str]:
-    """What keeps the reported transfers from being complete, one reason an item."""
+    """Return the reasons why the reported transfers are not complete yet, if any."""
     copying = counted(len(found.transfers), "partition")
-    return ([f"copying {copying}"] if found.transfers else []) + _outside_the_table(found)
+    return ([f"copying {copying}"] if found.transfers else []) + _other_pending(found)
 
 
-def _outside_the_table(found: Transfers) -> list[str]:
-    """What is left to do beside copying, and the nodes that do not answer."""
+def _other_pending(found: Transfers) -> list[str]:
+    """Describe the remaining work other than copying, and the nodes that did not respond."""
     tokens = [f"{name} has {counted(count, 'token')} to hand over" for name, count in found.left]
     cleaning = [
         f"{name} has {counted(count, 'old partition')} to delete" for name, count in found.cleaning
@@ -142,7 +143,7 @@ def _outside_the_table(found: Transfers) -> list[str]:
 
 
 async def pending_changes(store: Store, status: Status) -> list[str]:
-    """What is missing until all changes of members are complete, one reason an item."""
+    """Return the reasons why membership changes, including staged joins, are not complete yet."""
     joining = [
         f"{node.name} is waiting to join" for node in status.nodes if node.membership == "joining"
     ]
@@ -150,7 +151,7 @@ async def pending_changes(store: Store, status: Status) -> list[str]:
 
 
 async def _pending_transfers(store: Store, found: Transfers) -> list[str]:
-    """What is missing until all committed changes are complete, one reason an item."""
+    """Return the reasons why the committed membership changes are not complete yet, if any."""
     if pending := _unfinished(found):
         return pending
     status = await store.admin.status()
@@ -162,13 +163,14 @@ async def _pending_transfers(store: Store, found: Transfers) -> list[str]:
     ]
     if pending:
         return pending
-    # Just after a commit no transfer has begun yet: the plan says whether any will.
+    # Right after a commit, no transfer has started yet. The plan shows whether any will.
     plan = await store.admin.plan(sized=False)
     if plan.staged:
         return []
     if plan.moves:
         return [f"{counted(len(plan.moves), 'token')} to move"]
-    # Copies without moves: the cluster spreads its replicas over zones once all members are up.
+    # If the plan copies partitions but moves no token, the cluster is going to spread its replicas
+    # across zones. It does that only once all members are up.
     is_spreading = plan.copies and all(node.state == "up" for node in status.nodes)
     return [f"{counted(plan.copies, 'replica')} to move to another zone"] if is_spreading else []
 
@@ -177,7 +179,7 @@ async def _pending_transfers(store: Store, found: Transfers) -> list[str]:
 
 
 def _follow(settings: Settings, show: Callable[[Transfers, list[str]], None]) -> None:
-    """Show the transfers, and what is missing, until all committed changes are complete."""
+    """Poll until all committed changes are complete, passing each result to ``show``."""
 
     async def follow(store: Store) -> None:
         async def is_complete() -> bool:
@@ -186,13 +188,14 @@ def _follow(settings: Settings, show: Callable[[Transfers, list[str]], None]) ->
             show(found, pending)
             return not pending
 
-        await ask_until(is_complete, lambda error: None, again_s=ASK_AGAIN_S)
+        await poll_until(is_complete, lambda error: None, poll_s=POLL_S)
 
     with_store_in_trio(settings, follow, timeout_s=settings.timeout_s)
 
 
 def _changes(is_json: bool) -> Callable[[Transfers, list[str]], None]:
-    """Prints what differs from the last time: documents, or lines."""
+    """Return a callback that prints only the lines or JSON documents that changed since its last
+    call."""
     last: list[Any] = []
 
     def show(found: Transfers, pending: list[str]) -> None:

@@ -1,4 +1,4 @@
-"""The conditions of `cluster wait`, and how to wait for them."""
+"""The conditions of `cluster wait`, and the loop that polls for them."""
 
 from __future__ import annotations
 
@@ -12,20 +12,21 @@ from dyn_cli.framework.connection import with_store_in_trio
 from dyn_cli.framework.failures import TimedOut
 from dyn_cli.framework.options import Settings
 from dyn_cli.framework.output import note
-from dyn_cli.framework.terminal import ask_until, progress_line
+from dyn_cli.framework.terminal import poll_until, progress_line
 
 if TYPE_CHECKING:
     from dynamo_py.client.bucket import Store
     from dynamo_py.wire.client.cluster import Status
 
-ASK_AGAIN_S = 0.2
+POLL_S = 0.2
 CONVERGED = "converged"
 HINTS = "hints"
 SYNC = "sync"
 TRANSFERS = "transfers"
 
 Pending: TypeAlias = "Callable[[Store, Status], Awaitable[list[str]]]"
-"""Asks what is missing until a condition holds, one reason an item; no item: it holds."""
+"""An async function that returns the reasons why a condition does not hold yet, or [] if it
+holds."""
 
 
 async def _pending_agreement(store: Store, found: Status) -> list[str]:
@@ -34,8 +35,8 @@ async def _pending_agreement(store: Store, found: Status) -> list[str]:
 
 class _Condition(NamedTuple):
     meaning: str
-    begin: Callable[[], Pending]
-    """Called once for each wait."""
+    new_check: Callable[[], Pending]
+    """Creates the check. It is called once per wait, because a check may keep state."""
     done: str
 
 
@@ -46,7 +47,7 @@ CONDITIONS = {
         "converged at table version {0.table_version}",
     ),
     TRANSFERS: _Condition(
-        "every change of members is complete", lambda: pending_changes, "no transfers are running"
+        "all membership changes are complete", lambda: pending_changes, "no transfers are running"
     ),
     HINTS: _Condition(
         "no node holds hints for another", lambda: pending_hints, "no node holds hints"
@@ -56,27 +57,28 @@ CONDITIONS = {
 
 
 class Waiting:
-    """Asks the cluster until all conditions hold, and remembers what was missing last."""
+    """Polls the cluster until all conditions hold, and remembers what was pending at the last
+    poll."""
 
     def __init__(
         self,
         conditions: Sequence[Pending],
         show: Callable[[str], None] = lambda text: None,
         *,
-        ask_again_s: float = ASK_AGAIN_S,
+        poll_s: float = POLL_S,
     ) -> None:
         self._conditions = conditions
         self._show = show
-        self._ask_again_s = ask_again_s
+        self._poll_s = poll_s
         self.pending = "no node has answered"
-        """What was missing at the last answer, in one line."""
+        """A one-line summary of the conditions that were unmet at the last poll."""
 
-    def _note(self, pending: str) -> None:
+    def _set_pending(self, pending: str) -> None:
         self.pending = pending
         self._show(f"waiting: {pending}")
 
     async def until_met(self, store: Store) -> Status:
-        """Wait until one round of questions finds every condition met; that round's status."""
+        """Wait until all conditions hold in the same poll, and return the status from that poll."""
         found: Status
 
         async def is_met() -> bool:
@@ -84,20 +86,20 @@ class Waiting:
             found = await store.admin.status()
             pending = [each for ask in self._conditions for each in await ask(store, found)]
             if pending:
-                self._note("; ".join(dict.fromkeys(pending)))
+                self._set_pending("; ".join(dict.fromkeys(pending)))
             return not pending
 
-        await ask_until(is_met, self._note, again_s=self._ask_again_s)
+        await poll_until(is_met, self._set_pending, poll_s=self._poll_s)
         return found
 
 
 def wait_for(settings: Settings, conditions: Sequence[Pending]) -> Status:
-    """Show progress until all ``conditions`` hold; raises `TimedOut`."""
+    """Wait until all ``conditions`` hold, showing progress. Raises `TimedOut`."""
     with progress_line("connecting", without_terminal=note) as show:
         waiting = Waiting(conditions, show)
         try:
             return with_store_in_trio(
-                settings, waiting.until_met, timeout_s=settings.timeout_s, is_patient=True
+                settings, waiting.until_met, timeout_s=settings.timeout_s, waits_for_nodes=True
             )
         except TimeoutError:
             limit_s = settings.timeout_s

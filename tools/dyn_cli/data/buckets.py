@@ -1,4 +1,4 @@
-"""`bucket list`, `get`, `set` and `drop`: the properties of buckets, their size and their end."""
+"""The commands `bucket list`, `bucket get`, `bucket set` and `bucket drop`."""
 
 from __future__ import annotations
 
@@ -28,32 +28,37 @@ QUORUMS = ("r", "w", "dw", "pr", "pw")
 CHOICES = {"resolver": ("last_write_wins", "union", "cart"), "codec": ("json", "cbor")}
 PROPERTIES = (*QUORUMS, *CHOICES, "ttl", "index")
 SUGGEST_S = 5.0
-"""How long the names of all buckets may take, to find the one that was meant."""
+"""Timeout for listing all buckets in order to suggest a correction for a mistyped name."""
 
 _bucket = click.argument("bucket", callback=checked_bucket)
 
 
 @click.group("bucket", cls=CommandGroup)
 def bucket_commands() -> None:
-    """Show and change the default options of buckets.
+    """List, configure and drop buckets.
 
-    A bucket need not be created. Its properties apply to requests that do not name the option
-    themselves.
+    You do not need to create a bucket before using it. A bucket's properties are defaults: they
+    apply to every request that does not set the option itself.
     """
 
 
 @bucket_commands.command("list")
-@click.option("--all", "is_all", is_flag=True, help="Also list buckets that only have keys.")
+@click.option(
+    "--all",
+    "is_all",
+    is_flag=True,
+    help="Also list buckets without properties, and count the keys of each bucket.",
+)
 def list_buckets(settings: Settings, is_all: bool) -> Answer:
     """List the buckets that have properties.
 
-    With --all it lists every bucket that has keys or properties, with its number of keys and bytes.
-    For that the nodes read one copy of all data, in the background: a million keys cost some 10 s
-    of CPU, and take longer while clients are busy.
+    With --all, list every bucket that has keys or properties, with its number of keys and its size.
+    To count them, the nodes read one replica of all data in the background. This takes about 10 s
+    of CPU time per million keys, and runs more slowly while clients keep the nodes busy.
 
-    Keys and the bytes of their values count once, however many nodes hold them. Deleted keys and
-    expired values do not count. The figures are exact while nobody writes and no node has missed
-    writes; a write made meanwhile may be counted or not.
+    Each key and value is counted once, regardless of the number of replicas. Deleted keys and
+    expired values are not counted. The counts are exact if no client is writing and no node has
+    missed a write. Concurrent writes may or may not be counted.
     """
     if is_all:
         return _all_buckets(*with_store(settings, _sizes, timeout_s=settings.timeout_s))
@@ -74,7 +79,7 @@ async def _sizes(store: Store) -> tuple[dict[str, BucketProperties], BucketSizes
 
 
 def _all_buckets(properties: dict[str, BucketProperties], sizes: BucketSizes) -> Answer:
-    """Every bucket that has keys or properties."""
+    """Build the output of `bucket list --all`: every bucket that has keys or properties."""
     from msgspec import structs
 
     from dynamo_py.client.properties import BucketProperties
@@ -103,15 +108,15 @@ def _all_buckets(properties: dict[str, BucketProperties], sizes: BucketSizes) ->
 
 @bucket_commands.command("drop")
 @_bucket
-@click.option("--force", is_flag=True, help="Do not ask for the name again.")
+@click.option("--force", is_flag=True, help="Do not ask for confirmation.")
 def drop_bucket(settings: Settings, bucket: str, force: bool) -> Answer:
-    """Delete all keys of a bucket, and its properties.
+    """Delete all keys and properties of a bucket.
 
-    Asks for the bucket's name again; where nobody can be asked, --force is needed. After an error
-    or an interruption give the command again: it goes on with what is left.
+    You must confirm by typing the bucket's name. Without a terminal, pass --force instead. After an
+    error or an interruption, run the command again to delete the remaining keys.
 
-    Values that are written while it runs may survive. A bucket without keys and properties does
-    not exist: the exit status is 1 then.
+    Values that are written while the command runs may survive. The exit status is 1 if the bucket
+    has neither keys nor properties.
     """
     if not force and not sys.stdin.isatty():
         raise usage_error(
@@ -137,7 +142,7 @@ def drop_bucket(settings: Settings, bucket: str, force: bool) -> Answer:
 
 
 async def _check_exists(store: Store, bucket: str) -> None:
-    """Raise `AnswerIsNo`, with the nearest name, for a bucket without keys and properties."""
+    """Raise `AnswerIsNo` if the bucket has no keys or properties, suggesting a similar name."""
     import difflib
 
     import trio
@@ -160,7 +165,7 @@ async def _drop(store: Store, bucket: str) -> int:
 
     def on_progress(progress: WorkProgress) -> None:
         nonlocal latest
-        latest = progress  # Its figures go on after this call.
+        latest = progress  # The same object keeps being updated after this call.
         show(progress_text(progress, "deleted"))
 
     hints = (await store.admin.hints()).kept
@@ -201,21 +206,24 @@ async def get_bucket(store: Store, timeout_s: float, bucket: str) -> Answer:
 async def set_bucket(
     store: Store, timeout_s: float, bucket: str, properties: dict[str, Any]
 ) -> Answer:
-    """Change properties of a bucket, on all nodes.
+    """Change the properties of a bucket on all nodes.
 
-    Properties that are not named keep their values; `NAME=none` removes one.
+    Properties that you do not name keep their values. NAME=none removes a property.
 
     \b
-    r    replicas that must answer a read
-    w    replicas that must take a write
-    dw   replicas that must have a write on disk
-    pr   primaries that must answer a read
-    pw   primaries that must take a write
-         each of these: a number, quorum or all
-    resolver  how several values are merged: last_write_wins, union or cart
-    codec     how values are encoded: json or cbor
-    ttl       seconds until a value expires
-    index     fields by which find finds values: city,age
+    Quorums (a number, quorum or all):
+      r         replicas that must respond to a read
+      w         replicas that must acknowledge a write
+      dw        replicas that must have a write on disk
+      pr        primaries that must respond to a read
+      pw        primaries that must acknowledge a write
+
+    \b
+    Other properties:
+      resolver  how siblings are merged: last_write_wins, union or cart
+      codec     how values are encoded: json or cbor
+      ttl       seconds until a value expires
+      index     fields with a secondary index for `find`, such as city,age
 
     \b
     Example:
@@ -226,7 +234,7 @@ async def set_bucket(
 
 
 def _document(bucket: str, properties: BucketProperties) -> dict[str, object]:
-    """Properties that are not set are null."""
+    """Return a bucket's properties as a JSON document, with null for unset properties."""
     return {"bucket": bucket, **asdict(properties)}
 
 
@@ -238,7 +246,7 @@ def _properties(bucket: str, found: BucketProperties) -> Answer:
 
 
 def _read(text: str) -> tuple[str, int | float | str | None]:
-    """The name and value of ``NAME=VALUE``; a usage error lists what is possible."""
+    """Parse ``NAME=VALUE``. If it is invalid, raise a usage error that lists the valid choices."""
     name, equals, value = text.partition("=")
     if name not in PROPERTIES or not equals:
         raise usage_error(f"{text!r}: write NAME=VALUE, with one of {', '.join(PROPERTIES)}")

@@ -1,4 +1,4 @@
-"""`incr`, `sadd` and `srem`; and how `get` shows counters, sets and maps."""
+"""The commands `incr`, `sadd` and `srem`, and the formatting of counters, sets and maps."""
 
 from __future__ import annotations
 
@@ -21,17 +21,21 @@ if TYPE_CHECKING:
 _members = click.argument("members", metavar="MEMBER...", nargs=-1, required=True)
 
 
-# A negative number is no option.
+# Unknown options are allowed, so that a negative AMOUNT is not rejected as an option.
 @command("incr", context_settings={"ignore_unknown_options": True})
 @one_key
 @click.argument("amount", type=int, default=1)
-@click.option("--ttl", type=SECONDS, help="Restart at 0 so many seconds after the first addition.")
+@click.option(
+    "--ttl",
+    type=SECONDS,
+    help="Reset the counter to 0 this many seconds after the first increment.",
+)
 async def incr(
     store: Store, timeout_s: float, key: bytes, bucket: str, amount: int, ttl: float | None
 ) -> Answer:
-    """Add AMOUNT to a counter, and print its new value.
+    """Add AMOUNT to a counter and print its new value.
 
-    Without AMOUNT it adds 1.
+    AMOUNT defaults to 1 and may be negative.
 
     \b
     Examples:
@@ -45,7 +49,7 @@ async def incr(
 @command("sadd")
 @one_key
 @_members
-@click.option("--ttl", type=SECONDS, help="Let it expire after this many seconds.")
+@click.option("--ttl", type=SECONDS, help="Expire the whole set after this many seconds.")
 async def sadd(
     store: Store,
     timeout_s: float,
@@ -73,7 +77,7 @@ async def srem(
 ) -> Answer:
     """Remove members from a set.
 
-    Those that are not there make no difference.
+    Members that are not in the set are ignored.
     """
     given = list(map(_member, members))
     await store.bucket(bucket).set_of(key).remove(*given, timeout=timeout_s)
@@ -86,7 +90,7 @@ def _changed(bucket: str, key: bytes, done: str, members: Sequence[Member]) -> A
 
 
 def _member(argument: str) -> Member:
-    """A member as it was typed: a text, or bytes where it is none."""
+    """Convert an argument to a set member: a string if it is valid UTF-8, otherwise bytes."""
     data = os.fsencode(argument)
     try:
         return data.decode()
@@ -95,7 +99,7 @@ def _member(argument: str) -> Member:
 
 
 def bytes_of(value: Any) -> bytes:
-    """What `get` prints: a set has a line for each member, a map is JSON."""
+    """Format a value for `get`. A set has one member per line, and a map is printed as JSON."""
     if isinstance(value, bytes):
         return value
     if isinstance(value, frozenset):
@@ -104,7 +108,7 @@ def bytes_of(value: Any) -> bytes:
 
 
 def document_of(value: Any) -> Any:
-    """A value of any type for a JSON document."""
+    """Convert a value of any type to a form that can be encoded as JSON."""
     match value:
         case bytes():
             return shown(value)

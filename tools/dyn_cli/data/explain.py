@@ -1,4 +1,4 @@
-"""`explain`: the nodes that hold a key, and their copies."""
+"""The `explain` command, which shows the nodes that hold a key and the state of each replica."""
 
 from __future__ import annotations
 
@@ -17,19 +17,22 @@ if TYPE_CHECKING:
 @command("explain")
 @one_key
 async def explain(store: Store, timeout_s: float, key: bytes, bucket: str) -> Answer:
-    """Show which nodes hold a key, and what each one has.
+    """Show which nodes hold a key, and what each of them stores.
 
     \b
-    group      in a sorted bucket the keys that lie together, with figures if they are many
-    primaries  the nodes that hold the key's replicas
-    fallbacks  the nodes that hold its writes while primaries are down, in order
-    decides    in a strong bucket the primary that coordinates all changes
-    undecided  the nodes with a change that a majority may not have accepted
-    holder     of a lock (--bucket strong/locks) the holder's host name and process id
-    holds      record, tombstone (the key was deleted), hint or nothing
-    votes      whether the node's copy is complete, and so counts in reads
-    dots       the writes that the copy comes from; equal dots mean equal copies
-    hint for   the nodes that will get the hints held here
+    Output:
+      group      in a sorted bucket, the group of keys that are stored
+                 together, with stats if it is large or busy
+      primaries  the nodes that hold the key's replicas
+      fallbacks  the nodes that take writes while primaries are down, in order
+      decides    in a strong bucket, the primary that coordinates all writes
+      undecided  nodes with a write that a majority may not have accepted
+      holder     for a lock (--bucket strong/locks), the holder's host and pid
+      holds      record, tombstone (the key was deleted), hint or nothing
+      votes      whether the replica is in sync and counts towards read quorums
+      dots       the ids of the writes in the replica; replicas with the same
+                 dots are equal
+      hint for   the nodes that will receive the hints held by this node
 
     \b
     Example:
@@ -51,7 +54,7 @@ async def explain(store: Store, timeout_s: float, key: bytes, bucket: str) -> An
 
 
 async def _group(store: Store, group: bytes) -> dict[str, object]:
-    """The name of a group; if it is large or busy also its keys, and its requests a second."""
+    """Return a group's name, plus its key count if it is large and its request rate if busy."""
     from dynamo_py.client.activity import busiest_groups, highest
 
     nodes = (await store.admin.activity()).nodes
@@ -68,9 +71,9 @@ def _text(
 ) -> Iterator[str | TextTable]:
     yield f"key        {typed(key)} in bucket {bucket}"
     if group is not None:
-        figures = [f"about {group['keys']:,} keys"] if group["keys"] else []
-        figures += [f"{group['per_second']} requests/s"] if group["per_second"] else []
-        yield f"group      {', '.join([typed(key.partition(b'/')[0]), *figures])}"
+        stats = [f"about {group['keys']:,} keys"] if group["keys"] else []
+        stats += [f"{group['per_second']} requests/s"] if group["per_second"] else []
+        yield f"group      {', '.join([typed(key.partition(b'/')[0]), *stats])}"
     yield f"position   {found.position:#018x}, partition {found.partition}"
     yield f"primaries  {', '.join(found.primaries)}"
     yield f"fallbacks  {', '.join(found.fallbacks) or 'none'}"

@@ -1,4 +1,4 @@
-"""`find`: the keys of values that have a field."""
+"""The `find` command, which looks up keys in a secondary index."""
 
 from __future__ import annotations
 
@@ -16,12 +16,13 @@ from dyn_cli.framework.options import Number, Settings
 
 
 def _value(context: click.Context, argument: click.Parameter, typed: str | None) -> Any:
-    """A number, true, false or a text in quotes, as in JSON; anything else is a text as it is."""
+    """Parse a JSON number, boolean or quoted string. Treat any other argument as a plain string."""
     if typed is not None:
         with suppress(ValueError):
             value = json.loads(typed)
             return value if isinstance(value, int | float | str) else typed
-        if typed.startswith("-"):  # Unknown options are let through for negative numbers.
+        # To allow negative numbers, click passes unknown options on as arguments.
+        if typed.startswith("-"):
             raise click.UsageError(f"no option {typed}: for a text write '\"{typed}\"'", context)
     return typed
 
@@ -31,17 +32,20 @@ def _value(context: click.Context, argument: click.Parameter, typed: str | None)
 @click.argument("value", required=False, callback=_value)
 @click.argument("to", required=False, callback=_value)
 @bucket_option
-@click.option("--reverse", is_flag=True, help="The greatest value first.")
-@click.option("--values", is_flag=True, help="Show the values, too.")
+@click.option("--reverse", is_flag=True, help="List in descending order.")
+@click.option("--values", is_flag=True, help="Print the values as well.")
 @click.option("--limit", type=Number(min=1), help="Stop after this many keys.")
-@click.option("--cursor", help="Continue after an earlier find, which printed this cursor.")
+@click.option("--cursor", help="Resume from the cursor that an earlier find printed.")
 def find(
     settings: Settings, field: str, value: Any, to: Any, bucket: str, values: bool, **options: Any
 ) -> None:
-    """List the keys whose values have a FIELD, in its order.
+    """Look up keys in the secondary index on FIELD.
 
-    With VALUE only those that have it, with TO all from VALUE to there, both included. A number is
-    a number: write '"30"' for the text. The field needs an index.
+    Keys are listed in the order of the field's values. With VALUE, list only the keys whose field
+    equals VALUE. With VALUE and TO, list that range, including both ends.
+
+    An argument that looks like a number is a number. To search for the string 30, write '"30"'.
+    FIELD must be listed in the bucket's index property.
 
     \b
     Examples:

@@ -1,4 +1,4 @@
-"""`get`, `set`, `put`, `delete` and `scan`."""
+"""The commands `get`, `set`, `put`, `delete` and `scan`."""
 
 from __future__ import annotations
 
@@ -44,31 +44,33 @@ if TYPE_CHECKING:
     from dynamo_py.client.scans.scanned import Scanned
 
 PREVIEW_BYTES = 60
-"""How much of each value is shown where a key has several."""
+"""Maximum number of bytes shown of each value when siblings are listed."""
 COUNT_S = GRACE_S / 2
-"""How long `put` may take beyond its timeout to find out how many values a key has."""
+"""Timeout of the extra read with which `put` counts siblings. It may run past ``--timeout``."""
 CONCURRENT = "another client has written the key too"
 
-_ttl = click.option("--ttl", type=SECONDS, help="Let the value expire after this many seconds.")
+_ttl = click.option("--ttl", type=SECONDS, help="Expire the value after this many seconds.")
 
-# These commands read and write bytes, whatever codec the bucket has.
+# These commands read and write raw bytes, regardless of the bucket's codec.
 
 
 @command("get")
 @one_key
 @quorum_options(
-    r="How many replicas must answer.  [default: the bucket's, else a majority]",
-    pr="How many of them must be primaries, the nodes that normally hold the key.",
+    r="Number of replicas that must respond.  [default: the bucket's r, otherwise a majority]",
+    pr="Number of responses that must come from primaries, the nodes that normally hold the key.",
 )
-@click.option("--sibling", type=Number(min=1), help="If there are several values, print this one.")
-@click.option("--from", "node", metavar="NODE", help="Read only the copy that this node has.")
+@click.option(
+    "--sibling", type=Number(min=1), help="If the key has siblings, print the one with this number."
+)
+@click.option("--from", "node", metavar="NODE", help="Read only this node's replica.")
 async def get(
     store: Store, timeout_s: float, key: bytes, bucket: str, sibling: int | None, **options: Any
 ) -> Answer:
     """Print the value of a key.
 
-    Writes that did not know of each other leave a key with several values. They are listed on
-    stderr then, and the exit status is 1, as for a key that does not exist.
+    Concurrent writes can leave a key with several values, called siblings. In that case they are
+    listed on stderr and the exit status is 1. The exit status is also 1 if the key does not exist.
 
     \b
     Examples:
@@ -94,7 +96,7 @@ async def get(
 
 
 def found_document(found: Fetched, values: Iterable[object]) -> dict[str, object]:
-    """What a key has, or some of its ``values``, for a JSON document."""
+    """Return the JSON fields for the result of a read. ``values`` are the siblings to include."""
     return {
         "exists": found.exists,
         "values": list(map(document_of, values)),
@@ -112,7 +114,7 @@ def _value(bucket: str, key: bytes, found: Fetched, values: tuple[bytes, ...]) -
         raise SeveralValues(
             f"the key has {len(values)} values: print one with --sibling NUMBER, or store one in"
             f" place of them: {PROGRAM} put --context {context_text(found)}"
-            f" {_typed(bucket, key)} VALUE"
+            f" {_key_arguments(bucket, key)} VALUE"
         )
     yield bytes_of(values[0])
     if is_terminal(sys.stdout) or not isinstance(values[0], bytes):
@@ -136,25 +138,27 @@ def _list_siblings(found: Fetched) -> None:
 @click.option(
     "--context",
     type=CONTEXT,
-    help="Replace the values that this context covers. get --json prints one. In a strong bucket,"
-    " fail if the key was written since.",
+    help="Replace the values that this context, from `get --json`, covers. In a strong"
+    " bucket this is a compare-and-set, which fails if the key has changed since the read.",
 )
 @write_options
 @click.option(
     "--if-absent",
     is_flag=True,
-    help="Fail if the key has a value. Two clients at the same moment may both succeed, unless the"
-    " bucket is strong.",
+    help="Fail if the key already has a value. Two concurrent clients may both succeed,"
+    " unless the bucket is strong.",
 )
 @_ttl
 async def put(
     store: Store, timeout_s: float, key: bytes, bucket: str, value: bytes, **options: Any
 ) -> Answer:
-    """Add a value: VALUE, a file, or stdin.
+    """Add a value to a key, optionally replacing earlier values.
 
-    A put replaces only what its --context covers, which get --json prints. Without --context it
-    replaces nothing: a key that has a value has two afterwards. To replace whatever is there, use
-    set.
+    The value comes from VALUE, --file or stdin.
+
+    A put replaces only the values that its --context covers. A context identifies the values that a
+    read has seen, and `get --json` prints it. Without --context, existing values are kept and the
+    new value becomes their sibling. To overwrite a key regardless of its values, use `set`.
 
     \b
     Examples:
@@ -171,26 +175,26 @@ async def put(
             nothing = "a put without --context replaces nothing"
             note(
                 f"{CONCURRENT if options['context'] else nothing}: the key now has {values} values."
-                f" To store one in place of them: {PROGRAM} set {_typed(bucket, key)} VALUE"
+                f" To store one in place of them: {PROGRAM} set {_key_arguments(bucket, key)} VALUE"
             )
 
     return Answer(stored_document(done), text())
 
 
 async def _count_values(raw: Bucket, key: bytes, done: Stored) -> int:
-    """How many values the key has after a write, as far as a read finds out."""
+    """Count the key's values after a write. If it reported siblings, confirm with a read."""
     from dynamo_py.errors import DynamoError
 
     if done.siblings_count <= 1:
         return 1
     try:
         return len((await raw.get(key, timeout=COUNT_S)).values)
-    except DynamoError:  # The write is done, and that is what the user has to know.
+    except DynamoError:  # The write succeeded, so a failed read must not fail the command.
         return done.siblings_count
 
 
-def _refuse_nothing() -> NoReturn:
-    """It would replace a value that is there, as where the program before a pipe has failed."""
+def _reject_empty_input() -> NoReturn:
+    """Reject empty stdin, so that a failed command in a pipeline does not erase a stored value."""
     raise Refused(
         "nothing came from standard input, so nothing was stored: for an empty value write"
         f" {PROGRAM} set KEY ''"
@@ -199,14 +203,15 @@ def _refuse_nothing() -> NoReturn:
 
 @command("set")
 @one_key
-@value_to_store(_refuse_nothing)
+@value_to_store(_reject_empty_input)
 @_ttl
 async def set_value(
     store: Store, timeout_s: float, key: bytes, bucket: str, value: bytes, ttl: float | None
 ) -> Answer:
-    """Store a value in place of whatever is there.
+    """Store a value, overwriting any existing values.
 
-    The value is VALUE, a file, or stdin. In a bucket that has a codec it must be of that format.
+    The value comes from VALUE, --file or stdin. If the bucket has a codec, the value must be valid
+    in that format.
 
     \b
     Examples:
@@ -218,11 +223,11 @@ async def set_value(
     _check_readable(value, bucket, properties.codec)
     raw = store.bucket(bucket, codec="raw")
     done = await raw.overwrite(key, value, ttl=ttl, timeout=timeout_s)
-    return Answer(stored_document(done), _stored_text(done, "stored", _typed(bucket, key)))
+    return Answer(stored_document(done), _stored_text(done, "stored", _key_arguments(bucket, key)))
 
 
 def _check_readable(data: bytes, bucket: str, codec: str | None) -> None:
-    """Raise `Refused` for a value that programs which use the bucket's codec could not read."""
+    """Raise `Refused` if the bucket's codec cannot decode the value, as clients would need to."""
     from dynamo_py.client.values.codecs import codec_named
     from dynamo_py.errors import InvalidRequest
 
@@ -242,21 +247,24 @@ def _check_readable(data: bytes, bucket: str, codec: str | None) -> None:
 @click.option(
     "--context",
     type=CONTEXT,
-    help="Delete only the values that this context covers. get --json prints one.",
+    help="Delete only the values that this context, from `get --json`, covers.",
 )
 @write_options
 async def delete(store: Store, timeout_s: float, key: bytes, bucket: str, **options: Any) -> Answer:
     """Delete a key.
 
-    Succeeds also if the key does not exist. A value that another client puts at the same moment is
-    kept.
+    Deleting a key that does not exist is not an error. A value that another client writes
+    concurrently is kept.
     """
     done = await store.bucket(bucket, codec="raw").delete(key, timeout=timeout_s, **options)
-    return Answer(stored_document(done), _stored_text(done, "deleted", _typed(bucket, key)))
+    return Answer(stored_document(done), _stored_text(done, "deleted", _key_arguments(bucket, key)))
 
 
 def _stored_text(done: Stored, what: str, conflict_at: str = "") -> Iterator[str]:
-    """Where a write is stored, and of a conflict how to see the key at ``conflict_at``."""
+    """Yield the line that names the nodes that stored a write, and print warnings to stderr.
+
+    If the write left siblings, suggest a `get` command with ``conflict_at`` as its arguments.
+    """
     if not done.acked:
         yield "nothing to delete"
         return
@@ -269,14 +277,14 @@ def _stored_text(done: Stored, what: str, conflict_at: str = "") -> Iterator[str
         note(f"{CONCURRENT}: {PROGRAM} get {conflict_at} shows what it has")
 
 
-def _typed(bucket: str, key: bytes) -> str:
-    """The bucket and the key for a suggested command."""
+def _key_arguments(bucket: str, key: bytes) -> str:
+    """Format a bucket and a key as shell arguments for a suggested command."""
     option = "" if bucket == DEFAULT_BUCKET else f"--bucket {typed(bucket.encode())} "
     return f"{option}{'-- ' if key.startswith(b'-') else ''}{typed(key)}"
 
 
 def stored_document(done: Stored) -> dict[str, object]:
-    """The document of `put --json`, `set --json` and `delete --json`."""
+    """Return the JSON output of `put`, `set` and `delete`."""
     return {
         "context": context_text(done),
         "acked": done.acked,
@@ -286,24 +294,26 @@ def stored_document(done: Stored) -> dict[str, object]:
 
 
 def context_text(result: Fetched | Stored) -> str:
-    """The context as URL-safe base64, which needs no quotes in a shell."""
+    """Encode the result's context as URL-safe base64, which needs no quoting in a shell."""
     return base64.urlsafe_b64encode(result.context.to_bytes()).decode()
 
 
 @command("scan")
-@click.argument("start_of_keys", metavar="[PREFIX]", default="")
+@click.argument("prefix_argument", metavar="[PREFIX]", default="")
 @bucket_option
-@click.option("--prefix", default="", help="The same as PREFIX.")
-@click.option("--start", metavar="KEY", help="Only keys from this one on.")
-@click.option("--stop", metavar="KEY", help="Only keys that come before this one.")
-@click.option("--reverse", is_flag=True, help="The last key first, in a group of a sorted bucket.")
-@click.option("--values", is_flag=True, help="Show the values, too.")
+@click.option("--prefix", default="", help="List only keys with this prefix (the same as PREFIX).")
+@click.option("--start", metavar="KEY", help="List only keys greater than or equal to KEY.")
+@click.option("--stop", metavar="KEY", help="List only keys less than KEY.")
+@click.option(
+    "--reverse", is_flag=True, help="List a group of a sorted bucket in descending order."
+)
+@click.option("--values", is_flag=True, help="Print a tab and the value after each key.")
 @click.option("--limit", type=Number(min=1), help="Stop after this many keys.")
-@click.option("--cursor", help="Continue after an earlier scan, which printed this cursor.")
+@click.option("--cursor", help="Resume from the cursor that an earlier scan printed.")
 def scan(
     settings: Settings,
     bucket: str,
-    start_of_keys: str,
+    prefix_argument: str,
     prefix: str,
     start: str | None,
     stop: str | None,
@@ -311,24 +321,24 @@ def scan(
 ) -> None:
     """List the keys of a bucket, one per line.
 
-    In a bucket whose name begins with sorted/, the keys with the same text before their first /
-    come in order. All others are unsorted.
+    Keys are unordered, except in sorted buckets, whose names start with sorted/. There, keys that
+    share the text before their first / form a group, and each group is listed in order.
 
-    A key that is no plain line of text is shown as a shell reads it: $'new\\nline'. With --values a
-    tab and the value follow. When --limit ends the list, stderr shows the --cursor to continue
-    with. With --json, each key's document has the cursor to continue after it.
+    Keys with unprintable characters are quoted for the shell, as in $'new\\nline'. If --limit cuts
+    the list short, the --cursor for the next page is printed to stderr. With --json, each key's
+    document contains the cursor that resumes after that key.
 
     \b
     Examples:
       dyn-cli scan a --bucket users
       dyn-cli scan ann/ --bucket sorted/orders --reverse --limit 20 --values
     """
-    if start_of_keys and prefix:
+    if prefix_argument and prefix:
         raise click.UsageError("write PREFIX or --prefix, not both")
 
     def scanned(store: Store) -> Scanned:
         return store.bucket(bucket, codec="raw").scan(
-            os.fsencode(start_of_keys or prefix),
+            os.fsencode(prefix_argument or prefix),
             start=None if start is None else os.fsencode(start),
             stop=None if stop is None else os.fsencode(stop),
             timeout=settings.timeout_s,
@@ -343,7 +353,7 @@ def scan(
 
 
 async def list_keys(scan: Scanned, bucket: str, *, is_json: bool, has_values: bool = True) -> None:
-    """Show what a scan returns; ``has_values`` says whether to show values that it has."""
+    """Print the keys that a scan returns. With ``has_values``, also print any fetched values."""
     from dynamo_py.client.results import Fetched
 
     count = 0
@@ -369,6 +379,6 @@ async def list_keys(scan: Scanned, bucket: str, *, is_json: bool, has_values: bo
 
 
 def _lines(name: str, found: Fetched) -> Iterator[bytes]:
-    """A line for each value of a key: nearly always one."""
+    """Yield an output line for each value of a key. Only keys with siblings have several."""
     for value in found.values[:1] if found.are_equal else found.values:
         yield f"{name}\t{line_of(bytes_of(value))}\n".encode()

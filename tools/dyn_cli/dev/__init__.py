@@ -1,6 +1,6 @@
-"""Dev clusters: real node processes on this machine, with their state in one directory.
+"""Dev clusters: real node processes on this machine, with all their state in one directory.
 
-The constants are the defaults of `dyn-cli dev up`.
+The constants in this module are the defaults of `dyn-cli dev up`.
 """
 
 from __future__ import annotations

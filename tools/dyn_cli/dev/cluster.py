@@ -1,7 +1,7 @@
-"""`DevCluster`: starts, stops and signals the nodes of a dev cluster, and waits for them.
+"""`DevCluster`, which starts, stops and signals the nodes of a dev cluster.
 
-Every wait is for a condition. It ends early when a node's process ends, and the error names the
-node and quotes its log.
+Its methods wait for conditions, never for a fixed time. If a node's process exits during a wait,
+the wait fails early with an error that names the node and quotes its log.
 """
 
 from __future__ import annotations
@@ -40,25 +40,27 @@ READY_S = 30.0
 STOP_S = 10.0
 """How long nodes may take to stop after SIGTERM."""
 KILLED_S = 5.0
-"""How long the system may take to end, pause or continue a process after a signal."""
-LOOK_AGAIN_S = 0.05
+"""How long a process may take to exit, pause or resume after a signal."""
+POLL_S = 0.05
 TAIL_LINES = 10
 REMOVED = "is removed from cluster"
-"""In the last line of the log of a node that has left the cluster."""
+"""Text in the last log line of a node that exited because it is no longer a cluster member."""
 
 WhyNot: TypeAlias = "Callable[[Status | None, str | None], str | None]"
-"""Why a node is not ready, as a sentence, by its answer and its id; None if it is."""
+"""A readiness check. It takes the status that a node reported and the node's id, and returns the
+reason why the node is not ready, or None if it is ready."""
 
 _ALIVE = (ProcessState.RUNNING, ProcessState.PAUSED)
 
 
 class DevCluster:
-    """The cluster of one directory. Each change is written to its state file."""
+    """The dev cluster in one directory. Every change is saved to its state file."""
 
     def __init__(
         self, directory: DevDirectory, entry: ClusterEntry, source: Path | None = None
     ) -> None:
-        """``source`` is the source tree whose nodes are started, if it is not this one."""
+        """Wrap a cluster. To run the nodes from another source tree, pass its path as
+        ``source``."""
         self.directory = directory
         self._entry = entry
         self._source = source
@@ -66,7 +68,7 @@ class DevCluster:
 
     @classmethod
     def open(cls, path: Path) -> DevCluster:
-        """The cluster of that directory; raises `Refused` if there is none."""
+        """Open the cluster in a directory. Raises `Refused` if there is none."""
         directory = DevDirectory(path)
         entry = directory.load()
         if entry is not None:
@@ -81,7 +83,7 @@ class DevCluster:
 
     @property
     def nodes(self) -> tuple[NodeEntry, ...]:
-        """All nodes, by number."""
+        """All nodes, ordered by number."""
         return self._entry.nodes
 
     @property
@@ -91,42 +93,43 @@ class DevCluster:
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        """The addresses for clients."""
+        """The members' client addresses."""
         return tuple(node.client for node in self._members)
 
     @property
     def variables(self) -> dict[str, str]:
-        """The environment variables with which the admin uses a secure cluster; else empty."""
+        """The environment variables for connecting as the admin. Empty unless the cluster is
+        secure."""
         return SecurityFiles(self.directory.security).variables if self._entry.is_secure else {}
 
     @property
     def access(self) -> ConnectOptions:
-        """The same as arguments of `connect`."""
+        """The keyword arguments for `connect` that correspond to `variables`."""
         from dynamo_py.client.arguments import options_from
 
         return options_from(self.variables)
 
     def node(self, number: int) -> NodeEntry:
-        """The node of that number; raises `KeyError`."""
+        """Return the node with this number, or raise `KeyError`."""
         return self._entry.node(number)
 
     def state(self, number: int) -> ProcessState:
-        """Whether the node's process runs."""
+        """Return whether the node's process is running, paused or stopped."""
         return state_of(self.node(number).process)
 
     def pid(self, number: int) -> int | None:
-        """The pid of the node's process; None if it has ended."""
+        """Return the pid of the node's process, or None if it has exited."""
         process = self.node(number).process
         return None if process is None or state_of(process) is ProcessState.STOPPED else process.pid
 
     # --- all nodes ------------------------------------------------------------------------------
 
     async def up(self) -> None:
-        """Start stopped nodes, continue paused ones, and wait until all are ready.
+        """Start stopped nodes, resume paused nodes, and wait until all are ready.
 
-        Raises `Refused` if a node's process ends, and `TimedOut` if the nodes do not become ready.
-        The nodes that it started are stopped then; of a cluster that has never been ready, only the
-        logs are kept.
+        Raises `Refused` if a node's process exits, and `TimedOut` if the nodes do not become ready.
+        After a failure, the nodes that this call started are stopped again. If the cluster was new,
+        everything except its logs is deleted.
         """
         from dyn_cli.dev.readiness import why_not_ready
 
@@ -164,22 +167,23 @@ class DevCluster:
         await self._stop_all([node.number for node in self.nodes])
 
     async def add(self, *, is_staged: bool, zone: str = "", weight: int = 1) -> NodeEntry:
-        """Start another node, and wait until it is a member; staged: until it waits to join.
+        """Start a new node and wait until it is a member or, with ``is_staged``, is waiting to
+        join.
 
-        Raises `Refused` and `TimedOut`; the cluster has the same nodes as before then.
+        Raises `Refused` or `TimedOut` on failure, in which case the new node is removed again.
         """
         if not any(self.state(node.number) is ProcessState.RUNNING for node in self._members):
             raise Refused("no node is running: start the cluster with dyn-cli dev up")
-        from dyn_cli.dev.readiness import why_not_let_in
+        from dyn_cli.dev.readiness import why_not_joined
 
         before = self._entry
-        self._save(before.with_one_more(zone=zone, weight=weight))
+        self._save(before.with_new_node(zone=zone, weight=weight))
         added = self.nodes[-1]
         try:
             if self.directory.data_of(added).exists():
                 raise Refused(f"{self.directory.data_of(added)} exists already: delete it first")
             self.launch(added.number, is_staged=is_staged)
-            await self._wait([added.number], partial(why_not_let_in, is_staged=is_staged))
+            await self._wait([added.number], partial(why_not_joined, is_staged=is_staged))
         except BaseException:
             with trio.CancelScope(shield=True):
                 await self._stop_all([added.number])
@@ -190,7 +194,7 @@ class DevCluster:
         return self.node(added.number)
 
     def purge(self, *, keeps_logs: bool = False) -> None:
-        """Delete the cluster with all data. Its nodes must be stopped."""
+        """Delete the cluster and all its data. The nodes must be stopped first."""
         for node in self.nodes:
             assert self.state(node.number) is ProcessState.STOPPED
             shutil.rmtree(self.directory.data_of(node), ignore_errors=True)
@@ -203,10 +207,10 @@ class DevCluster:
             self.directory.path.rmdir()
 
     async def _start_founder(self) -> None:
-        """Start node 1, which founds the cluster, and wait until it answers.
+        """Start node 1, which creates the cluster, and wait until it responds.
 
-        Only then are the others started: if a node of another cluster had node 1's port, they would
-        join that one.
+        The other nodes must not start earlier. If a node of another cluster were using node 1's
+        port, they would join that cluster.
         """
         from dyn_cli.dev.readiness import why_not_answering
 
@@ -215,7 +219,7 @@ class DevCluster:
         await self._wait([1], why_not_answering)
 
     async def _stop_all(self, numbers: Iterable[int]) -> None:
-        """Send SIGTERM to all of them; SIGKILL to those that still run after `STOP_S`."""
+        """Send SIGTERM to the nodes, and SIGKILL to any that are still running after `STOP_S`."""
         processes = [p for number in numbers if (p := self.node(number).process) is not None]
         for process in processes:
             terminate(process)
@@ -226,15 +230,15 @@ class DevCluster:
                 await self._signal(process, signal.SIGKILL, ProcessState.STOPPED)
 
     async def wait_for(self, *conditions: str, within_s: float, poll_s: float = 1.0) -> None:
-        """Wait for conditions of `cluster wait`; raises `TimedOut`.
+        """Wait for conditions named as in `cluster wait`. Raises `TimedOut`.
 
-        An answer costs all nodes some work, which clients notice if ``poll_s`` is small.
+        Each poll causes work on all nodes, so a small ``poll_s`` slows down clients.
         """
         from dyn_cli.cluster.waiting import CONDITIONS, Waiting
         from dynamo_py.client.connecting import connect
 
-        begun = [CONDITIONS[each].begin() for each in conditions]
-        waiting = Waiting(begun, ask_again_s=poll_s)
+        checks = [CONDITIONS[each].new_check() for each in conditions]
+        waiting = Waiting(checks, poll_s=poll_s)
         with trio.move_on_after(within_s):
             async with connect(*self.addresses, **self.access) as store:
                 await waiting.until_met(store)
@@ -244,7 +248,7 @@ class DevCluster:
     # --- one node -------------------------------------------------------------------------------
 
     def launch(self, number: int, *, is_staged: bool = False) -> None:
-        """Start the process of a stopped node, without waiting for anything."""
+        """Start the process of a stopped node, and return without waiting for it."""
         node = self.node(number)
         log = self.directory.log_of(node)
         self._log_starts[number] = log.stat().st_size if log.exists() else 0
@@ -253,10 +257,10 @@ class DevCluster:
         self._save(self._entry.with_node(msgspec.structs.replace(node, process=process)))
 
     async def start(self, number: int) -> None:
-        """Start a stopped node and wait until it serves requests; raises `Refused`, `TimedOut`.
+        """Start a stopped node and wait until it serves requests. Raises `Refused` or `TimedOut`.
 
-        A starting node serves requests once a majority of the nodes has answered it. If fewer run,
-        this waits only until the node reports its status.
+        A starting node serves requests only after a majority of the nodes has responded to it. If
+        fewer nodes are running, this waits only until the node reports its status.
         """
         from dyn_cli.dev.readiness import why_not_answering, why_not_serving
 
@@ -272,7 +276,7 @@ class DevCluster:
             raise
 
     async def stop(self, number: int) -> None:
-        """Let a node finish its requests and stop; raises `TimedOut` if it does not."""
+        """Stop a node gracefully with SIGTERM. Raises `TimedOut` if it does not exit."""
         process = self._process_in(*_ALIVE, number=number, action="stop")
         terminate(process)
         if not await wait_state(process, ProcessState.STOPPED, timeout_s=STOP_S + KILLED_S):
@@ -283,17 +287,17 @@ class DevCluster:
             )
 
     async def kill(self, number: int) -> None:
-        """Kill a node, which has the effect of a crash."""
+        """Kill a node with SIGKILL, which simulates a crash."""
         process = self._process_in(*_ALIVE, number=number, action="kill")
         await self._signal(process, signal.SIGKILL, ProcessState.STOPPED)
 
     async def pause(self, number: int) -> None:
-        """Freeze a running node: it keeps its connections, and answers nothing."""
+        """Freeze a running node. Its connections stay open, but it does not respond."""
         process = self._process_in(ProcessState.RUNNING, number=number, action="pause")
         await self._signal(process, signal.SIGSTOP, ProcessState.PAUSED)
 
     async def resume(self, number: int) -> None:
-        """Let a paused node continue."""
+        """Resume a paused node."""
         process = self._process_in(ProcessState.PAUSED, number=number, action="resume")
         await self._signal(process, signal.SIGCONT, ProcessState.RUNNING)
 
@@ -304,18 +308,19 @@ class DevCluster:
         await wait_state(process, wanted, ProcessState.STOPPED, timeout_s=KILLED_S)
 
     def _process_in(self, *wanted: ProcessState, number: int, action: str) -> ProcessEntry:
-        """The node's process; raises `Refused` unless it is in one of these states."""
+        """Return the node's process. Raises `Refused` unless it is in one of the ``wanted``
+        states."""
         node, state = self.node(number), self.state(number)
         if state not in wanted:
             raise Refused(f"cannot {action} {node.name}: it is {state.value}")
-        # Only a node that was never started has no process. It is stopped, so the caller is
-        # `start`, which does not use the entry.
+        # A node has no process only if it is not running. In that case the caller is `start`, which
+        # ignores the result.
         return node.process or ProcessEntry(0, "")
 
     # --- processes and logs ---------------------------------------------------------------------
 
     def _arguments(self, node: NodeEntry) -> list[str]:
-        # -P: a ring.py in the user's directory must not be imported in place of this program's.
+        # With -P, a ring.py in the user's working directory cannot shadow the `ring` package.
         arguments = [sys.executable, "-P", "-m", "dyn_cli", "node", "run"]
         if self._source:
             arguments = ["/usr/bin/env", python_path(self._source), *arguments]
@@ -332,7 +337,8 @@ class DevCluster:
         return arguments
 
     def _seeds_of(self, node: NodeEntry) -> list[str]:
-        """Node 1 while the cluster is being founded; later all other nodes."""
+        """Return a node's seeds: node 1 while the cluster is being created, later all other
+        nodes."""
         if not self._entry.is_founded:
             return [] if node.number == 1 else [self.node(1).peer]
         return [other.peer for other in self._members if other.number != node.number]
@@ -342,13 +348,13 @@ class DevCluster:
         self.directory.save(entry)
 
     async def _reason(self, node: NodeEntry, why_not: WhyNot) -> str | None:
-        # Imported here: `dev status` and `dev kill` need nothing of the store, and start faster.
+        # Imported lazily, because `dev status` and `dev kill` start faster without the client.
         from dyn_cli.dev.readiness import ask_status
 
         return why_not(await ask_status(node.client, self.access), self.directory.id_of(node))
 
     async def _wait(self, numbers: Iterable[int], why_not: WhyNot) -> None:
-        """Wait until ``why_not`` has no reason left for any of the nodes."""
+        """Wait until the readiness check ``why_not`` passes for each of the nodes."""
         deadline = trio.current_time() + READY_S
         awaited = tuple(numbers)
         for number in awaited:
@@ -363,12 +369,12 @@ class DevCluster:
                         f"{node.name} is not ready after {READY_S:g} s: {reason}. Its log ends:"
                         f" {' | '.join(self.tail(number, TAIL_LINES))}"
                     )
-                # An answer costs all nodes some work. Those that are slow must not get more of it.
-                await trio.sleep(max(LOOK_AGAIN_S, trio.current_time() - asked_s))
+                # Each poll causes work on all nodes, so poll less often if they respond slowly.
+                await trio.sleep(max(POLL_S, trio.current_time() - asked_s))
                 asked_s = trio.current_time()
 
     def _check_alive(self, awaited: tuple[int, ...]) -> None:
-        """Raise `Refused` if the process of one of these nodes has ended since its start."""
+        """Raise `Refused` if one of these nodes was started by this object and has since exited."""
         for number in awaited:
             if number in self._log_starts and self.state(number) is ProcessState.STOPPED:
                 last = [*self.tail(number, 1), "its log is empty"][0]
@@ -390,7 +396,8 @@ class DevCluster:
         self._save(self._entry.with_node(node))
 
     def tail(self, number: int, lines: int) -> list[str]:
-        """The last lines of a node's log, none from before its last start."""
+        """Return the last lines of a node's log. If this object started the node, skip older
+        runs."""
         log = self.directory.log_of(self.node(number))
         if not log.exists():
             return []
@@ -401,10 +408,10 @@ class DevCluster:
 
 
 def python_path(source: Path) -> str:
-    """The environment variable by which Python imports the packages of a source tree."""
+    """Return the ``PYTHONPATH=...`` assignment that makes Python import from a source tree."""
     return f"PYTHONPATH={source}:{source / 'tools'}"
 
 
 def dir_option(path: Path) -> str:
-    """The ``--dir`` option that a suggested command needs for this directory."""
+    """Return the ``--dir`` option for a suggested command, or "" for the default directory."""
     return "" if path == Path(DIRECTORY) else f" --dir {path}"

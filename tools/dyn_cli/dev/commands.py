@@ -1,4 +1,4 @@
-"""`dyn-cli dev`: a cluster of real processes on this machine."""
+"""The `dyn-cli dev` commands, which manage a cluster of real processes on this machine."""
 
 from __future__ import annotations
 
@@ -30,19 +30,19 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 NODES_MAX = 50
 FOLLOW_S = 0.2
-"""How often `dev logs --follow` looks for new lines."""
+"""Interval at which `dev logs --follow` checks for new lines."""
 
 _directory_option = click.option(
     "--dir",
     "directory",
     type=click.Path(file_okay=False, path_type=Path),
     default=Path(DIRECTORY),
-    help="The cluster's directory, with its data and logs.",
+    help="The directory that holds the cluster's data and logs.",
 )
 
 
 def node_number(text: str) -> int:
-    """The number of a dev node: ``2``, or its name, ``n2``."""
+    """Parse a dev node's number, written as ``2`` or ``n2``."""
     digits = text.removeprefix("n")
     if not digits.isascii() or not digits.isdigit() or int(digits) < 1:
         raise ValueError(f"{text!r} is no node of a dev cluster: write 1 or n1")
@@ -50,14 +50,14 @@ def node_number(text: str) -> int:
 
 
 def one_node(command: F) -> F:
-    """Decorator: adds ``--dir`` and the number of one of its nodes."""
+    """Add ``--dir`` and the argument K, a node number, to a command."""
     number = click.argument("number", metavar="K", type=Type("number", node_number))
     return number(_directory_option(command))
 
 
 @click.group("dev", cls=CommandGroup)
 def dev_commands() -> None:
-    """Run a cluster on this machine, to try things out.
+    """Run a development cluster on this machine.
 
     \b
     Examples:
@@ -66,32 +66,32 @@ def dev_commands() -> None:
       dyn-cli dev logs 1 --follow
       dyn-cli dev down --purge
 
-    Its nodes are real processes: n1, n2, n3 and so on. The first listens for clients on port 7700,
-    for other nodes on 7701 and for HTTP on 7702; each further node on ports that are higher by 10.
+    The nodes are real processes, named n1, n2, n3 and so on. Node n1 listens on port 7700 for
+    clients, 7701 for other nodes and 7702 for HTTP. Each further node's ports are 10 higher.
     """
 
 
 @dev_commands.command("up")
-@click.option(
-    "--nodes", type=Number(1, NODES_MAX), help=f"The number of nodes.  [default: {NODES}]"
-)
+@click.option("--nodes", type=Number(1, NODES_MAX), help=f"Number of nodes.  [default: {NODES}]")
 @_directory_option
 @click.option(
     "--base-port",
     type=Number(1, 65535),
-    help=f"The first node's port for clients.  [default: {BASE_PORT}]",
+    help=f"The first node's client port.  [default: {BASE_PORT}]",
 )
 @click.option(
     "--partitions",
     type=int,
-    help=f"How many parts the ring has, a power of two.  [default: {PARTITIONS}]",
+    help=f"Number of partitions in the ring, a power of two.  [default: {PARTITIONS}]",
 )
-@click.option("--replicas", type=int, help=f"How many nodes hold each key.  [default: {REPLICAS}]")
+@click.option(
+    "--replicas", type=int, help=f"Number of replicas of each key.  [default: {REPLICAS}]"
+)
 @click.option(
     "--secure",
     "is_secure",
     is_flag=True,
-    help="Make certificates: nobody gets in without a credential.",
+    help="Create certificates, and require TLS and a credential from every client.",
 )
 @click.option(
     "--detach", is_flag=True, help="Return when the cluster is ready, and leave it running."
@@ -99,8 +99,8 @@ def dev_commands() -> None:
 def up(settings: Settings, directory: Path, detach: bool, **wanted: Any) -> ExitStatus:
     """Start a cluster, or restart its stopped nodes.
 
-    Creates the cluster if --dir has none. It then stays in the foreground, and Ctrl-C stops the
-    nodes, unless --detach is given. The data is kept until dev down --purge.
+    If --dir contains no cluster, a new one is created. Unless you pass --detach, the command stays
+    in the foreground and Ctrl-C stops the nodes. The data is kept until you run `dev down --purge`.
 
     \b
     Examples:
@@ -111,7 +111,7 @@ def up(settings: Settings, directory: Path, detach: bool, **wanted: Any) -> Exit
 
     cluster = open_or_create(directory, **wanted)
     was_up = all(cluster.state(node.number).value == "running" for node in cluster.nodes)
-    stays = not (detach or was_up)
+    is_foreground = not (detach or was_up)
 
     def text() -> Iterator[str | TextTable]:
         yield "the cluster was already running" if was_up else "the cluster is ready"
@@ -120,22 +120,22 @@ def up(settings: Settings, directory: Path, detach: bool, **wanted: Any) -> Exit
         yield "To use it from other commands and programs:"
         yield f"export DYN_NODES={','.join(cluster.addresses)}"
         yield from (f"export {name}={value}" for name, value in cluster.variables.items())
-        if stays:
+        if is_foreground:
             yield "Ctrl-C stops the nodes."
 
     def show_ready() -> None:
         print_answer(Answer(_document(cluster), text()), settings.is_json)
 
-    return run_up(cluster, on_ready=show_ready, stays=stays)
+    return run_up(cluster, on_ready=show_ready, is_foreground=is_foreground)
 
 
 @dev_commands.command("down")
 @_directory_option
-@click.option("--purge", is_flag=True, help="Delete the cluster with all its data.")
+@click.option("--purge", is_flag=True, help="Also delete the cluster and all its data.")
 def down(settings: Settings, directory: Path, purge: bool) -> Answer:
     """Stop all nodes.
 
-    Nodes that have not stopped after 10 s are killed. Their data is kept, unless --purge is given.
+    Nodes that have not stopped after 10 s are killed. Their data is kept unless you pass --purge.
     """
     import trio
 
@@ -155,7 +155,7 @@ def down(settings: Settings, directory: Path, purge: bool) -> Answer:
 def status(settings: Settings, directory: Path) -> Answer:
     """Show the nodes' processes and addresses.
 
-    What the nodes know of each other is shown by cluster status.
+    To see the cluster as the nodes themselves see it, use `cluster status`.
     """
     cluster = _opened(directory)
     return Answer(_document(cluster), (_table(cluster),))
@@ -164,13 +164,13 @@ def status(settings: Settings, directory: Path) -> Answer:
 @dev_commands.command("add")
 @_directory_option
 @click.option(
-    "--stage", is_flag=True, help="Do not join at once: wait for `dyn-cli cluster commit`."
+    "--stage", is_flag=True, help="Only stage the join. `dyn-cli cluster commit` applies it."
 )
 @click.option(
     "--zone",
     default="",
-    help="What may fail as a whole, such as a rack or a building. Replicas are placed in different"
-    " zones.  [default: a zone of its own]",
+    help="The node's failure domain, such as a rack or a building. Replicas are placed in"
+    " different zones.  [default: a zone of its own]",
 )
 @click.option(
     "--weight",
@@ -179,9 +179,10 @@ def status(settings: Settings, directory: Path) -> Answer:
     help="The node's share of the data, relative to the other nodes' weights.",
 )
 def add(settings: Settings, directory: Path, stage: bool, zone: str, weight: int) -> Answer:
-    """Start another node, and let it join.
+    """Start a new node and add it to the cluster.
 
-    Returns when the node is a member. Its share of the data is copied in the background.
+    The command returns when the node is a member. Its share of the data is copied in the
+    background.
 
     \b
     Examples:
@@ -202,14 +203,14 @@ def add(settings: Settings, directory: Path, stage: bool, zone: str, weight: int
 
 
 def _add_action(name: str, done: str, help_text: str) -> None:
-    """Add the command that calls the method ``name`` of `DevCluster` for one node."""
+    """Register a command that calls the `DevCluster` method ``name`` for one node."""
 
     def act(settings: Settings, number: int, directory: Path) -> Answer:
         import trio
 
         cluster = _with_node(directory, number)
         with cluster.directory.locked():
-            # Opened again: another command may have changed it before it released the lock.
+            # Reload the state, because another command may have changed it before we got the lock.
             cluster = _opened(directory)
             trio.run(getattr(cluster, name), number)
         return Answer(_document(cluster), (f"{cluster.node(number).name} is {done}",))
@@ -217,37 +218,37 @@ def _add_action(name: str, done: str, help_text: str) -> None:
     dev_commands.command(name, help=help_text)(one_node(act))
 
 
-_add_action("kill", "killed", "Kill node K with SIGKILL, like a crash.")
-_add_action("stop", "stopped", "Stop node K with SIGTERM: it finishes its requests first.")
+_add_action("kill", "killed", "Kill node K with SIGKILL to simulate a crash.")
+_add_action(
+    "stop",
+    "stopped",
+    "Stop node K gracefully with SIGTERM.\n\nThe node first finishes its requests in flight.",
+)
 _add_action(
     "start",
     "running",
-    """Start node K again after kill or stop.
-
-    Returns when it serves requests. For that, more than half of the nodes must run; if fewer do,
-    the command returns as soon as the node is up.
-    """,
+    "Start node K again after kill or stop.\n\nThe command returns when the node"
+    " serves requests, which requires a majority of the nodes to be running. If fewer are"
+    " running, it returns as soon as the node is up.",
 )
 _add_action(
     "pause",
     "paused",
-    """Freeze node K with SIGSTOP, like a machine that hangs.
-
-    It keeps its connections, and answers nothing.
-    """,
+    "Freeze node K with SIGSTOP to simulate a hung machine.\n\nThe node's connections"
+    " stay open, but it does not respond.",
 )
-_add_action("resume", "running", "Let node K continue after pause.")
+_add_action("resume", "running", "Resume node K after pause.")
 
 
 @dev_commands.command("logs")
 @one_node
-@click.option("--follow", "-f", is_flag=True, help="Print new lines too, until Ctrl-C.")
+@click.option("--follow", "-f", is_flag=True, help="Keep printing new lines until Ctrl-C.")
 @click.option(
     "--lines",
     "-n",
     type=Number(min=0),
     default=100,
-    help="How many of the last lines to print.",
+    help="Number of lines to print.",
 )
 def logs(settings: Settings, number: int, directory: Path, follow: bool, lines: int) -> None:
     """Print the end of node K's log."""
@@ -284,7 +285,7 @@ def _opened(directory: Path) -> DevCluster:
 
 
 def _with_node(directory: Path, number: int) -> DevCluster:
-    """The cluster; a usage error if it does not have this node."""
+    """Open the cluster, and raise a usage error if it has no node with this number."""
     cluster = _opened(directory)
     if number > len(cluster.nodes):
         nodes = counted(len(cluster.nodes), "node")
@@ -293,7 +294,7 @@ def _with_node(directory: Path, number: int) -> DevCluster:
 
 
 def _document(cluster: DevCluster) -> dict[str, object]:
-    """``environment`` is there for a secure cluster."""
+    """Return the cluster as a JSON document. Only a secure cluster has ``environment``."""
     return ({"environment": cluster.variables} if cluster.variables else {}) | {
         "nodes": [
             {

@@ -1,7 +1,7 @@
-"""Processes that outlive the program that started them.
+"""Starts and signals processes that outlive the program that started them.
 
-The system may give a pid to another program once its process has ended. A process is therefore
-identified by its pid and its start time, and no signal is sent unless both match.
+The operating system can reuse a pid after its process has exited. A process is therefore identified
+by both its pid and its start time, and no signal is sent unless both match.
 """
 
 from __future__ import annotations
@@ -19,12 +19,13 @@ import trio
 from dyn_cli.dev.state import ProcessEntry
 from dynamo_py.storage.durable_files import take_from_others
 
-LOOK_AGAIN_S = 0.02
+POLL_S = 0.02
 _PROC = Path("/proc")
 
 
 class ProcessState(Enum):
-    """Whether a process runs."""
+    """The state of a process. `STOPPED` means that it has exited, and `PAUSED` that it is
+    suspended."""
 
     RUNNING = "running"
     PAUSED = "paused"
@@ -36,7 +37,7 @@ def spawn(arguments: Sequence[str], *, log: Path) -> ProcessEntry:
     output = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
     no_input = os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        with suppress(OSError):  # Earlier releases let everybody read it.
+        with suppress(OSError):  # An existing log file may be readable by other users.
             take_from_others(output)
         pid = os.posix_spawn(
             arguments[0],
@@ -57,7 +58,7 @@ def spawn(arguments: Sequence[str], *, log: Path) -> ProcessEntry:
 
 
 def state_of(process: ProcessEntry | None) -> ProcessState:
-    """The state of a process; stopped if it has ended, also if another one has its pid now."""
+    """Return the state of a process. It is `STOPPED` after exit, even if the pid was reused."""
     if process is None:
         return ProcessState.STOPPED
     _reap(process.pid)
@@ -68,7 +69,7 @@ def state_of(process: ProcessEntry | None) -> ProcessState:
 
 
 def send(process: ProcessEntry, which: signal.Signals) -> bool:
-    """Send a signal to the process; False if it has ended."""
+    """Send a signal to the process. Return False if the process has already exited."""
     if state_of(process) is ProcessState.STOPPED:
         return False
     try:
@@ -79,23 +80,23 @@ def send(process: ProcessEntry, which: signal.Signals) -> bool:
 
 
 def terminate(process: ProcessEntry) -> None:
-    """Send SIGTERM, and SIGCONT: a paused process handles signals only once it continues."""
+    """Send SIGTERM and then SIGCONT, because a paused process cannot handle signals."""
     send(process, signal.SIGTERM)
     send(process, signal.SIGCONT)
 
 
 async def wait_state(process: ProcessEntry, *wanted: ProcessState, timeout_s: float) -> bool:
-    """Wait until the process is in one of the states; False if it is not in time."""
+    """Wait until the process is in one of the ``wanted`` states. Return False on timeout."""
     with trio.move_on_after(timeout_s):
         while True:
             if state_of(process) in wanted:
                 return True
-            await trio.sleep(LOOK_AGAIN_S)
+            await trio.sleep(POLL_S)
     return state_of(process) in wanted
 
 
 def _reap(pid: int) -> None:
-    """Collect the exit status of a child that has ended; it would stay a zombie otherwise."""
+    """Collect the exit status of a child that has exited, so that it does not remain a zombie."""
     try:
         os.waitpid(pid, os.WNOHANG)
     except ChildProcessError:
@@ -103,7 +104,7 @@ def _reap(pid: int) -> None:
 
 
 def _look_up(pid: int) -> tuple[str, str] | None:
-    """The letter of the process's state, and its start time as text; None if there is none."""
+    """Return a process's state letter and start time, or None if there is no such process."""
     if (_PROC / "self").exists():
         return _look_up_in_proc(pid)
     return _look_up_by_ps(pid)
@@ -115,14 +116,15 @@ def _look_up_in_proc(pid: int) -> tuple[str, str] | None:
         boot = (_PROC / "sys/kernel/random/boot_id").read_text().strip()
     except (FileNotFoundError, ProcessLookupError):
         return None
-    # After the program's name, which may contain anything: the state is field 3 of proc(5), the
-    # start time field 22. It counts from the boot, so the boot's id belongs to it.
+    # Skip the program's name, which may contain any character. The state is field 3 in proc(5), and
+    # the start time is field 22. The start time is relative to boot, so it is combined with the
+    # boot id.
     fields = stat.rpartition(")")[2].split()
     return fields[0], f"{boot}:{fields[19]}"
 
 
 def _look_up_by_ps(pid: int) -> tuple[str, str] | None:
-    """For systems without /proc, such as macOS."""
+    """Look up a process with ps, on systems without /proc, such as macOS."""
     command = ["ps", "-o", "state=,lstart=", "-p", str(pid)]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     state, _, started = done.stdout.strip().partition(" ")

@@ -1,7 +1,7 @@
-"""Whether a node answers, and whether its cluster would accept a quorum put.
+"""Checks whether a node responds, and whether its cluster would accept a quorum write.
 
-`ask_status` asks a node as any client would. The other functions are pure: each returns why a node
-or a cluster is not ready, as a sentence, or None.
+`ask_status` queries a node like any other client. The other functions are pure. Each returns the
+reason why a node or cluster is not ready, or None if it is ready.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ NO_ANSWER = "it does not answer yet"
 
 
 async def ask_status(address: str, access: ConnectOptions | None = None) -> Status | None:
-    """The cluster's status according to one node; None if the node does not answer.
+    """Return the cluster's status as seen by one node, or None if the node does not respond.
 
-    ``access`` has the credential and the TLS settings for a secure cluster.
+    ``access`` holds the credential and TLS settings for a secure cluster.
     """
     options = access or options_from({})
     with trio.move_on_after(ASK_S):
@@ -35,10 +35,9 @@ async def ask_status(address: str, access: ConnectOptions | None = None) -> Stat
 
 
 def why_not_answering(status: Status | None, node_id: str | None) -> str | None:
-    """Why the node of this id does not answer at its address.
+    """Return the reason why the node is not responding at its address, or None if it is.
 
-    Another program may have its port. So the node that answered there must know a member of this
-    id.
+    A node of another cluster may be using the port, so the status must list ``node_id``.
     """
     if status is None:
         return NO_ANSWER
@@ -48,7 +47,7 @@ def why_not_answering(status: Status | None, node_id: str | None) -> str | None:
 
 
 def why_not_serving(status: Status | None, node_id: str | None) -> str | None:
-    """Why the node, which gave this status itself, does not serve requests for keys."""
+    """Return why the node that reported ``status`` is not serving key requests yet, or None."""
     reason = why_not_answering(status, node_id)
     if status is None or reason is not None:
         return reason
@@ -56,8 +55,11 @@ def why_not_serving(status: Status | None, node_id: str | None) -> str | None:
     return "it has to hear from a majority of the nodes first" if node.starting else None
 
 
-def why_not_let_in(status: Status | None, node_id: str | None, *, is_staged: bool) -> str | None:
-    """Why the node, which gave this status itself, is not a member; staged: is not waiting yet."""
+def why_not_joined(status: Status | None, node_id: str | None, *, is_staged: bool) -> str | None:
+    """Return why the node that reported ``status`` has not joined yet, or None if it has.
+
+    With ``is_staged``, it is enough that the node is waiting to join.
+    """
     reason = why_not_answering(status, node_id)
     if status is None or reason is not None:
         return reason
@@ -69,9 +71,10 @@ def why_not_let_in(status: Status | None, node_id: str | None, *, is_staged: boo
 
 
 def why_not_ready(status: Status | None, ids: Mapping[str, str | None]) -> str | None:
-    """Why these nodes would not accept a quorum put, according to the status of one of them.
+    """Return why the nodes would not accept a quorum write yet, or None if they would.
 
-    ``ids`` maps names to ids; None stands for a node that has no id yet.
+    ``status`` comes from one of the nodes. ``ids`` maps each node's name to its id, or to None if
+    the node has no id yet.
     """
     if status is None:
         return NO_ANSWER
@@ -85,7 +88,7 @@ def why_not_ready(status: Status | None, ids: Mapping[str, str | None]) -> str |
         if node.state != "up":
             return f"{name} is {node.membership} and {node.state}"
         if node.membership != "member":
-            continue  # A node that joins or leaves does not count: others hold the keys.
+            continue  # Ignore joining and leaving nodes, because other nodes hold the keys.
         if node.weight and not node.tokens and not is_every_token_needed:
             return f"{name} owns no token yet"
         if node.incomplete:

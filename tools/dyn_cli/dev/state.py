@@ -1,9 +1,10 @@
 """The state file of a dev cluster, ``cluster.json``.
 
-It says which nodes there are and which processes they were started as, not whether these still
-run. The file is replaced as a whole: after a crash it is the old one or the new one.
+The file lists the nodes and the process that was last started for each. It does not record whether
+those processes are still running. It is replaced atomically, so a crash leaves either the old or
+the new version.
 
-Invariants: nodes are numbered from 1 in order; a node's addresses never change.
+Nodes are numbered consecutively from 1, and a node's addresses never change.
 """
 
 from __future__ import annotations
@@ -31,14 +32,15 @@ PORT_STEP = 10
 
 
 class ProcessEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A process. ``started``, its start time, tells it from a later process with the same pid."""
+    """A process. Its start time, ``started``, distinguishes it from a later one with the same
+    pid."""
 
     pid: int
     started: str
 
 
 class NodeEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """A node: its addresses, and the process that it was started as last."""
+    """A node, with its addresses and the process that was last started for it."""
 
     number: int
     client: str
@@ -48,11 +50,11 @@ class NodeEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only
     weight: int = 1
     process: ProcessEntry | None = None
     is_gone: bool = False
-    """Whether it has left the cluster or was removed. `dev up` does not start it again."""
+    """Whether the node has left the cluster or was removed. If so, `dev up` does not start it."""
 
     @property
     def name(self) -> str:
-        """``n1`` for node 1: its name in the cluster, and that of its data directory and log."""
+        """The node's name, such as ``n1``. Its data directory and its log are named after it."""
         return f"n{self.number}"
 
 
@@ -63,24 +65,25 @@ class ClusterEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
     partitions: int
     replicas: int
     is_founded: bool
-    """Whether all nodes have been members once. From then on each has all others as seeds."""
+    """Whether the cluster has ever been ready. After that, each node uses all others as seeds."""
     is_secure: bool = False
-    """Whether its nodes need certificates."""
+    """Whether the nodes use certificates."""
     nodes: tuple[NodeEntry, ...]
 
     def node(self, number: int) -> NodeEntry:
-        """The node of that number; raises `KeyError`."""
+        """Return the node with this number, or raise `KeyError`."""
         if not 1 <= number <= len(self.nodes):
             raise KeyError(number)
         return self.nodes[number - 1]
 
     def with_node(self, node: NodeEntry) -> ClusterEntry:
-        """The cluster with this entry in place of the node's old one."""
+        """Return a copy of the cluster in which ``node`` replaces the entry with the same
+        number."""
         nodes = tuple(node if each.number == node.number else each for each in self.nodes)
         return msgspec.structs.replace(self, nodes=nodes)
 
-    def with_one_more(self, *, zone: str = "", weight: int = 1) -> ClusterEntry:
-        """The cluster with another node, on the next ports."""
+    def with_new_node(self, *, zone: str = "", weight: int = 1) -> ClusterEntry:
+        """Return a copy of the cluster with one more node, which gets the next ports."""
         base_port = int(self.nodes[0].client.rpartition(":")[2])
         added = _new_node(len(self.nodes) + 1, base_port)
         added = msgspec.structs.replace(added, zone=zone, weight=weight)
@@ -90,7 +93,7 @@ class ClusterEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
 def new_cluster(
     *, nodes: int, base_port: int, partitions: int, replicas: int, is_secure: bool = False
 ) -> ClusterEntry:
-    """A cluster that was never started. Node K has the ports from base_port + 10 (K - 1)."""
+    """Describe a new cluster. The ports of node K start at ``base_port + 10 * (K - 1)``."""
     return ClusterEntry(
         format=FORMAT,
         partitions=partitions,
@@ -108,7 +111,7 @@ def _new_node(number: int, base_port: int) -> NodeEntry:
 
 
 def last_port(nodes: int, base_port: int) -> int:
-    """The highest port of such a cluster."""
+    """Return the highest port that a cluster with this many nodes uses."""
     return base_port + PORT_STEP * (nodes - 1) + PORTS_PER_NODE - 1
 
 
@@ -119,20 +122,20 @@ class DevDirectory:
         self.path = path.absolute()
 
     def data_of(self, node: NodeEntry) -> Path:
-        """The node's data directory."""
+        """Return the node's data directory."""
         return self.path / node.name
 
     @property
     def security(self) -> Path:
-        """The directory of the authority, for a cluster with certificates."""
+        """The directory for the CA and the certificates of a secure cluster."""
         return self.path / "security"
 
     def log_of(self, node: NodeEntry) -> Path:
-        """The node's log, with the output of all its runs."""
+        """Return the path of the node's log, which contains the output of all its runs."""
         return self.path / f"{node.name}.log"
 
     def id_of(self, node: NodeEntry) -> str | None:
-        """The id in the node's data directory; None before its first start."""
+        """Return the node id from the node's data directory, or None before its first start."""
         try:
             identity = json.loads((self.data_of(node) / IDENTITY_FILE).read_bytes())
         except (OSError, ValueError):
@@ -141,7 +144,8 @@ class DevDirectory:
         return found if isinstance(found, str) else None
 
     def load(self) -> ClusterEntry | None:
-        """The cluster, or None if there is none; raises `Refused` if its file is not valid."""
+        """Read the state file. Return None if it is missing, and raise `Refused` if it is
+        invalid."""
         try:
             content = (self.path / STATE_FILE).read_bytes()
         except FileNotFoundError:
@@ -167,7 +171,8 @@ class DevDirectory:
 
     @contextmanager
     def locked(self) -> Iterator[None]:
-        """Keep other commands from changing the cluster; raises `Refused` if one is doing so."""
+        """Lock the cluster against changes by other commands. Raises `Refused` if already
+        locked."""
         try:
             SYSTEM_FILES.make_directory(self.path)
             flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC

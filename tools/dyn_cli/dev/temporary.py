@@ -1,6 +1,6 @@
-"""Dev clusters that end with the program that uses them, and what such a program waits for.
+"""Temporary dev clusters that are stopped when a program is done, and helpers for waiting.
 
-Demos, measurements, studies and tests start their nodes this way.
+Demos, benchmarks, studies and tests use this module to start their nodes.
 """
 
 from __future__ import annotations
@@ -26,25 +26,27 @@ from dynamo_py.runtime.lifetimes import background
 T = TypeVar("T")
 
 FIRST_PORT, LAST_PORT = 20_000, 32_000
-"""Below the ports that systems give to outgoing connections, and above those of `dyn-cli dev`."""
+"""The port range for temporary clusters. It lies above the default ports of `dyn-cli dev`, and
+below the ephemeral ports that the operating system assigns to outgoing connections."""
 TRIES = 5
 
 
 def free_base_port(
     nodes: int, *, first: int | None = None, ports_per_node: int = PORTS_PER_NODE
 ) -> int:
-    """The first base port from ``first`` on for which all ports of a cluster are free.
+    """Find a base port at which all ports of a cluster with this many nodes are free.
 
-    The search wraps around at `LAST_PORT`. Raises `Refused` if there is none.
+    The search starts at ``first`` and wraps around at `LAST_PORT`. Raises `Refused` if it finds
+    none.
     """
     width = PORT_STEP * nodes
     if first is None:
-        # Different for each process, so that two that start at once do not try the same ports.
+        # Vary by pid, so that two programs that start concurrently do not try the same ports.
         first = FIRST_PORT + os.getpid() * width
-    places = (LAST_PORT - FIRST_PORT) // width
-    start = (first - FIRST_PORT) // width % places
-    for place in range(places):
-        base = FIRST_PORT + (start + place) % places * width
+    slots = (LAST_PORT - FIRST_PORT) // width
+    start = (first - FIRST_PORT) // width % slots
+    for slot in range(slots):
+        base = FIRST_PORT + (start + slot) % slots * width
         ports = (base + PORT_STEP * k + i for k in range(nodes) for i in range(ports_per_node))
         if all(_is_free(port) for port in ports):
             return base
@@ -62,13 +64,14 @@ def _is_free(port: int) -> bool:
 
 
 async def until_signal(work: Callable[[], Awaitable[T]]) -> T:
-    """What ``work`` returns. Signals cancel it, so that it stops what it has started.
+    """Run ``work`` and return its result, unless SIGINT, SIGTERM or SIGHUP arrives first.
 
-    Raises `KeyboardInterrupt` with the signal then.
+    A signal cancels ``work``, which lets it stop any processes that it has started. This function
+    then raises `KeyboardInterrupt` with the signal as its argument.
     """
     received: list[int] = []
     wanted = {signal.SIGINT, signal.SIGTERM}
-    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # As nohup has it.
+    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # nohup ignores SIGHUP.
         wanted.add(signal.SIGHUP)
     with trio.open_signal_receiver(*wanted) as signals:
         async with background() as nursery:
@@ -84,18 +87,18 @@ async def until_signal(work: Callable[[], Awaitable[T]]) -> T:
 
 
 async def wait_until(
-    holds: Callable[[], Awaitable[bool]], otherwise: str, *, within_s: float, again_s: float = 0.1
+    holds: Callable[[], Awaitable[bool]], otherwise: str, *, within_s: float, poll_s: float = 0.1
 ) -> None:
-    """Ask until something holds; raises `TimedOut` with what is so ``otherwise``."""
+    """Poll until ``holds`` returns True, or raise `TimedOut` with the message ``otherwise``."""
     with trio.move_on_after(within_s):
         while not await holds():  # noqa: ASYNC110 - it comes from other processes
-            await trio.sleep(again_s)
+            await trio.sleep(poll_s)
         return
     raise TimedOut(f"{otherwise} after {within_s:g} s")
 
 
 async def listens(address: str) -> bool:
-    """Whether a program accepts connections at ``host:port``."""
+    """Return whether a program accepts TCP connections at ``host:port``."""
     try:
         async with await trio.open_tcp_stream(*split_address(address)):
             return True
@@ -105,7 +108,7 @@ async def listens(address: str) -> bool:
 
 @asynccontextmanager
 async def stopped_afterwards(cluster: DevCluster) -> AsyncIterator[DevCluster]:
-    """Stops the nodes that run after the body; those that do not stop in time are killed."""
+    """Stop the cluster when the block exits. Nodes that do not stop in time are killed."""
     try:
         yield cluster
     finally:
@@ -124,12 +127,12 @@ async def temporary_cluster(
     is_secure: bool = False,
     source: Path | None = None,
 ) -> AsyncIterator[DevCluster]:
-    """Runs a cluster while the body runs; its directory, below ``parent``, is removed afterwards.
+    """Run a cluster for the duration of the block, in a temporary directory under ``parent``.
 
-    It has the first free ports from ``first_port`` on. One that ``is_secure`` has certificates. Its
-    nodes are those of another source tree if there is a ``source``.
+    The cluster uses the first free ports from ``first_port`` upwards. With ``is_secure``, it uses
+    certificates. With ``source``, the nodes run the code of that source tree.
 
-    Raises as `DevCluster.up`.
+    Raises the same errors as `DevCluster.up`.
     """
     with TemporaryDirectory(prefix="dynamo-", dir=parent) as directory:
         for tries_left in reversed(range(TRIES)):
@@ -145,7 +148,7 @@ async def temporary_cluster(
             try:
                 await cluster.up()
                 break
-            except Refused as error:  # Another program may have taken a port meanwhile.
+            except Refused as error:  # Another program may have taken a port since the check.
                 if not tries_left or "in use" not in error.message:
                     raise
                 first_port = base_port + PORT_STEP * nodes

@@ -1,4 +1,4 @@
-"""`dyn-cli dev up`: creates or opens a dev cluster, starts it, and stays in the foreground."""
+"""The implementation of `dyn-cli dev up`, which creates or opens a dev cluster and starts it."""
 
 from __future__ import annotations
 
@@ -32,10 +32,10 @@ def open_or_create(
     replicas: int | None = None,
     is_secure: bool = False,
 ) -> DevCluster:
-    """The cluster in that directory, or a new one. None stands for the default.
+    """Open the cluster in a directory, or create one. Options that are None take their defaults.
 
-    Raises `Refused` if the directory has a cluster with other options. Options are checked before
-    anything is written.
+    Raises `Refused` if the existing cluster was created with different options. The options are
+    validated before anything is written.
     """
     wanted = new_cluster(
         nodes=nodes or NODES,
@@ -93,13 +93,14 @@ def _create(directory: DevDirectory, wanted: ClusterEntry, highest_port: int) ->
     return DevCluster(directory, wanted)
 
 
-def run_up(cluster: DevCluster, *, on_ready: Callable[[], None], stays: bool) -> ExitStatus:
-    """Start the cluster, call ``on_ready`` and, if it ``stays``, wait for a signal.
+def run_up(cluster: DevCluster, *, on_ready: Callable[[], None], is_foreground: bool) -> ExitStatus:
+    """Start the cluster and call ``on_ready``. See `DevCluster.up` for the errors.
 
-    Then it stops the nodes. It also ends when others have stopped them. Raises as `DevCluster.up`.
+    With ``is_foreground``, then wait for a signal and stop the nodes. The wait also ends if other
+    commands have stopped all nodes.
 
-    From the first node's start there is no moment at which a signal leaves nodes behind: before the
-    cluster is ready, those that were started are stopped; afterwards, all.
+    A signal never leaves nodes running by accident. If it arrives before the cluster is ready, the
+    nodes that this call started are stopped. If it arrives later, all nodes are stopped.
     """
     is_ready, path = False, cluster.directory.path
 
@@ -109,18 +110,19 @@ def run_up(cluster: DevCluster, *, on_ready: Callable[[], None], stays: bool) ->
             await cluster.up()
         is_ready = True
         on_ready()
-        if stays:
+        if is_foreground:
             try:
                 await _watch(path)
             except trio.Cancelled:
                 note("stopping the nodes")
                 with trio.CancelScope(shield=True):
-                    # Opened again: other commands may have started nodes meanwhile.
+                    # Reload the state, because other commands may have started more nodes.
                     await DevCluster.open(path).down()
                 raise
 
-    if stays:
-        write_in_threads()  # A terminal after Ctrl-S would keep Ctrl-C from stopping the nodes.
+    if is_foreground:
+        # Otherwise, output blocked by Ctrl-S would keep Ctrl-C from stopping the nodes.
+        write_in_threads()
     try:
         trio.run(until_signal, up)
     except KeyboardInterrupt as interruption:
@@ -138,7 +140,7 @@ async def _watch(path: Path) -> None:
         try:
             cluster = DevCluster.open(path)
         except Refused:
-            return  # `dev down --purge` has deleted it.
+            return  # `dev down --purge` has deleted the cluster.
         now = {node.name: cluster.state(node.number) for node in cluster.nodes}
         for name, state in now.items():
             if last.get(name, state) is not state:

@@ -22,7 +22,9 @@ _NOT_FOR_FILES = ("idna", "punycode", "unicode-escape", "raw-unicode-escape", "u
 """Python's codecs that are not meant for files, or that buffer their input without a bound."""
 
 _format = click.option(
-    "--format", type=click.Choice(FORMATS), help="The format.  [default: by the file's name]"
+    "--format",
+    type=click.Choice(FORMATS),
+    help="The file format.  [default: based on the extension]",
 )
 
 
@@ -70,21 +72,22 @@ def _check_is_file(path: Path) -> None:
 @command("export")
 @click.argument("file", type=click.Path(path_type=Path))
 @bucket_option
-@click.option("--prefix", default="", help="Only keys that begin with this.")
+@click.option("--prefix", default="", help="Export only keys with this prefix.")
 @_format
-@click.option("--force", is_flag=True, help="Write over a file that exists.")
+@click.option("--force", is_flag=True, help="Overwrite FILE if it exists.")
 def export(
     settings: Settings, file: Path, bucket: str, prefix: str, format: Any, force: bool
 ) -> Answer:
-    """Write the keys of a bucket to a file.
+    """Export the keys of a bucket to a file.
 
-    FILE gets JSON lines, CSV or Parquet, by the end of its name: .jsonl, .csv or .parquet, the
-    first two also compressed (.gz). With .tsv or .tab, tabs separate the columns. The file has
-    every value with its metadata, and `import` restores both. It may or may not include writes that
-    are made during the export.
+    The format depends on FILE's extension: .jsonl (JSON Lines), .csv or .parquet. Use .tsv or .tab
+    for tab-separated columns, and add .gz to compress JSON Lines or CSV.
 
-    The file is there once it is complete. After an interruption give the same command again: it
-    goes on.
+    The file contains every value with its metadata, and `import` restores both. Writes made during
+    the export may or may not be included.
+
+    FILE appears only when the export is complete. After an interruption, run the same command again
+    to resume.
 
     \b
     Example:
@@ -125,60 +128,74 @@ def export(
 @click.option(
     "--bucket",
     callback=checked_bucket_if_any,
-    help="The bucket.  [default: that of each exported row, else default]",
+    help="The bucket to import into.  [default: the bucket recorded in each exported row,"
+    " otherwise 'default']",
 )
-@click.option("--key", metavar="COLUMN", help="The key: a column, a path (a.b), or several (a,b).")
+@click.option(
+    "--key",
+    metavar="COLUMN",
+    help="The column that holds the key. It can also be a dotted path (a.b), or several"
+    " columns (a,b).",
+)
 @click.option(
     "--value",
     metavar="COLUMN",
-    help="The column or path to store.  [default: the whole row, which . also selects]",
+    help="The column or dotted path to store as the value. A single dot selects the whole"
+    " row.  [default: the whole row]",
 )
 @_format
-@click.option("--encoding", callback=_checked_encoding, help="The encoding of a text, as cp1250.")
-@click.option("--delimiter", callback=_checked_delimiter, help="What separates columns of CSV.")
+@click.option(
+    "--encoding", callback=_checked_encoding, help="The file's text encoding, such as cp1250."
+)
+@click.option(
+    "--delimiter", callback=_checked_delimiter, help="The CSV delimiter: one character, or 'tab'."
+)
 @click.option(
     "--columns",
     metavar="A,B,C",
     callback=_checked_columns,
-    help="The names of the columns, for CSV without a header.",
+    help="Column names for a CSV file without a header.",
 )
 @click.option(
     "--header-line",
     type=click.IntRange(min=1),
     metavar="N",
-    help="The line of the CSV header. Earlier lines are skipped.",
+    help="The line number of the CSV header. Earlier lines are skipped.",
 )
 @click.option(
     "--quoting",
     type=click.Choice(("double", "none", "backslash")),
-    help="How CSV protects cells: in double quotes, not at all, or with psql's backslashes.",
+    help="How CSV cells are escaped: with double quotes, not at all, or with backslashes"
+    " as in psql.",
 )
-@click.option("--decimal", type=click.Choice((".", ",")), help="The decimal mark of CSV.")
+@click.option(
+    "--decimal", type=click.Choice((".", ",")), help="The decimal separator in CSV numbers."
+)
 @click.option(
     "--text",
     "is_text",
     is_flag=True,
-    help="Keep the numbers of CSV as text. In Parquet, read binary columns and NaN as text.",
+    help="In CSV, keep numbers as strings. In Parquet, read binary columns and NaN as strings.",
 )
 @click.option(
     "--unwrap",
     type=click.Choice(("mongodb", "dynamodb", "none")),
-    help="The type annotations to remove from JSON.  [default: detected]",
+    help="The kind of type annotations to remove from JSON.  [default: detected automatically]",
 )
 def import_(settings: Settings, source: str, bucket: str | None, **wishes: Any) -> Answer:
-    """Store the rows of a file, or the keys of another store.
+    """Import the rows of a file, or the keys of another store.
 
-    FILE has JSON lines, CSV or Parquet. JSON and CSV may be compressed (.gz). Exported rows are
-    restored unchanged. For other files, --key names the column that has the key, and the value is
-    the whole row. Existing keys are replaced.
+    FILE can be JSON Lines, CSV or Parquet. JSON and CSV may be compressed (.gz). Rows written by
+    `export` are restored unchanged. For other files, --key names the column that holds the key, and
+    the whole row becomes the value. Existing keys are overwritten.
 
     \b
     Other stores:
       redis://HOST:PORT/DB    Redis or Valkey
       riak://HOST:PORT        Riak KV, over HTTP
 
-    Rows that cannot be stored go to FILE.rejected, each with its line and the reason; the exit
-    status is 1 then. After an interruption give the same command again: it goes on.
+    Rows that cannot be stored are written to FILE.rejected with their line number and the reason,
+    and the exit status is 1. After an interruption, run the same command again to resume.
 
     \b
     Examples:

@@ -1,1 +1,1 @@
-"""The parts that all commands share: options, connecting, output and exit statuses."""
+"""Code that all commands share: options, connections, output and exit statuses."""

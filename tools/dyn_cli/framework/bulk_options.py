@@ -1,4 +1,4 @@
-"""Options and texts that `backup`, `restore`, `export` and `import` share."""
+"""Options and messages shared by `backup`, `restore`, `export` and `import`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from dynamo_py.backup.reading import FileFault
 
 WAIT_S = 60.0
-"""How long nodes that are down are waited for, where the user gave no ``--timeout``."""
+"""How long to wait for nodes that are down, unless the user passes ``--timeout``."""
 DEGRADED = (
     "writes from before it began may be missing, since too few replicas had caught up: make another"
     " one after `dyn-cli cluster wait --for hints,sync`"
@@ -34,7 +34,7 @@ buckets_option = click.option(
     "buckets",
     multiple=True,
     callback=_checked_buckets,
-    help="Only this bucket; give it again for others.",
+    help="Include only this bucket. May be repeated.",
 )
 
 
@@ -47,12 +47,12 @@ def _checked_prefix(context: click.Context, option: click.Parameter, value: str)
 
 
 prefix_option = click.option(
-    "--prefix", default="", callback=_checked_prefix, help="Only keys that begin so."
+    "--prefix", default="", callback=_checked_prefix, help="Include only keys with this prefix."
 )
 
 
 def describe_faults(faults: list[FileFault]) -> str:
-    """Each file with its buckets and the number of their keys."""
+    """Describe damaged or missing backup files, with the number of keys per bucket in each."""
     texts = []
     for file, what, keys in faults:
         has = ", ".join(f"{counted(count, 'key')} of {bucket}" for bucket, count in keys.items())

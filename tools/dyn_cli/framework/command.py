@@ -1,15 +1,16 @@
-"""What a command of `dyn-cli` is: its common options, what it is called with, how it answers.
+"""Base classes for the commands of `dyn-cli`, and the options that all commands share.
 
     @command("hints")
     async def hints(store: Store, timeout_s: float) -> Answer:
         \"\"\"Show writes held for nodes that were down.\"\"\"
 
-A coroutine is given the store that it asks, and the time for its requests; any other function
-`Settings`. Either returns an `Answer`, which is printed as ``--json`` asks, or an exit status.
+An async command is called with a connected store and the timeout for its requests. A synchronous
+command is called with `Settings`. Both return either an exit status or an `Answer`, which is
+printed as text or, with ``--json``, as JSON.
 
-``--node``, ``--json`` and ``--timeout`` may stand before a command or after it. They are accepted
-at every level and collected in `click.Context.meta`, which all levels share. Where one is given
-twice the later one counts; ``--node`` adds up.
+``--node``, ``--json`` and ``--timeout`` may appear before or after a command's name. Every group
+and command accepts them and saves them in `click.Context.meta`, which all levels share. If an
+option is repeated, the last value wins, except that the values of ``--node`` accumulate.
 """
 
 from __future__ import annotations
@@ -38,14 +39,14 @@ from dyn_cli.framework.options import (
 from dyn_cli.framework.output import Answer, print_answer
 from dyn_cli.framework.suggestions import suggestion_for
 
-_COLLECTED = "dyn_cli.framework.command"
-_SHOWN = int, float, str, tuple, Path
-"""The types of defaults that help texts show."""
+_META_KEY = "dyn_cli.framework.command"
+_SHOWN_DEFAULT_TYPES = int, float, str, tuple, Path
+"""``--help`` shows an option's default if it has one of these types."""
 
 
 def settings_of(ctx: click.Context) -> Settings:
-    """The values of the common options, at whatever level they were given."""
-    collected = ctx.meta.get(_COLLECTED, {})
+    """Return the values of the common options, wherever they appeared on the command line."""
+    collected = ctx.meta.get(_META_KEY, {})
     return Settings(
         tuple(dict.fromkeys(collected.get("asked_nodes") or _nodes_of_environment(ctx))),
         bool(collected.get("is_json", False)),
@@ -64,14 +65,14 @@ def _nodes_of_environment(ctx: click.Context) -> tuple[str, ...]:
 
 
 def usage_error(why: str) -> click.UsageError:
-    """The error for a command line that makes no sense."""
+    """Return the error to raise for an invalid command line."""
     return click.UsageError(why, click.get_current_context(silent=True))
 
 
 def _collect(ctx: click.Context, param: click.Parameter, value: Any) -> Any:
     assert param.name is not None
     if ctx.get_parameter_source(param.name) is ParameterSource.COMMANDLINE:
-        collected = ctx.meta.setdefault(_COLLECTED, {})
+        collected = ctx.meta.setdefault(_META_KEY, {})
         if param.multiple:
             value = (*collected.get(param.name, ()), *chain.from_iterable(value))
         collected[param.name] = value
@@ -79,49 +80,49 @@ def _collect(ctx: click.Context, param: click.Parameter, value: Any) -> Any:
 
 
 def _common_options() -> list[click.Parameter]:
-    """New option objects at each call: click binds them to their command."""
+    """Create the common options. Each command needs new objects, because click binds them to it."""
     option = partial(click.Option, expose_value=False, callback=_collect)
     return [
         option(
             ["--node", "asked_nodes"],
             type=ADDRESSES,
             multiple=True,
-            help="Address of a node to ask; may be repeated. Without it: the addresses in"
-            f" DYN_NODES, separated by commas, or {DEFAULT_NODE}.",
+            help="Address of a node to connect to. May be repeated.  [default: the comma-separated"
+            f" addresses in DYN_NODES, otherwise {DEFAULT_NODE}]",
         ),
         option(
             ["--json", "is_json"],
             is_flag=True,
-            help="Print JSON: one document, or one per line for lists and --follow.",
+            help="Print one JSON document, or one per line for lists and --follow.",
         ),
         option(
             ["--timeout", "timeout_s"],
             type=SECONDS,
-            help=f"Give up after this time. Without it, most commands give up after"
-            f" {REQUEST_TIMEOUT_S:g} s, and those that wait or follow never.",
+            help=f"Fail after this many seconds.  [default: {REQUEST_TIMEOUT_S:g} for most"
+            " commands, no limit for commands that wait or follow]",
         ),
     ]
 
 
 class _WithCommonOptions(click.Command):
-    """A command that has the common options, and lists them in a section of their own."""
+    """A command that accepts the common options and lists them in a separate help section."""
 
     def __init__(self, *arguments: Any, **named: Any) -> None:
         super().__init__(*arguments, **named)
         for each in self.params:
-            if isinstance(each, click.Option) and isinstance(each.default, _SHOWN):
+            if isinstance(each, click.Option) and isinstance(each.default, _SHOWN_DEFAULT_TYPES):
                 each.show_default = each.default not in ("", False)
         self._common = _common_options()
         self.params = [*self.params, *self._common]
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the command's own options, then the common ones."""
-        sections: dict[str, list[tuple[str, str]]] = {"Options": [], "Options of all commands": []}
+        sections: dict[str, list[tuple[str, str]]] = {"Options": [], "Common options": []}
         for param in self.get_params(ctx):
             record = param.get_help_record(ctx)
             if record is not None and not isinstance(param, click.Argument):
                 is_common = param in self._common
-                sections["Options of all commands" if is_common else "Options"].append(record)
+                sections["Common options" if is_common else "Options"].append(record)
         for title, records in sections.items():
             if records:
                 with formatter.section(title):
@@ -140,7 +141,7 @@ class Command(_WithCommonOptions):
         timeout_s: float = REQUEST_TIMEOUT_S,
         **named: Any,
     ) -> None:
-        """``timeout_s`` is for a coroutine where the user gives no ``--timeout``."""
+        """Create a command. For an async ``callback``, ``timeout_s`` is the default timeout."""
         super().__init__(*arguments, callback=self._run, **named)
         self._function = callback
         self._timeout_s = timeout_s
@@ -164,7 +165,10 @@ class CommandGroup(_WithCommonOptions, click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        """The command that ``args`` begin with; a usage error names the right one if it can."""
+        """Look up the command named by ``args[0]``.
+
+        If there is no such command, the usage error suggests the right one if possible.
+        """
         answer = None if args[0] in self.commands else suggestion_for(args[0], ctx)
         if answer is not None:
             raise click.UsageError(f"no command `{args[0]}`: {answer}")
@@ -176,9 +180,10 @@ command = partial(click.command, cls=Command)
 
 
 class LazyCommands(UserDict[str, Any]):
-    """The commands of a `CommandGroup` by name: each is ``MODULE:COMMAND`` until it is looked up.
+    """A mapping from names to commands that imports each command on first use.
 
-    So none waits for the modules of the others. Help texts, completion and suggestions look up all.
+    An entry is a ``MODULE:COMMAND`` string until it is looked up, so running one command does not
+    import the modules of the others. Help, shell completion and suggestions look up all entries.
     """
 
     def __getitem__(self, name: str) -> click.Command:

@@ -15,10 +15,10 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 GRACE_S = 1.0
-"""A request that has reached its timeout gets this much longer to fail by itself: its own error
-says more."""
-CONNECT_AGAIN_S = 0.2
-"""The pause before another attempt to connect."""
+"""Extra time that a request gets after its timeout, so that it can fail with its own error, which
+is more specific than the command's generic timeout error."""
+CONNECT_RETRY_S = 0.2
+"""Delay between attempts to connect."""
 
 
 def ask(
@@ -27,9 +27,9 @@ def ask(
     *,
     timeout_s: float = REQUEST_TIMEOUT_S,
 ) -> T:
-    """The result of one request, which is given the store and its timeout in seconds.
+    """Connect, call ``request(store, timeout_s)``, and return its result.
 
-    ``timeout_s`` applies where the user gave no ``--timeout``. Raises as `with_store`.
+    The user's ``--timeout`` overrides ``timeout_s``. See `with_store` for the errors.
     """
     limit_s = settings.timeout_s or timeout_s
     return with_store(settings, lambda store: request(store, limit_s), timeout_s=limit_s)
@@ -38,11 +38,13 @@ def ask(
 def with_store(
     settings: Settings, work: Callable[[Store], Awaitable[T]], *, timeout_s: float | None
 ) -> T:
-    """Connect, and return what ``work`` returns; ``timeout_s`` None sets no limit.
+    """Connect to the cluster and return the result of ``work(store)``.
 
-    ``work`` may await calls of the store and nothing else: there is no event loop, since trio takes
-    longer to import than most commands to run. Raises `NodeUnavailable` where no node answers in
-    time, and `DeadlineExceeded` where ``work`` takes longer.
+    ``work`` may await only methods of the store. There is no event loop, because importing trio
+    takes longer than most commands take to run. If ``timeout_s`` is None, there is no time limit.
+
+    Raises `NodeUnavailable` if no node responds in time, and `DeadlineExceeded` if ``work`` does
+    not finish in time.
     """
     from dynamo_py.client.arguments import access_of, options_from
     from dynamo_py.client.backends.on_threads import CONNECTING_S, ThreadedRequests
@@ -53,15 +55,15 @@ def with_store(
     access = access_of(**options_from(os.environ))
     requests = ThreadedRequests(clock_and_random, settings.nodes, cluster=None, access=access)
 
-    async def worked() -> T:
+    async def run_work() -> T:
         return await work(Store(requests))
 
-    ends_s = requests.monotonic() + (inf if timeout_s is None else timeout_s + GRACE_S)
+    deadline_s = requests.monotonic() + (inf if timeout_s is None else timeout_s + GRACE_S)
     try:
         requests.connect(timeout_s or CONNECTING_S)
-        return requests.run_within(ends_s - requests.monotonic(), worked())
+        return requests.run_within(deadline_s - requests.monotonic(), run_work())
     except DeadlineExceeded:
-        raise  # Of a single request, which says more.
+        raise  # A single request timed out. Its error is more specific than the one below.
     except TimeoutError:
         raise DeadlineExceeded(f"not done within {timeout_s:g} s") from None
     finally:
@@ -73,11 +75,12 @@ def with_store_in_trio(
     work: Callable[[Store], Awaitable[T]],
     *,
     timeout_s: float | None,
-    is_patient: bool = False,
+    waits_for_nodes: bool = False,
 ) -> T:
-    """As `with_store`, for work that does several things at once, or waits for something else.
+    """Like `with_store`, but runs in trio, so ``work`` can start tasks or wait for other things.
 
-    With ``is_patient`` and a timeout, nodes may also begin to answer within that time.
+    With ``waits_for_nodes`` and a timeout, connecting is retried until the timeout, which gives
+    nodes time to start.
     """
     import trio
 
@@ -96,10 +99,10 @@ def with_store_in_trio(
                         scope.deadline += GRACE_S
                         return await work(store)
                 except NodeUnavailable as error:
-                    if is_connected or not is_patient or timeout_s is None:
+                    if is_connected or not waits_for_nodes or timeout_s is None:
                         raise
                     refused = error
-                await trio.sleep(CONNECT_AGAIN_S)
+                await trio.sleep(CONNECT_RETRY_S)
         if is_connected:
             raise DeadlineExceeded(f"not done within {timeout_s:g} s")
         if refused is not None:

@@ -1,7 +1,8 @@
 """Exit statuses, and the errors that commands raise.
 
-`dyn_cli.main` catches every exception, prints it and exits with its status. The store's own
-error classes are imported only once an error has happened: `dyn-cli --help` starts without them.
+`dyn_cli.main` catches every exception, prints it and exits with the matching status. The store's
+own error classes are imported only after an error has occurred, so that `dyn-cli --help` starts
+without loading them.
 """
 
 from __future__ import annotations
@@ -19,38 +20,40 @@ class ExitStatus(IntEnum):
 
     DONE = 0
     ANSWER_IS_NO = 1
-    """Key not found, several values where one was asked for, or a check that failed."""
+    """The key was not found, a key has siblings when one value was expected, or a check failed."""
     USAGE = 2
     NO_NODE_ANSWERED = 3
     NO_QUORUM_OR_TIMED_OUT = 4
     REFUSED = 5
-    """Not permitted, over a limit, overloaded, or not possible in the present state."""
+    """The request is not permitted, exceeds a limit, was rejected because of overload, or is not
+    possible in the current state."""
     INTERNAL_ERROR = 70
     """A bug in this program. 70 is EX_SOFTWARE of sysexits.h."""
     INPUT_OUTPUT = 74
-    """A file or the output could not be read or written. EX_IOERR of sysexits.h."""
+    """Reading or writing a file or stdout failed. 74 is EX_IOERR of sysexits.h."""
     INTERRUPTED = 130
     OUTPUT_CLOSED = 141
-    """The reader of stdout has gone, as in ``dyn-cli scan | head``. Shells show SIGPIPE as 141."""
+    """The pipe on stdout was closed, as in ``dyn-cli scan | head``. Shells report SIGPIPE as
+    141."""
 
 
 class Failed(Exception):
-    """A command did not succeed. ``kind`` is the error's ``type`` in JSON."""
+    """Base class for the errors of commands. ``kind`` is the error's ``type`` in JSON output."""
 
     status, kind = ExitStatus.REFUSED, "WrongState"
 
     @property
     def message(self) -> str:
-        """What happened and what to do next, in one line."""
+        """One line that describes the failure and the next step."""
         return str(self.args[0])
 
 
 class Refused(Failed):
-    """The command is not possible in the present state."""
+    """The command is not possible in the current state."""
 
 
 def no_answer(server: str, error: Exception) -> Refused:
-    """The error where another store is read, and its server cannot be."""
+    """Return the error to raise if the server that an import reads from does not respond."""
     why = (getattr(error, "strerror", None) or str(error) or type(error).__name__).lower()
     return Refused(
         f"{server} does not answer: {why}; give the command again once it does, and it goes on"
@@ -64,25 +67,25 @@ class TimedOut(Failed):
 
 
 class AnswerIsNo(Failed):
-    """The command worked, and the answer to its question is no."""
+    """The command ran correctly, but its result is negative: for example, a key was not found."""
 
     status, kind = ExitStatus.ANSWER_IS_NO, "NotFound"
 
 
 class SeveralValues(Failed):
-    """One value was asked for, and the key has several."""
+    """The command needs a single value, but the key has siblings."""
 
     status, kind = ExitStatus.ANSWER_IS_NO, "SiblingsFound"
 
 
 class OutputFailed(Failed):
-    """The output could not be written, as on a full disk."""
+    """The output could not be written, for example because the disk is full."""
 
     status, kind = ExitStatus.INPUT_OUTPUT, "OutputFailed"
 
 
 class OutputClosed(Exception):
-    """The reader of stdout has gone."""
+    """The process that was reading stdout has closed the pipe."""
 
 
 _STATUS_BY_ERROR = (
@@ -93,11 +96,11 @@ _STATUS_BY_ERROR = (
     ("DeadlineExceeded", ExitStatus.NO_QUORUM_OR_TIMED_OUT),
     ("DynamoError", ExitStatus.REFUSED),
 )
-"""Class names of `dynamo_py.errors` with their statuses; the first match counts."""
+"""Exit statuses for the classes in `dynamo_py.errors`, by class name. The first match wins."""
 
 
 def status_of(error: BaseException) -> ExitStatus:
-    """The exit status for an exception that ended a command."""
+    """Return the exit status for an exception that ended a command."""
     match error:
         case Failed():
             return error.status
@@ -121,7 +124,7 @@ def status_of(error: BaseException) -> ExitStatus:
 
 
 def message_of(error: BaseException) -> str:
-    """The error in one line of text."""
+    """Return a one-line message for the error."""
     from dynamo_py.backup.urls import without_secrets
     from dynamo_py.errors import DynamoError
 
@@ -149,7 +152,7 @@ def message_of(error: BaseException) -> str:
 
 
 def _usage_text(error: click.UsageError) -> str:
-    """What is wrong with a command line, and how it is written."""
+    """Describe a mistake in the command line, with advice on how to correct it."""
     text, context = error.format_message().rstrip("."), error.ctx
     if context is None:
         return text

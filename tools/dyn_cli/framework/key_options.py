@@ -1,6 +1,7 @@
 """The arguments and options of commands that read or write one key.
 
-A key is the bytes that the shell passed on, or base64. Values that cannot be read are usage errors.
+A key is taken as the exact bytes that the shell passed, or decoded from base64 if the user passes
+``--key-base64``. An argument that cannot be parsed causes a usage error.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ Quorum = int | Literal["quorum", "all"]
 
 
 def quorum(text: str) -> Quorum:
-    """A number from 1, ``quorum`` or ``all``; in capitals too, as in Cassandra."""
+    """Parse a positive number, ``quorum`` or ``all``. Capitals are accepted, as in Cassandra."""
     match text.lower():
         case "quorum" | "all" as named:
             return named
@@ -36,7 +37,7 @@ def quorum(text: str) -> Quorum:
 
 
 def context(text: str) -> bytes:
-    """A context as `get --json` prints it."""
+    """Parse a context in the base64 form that `get --json` prints."""
     with suppress(ValueError):
         if found := _from_base64(text):
             return found
@@ -48,13 +49,13 @@ CONTEXT = Type("context", context)
 
 
 def _from_base64(text: str) -> bytes:
-    """The bytes of standard or URL-safe base64, padded or not; raises `ValueError`."""
+    """Decode standard or URL-safe base64, with or without padding. Raises `ValueError`."""
     standard = text.translate(str.maketrans("-_", "+/")).rstrip("=")
     return base64.b64decode(standard + "=" * (-len(standard) % 4), validate=True)
 
 
 def checked_bucket(ctx: click.Context, param: click.Parameter, value: str) -> str:
-    """Callback for click: the bucket's name; a usage error where it is not a valid one."""
+    """Validate a bucket name as a click callback. Raises a usage error if it is invalid."""
     if not value or "\0" in value or any("\ud800" <= each <= "\udfff" for each in value):
         raise click.BadParameter("a bucket's name is text, and not empty", ctx, param)
     return value
@@ -63,7 +64,7 @@ def checked_bucket(ctx: click.Context, param: click.Parameter, value: str) -> st
 def checked_bucket_if_any(
     ctx: click.Context, param: click.Parameter, value: str | None
 ) -> str | None:
-    """As `checked_bucket`; None where the option was not given, which an empty one is not."""
+    """Like `checked_bucket`, but accept None for an omitted option. An empty name is an error."""
     return None if value is None else checked_bucket(ctx, param, value)
 
 
@@ -81,29 +82,29 @@ bucket_option = click.option(
     "--bucket",
     default=DEFAULT_BUCKET,
     callback=checked_bucket,
-    help="The bucket.",
+    help="The bucket to use.",
 )
 
 
 def one_key(command: F) -> F:
-    """Decorator: adds the key argument, ``--bucket`` and ``--key-base64``.
+    """Add the KEY argument, ``--bucket`` and ``--key-base64`` to a command.
 
-    The command is called with ``key`` as bytes, and ``bucket``.
+    The command receives the parameters ``key`` (as bytes) and ``bucket``.
     """
     command = click.option(
         "--key-base64",
         is_flag=True,
-        is_eager=True,  # So that it is known when the key is read.
+        is_eager=True,  # The flag must be known before KEY is parsed.
         expose_value=False,
         callback=lambda ctx, param, value: ctx.meta.update({_IS_BASE64: value}),
-        help="KEY is given as base64.",
+        help="Decode KEY from base64.",
     )(command)
     command = bucket_option(command)
     return click.argument("key", callback=_checked_key)(command)
 
 
 def quorum_options(**helps: str) -> Callable[[F], F]:
-    """Decorator: adds an option for each of these quorums, with its help."""
+    """Return a decorator that adds quorum options. ``helps`` maps each name to its help text."""
 
     def decorate(command: F) -> F:
         for name, text in reversed(helps.items()):
@@ -114,17 +115,19 @@ def quorum_options(**helps: str) -> Callable[[F], F]:
 
 
 write_options = quorum_options(
-    w="How many replicas must take the write.  [default: quorum, a majority]",
-    dw="How many of them must have it on disk.",
-    pw="How many of them must be primaries, the nodes that normally hold the key.",
+    w="Number of replicas that must acknowledge the write.  [default: the bucket's w,"
+    " otherwise a majority]",
+    dw="Number of replicas that must have the write on disk.",
+    pw="Number of acknowledgements that must come from primaries, the nodes that"
+    " normally hold the key.",
 )
 
 
-def value_to_store(if_nothing: Callable[[], None]) -> Callable[[F], F]:
-    """Decorator: adds VALUE and ``--file``; the command is called with ``value`` as bytes.
+def value_to_store(on_empty_input: Callable[[], None]) -> Callable[[F], F]:
+    """Return a decorator that adds the VALUE argument and ``--file`` to a command.
 
-    Where there is neither, it is read from standard input; ``if_nothing`` is called if that is
-    empty.
+    The command receives ``value`` as bytes. If the user passes neither, the value is read from
+    stdin, and ``on_empty_input`` is called if stdin is empty.
     """
 
     def read(ctx: click.Context, param: click.Parameter, value: str | None) -> bytes:
@@ -141,7 +144,7 @@ def value_to_store(if_nothing: Callable[[], None]) -> Callable[[F], F]:
             return sys.stdin.buffer.read().removesuffix(b"\n")
         data: bytes = (file or sys.stdin.buffer).read()
         if file is None and not data:
-            if_nothing()
+            on_empty_input()
         return data
 
     def decorate(command: F) -> F:

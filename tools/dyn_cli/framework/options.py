@@ -1,6 +1,7 @@
-"""The types of option values.
+"""The values of the common options, and parsers for option values.
 
-Each is a function that reads a text, and raises a `ValueError` that says what is wrong with it.
+Each parser is a function that takes a string. If the string is invalid, it raises a `ValueError`
+that explains why.
 """
 
 from __future__ import annotations
@@ -13,29 +14,29 @@ import click
 
 DEFAULT_NODE = "127.0.0.1:7700"
 REQUEST_TIMEOUT_S = 5.0
-"""For commands that send one request, where the user gave no ``--timeout``."""
+"""Default timeout of commands that send a single request."""
 PORT_MAX = 65535
 
 
 class Settings(NamedTuple):
-    """The values of the common options."""
+    """The values of the options that all commands share."""
 
     nodes: tuple[str, ...]
-    """Addresses from ``--node``, else from ``DYN_NODES``, else `DEFAULT_NODE`."""
+    """The addresses from ``--node``. The fallbacks are ``DYN_NODES`` and then `DEFAULT_NODE`."""
     is_json: bool
     timeout_s: float | None
-    """None where the user gave none: each command has its own default."""
+    """The value of ``--timeout``. If it is None, each command uses its own default."""
 
 
 class Type(click.ParamType):  # type: ignore[type-arg]  # Takes none before click 8.4.
-    """What a function reads."""
+    """A click parameter type that parses values with a given function."""
 
     def __init__(self, name: str, read: Callable[[str], Any]) -> None:
         self.name = name
         self._read = read
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        """The value; a usage error where it cannot be read. What is no text is a value already."""
+        """Parse a string, or raise a usage error. Values of other types are returned unchanged."""
         if not isinstance(value, str):
             return value
         try:
@@ -45,20 +46,20 @@ class Type(click.ParamType):  # type: ignore[type-arg]  # Takes none before clic
 
 
 class Number(click.IntRange):
-    """A whole number, with bounds."""
+    """An integer within a range."""
 
     name = "number"
 
 
 def address(text: str) -> str:
-    """``HOST:PORT``, unchanged."""
-    if fault := _fault_of(text):
+    """Check that ``text`` has the form ``HOST:PORT``, and return it unchanged."""
+    if fault := _address_problem(text):
         raise ValueError(f"{text!r} is not an address: {fault}")
     return text
 
 
-def _fault_of(address: str) -> str:
-    """What is wrong with an address, or how to write it; empty if it is one."""
+def _address_problem(address: str) -> str:
+    """Explain why an address is invalid or how to correct it. Return "" if it is valid."""
     scheme, is_url, _ = address.partition("://")
     if is_url:
         return f"write HOST:PORT, without {scheme}://"
@@ -75,21 +76,21 @@ def _fault_of(address: str) -> str:
 
 
 def separated(addresses: str) -> list[str]:
-    """As `dynamo_py.client.arguments.separated`, which is loaded only where it is needed."""
+    """Split a list of addresses with `dynamo_py.client.arguments.separated`, imported lazily."""
     from dynamo_py.client import arguments
 
     return arguments.separated(addresses)
 
 
 def addresses(text: str) -> tuple[str, ...]:
-    """One ``HOST:PORT`` or several, in the form of `DYN_NODES`."""
+    """Parse one or more ``HOST:PORT`` addresses, in the same format as `DYN_NODES`."""
     if found := separated(text):
         return tuple(map(address, found))
     raise ValueError(f"{text!r} names no node: write HOST:PORT")
 
 
 def seconds(text: str) -> float:
-    """A finite number of seconds above 0."""
+    """Parse a positive, finite number of seconds."""
     try:
         found = float(text)
     except ValueError:

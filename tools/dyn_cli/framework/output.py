@@ -1,6 +1,6 @@
-"""Printing: results on stdout, as JSON or as text, and notes on stderr.
+"""Prints results to stdout, as JSON or text, and diagnostics to stderr.
 
-In JSON, bytes are a string where they are UTF-8, else ``{"base64": …}``.
+In JSON, bytes are written as a string if they are valid UTF-8, and as ``{"base64": …}`` otherwise.
 """
 
 from __future__ import annotations
@@ -19,14 +19,16 @@ import click
 from dyn_cli.framework.failures import ExitStatus, OutputClosed, OutputFailed
 
 PROGRAM = "dyn-cli"
-speaker = [PROGRAM]
-"""The program whose notes are printed."""
+program_name = [PROGRAM]
+"""Holds the program name that prefixes messages on stderr. `dyn_cli.main.run` sets it."""
 TABLE_WIDTH_MAX = 10_000
-"""In characters, wider than any table: a narrow terminal wraps lines instead of losing text."""
-_PLAIN = re.compile(r"[\w@%+=:,./-]+")
-"""What no shell changes."""
-_NO_BYTES = re.compile("[^\udc80-\udcff]+")
-"""What Python has read as text (`os.fsdecode`)."""
+"""The width, in characters, at which tables are rendered. It is larger than any table, so a narrow
+terminal wraps lines instead of truncating them."""
+_SHELL_SAFE = re.compile(r"[\w@%+=:,./-]+")
+"""Matches text that needs no quoting in a shell."""
+_DECODED_TEXT = re.compile("[^\udc80-\udcff]+")
+"""Matches everything except the surrogates with which `os.fsdecode` represents undecodable
+bytes."""
 _ESCAPES = {"\\": "\\\\", "'": "\\'", "\n": "\\n", "\t": "\\t", "\r": "\\r"}
 _BYTE_UNITS = ("B", "KiB", "MiB", "GiB", "TiB")
 
@@ -39,9 +41,10 @@ class TextTable(NamedTuple):
 
 
 class Answer(NamedTuple):
-    """What a command has found: a document for programs, and text for people.
+    """The result of a command, both as a JSON document and as human-readable text.
 
-    The text is made only where it is asked for. Bytes are printed as they are.
+    ``text`` may be a generator, which runs only if the user wants text. Bytes in it are printed
+    unchanged.
     """
 
     document: object
@@ -50,7 +53,7 @@ class Answer(NamedTuple):
 
 
 def print_answer(answer: Answer, is_json: bool) -> ExitStatus:
-    """Print it in the form that the user wants; returns the exit status."""
+    """Print a command's result as JSON or as text, and return its exit status."""
     if is_json:
         print_json(answer.document)
         return answer.status
@@ -72,19 +75,20 @@ def print_json(document: object) -> None:
 
 
 def print_text(text: str) -> None:
-    """Print a line of text, with escapes for what is none.
+    """Print a line of text, escaping unprintable characters.
 
-    Bytes that the shell has passed on, as in the name of a directory, stay as they are.
+    Undecodable bytes that came from the shell, for example in a directory name, are printed
+    unchanged.
     """
     from dynamo_py.observability.printable import printable
 
-    line = _NO_BYTES.sub(lambda found: printable(found[0]), text)
+    line = _DECODED_TEXT.sub(lambda found: printable(found[0]), text)
     print_bytes(f"{line}\n".encode(errors="surrogateescape"))
 
 
 def print_bytes(data: bytes) -> None:
-    """Write these bytes to stdout, and nothing else; raises `OutputClosed` or `OutputFailed`."""
-    if sys.stdout is None:  # As after ``>&-``.
+    """Write exactly these bytes to stdout. Raises `OutputClosed` or `OutputFailed`."""
+    if sys.stdout is None:  # The shell has closed stdout with ``>&-``.
         raise OutputFailed("the output cannot be written: it is closed")
     try:
         sys.stdout.buffer.write(data)
@@ -97,9 +101,9 @@ def print_bytes(data: bytes) -> None:
 
 
 def table_text(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
-    """The lines of a table with aligned columns, in the colours of a terminal.
+    """Render a table with aligned columns, styled if stdout is a terminal.
 
-    No cell is cut off; what is no text has escapes.
+    Cells are never truncated, and unprintable characters are escaped.
     """
     from rich import table as rich_table
     from rich.console import Console
@@ -119,7 +123,7 @@ def table_text(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
 
 
 def text_of(parts: Iterable[str | TextTable]) -> str:
-    """The text of an answer as `print_answer` prints it."""
+    """Return the text that `print_answer` would print for these parts."""
     from dynamo_py.observability.printable import printable
 
     lines = (
@@ -134,11 +138,11 @@ def print_table(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> Non
 
 
 def note(text: str) -> None:
-    """Print a line on stderr, after the program's name. One that cannot be written is dropped."""
+    """Print a line to stderr, prefixed with the program's name. Write errors are ignored."""
     from dynamo_py.observability.printable import printable
 
     try:
-        click.echo(f"{speaker[0]}: {printable(text)}", err=True)
+        click.echo(f"{program_name[0]}: {printable(text)}", err=True)
     except OSError:
         _discard(sys.stderr)
 
@@ -154,15 +158,15 @@ def _discard(stream: TextIO) -> None:
 
 
 def is_terminal(stream: TextIO | None) -> bool:
-    """Whether a person sees it, or types it. A closed stream is None."""
+    """Return whether the stream is a terminal. None stands for a closed stream."""
     return stream is not None and stream.isatty()
 
 
-# --- values as text -------------------------------------------------------------------------------
+# --- formatting values ----------------------------------------------------------------------------
 
 
 def shown(data: bytes) -> str | dict[str, str]:
-    """Bytes as a value for a JSON document."""
+    """Convert bytes for JSON: to a string if they are UTF-8, otherwise to ``{"base64": …}``."""
     try:
         return data.decode()
     except UnicodeDecodeError:
@@ -170,17 +174,18 @@ def shown(data: bytes) -> str | dict[str, str]:
 
 
 def typed(key: bytes) -> str:
-    """A key as it is typed in a shell: as it is, in quotes, or as ``$'new\\nline'``."""
+    """Quote a key for a shell, if necessary. Unprintable keys look like ``$'new\\nline'``."""
     text = key.decode(errors="surrogateescape")
     if text.isprintable():
-        return text if _PLAIN.fullmatch(text) else shlex.quote(text)
+        return text if _SHELL_SAFE.fullmatch(text) else shlex.quote(text)
     return f"$'{''.join(map(_escaped, text))}'"
 
 
 def line_of(key: bytes) -> str:
-    """A key on a line of its own, for other programs: as it is, unless that is not one clear line.
+    """Format a key as a single unambiguous line for other programs to read.
 
-    Keys with characters that cannot be printed are as `typed` shows them.
+    The key is returned unchanged, unless it has unprintable characters or starts with ``$'``. In
+    those cases it is quoted with `typed`.
     """
     text = key.decode(errors="surrogateescape")
     return text if text.isprintable() and not text.startswith("$'") else typed(key)
@@ -195,7 +200,7 @@ def _escaped(character: str) -> str:
 
 
 def size(data_bytes: float) -> str:
-    """``1.5 KiB``: bytes in the largest unit that gives at least 1; ``?`` for a negative number."""
+    """Format a byte count, such as ``1.5 KiB``. A negative count is unknown, and gives ``?``."""
     if data_bytes < 0:
         return "?"
     amount, unit = data_bytes, _BYTE_UNITS[0]
@@ -207,17 +212,17 @@ def size(data_bytes: float) -> str:
 
 
 def known(figure: int) -> int | None:
-    """None for the negative number that stands for an unknown figure."""
+    """Return the number, or None if it is negative, which is how nodes report an unknown value."""
     return None if figure < 0 else figure
 
 
 def counted(count: int, noun: str, plural: str | None = None) -> str:
-    """``1 token``, ``2 tokens``."""
+    """Format a count with its noun, such as ``1 token`` or ``2 tokens``."""
     return f"{count} {noun if count == 1 else plural or noun + 's'}"
 
 
 def span(seconds: float) -> str:
-    """``1 h 5 min``: a duration in its two largest units that are not 0."""
+    """Format a duration in its two largest non-zero units, such as ``1 h 5 min``."""
     whole = round(seconds)
     units = (("d", whole // 86_400), ("h", whole // 3600 % 24), ("min", whole // 60 % 60))
     parts = [f"{count} {unit}" for unit, count in (*units, ("s", whole % 60)) if count]

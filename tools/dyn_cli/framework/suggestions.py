@@ -1,6 +1,6 @@
-"""Suggests a command to people who type one of another program, or in the wrong group.
+"""Suggests the right command if the user types another tool's command or picks the wrong group.
 
-The other programs are redis-cli, etcdctl, nodetool, riak admin and the shell.
+The suggestions cover redis-cli, etcdctl, nodetool, riak admin and common shell commands.
 """
 
 from __future__ import annotations
@@ -93,7 +93,7 @@ _SUGGESTIONS = (
     ),
 )
 SUGGESTIONS = {word: answer for words, answer in _SUGGESTIONS for word in words.split()}
-"""The suggestion for each word; ``bucket/create`` stands for ``create`` after ``bucket``."""
+"""Maps an unknown command to a suggestion. The key ``bucket/create`` means ``bucket create``."""
 
 _NODE = "--node HOST:PORT names the node to ask"
 _LISTEN = "--listen HOST:PORT is where clients reach the node"
@@ -121,11 +121,12 @@ OPTIONS = {
     **dict.fromkeys(("-v", "--verbose", "--debug"), "DYN_DEBUG=1 in the environment shows more"),
     **dict.fromkeys(("-d", "--daemon", "--background"), "dyn-cli dev up --detach returns at once"),
 }
-"""What does the same here as an option of other programs; ``node run/-p`` is for that command."""
+"""Maps options of other tools to advice on the equivalent in dyn-cli. A key such as ``node run/-p``
+applies only to that command."""
 
 
 def suggestion_for(word: str, context: click.Context) -> str | None:
-    """Which command to use in place of ``word``, which the group of ``context`` does not have."""
+    """Suggest a replacement for ``word``, an unknown command in the current group, if any."""
     root, group = context.find_root(), context.command
     assert isinstance(group, click.Group)
     if word.lower() in group.commands:
@@ -142,7 +143,7 @@ def suggestion_for(word: str, context: click.Context) -> str | None:
 
 
 def _named(word: str, group: click.Group, path: str = "") -> Iterator[str]:
-    """The commands called ``word`` at any level below ``group``."""
+    """Yield the paths of all commands named ``word`` at any depth below ``group``."""
     for name, command in group.commands.items():
         if name == word:
             yield path + name

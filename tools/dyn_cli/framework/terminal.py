@@ -1,4 +1,4 @@
-"""Progress of long commands, and commands that show what changes."""
+"""Progress lines, full-screen displays and polling for long-running commands."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ if TYPE_CHECKING:
 def progress_line(
     first: str, *, without_terminal: Callable[[str], None] = lambda text: None
 ) -> Iterator[Callable[[str], None]]:
-    """Shows ``first``, and then each text that the yielded function is given, until the end.
+    """Show a progress line on stderr, and yield a function that updates its text.
 
-    It is a line on stderr that is overwritten. Where nobody looks, ``without_terminal`` gets each
-    text that differs from the one before.
+    The line starts as ``first`` and is overwritten in place. If stderr is not a terminal, nothing
+    is drawn, and ``without_terminal`` is called whenever the text changes.
     """
     if not is_terminal(sys.stderr):
         last = ""
@@ -43,28 +43,32 @@ def progress_line(
 
 
 def progress_text(progress: WorkProgress, done: str) -> str:
-    """``1200 keys deleted, 25% of the ring``."""
+    """Format progress as in ``1200 keys deleted, 25% of the ring``."""
     share = progress.partitions_done / progress.partitions
     return f"{counted(progress.keys, 'key')} {done}, {share:.0%} of the ring"
 
 
 @contextmanager
 def screen(first: str) -> Iterator[Callable[[str], None]]:
-    """Shows each text that the yielded function is given in place of the one before."""
+    """Take over the terminal, and yield a function that replaces the text on the screen."""
     from rich.live import Live
     from rich.text import Text
 
     with Live(Text(first), screen=True, auto_refresh=False) as live:
-        # As wide as the terminal: what counts is at the left.
+        # Crop lines at the terminal's width. The important columns are on the left.
         yield lambda text: live.update(
             Text.from_ansi(text, no_wrap=True, overflow="crop"), refresh=True
         )
 
 
-async def ask_until(
-    is_done: Callable[[], Awaitable[bool]], on_error: Callable[[str], None], *, again_s: float
+async def poll_until(
+    is_done: Callable[[], Awaitable[bool]], on_error: Callable[[str], None], *, poll_s: float
 ) -> None:
-    """Ask again and again. Errors that are worth a retry go to ``on_error``; others are raised."""
+    """Call ``is_done`` repeatedly until it returns True.
+
+    The message of a retryable error is passed to ``on_error``, and polling continues. Other errors
+    are raised.
+    """
     import trio
 
     from dynamo_py.errors import DynamoError
@@ -77,4 +81,4 @@ async def ask_until(
             if not error.retryable:
                 raise
             on_error(error.message)
-        await trio.sleep(again_s)
+        await trio.sleep(poll_s)

@@ -1,4 +1,4 @@
-"""The command line of `lock`: takes the lock, runs the job, and releases the lock."""
+"""The entry point of `lock`, which acquires the lock, runs the job, and releases the lock."""
 
 from __future__ import annotations
 
@@ -18,7 +18,8 @@ if TYPE_CHECKING:
     from dynamo_py.sync.calls import Lease
 
 RELEASE_S_MIN = 1.0
-"""Minimum timeout of the release. An expired lease is not worth a longer wait."""
+"""Minimum timeout for releasing the lock. It applies if the lease has (almost) expired, in which
+case a longer wait would gain nothing."""
 
 
 def _name(text: str) -> str:
@@ -44,23 +45,26 @@ def _wait(text: str) -> float:
     "--ttl",
     type=Type("seconds", _ttl),
     default=30.0,
-    help="After how many seconds others take the lock if this process does not renew it any more.",
+    help="Duration of the lease. If dyn-cli stops renewing it, others can acquire the lock"
+    " after this time.",
 )
 @click.option(
     "--wait",
     type=Type("seconds", _wait),
-    help="How long to wait for the lock; 0: try once.  [default: a little longer than --ttl]",
+    help="How long to wait for the lock. With 0, try only once.  [default: a little longer"
+    " than --ttl]",
 )
 def lock(
     settings: Settings, name: str, program: Sequence[str], ttl: float, wait: float | None
 ) -> int:
-    """Run a command under a lock, one at a time.
+    """Run a command while holding a distributed lock.
 
-    The lock is held until the command and its background processes have ended. If the lock cannot
+    The lock is held until the command and its background processes have exited. If the lock cannot
     be renewed, or dyn-cli is killed, they are all terminated before another job can start.
 
-    The exit status is the command's, or 5 if the lock was not free or was lost. DYN_LOCK_TOKEN
-    gives the command a fencing token: a number that increases from holder to holder.
+    The exit status is the command's own, or 5 if the lock could not be acquired or was lost. The
+    command receives a fencing token in DYN_LOCK_TOKEN. This number increases with each new holder
+    of the lock.
 
     \b
     Examples:
@@ -72,12 +76,12 @@ def lock(
     from dynamo_py.client.locks import DRIFT, POLL_S_MAX
     from dynamo_py.sync import connect
 
-    if wait is None:  # Long enough to replace a holder that has just died.
+    if wait is None:  # Long enough to take over from a holder that has just died.
         wait = ttl * (1 + DRIFT) + 4 * POLL_S_MAX
     wait = min(wait, settings.timeout_s or math.inf)
     try:
         with interruptible(), connect(*settings.nodes) as store:
-            # Not `with`, because an error of the release must not replace the job's exit status.
+            # Avoid `with`, because an error while releasing must not replace the job's exit status.
             lease = store.lock(name, ttl=ttl, wait=wait, renew=True).__enter__()
             with held_signals() as signals:
                 try:

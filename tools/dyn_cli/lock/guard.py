@@ -1,11 +1,12 @@
 """The guard: the parent process of a job, which ends the job before its lease expires.
 
-A stopped or killed dyn-cli can end nothing, so the guard is a separate process. It moves to its own
-session, where signals for the caller's process group do not reach it. It is a child subreaper
-(prctl(2)), so every process of the job stays its descendant, even after a double fork or setsid.
+The guard is a separate process because dyn-cli cannot end the job if it is itself stopped or
+killed. The guard moves to its own session, so signals for the caller's process group do not reach
+it. It is a child subreaper (see prctl(2)), so every process of the job remains its descendant, even
+after a double fork or setsid.
 
-dyn-cli runs this file as a script, which imports only the standard library in order to start
-quickly. They exchange messages of one word and one number over a socket pair.
+dyn-cli runs this file as a script, which imports only the standard library so that it starts
+quickly. The two processes communicate over a socket pair. Each message is one word and one number.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from typing import NamedTuple
 
 # Messages to the guard:
 EXPIRES = "expires"
-"""The lease was renewed, and now expires at this time of `now_s`."""
+"""The lease was renewed. The number is its new expiry time on the `now_s` clock."""
 FORWARD = "forward"
 """Send this signal to the job."""
 TYPED = "typed"
@@ -53,18 +54,20 @@ RELAYED_SIGNALS = (*ENDING_SIGNALS, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR
 
 TERMINATE_SHARE = 1 / 6
 KILL_SHARE = 1 / 30
-"""The job gets SIGTERM and SIGKILL when these shares of the ttl are left."""
+"""The job receives SIGTERM and SIGKILL, respectively, when these fractions of the TTL remain."""
 GRACE_S = 1.0
 """Maximum time between SIGTERM and SIGKILL if the lock is lost or dyn-cli has died."""
 LEFTOVER_GRACE_S = 5.0
-"""The same for processes that an interrupted command leaves behind, while the lock is held."""
+"""Time between SIGTERM and SIGKILL for processes that an interrupted command leaves behind while
+the lock is still held."""
 LINGER_S = 1.0
-"""How long the job may outlast the command before the user is told."""
+"""How long background processes may outlive the command before dyn-cli tells the user."""
 TICK_S = 0.25
-"""Maximum sleep. No event reports that a process has detached, or that the machine has resumed."""
+"""Maximum time that the guard sleeps. It has to poll, because no event tells it that a process has
+detached or that the machine has resumed from a suspend."""
 MARKER_FD_MIN = 64
-"""Minimum descriptor number of the marker pipe, well above those that shell scripts use. It is
-lower if the limit on open files requires that."""
+"""Minimum file descriptor number for the marker pipe, which the job inherits. It is well above the
+numbers that shell scripts use. A lower number is used if the limit on open files requires it."""
 
 _PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
 
@@ -86,7 +89,7 @@ def callers_environment() -> dict[bytes, bytes]:
 
 
 def set_subreaper(is_on: bool) -> None:
-    """Choose whether orphaned descendants become children of this process."""
+    """Set whether this process adopts its orphaned descendants."""
     _prctl(_PR_SET_CHILD_SUBREAPER, is_on)
 
 
@@ -105,11 +108,11 @@ class Process(NamedTuple):
 
 
 def descendants(without: Collection[int] = ()) -> list[Process]:
-    """Return this process's descendants, parents first, except the subtrees of ``without``."""
+    """Return this process's descendants, parents first. Skip the subtrees of ``without``."""
     children: dict[int, list[Process]] = {}
     for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
         with suppress(OSError, ValueError), open(f"/proc/{pid}/stat", "rb") as file:
-            # The numbers follow the name, which may contain anything, and the state.
+            # The numbers come after the name, which may contain any character, and the state.
             parent, group, session = map(int, file.read().rpartition(b")")[2].split()[1:4])
             if pid not in without:
                 children.setdefault(parent, []).append(Process(pid, group, session))
@@ -120,7 +123,7 @@ def descendants(without: Collection[int] = ()) -> list[Process]:
 
 
 def send_signal(processes: Iterable[Process], number: int) -> None:
-    """Signal each process that still exists and that this user may signal."""
+    """Send a signal to each process, skipping those that have exited or may not be signalled."""
     for process in processes:
         with suppress(ProcessLookupError, PermissionError):
             os.kill(process.pid, number)
@@ -133,7 +136,7 @@ class Channel:
         connected.setblocking(False)
         self._socket = connected
         self.is_closed = False
-        """Whether the other process has ended."""
+        """Whether the other process has closed its end."""
 
     def fileno(self) -> int:
         """Return the socket's file descriptor."""
@@ -170,7 +173,8 @@ class JobGuard:
         self._group = self._session = 0
         """The process group and the session in which the command was started."""
         self._marker = select.poll()
-        """Reports when all processes have closed a pipe that the command has inherited."""
+        """Polls the marker pipe, which the command inherits, to detect that all processes closed
+        it."""
         self._kill_at_s = math.inf
         self._lingering_at_s = math.inf
         self._is_interrupted = False
@@ -178,7 +182,7 @@ class JobGuard:
         self._has_killed = False
 
     def run(self, arguments: Sequence[str]) -> None:
-        """Run the job, and report how it has ended."""
+        """Run the job, and report its outcome to dyn-cli."""
         if now_s() >= self._abort_at_s():
             self._channel.send(ABORTED)
             return
@@ -200,8 +204,9 @@ class JobGuard:
         self._channel.send(ABORTED if self._is_aborted else EXITED, self._command.returncode)
 
     def _start(self, arguments: Sequence[str]) -> None:
-        # Only the terminal's foreground group may use the terminal, so there the command stays in
-        # the caller's group. Otherwise it gets its own, so that no signal reaches it twice.
+        # Only the foreground process group may use a terminal, so if there is a terminal, the
+        # command stays in the caller's group. Otherwise it gets its own group, so that no signal
+        # reaches it twice.
         has_terminal = _has_terminal()
         if not has_terminal:
             os.setsid()
@@ -216,11 +221,11 @@ class JobGuard:
             os.close(writing)
             os.close(marker)
         self._group = os.getpgrp() if has_terminal else self._command.pid
-        if has_terminal:  # Only now, because the command had to inherit the terminal.
+        if has_terminal:  # Not earlier, because the command had to inherit the terminal.
             os.setsid()
 
     def _reap(self) -> bool:
-        """Collect the children that have ended. Returns whether any are left."""
+        """Reap the children that have exited, and return whether any children remain."""
         try:
             while (ended := os.waitpid(-1, os.WNOHANG))[0]:
                 if ended[0] == self._command.pid and self._command.returncode is None:
@@ -232,10 +237,11 @@ class JobGuard:
         return True
 
     def _has_only_daemons(self) -> bool:
-        """Whether the command has ended by itself, and left only fully detached processes.
+        """Return whether the command has exited by itself and left only fully detached processes.
 
-        As with flock(1), a process that has closed its inherited files does not keep the lock. It
-        must also have left the session, because many libraries close the files of any child.
+        As with flock(1), a process that has closed its inherited files does not keep the lock. To
+        count as detached, it must also have left the session, because many libraries close the
+        inherited files of every child that they start.
         """
         if self._command.returncode is None or self._is_interrupted or self._is_aborted:
             return False
@@ -265,7 +271,7 @@ class JobGuard:
         _deliver(processes, number)
 
     def _complete_typed(self, number: int) -> None:
-        """Signal processes that the terminal has missed because they are in another group.
+        """Forward a keyboard signal to processes that missed it because they are in another group.
 
         For example, timeout(1) starts a process group of its own.
         """
@@ -278,7 +284,7 @@ class JobGuard:
             _deliver(self._in_commands_groups(missed), number)
 
     def _in_commands_groups(self, processes: Sequence[Process]) -> list[Process]:
-        """Select the members of the command's first process group and of its current one."""
+        """Select the processes in the command's original process group or in its current one."""
         groups = {self._group, *(each.group for each in processes if each.pid == self._command.pid)}
         return [each for each in processes if each.group in groups]
 
@@ -287,7 +293,8 @@ class JobGuard:
             self._abort(math.inf)
         if self._is_interrupted and self._command.returncode is not None:
             self._terminate(now_s() + LEFTOVER_GRACE_S)
-        if now_s() >= self._kill_at_s:  # In every round, because a process may just have forked.
+        # Repeat on every pass, because a process may just have forked.
+        if now_s() >= self._kill_at_s:
             send_signal(descendants(), signal.SIGKILL)
             self._has_killed = True
         elif now_s() >= self._lingering_at_s:
@@ -310,7 +317,7 @@ class JobGuard:
         self._kill_at_s = min(self._kill_at_s, kill_at_s)
 
     def _sleep(self, woken: int) -> None:
-        """Wait for a message, the end of a child, or the next deadline."""
+        """Wait until a message arrives, a child exits, or the next deadline passes."""
         events = select.poll()
         events.register(woken, select.POLLIN)
         if not self._channel.is_closed:
@@ -336,7 +343,7 @@ def _has_terminal() -> bool:
 
 
 def _execute(arguments: Sequence[str], *, has_own_group: bool) -> subprocess.Popen[bytes]:
-    """Start a program as execvp(3) does, with all inherited files."""
+    """Start a program as execvp(3) does, passing on all inherited file descriptors."""
 
     def prepare() -> None:
         _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)  # In case dyn-cli and the guard both die.

@@ -25,20 +25,20 @@ if TYPE_CHECKING:
 
 NOT_FOUND, NOT_EXECUTABLE = 127, 126
 KILLED = 128
-"""Exit statuses as in a shell. The number of the signal is added to `KILLED`."""
+"""Exit statuses, as in a shell. A job that a signal killed exits with `KILLED` plus its number."""
 TICK_S = 0.05
 """How often the lease is checked for renewals."""
 RENEWAL_S_MIN = 0.01
-"""Minimum change of the expiry time that counts as a renewal, and not as measuring noise."""
+"""Minimum increase of the expiry time that counts as a renewal rather than measurement noise."""
 
 
 class LockedJob:
-    """A command with all its descendants, which runs while a lease is renewed in the background."""
+    """A command and all its descendants, which run while a lease is renewed in the background."""
 
     def __init__(
         self, arguments: Sequence[str], lease: Lease, *, ttl_s: float, signals: Collection[int]
     ) -> None:
-        """``signals`` comes from `signals.held_signals`."""
+        """Prepare the job. ``signals`` is the value that `signals.held_signals` yields."""
         self._arguments = arguments
         self._lease = lease
         self._ttl_s = ttl_s
@@ -47,18 +47,19 @@ class LockedJob:
         self._reports: dict[str, int] = {}
         """The messages that the guard has sent."""
         self._expires_s = 0.0
-        """The expiry time that the guard knows, by `time.monotonic`."""
+        """The expiry time that was last sent to the guard, on the `time.monotonic` clock."""
         self._kill_guard_at_s = math.inf
         self._has_seen_ctrl_c = False
 
     @property
     def was_ended_by_ctrl_c(self) -> bool:
-        """Whether the command has died of a SIGINT from the terminal."""
+        """Whether the command was killed by a SIGINT from the terminal."""
         return self._has_seen_ctrl_c and self._reports.get(guard.EXITED) == -signal.SIGINT
 
     def run(self) -> int:
-        """Run the job to its end, and return its exit status. Raises `Refused` if it is aborted."""
-        # A shell may have started children before it became dyn-cli, as for >(tee log).
+        """Run the job to completion and return its exit status. Raises `Refused` if it is
+        aborted."""
+        # A shell may have started children before it exec'd dyn-cli, for example for >(tee log).
         unrelated = {each.pid for each in guard.descendants()}
         ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
         self._channel = guard.Channel(ours)
@@ -91,7 +92,8 @@ class LockedJob:
             if received is not None and received.number in guard.RELAYED_SIGNALS:
                 self._relay(received)
             self._report_lease()
-            if time.monotonic() >= self._kill_guard_at_s:  # It should have ended long ago.
+            # The guard is stuck: it should have exited.
+            if time.monotonic() >= self._kill_guard_at_s:
                 process.kill()
         self._read_reports()
 
@@ -99,18 +101,21 @@ class LockedJob:
         for word, number in self._channel.receive():
             self._reports[word] = int(number)
             if word == guard.LINGERING:
-                # In a thread, because a full pipe or Ctrl-S must not keep renewals from the guard.
+                # Print in a thread, because a full pipe or Ctrl-S must not delay renewal messages
+                # to the guard.
                 text = "the command has ended; waiting for the processes that it has left running"
                 threading.Thread(target=note, args=[text]).start()
 
     def _report_lease(self) -> None:
-        # The clocks are read first, so that a pause in between makes the lease look shorter.
+        # Read the clocks first, so that a pause between the reads can only make the lease look
+        # shorter.
         monotonic_s, shared_s, left_s = time.monotonic(), guard.now_s(), self._lease.left
         if not left_s and self._kill_guard_at_s == math.inf:
             self._channel.send(guard.LOST)
             self._kill_guard_at_s = monotonic_s + 2 * guard.GRACE_S
         elif left_s and monotonic_s + left_s > self._expires_s + RENEWAL_S_MIN:
-            # Only after a renewal, because `left` does not count the time of a system suspend.
+            # Update the guard only after a renewal, because `left` does not account for time spent
+            # in a system suspend.
             self._expires_s = monotonic_s + left_s
             self._channel.send(guard.EXPIRES, shared_s + left_s)
 
@@ -124,7 +129,8 @@ class LockedJob:
         if is_delivered:
             self._channel.send(guard.TYPED, number)
         else:
-            # SIGSTOP, because no process of the job may run on while nothing renews the lease.
+            # Use SIGSTOP, which cannot be caught: the job must not keep running while the lease is
+            # not being renewed.
             self._channel.send(guard.FORWARD, signal.SIGSTOP)
         suspend()
         self._channel.send(guard.FORWARD, signal.SIGCONT)
@@ -141,7 +147,7 @@ class LockedJob:
 
 
 def _kill_descendants(unrelated: Collection[int]) -> None:
-    """Kill what is left of the job, and wait until it has ended."""
+    """Kill the job's remaining processes, and wait until they have exited."""
     while processes := guard.descendants(without=unrelated):
         guard.send_signal(processes, signal.SIGKILL)
         with suppress(ChildProcessError):

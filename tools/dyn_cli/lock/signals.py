@@ -1,4 +1,4 @@
-"""Receives signals synchronously, to tell those from the terminal from those sent by kill(2)."""
+"""Receives signals synchronously, to distinguish keyboard signals from those sent by kill(2)."""
 
 from __future__ import annotations
 
@@ -27,7 +27,8 @@ class Received(NamedTuple):
 
     number: int
     is_typed: bool
-    """Whether a key was pressed, so that the whole foreground process group has received it."""
+    """Whether the signal came from a key press, so the whole foreground process group
+    received it."""
 
 
 class Interrupted(BaseException):
@@ -41,7 +42,8 @@ class Interrupted(BaseException):
 def interruptible() -> Iterator[None]:
     """Raise `Interrupted` at the first SIGINT, SIGTERM or SIGHUP, unless the signal is ignored.
 
-    By default, SIGTERM would skip all cleanup, and would not end the first process of a container.
+    Without a handler, SIGTERM would skip all cleanup, and would have no effect on PID 1 in a
+    container.
     """
     ending = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
     numbers = [n for n in ending if signal.getsignal(n) is not signal.SIG_IGN]
@@ -62,9 +64,10 @@ def interruptible() -> Iterator[None]:
 
 
 def die_of(number: int) -> None:
-    """End this process by a signal. Returns only in the first process of a container.
+    """Terminate this process with a signal. This returns only if it is PID 1 in a container.
 
-    After Ctrl-C, a shell aborts its script or loop only if its child has died of the signal.
+    A normal exit is not enough: after Ctrl-C, a shell aborts its script or loop only if the signal
+    killed its child.
     """
     signal.signal(number, signal.SIG_DFL)
     signal.raise_signal(number)
@@ -72,15 +75,15 @@ def die_of(number: int) -> None:
 
 @contextmanager
 def held_signals() -> Iterator[Collection[int]]:
-    """Block SIGCHLD and the signals to relay, and yield them. Call this in the main thread.
+    """Block SIGCHLD and the signals to relay, and yield their numbers. Use in the main thread.
 
-    Signals that are ignored, as under nohup(1), stay ignored. Those that are still pending at the
-    end are dropped.
+    Signals that are ignored, for example under nohup(1), stay ignored. Signals that are still
+    pending when the block exits are discarded.
     """
     relayed = [n for n in RELAYED_SIGNALS if signal.getsignal(n) is not signal.SIG_IGN]
     numbers, main = [*relayed, signal.SIGCHLD], threading.get_ident()
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
-    # Threads that exist already do not block the signals, so they hand them to this one.
+    # Existing threads do not block these signals, so a handler redirects them to this thread.
     handlers = {n: signal.signal(n, lambda n, _: signal.pthread_kill(main, n)) for n in numbers}
     try:
         yield numbers
@@ -93,8 +96,8 @@ def held_signals() -> Iterator[Collection[int]]:
 
 
 def next_signal(numbers: Collection[int], timeout_s: float) -> Received | None:
-    """Wait for one of the held signals. Returns None after the timeout or an interruption."""
-    # Not `signal.sigtimedwait`: if the process is stopped until after the timeout, that returns
+    """Wait for one of the blocked signals. Return None after the timeout or an interruption."""
+    # Avoid `signal.sigtimedwait`. If the process is stopped until after the timeout, it returns
     # uninitialized memory, which can look like a signal.
     wanted, info = _SignalSet(), _SignalInfo()
     for number in numbers:

@@ -1,1 +1,1 @@
-"""The command `node run` and its settings."""
+"""The `node run` command and its settings."""

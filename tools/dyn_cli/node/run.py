@@ -1,4 +1,4 @@
-"""`node run`: one node in the foreground, until a signal stops it."""
+"""The `node run` command, which runs a node in the foreground until a signal stops it."""
 
 from __future__ import annotations
 
@@ -26,8 +26,9 @@ if TYPE_CHECKING:
     "--config",
     "config_file",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="A TOML file with settings; `dyn-cli config get` lists them. Options override it. An"
-    " option's setting has the same name, or the one in brackets.",
+    help="A TOML file with settings, which options override. `dyn-cli config get` lists"
+    " all settings. A setting has the same name as its option, unless another name is shown"
+    " in parentheses.",
 )
 @with_setting_options
 def run(settings: Settings, /, config_file: Path | None, **given: Any) -> int:
@@ -39,10 +40,11 @@ def run(settings: Settings, /, config_file: Path | None, **given: Any) -> int:
       dyn-cli node run --name n2 --data n2 --listen 127.0.0.1:7710 \\
         --peer-listen 127.0.0.1:7711 --seed 127.0.0.1:7701
 
-    Each setting is also an environment variable, such as DYN_NODE_HTTP_LISTEN; an option wins.
+    You can also set each setting with an environment variable, such as DYN_NODE_HTTP_LISTEN.
+    Options override environment variables.
 
-    It logs to stderr. SIGTERM and Ctrl-C let it finish the requests in flight, then stop it; a
-    second Ctrl-C ends it at once.
+    The node logs to stderr. On SIGTERM or Ctrl-C, it finishes the requests in flight and then
+    exits. A second Ctrl-C stops it immediately.
     """
     config = config_of(config_file, given)
     from dynamo_py.errors import InvalidRequest
@@ -66,9 +68,9 @@ def run(settings: Settings, /, config_file: Path | None, **given: Any) -> int:
 
 
 def _offer_security(config: NodeConfig) -> None:
-    """Tell who founds a cluster that anybody may use how to choose who may.
+    """Explain how to enable security if this node is creating a cluster that is open to anyone.
 
-    The log says it at each start, in its own form.
+    This prints only at the node's first start. The log has its own warning at every start.
     """
     from dynamo_py.security.exposure import exposure, hosts_of_cluster, init_command
     from dynamo_py.storage.directory import NODE_FILE
@@ -94,10 +96,9 @@ def _offer_security(config: NodeConfig) -> None:
 
 
 def run_nodes(configs: Sequence[NodeConfig]) -> int:
-    """Run each node in a process of its own, forked from this one; returns the exit status.
+    """Fork one process per node, run the nodes, and return the exit status.
 
-    This returns in every process: in the first one, and in that of each node. Each line of the log
-    names its node.
+    The function returns both in the parent and in each child. Every log line names its node.
     """
     from dynamo_py.errors import DynamoError
     from dynamo_py.node import process

@@ -1,4 +1,4 @@
-"""The options of `node run`, made from the settings in `dynamo_py.config`."""
+"""The options of `node run`, generated from the settings in `dynamo_py.config`."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 def with_setting_options(command: F) -> F:
-    """Decorator: gives the command the options of all settings that have one."""
+    """Add an option to the command for each setting that declares one."""
     texts = explanations()
     for name, setting in reversed(SETTINGS.items()):
         if setting.option:
@@ -32,12 +32,12 @@ def with_setting_options(command: F) -> F:
             if not is_named_alike(name, setting.option):
                 text += f"  ({name})"
             names = setting.option, name.replace(".", "__")
-            command = click.option(*names, help=text, **_form(setting))(command)
+            command = click.option(*names, help=text, **_parser_arguments(setting))(command)
     return command
 
 
 def explanations() -> dict[str, str]:
-    """The text below the field of each setting; empty where there is no source."""
+    """Return each setting's docstring by name, or {} if the source code is not available."""
     try:
         module = ast.parse(inspect.getsource(config))
     except OSError:
@@ -55,8 +55,11 @@ def explanations() -> dict[str, str]:
     return found
 
 
-def _form(setting: Setting) -> dict[str, Any]:
-    """How click reads the option. What it leaves as text is checked with all other settings."""
+def _parser_arguments(setting: Setting) -> dict[str, Any]:
+    """Return the arguments for `click.option` that determine how a setting's value is parsed.
+
+    Values that click leaves as strings are validated later, together with all other settings.
+    """
     if words := choices_of(setting.type):
         return {"metavar": f"[{'|'.join(words)}]"}
     if isinstance(setting.default, bool):

@@ -1,4 +1,4 @@
-"""The settings of `node run`: from a file, from environment variables and from options."""
+"""Builds the configuration of `node run` from a file, environment variables and options."""
 
 from __future__ import annotations
 
@@ -13,23 +13,24 @@ from dyn_cli.framework.command import usage_error
 if TYPE_CHECKING:
     from dynamo_py.config import NodeConfig
 
-_MARKS = (
+_BYTE_ORDER_MARKS = (
     (codecs.BOM_UTF8, "utf-8-sig"),
     (codecs.BOM_UTF16_LE, "utf-16"),
     (codecs.BOM_UTF16_BE, "utf-16"),
 )
-"""The byte order marks with which programs on Windows begin a file, and their encodings."""
+"""Byte order marks that Windows programs write at the start of a file, with their encodings."""
 
 
 def config_of(config_file: Path | None, given: dict[str, Any]) -> NodeConfig:
-    """The node's configuration; raises a usage error if it is invalid.
+    """Return the node's configuration, or raise a usage error if it is invalid.
 
-    ``given`` are the options: they win over environment variables, and these over the file.
+    ``given`` holds the command-line options. They override environment variables, which in turn
+    override the file.
     """
     from dynamo_py.config import SETTINGS, config_from_mapping, nearest_setting
     from dynamo_py.errors import InvalidRequest
 
-    # Parameters of functions have ``__`` in place of a dot.
+    # A Python parameter name cannot contain a dot, so the options use ``__`` instead.
     options = {name.replace("__", "."): v for name, v in given.items() if v not in (None, ())}
     path = "" if config_file is None else str(config_file.absolute())
     try:
@@ -52,14 +53,14 @@ def config_of(config_file: Path | None, given: dict[str, Any]) -> NodeConfig:
 
 
 def read_toml(path: Path) -> dict[str, Any]:
-    """The settings in a file; raises a usage error if it cannot be read or is not TOML."""
+    """Read settings from a TOML file. Raises a usage error if it is unreadable or invalid."""
     import tomllib
 
     try:
         data = path.read_bytes()
     except OSError as error:
         raise usage_error(f"{path}: {error.strerror}") from None
-    encoding = next((name for mark, name in _MARKS if data.startswith(mark)), "utf-8")
+    encoding = next((name for mark, name in _BYTE_ORDER_MARKS if data.startswith(mark)), "utf-8")
     try:
         text = data.decode(encoding)
     except UnicodeDecodeError as error:
@@ -68,8 +69,9 @@ def read_toml(path: Path) -> dict[str, Any]:
     if "\0" in text:
         raise usage_error(f"{path} is no text in UTF-8: save the file as UTF-8")
     try:
-        return tomllib.loads(re.sub("\r\n?", "\n", text))  # TOML knows no lone CR.
-    except (ValueError, RecursionError) as error:  # Not only `TOMLDecodeError`: for a long number.
+        return tomllib.loads(re.sub("\r\n?", "\n", text))  # TOML does not allow a lone CR.
+    # A very long number raises a plain `ValueError` instead of `TOMLDecodeError`.
+    except (ValueError, RecursionError) as error:
         advice = ': texts need quotes, as in name = "n1"' if "Invalid value" in str(error) else ""
         raise usage_error(f"{path}: {error}{advice}") from None
 
@@ -79,20 +81,20 @@ def _resolve_directory(fields: dict[str, Any], config_file: Path | None) -> None
 
     beside = None if config_file is None else config_file.parent
     section = fields.get("security")
-    for place, name in (
+    for table, name in (
         (fields, "data_dir"),
         (fields, "security.directory"),
         (section if isinstance(section, dict) else {}, "directory"),
     ):
-        if isinstance(place.get(name), str) and place[name]:
-            place[name] = data_directory(place[name], beside)
+        if isinstance(table.get(name), str) and table[name]:
+            table[name] = data_directory(table[name], beside)
 
 
 def _variables() -> tuple[dict[str, Any], dict[str, str]]:
-    """The values of all settings that environment variables set, and the names of these.
+    """Read settings from the environment. Return their values and their variables, by setting.
 
-    An empty variable sets nothing. One that resembles no setting is ignored: for a service named
-    ``dyn-node``, Kubernetes sets ``DYN_NODE_PORT`` and others.
+    Empty variables are ignored. So are unknown variables that do not look like a misspelled
+    setting, because Kubernetes sets ``DYN_NODE_PORT`` and others for a service named ``dyn-node``.
     """
     from dynamo_py.config import SETTINGS, VARIABLE_PREFIX, nearest_setting, variable_of
     from dynamo_py.config.values import parsed

@@ -1,1 +1,1 @@
-"""`dyn-cli security`: certificates, users and their rights."""
+"""The `dyn-cli security` commands, which manage certificates, users and their rights."""

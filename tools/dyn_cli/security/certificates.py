@@ -1,4 +1,4 @@
-"""`security init`, `renew` and `revoke-certificate`: the certificates of nodes and users."""
+"""The commands `security init`, `security renew` and `security revoke-certificate`."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ _directory = click.argument("directory", metavar="DIR", type=click.Path(path_typ
 def _checked_hosts(
     ctx: click.Context, param: click.Parameter, value: Sequence[str]
 ) -> Sequence[str]:
-    """The hosts as they are; a usage error for what no certificate can name."""
-    if value:  # Here, since it takes long to load.
+    """Return the hosts unchanged, or raise a usage error if one is not valid in a certificate."""
+    if value:  # This import is slow, so skip it if possible.
         from dynamo_py.security.certificates import fits_a_host
     for host in value:
         if not _is_host(host):
@@ -53,7 +53,7 @@ _hosts = click.option(
     "hosts",
     multiple=True,
     callback=_checked_hosts,
-    help="A host name or IP address by which nodes are reached; may be repeated.",
+    help="A host name or IP address at which the nodes are reached. May be repeated.",
 )
 
 
@@ -62,10 +62,10 @@ _hosts = click.option(
 @_hosts
 @click.option("--admin", default="admin", help="The name of the first admin.")
 def init(settings: Settings, directory: Path, hosts: Sequence[str], admin: str) -> Answer:
-    """Make an authority, and certificates for nodes and an admin.
+    """Create a CA, and node and admin certificates.
 
-    The nodes' certificate is for localhost and for each --host; without any, for this machine's
-    name. An existing authority is never overwritten.
+    The node certificate is valid for localhost and for each --host. Without --host, this machine's
+    name is used. An existing certificate authority (CA) is never overwritten.
 
     \b
     Examples:
@@ -73,10 +73,12 @@ def init(settings: Settings, directory: Path, hosts: Sequence[str], admin: str) 
       dyn-cli node run --name n1 --data n1 --security certs/nodes
 
     \b
-    ca.key      the authority's key: keep it off the nodes, and safe
-    ca.crt      tells clients which nodes to trust: DYN_TLS
-    admin.pem   the first admin's certificate and key: DYN_CREDENTIAL=cert:admin.pem
-    nodes/      copy this to each node, and name it with --security
+    Files created in DIR:
+      ca.key     the CA's private key; keep it safe and off the nodes
+      ca.crt     the CA's certificate, which clients trust: DYN_TLS=ca.crt
+      admin.pem  the first admin's certificate and key:
+                 DYN_CREDENTIAL=cert:admin.pem
+      nodes/     copy this directory to each node and pass it to --security
     """
     from dyn_cli.security.files import SecurityFiles
 
@@ -101,24 +103,29 @@ def init(settings: Settings, directory: Path, hosts: Sequence[str], admin: str) 
 @click.option(
     "--authority",
     is_flag=True,
-    help="Make the next authority instead: certificates are signed by it from the next renewal on.",
+    help="Create a new CA instead. It signs certificates from the next renewal onwards.",
 )
 @click.option(
-    "--user", help="Make a certificate for this user instead, with its key in DIR/users/NAME.pem."
+    "--user",
+    help="Issue a certificate for this user instead. It is written with its key to"
+    " DIR/users/NAME.pem.",
 )
 def renew(
     settings: Settings, directory: Path, hosts: Sequence[str], authority: bool, user: str | None
 ) -> Answer:
-    """Make new certificates by the authority in DIR.
+    """Issue new certificates with the CA in DIR.
 
-    They name the same hosts as before, and those that --host adds.
+    The new node certificate is valid for the same hosts as before, plus any that you add with
+    --host.
 
-    Copy DIR/nodes to the nodes again: they load it within seconds, without a restart.
+    Copy DIR/nodes to the nodes again. They reload it within seconds, without a restart.
 
     \b
-    To change the authority:
-      dyn-cli security renew DIR --authority    then copy DIR/nodes to all nodes, ca.crt to clients
-      dyn-cli security renew DIR                then copy DIR/nodes to all nodes again
+    To rotate the certificate authority (CA):
+      1. Run `dyn-cli security renew DIR --authority`.
+      2. Copy DIR/nodes to all nodes, and DIR/ca.crt to all clients.
+      3. Run `dyn-cli security renew DIR`.
+      4. Copy DIR/nodes to all nodes again.
     """
     from dyn_cli.security.files import SecurityFiles
 
@@ -144,9 +151,10 @@ def renew(
 @_directory
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
 def revoke_certificate(settings: Settings, directory: Path, file: Path) -> Answer:
-    """Revoke a certificate that the authority in DIR has signed.
+    """Revoke a certificate that the CA in DIR has signed.
 
-    Copy DIR/nodes to the nodes again: within seconds they refuse it, and end its connections.
+    Copy DIR/nodes to the nodes again. Within seconds, they reject the certificate and close the
+    connections that use it.
 
     \b
     Example:

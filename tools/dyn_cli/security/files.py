@@ -1,14 +1,14 @@
-"""The files that `security init` makes: a certificate authority, and what it has signed.
+"""The files that `security init` creates: a certificate authority (CA) and its certificates.
 
-    DIR/ca.key      the authority's key: whoever has it can let anybody in
-    DIR/ca.crt      its certificate: clients and nodes trust what it has signed
-    DIR/admin.pem   certificate and key of the first admin
-    DIR/users/      certificate and key of further users, each in NAME.pem
-    DIR/nodes/      what each node gets: ca.crt, tls.crt, tls.key, first-admin, node-names, and
-                    crl.pem once a certificate was revoked
+    DIR/ca.key      the CA's private key; anyone who has it can grant access to the cluster
+    DIR/ca.crt      the CA's certificate; clients and nodes trust the certificates that it signs
+    DIR/admin.pem   the certificate and key of the first admin
+    DIR/users/      the certificates and keys of other users, each in NAME.pem
+    DIR/nodes/      the files for each node: ca.crt, tls.crt, tls.key, first-admin, node-names,
+                    and crl.pem once a certificate has been revoked
 
-While the authority is being replaced, ``next.key`` is the key of the next one, and ``ca.crt`` has
-the certificates of both.
+During a CA rotation, ``next.key`` holds the key of the new CA, and ``ca.crt`` contains the
+certificates of both CAs.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ if TYPE_CHECKING:
 
 LOOPBACK = ("localhost", "127.0.0.1", "::1")
 ADMIN = "admin"
-"""The first admin's name, unless another one is given."""
+"""The default name of the first admin."""
 NODES_NAME = "nodes"
 """The common name of the certificate that all nodes share."""
 
 
 class SecurityFiles:
-    """The files in one directory."""
+    """The CA, keys and certificates in one directory."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -46,25 +46,25 @@ class SecurityFiles:
 
     @property
     def has_authority(self) -> bool:
-        """Whether `create` was called."""
+        """Whether the directory contains a CA key, which `create` writes."""
         return self._key.exists()
 
     @property
     def variables(self) -> dict[str, str]:
-        """The environment variables with which the first admin uses the cluster."""
+        """The environment variables for connecting to the cluster as the first admin."""
         return {
             "DYN_TLS": str(self.authorities.absolute()),
             "DYN_CREDENTIAL": f"cert:{self.admin.absolute()}",
         }
 
     def hosts(self) -> list[str]:
-        """The hosts that the nodes' certificate names."""
+        """Return the hosts for which the node certificate is valid."""
         from dynamo_py.security.certificates import hosts_of, read_certificates
 
         return hosts_of(read_certificates(self.nodes / "tls.crt")[0])
 
     def create(self, hosts: Iterable[str], admin: str) -> None:
-        """Make all files. Raises `Refused` if one of them exists."""
+        """Create a CA and the node and admin certificates. Raises `Refused` if a file exists."""
         for path in (self._key, self.authorities, self.admin, self.nodes):
             if path.exists():
                 raise Refused(
@@ -83,12 +83,15 @@ class SecurityFiles:
         self._write_signed(*signed, authority.certificate)
 
     def renew(self, hosts: Sequence[str]) -> None:
-        """Make new certificates, which also name ``hosts``. The next authority signs, if any."""
+        """Reissue the node and admin certificates, adding ``hosts`` to the node certificate.
+
+        If `add_authority` has created a new CA, that CA takes over and signs them.
+        """
         from dynamo_py.net.tls.security_files import read_text
 
-        self._check()
+        self._require_authority()
         known, admin = self._known_authorities(), read_text(self._first_admin)
-        names = dict.fromkeys([*self._hosts_before(bool(hosts)), *hosts, self._name_nodes()])
+        names = dict.fromkeys([*self._current_hosts(bool(hosts)), *hosts, self._ensure_node_name()])
         if self._next_key.exists():
             self._next_key.replace(self._key)
         authority = self._authority()
@@ -97,8 +100,8 @@ class SecurityFiles:
         self._write_authorities(known)
 
     def sign_user(self, name: str) -> Path:
-        """Make a certificate and a key for a user; returns their file."""
-        self._check()
+        """Issue a certificate and a key for a user, and return the path of their file."""
+        self._require_authority()
         if "/" in name or name.startswith("."):
             raise Refused(f"{name!r} cannot be the name of a file")
         signed, path = self._authority().sign_user(name), self.directory / "users" / f"{name}.pem"
@@ -107,12 +110,12 @@ class SecurityFiles:
         return path
 
     def revoke(self, file: Path) -> Path:
-        """Add the certificate in a file to the nodes' revocation list; returns that list's file."""
+        """Add the certificate in ``file`` to the revocation list, and return the list's path."""
         from dynamo_py.net.tls.security_files import REVOCATION_LIST, is_present, read_objects
         from dynamo_py.security.certificates import read_certificates, read_revocation_lists
         from dynamo_py.security.node_keys import REVOKED
 
-        self._check()
+        self._require_authority()
         certificate, path = read_certificates(file)[0], self.nodes / REVOKED
         if certificate == read_certificates(self.nodes / "tls.crt")[0]:
             raise Refused(
@@ -120,14 +123,16 @@ class SecurityFiles:
                 f" security renew {self.directory}, copy {self.nodes} to all nodes, and then revoke"
                 " the copy"
             )
-        read_revocation_lists(path)  # Rewriting a damaged file would lose its revocations.
+        # Fail if the list is damaged, because rewriting it would lose revocations.
+        read_revocation_lists(path)
         former = read_objects(path, REVOCATION_LIST).pem if is_present(path) else None
         write_private(path, self._authority().revoke(certificate, former))
         return path
 
     def add_authority(self) -> None:
-        """Make the next authority, and add its certificate to that of the present one."""
-        self._check()
+        """Create the CA that will replace the current one, and add its certificate to
+        ``ca.crt``."""
+        self._require_authority()
         if self._next_key.exists():
             raise Refused(
                 f"{self.directory} has a next authority already: once all nodes and clients have"
@@ -137,10 +142,11 @@ class SecurityFiles:
         write_private(self._next_key, authority.key)
         self._write_authorities(known + authority.certificate)
 
-    def _name_nodes(self) -> str:
-        """The name by which nodes know each other; a new one if they had none so far.
+    def _ensure_node_name(self) -> str:
+        """Return the name that identifies a certificate as a node's, creating it if necessary.
 
-        Then the nodes that still show the present certificate are named as well.
+        If the current node certificate lacks that name, its fingerprint is added to ``node-names``,
+        so that nodes which still present it are recognized too.
         """
         from dynamo_py.errors import InvalidRequest
         from dynamo_py.net.tls.security_files import is_present, read_text
@@ -152,7 +158,7 @@ class SecurityFiles:
         try:
             present = read_certificates(self.nodes / "tls.crt")[0]
         except InvalidRequest:
-            pass  # Broken: no node uses it.
+            pass  # The certificate is damaged, so no node can be using it.
         else:
             if names_of(present).isdisjoint(names):
                 known.append(fingerprint(present))
@@ -160,8 +166,12 @@ class SecurityFiles:
         self._node_names.write_text("".join(f"{each}\n" for each in written), encoding="utf-8")
         return names[0]
 
-    def _hosts_before(self, are_others_given: bool) -> Sequence[str]:
-        """The hosts of the present certificate; `LOOPBACK` if it is broken and others are given."""
+    def _current_hosts(self, are_others_given: bool) -> Sequence[str]:
+        """Return the hosts in the current node certificate.
+
+        If the certificate is damaged, return `LOOPBACK` if the user has named other hosts, and
+        raise `Refused` otherwise.
+        """
         from dynamo_py.errors import InvalidRequest
 
         try:
@@ -191,7 +201,7 @@ class SecurityFiles:
 
         return Authority.create(f"dynamo-py {self.directory.absolute().name}"[:64], _now())
 
-    def _check(self) -> None:
+    def _require_authority(self) -> None:
         if not self.has_authority:
             raise Refused(
                 f"{self.directory} has no authority (ca.key): dyn-cli security init makes one"
@@ -205,21 +215,22 @@ class SecurityFiles:
 
     def _write_signed(self, nodes: Signed, admin: Signed, authority: bytes) -> None:
         write_private(self.nodes / "tls.key", nodes.key)
-        # Both are sent anyway. Without the second OpenSSL looks for it, and checks it, each time.
+        # Append the CA's certificate. OpenSSL sends both anyway, but would otherwise look up and
+        # verify the CA's certificate for every handshake.
         write_private(self.nodes / "tls.crt", nodes.certificate + authority)
         write_private(self.admin, admin.certificate + admin.key)
 
 
 def write_private(path: Path, content: bytes) -> None:
-    """Replace a file by one that only its owner may read."""
-    # Imported here: `dev status` loads this module, and starts faster without the store.
+    """Replace a file with a new one that only its owner can read."""
+    # Imported lazily, because `dev status` loads this module and starts faster without `dynamo_py`.
     from dynamo_py.security import private_files
 
     private_files.write_private(path, content)
 
 
 def _new_node_name() -> str:
-    """The name of one cluster's nodes, in the form of SPIFFE."""
+    """Generate a random SPIFFE ID that all nodes of one cluster share."""
     return f"spiffe://dynamo-py-{secrets.token_hex(8)}/node"
 
 

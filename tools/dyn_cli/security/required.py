@@ -1,6 +1,7 @@
-"""Asks whether all belong to the cluster who can enter once security is required.
+"""Asks the operator to confirm the users and members before security becomes mandatory.
 
-While security is optional, and before, anybody could join and add to what the cluster knows.
+While security is off or optional, anyone can join the cluster and change its state, so there may be
+users or members that do not belong there.
 """
 
 from __future__ import annotations
@@ -26,12 +27,12 @@ REQUIRED = "required"
 
 
 def confirm_required(settings: Settings, node: str) -> None:
-    """Show the users, admins and members, and ask a person whether they are right.
+    """List the users, admins and members, and ask the operator to confirm them.
 
-    Where nobody can be asked, a second admin is refused with a `click.UsageError`. Does nothing on
-    a node that requires security already.
+    Without a terminal, raise `click.UsageError` if there is more than one admin. Do nothing if the
+    node already requires security.
     """
-    found = ask(settings, lambda store, timeout_s: _known(store, node, timeout_s))
+    found = ask(settings, lambda store, timeout_s: _users_and_members(store, node, timeout_s))
     if found is None:
         return
     users, members = found
@@ -54,10 +55,10 @@ def confirm_required(settings: Settings, node: str) -> None:
         )
 
 
-async def _known(
+async def _users_and_members(
     store: Store, node: str, timeout_s: float
 ) -> tuple[dict[str, User], list[str]] | None:
-    """Users and members, as the node that is asked knows them; None if ``node`` is secure."""
+    """Return the cluster's users and members, or None if ``node`` already requires security."""
     from dynamo_py.errors import WrongState
 
     config = await store.admin.config(node, timeout=timeout_s)
@@ -69,15 +70,17 @@ async def _known(
     ]
     try:
         return await store.admin.users(timeout=timeout_s), members
-    except WrongState:  # The node that is asked has no certificates yet.
+    except WrongState:  # The node that handles the request has no certificates yet.
         return {}, members
 
 
 def _is_admin(user: User, users: dict[str, User]) -> bool:
-    """Whether the user may do everything, by itself or through a role."""
-    having = [user, *(users[role] for role in user.roles if role in users)]
+    """Return whether the user is an admin of the whole cluster, directly or through a role."""
+    user_and_roles = [user, *(users[role] for role in user.roles if role in users)]
     return any(
-        grant.right == "admin" and grant.bucket is None for each in having for grant in each.grants
+        grant.right == "admin" and grant.bucket is None
+        for each in user_and_roles
+        for grant in each.grants
     )
 
 

@@ -1,4 +1,4 @@
-"""`security user`, `security grant` and `security revoke`: who may do what."""
+"""The commands `security user`, `security grant` and `security revoke`."""
 
 from __future__ import annotations
 
@@ -24,8 +24,9 @@ if TYPE_CHECKING:
 
 RIGHTS = ("read", "write", "admin")
 TIMEOUT_S = 20.0
-"""A node takes up to a second to hash a password, and longer if it is busy."""
-SHORT_CHARACTERS = 8
+"""Default timeout for user commands. Hashing a password takes a node up to a second, or longer if
+the node is busy."""
+SHORT_PASSWORD_CHARACTERS = 8
 
 _user = click.argument("user")
 _RIGHT = click.Choice(RIGHTS, case_sensitive=False)
@@ -33,27 +34,35 @@ _RIGHT = click.Choice(RIGHTS, case_sensitive=False)
 
 @click.group("user", cls=CommandGroup)
 def user_commands() -> None:
-    """Add and remove users, and change how they log in."""
+    """Manage users and their credentials."""
 
 
 @user_commands.command("add")
 @_user
-@click.option("--token", "has_token", is_flag=True, help="Make a token, and print it once.")
 @click.option(
-    "--no-password", is_flag=True, help="For a role, or a user who logs in by a certificate."
+    "--token",
+    "has_token",
+    is_flag=True,
+    help="Create an access token instead of a password. It is shown only once.",
+)
+@click.option(
+    "--no-password",
+    is_flag=True,
+    help="Set no password. Use this for a role, or for a user who logs in with a certificate.",
 )
 def add_user(settings: Settings, user: str, has_token: bool, no_password: bool) -> Answer:
-    """Add a user, without any rights yet.
+    """Add a user, initially without any rights.
 
-    Asks for the password, or reads it from standard input. With --token, a user who exists already
-    gets another token.
+    The command prompts for a password, or reads it from stdin. With --token, it creates an access
+    token instead. If the user already exists, --token adds another access token.
 
     \b
-    How a user logs in:
+    To log in, set one of these:
       DYN_CREDENTIAL=alice:PASSWORD
       DYN_CREDENTIAL=token:TOKEN
-      DYN_CREDENTIAL=cert:FILE.pem   a certificate whose common name is the user's
-      DYN_CREDENTIAL=file:FILE       a file with any of these, which no history shows
+      DYN_CREDENTIAL=cert:FILE.pem  a certificate whose common name is the user
+      DYN_CREDENTIAL=file:FILE      a file that contains one of the above, which
+                                    keeps it out of your shell history
     """
     if has_token and no_password:
         raise usage_error("--token is enough: such a user has no password")
@@ -74,11 +83,14 @@ def add_user(settings: Settings, user: str, has_token: bool, no_password: bool) 
 
 @user_commands.command("remove")
 @_user
-@click.option("--token", metavar="ID", help="Withdraw only this token, which `user list` shows.")
+@click.option(
+    "--token", metavar="ID", help="Remove only this access token. `user list` shows the ids."
+)
 def remove_user(settings: Settings, user: str, token: str | None) -> Answer:
     """Remove a user, with all credentials and rights.
 
-    The user's connections end. A user who is added under the same name later begins without rights.
+    The user's connections are closed. If you later add a user with the same name, it starts without
+    rights.
     """
     _change(
         settings,
@@ -92,10 +104,13 @@ def remove_user(settings: Settings, user: str, token: str | None) -> Answer:
 @user_commands.command("password")
 @click.argument("user", required=False)
 def set_password(settings: Settings, user: str | None) -> Answer:
-    """Set a user's password, in place of the old one.
+    """Change a user's password.
 
-    Without USER it is your own, which needs no right once you have logged in by the old one. Asks
-    for the new one, or reads it from standard input. Connections made with the old password end.
+    The command prompts for the new password, or reads it from stdin. Connections that used the old
+    password are closed.
+
+    Without USER, it changes your own password. This requires no rights if you are logged in with
+    the old password.
     """
     name = user or _own_name()
     password = _new_password(name)
@@ -105,9 +120,9 @@ def set_password(settings: Settings, user: str | None) -> Answer:
 
 @user_commands.command("list")
 async def list_users(store: Store, timeout_s: float) -> Answer:
-    """List users and roles, and their rights.
+    """List users and roles with their rights.
 
-    Users without admin on everything see only themselves.
+    Unless you are an admin of the whole cluster, you see only your own user.
     """
     from msgspec import to_builtins
 
@@ -119,13 +134,30 @@ async def list_users(store: Store, timeout_s: float) -> Answer:
     )
 
 
-def _what(function: Callable[..., Answer]) -> Callable[..., Answer]:
+def _right_arguments(function: Callable[..., Answer]) -> Callable[..., Answer]:
     """Add the arguments that `grant` and `revoke` have in common."""
     for decorate in (
-        click.option("--role", metavar="ROLE", help="All rights of this role, instead of RIGHT."),
-        click.option("--prefix", default="", help="Only the bucket's keys that begin with this."),
-        click.option("--bucket", help="A bucket; with a / at its end, all buckets of a type."),
-        click.option("--all", "everything", is_flag=True, help="All buckets, and the cluster."),
+        click.option(
+            "--role",
+            metavar="ROLE",
+            help="A role (a user whose rights are inherited), instead of RIGHT.",
+        ),
+        click.option(
+            "--prefix",
+            default="",
+            help="Apply the right only to keys in the bucket with this prefix.",
+        ),
+        click.option(
+            "--bucket",
+            help="Apply the right to this bucket. A name that ends in / means all buckets of that"
+            " type.",
+        ),
+        click.option(
+            "--all",
+            "everything",
+            is_flag=True,
+            help="Apply the right to all buckets and to the cluster itself.",
+        ),
         click.argument("right", required=False, type=_RIGHT, metavar="[RIGHT]"),
         _user,
     ):
@@ -134,17 +166,17 @@ def _what(function: Callable[..., Answer]) -> Callable[..., Answer]:
 
 
 @command("grant")
-@_what
+@_right_arguments
 def grant(settings: Settings, user: str, role: str | None, **what: Any) -> Answer:
-    """Give a user a right.
+    """Grant a right or a role to a user.
 
     \b
-    RIGHT is one of these, each of which includes those before it:
-      read   get, scan, explain; with --all also the state of the cluster
+    RIGHT is one of the following. Each right includes those above it.
+      read   get, scan and explain; with --all, also view the cluster's state
       write  put and delete
-      admin  properties of the bucket, and rights in it; with --all everything
+      admin  manage a bucket's properties and rights; with --all, do anything
 
-    All nodes that are up apply it within seconds.
+    The change takes effect within seconds on all nodes that are up.
     """
     text = _checked(role, **what)
     _change(
@@ -156,11 +188,12 @@ def grant(settings: Settings, user: str, role: str | None, **what: Any) -> Answe
 
 
 @command("revoke")
-@_what
+@_right_arguments
 def revoke(settings: Settings, user: str, role: str | None, **what: Any) -> Answer:
-    """Withdraw what `grant` gave, with the same arguments.
+    """Revoke a right or a role from a user.
 
-    The user can still do what another right or role allows: `security user list` shows them.
+    Pass the same arguments as for `grant`. The user keeps any access that other rights or roles
+    allow. `security user list` shows them.
     """
     if Path(user).is_file():
         raise usage_error(
@@ -178,7 +211,7 @@ def revoke(settings: Settings, user: str, role: str | None, **what: Any) -> Answ
 def _checked(
     role: str | None, right: str | None, bucket: str | None, prefix: str, everything: bool
 ) -> str:
-    """The right or role in words; raises a usage error if the arguments do not fit together."""
+    """Validate the arguments and describe the right or role. Raises a usage error on conflicts."""
     if role is not None:
         if right or bucket is not None or prefix or everything:
             raise usage_error("--role goes without a right: the role has rights of its own")
@@ -201,7 +234,7 @@ def _scope(bucket: str | None, prefix: str) -> str:
 
 
 def _own_name() -> str:
-    """The name of the user whose credential the environment has."""
+    """Return the name of the user that ``DYN_CREDENTIAL`` identifies."""
     name, _, rest = os.environ.get("DYN_CREDENTIAL", "").partition(":")
     if name == "file":
         from dynamo_py.client.arguments import credential_in
@@ -217,7 +250,10 @@ def _own_name() -> str:
 
 
 def _login(user: User) -> str:
-    """How a user logs in. All may use a certificate, which is only named where nothing else is."""
+    """Describe a user's login methods.
+
+    Any user can log in with a certificate, so that method is listed only if there is no other.
+    """
     tokens = [f"token {each}" for each in user.tokens]
     return ", ".join((["password"] if user.has_password else []) + tokens) or "certificate"
 
@@ -228,10 +264,10 @@ def _rights(user: User) -> list[str]:
 
 
 def _new_password(user: str, instead: str = "") -> str:
-    """The new password, asked for twice without echo, or a line of standard input.
+    """Prompt twice for a new password without echo, or read one line from piped stdin.
 
-    A short one is accepted with a warning. ``instead`` is what else the user can do if there is
-    none.
+    A short password is accepted with a warning. If the password is empty, ``instead`` is appended
+    to the error message to suggest an alternative.
     """
     password = (
         sys.stdin.readline().rstrip("\r\n") if sys.stdin and not is_terminal(sys.stdin) else ""
@@ -241,16 +277,16 @@ def _new_password(user: str, instead: str = "") -> str:
         password = click.prompt(question, hide_input=True, confirmation_prompt=True, err=True)
     if not password:
         raise usage_error(f"there is no password: type it, or pass it on standard input{instead}")
-    if len(password) < SHORT_CHARACTERS:
-        note(f"a password of fewer than {SHORT_CHARACTERS} characters is soon guessed")
+    if len(password) < SHORT_PASSWORD_CHARACTERS:
+        note(f"a password of fewer than {SHORT_PASSWORD_CHARACTERS} characters is soon guessed")
     return password
 
 
 def _change(settings: Settings, user: str, change: Callable[[Admin], Awaitable[None]]) -> None:
-    """Make a change; if there is no such user, the error names the one with the nearest name."""
+    """Apply a change to a user. If the user does not exist, the error suggests a similar name."""
     from dynamo_py.errors import WrongState
 
-    async def make(store: Store, timeout_s: float) -> None:
+    async def apply(store: Store, timeout_s: float) -> None:
         try:
             await change(store.admin)
             return
@@ -262,4 +298,4 @@ def _change(settings: Settings, user: str, change: Callable[[Admin], Awaitable[N
         near = [] if user in known else difflib.get_close_matches(user, known, n=1)
         raise Refused(why + (f". Did you mean {near[0]}?" if near else ""))
 
-    ask(settings, make, timeout_s=TIMEOUT_S)
+    ask(settings, apply, timeout_s=TIMEOUT_S)

@@ -97,7 +97,7 @@ class FakeWork:
     def draw(self) -> OperationKind:
         return OperationKind.READ
 
-    async def carry_out(self, kind: OperationKind, worker: int) -> None:
+    async def execute(self, kind: OperationKind, worker: int) -> None:
         number = self.begun
         self.begun += 1
         self.workers.add(worker)

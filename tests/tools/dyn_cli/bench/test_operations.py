@@ -51,9 +51,9 @@ async def test_concurrent_overwrites_leave_one_value_for_each_record(
 
 async def test_an_overwrite_without_a_known_context_reads_first(bucket, autojump_clock):
     work = work_on(bucket, records=1)
-    await work.carry_out(OperationKind.UPDATE, 0)
-    await work.carry_out(OperationKind.UPDATE, 0)
-    await work.carry_out(OperationKind.UPDATE, 0)
+    await work.execute(OperationKind.UPDATE, 0)
+    await work.execute(OperationKind.UPDATE, 0)
+    await work.execute(OperationKind.UPDATE, 0)
     assert bucket.asked == ["get", "put", "put", "put"]
     assert work.contexts_read == 1
 
@@ -66,19 +66,19 @@ async def test_overlapping_writes_leave_siblings_that_a_later_overwrite_merges(
     assert work.left_siblings > 0
     # Siblings do not pile up: there are only those of writes that were in flight together.
     assert len(bucket.siblings[key_of(0)]) <= 2 * 8
-    await work.carry_out(OperationKind.UPDATE, 0)
-    await work.carry_out(OperationKind.UPDATE, 0)
+    await work.execute(OperationKind.UPDATE, 0)
+    await work.execute(OperationKind.UPDATE, 0)
     assert len(bucket.siblings[key_of(0)]) == 1
 
 
 async def test_after_a_failed_put_the_next_overwrite_reads_first(bucket, autojump_clock):
     work = work_on(bucket, records=1)
-    await work.carry_out(OperationKind.UPDATE, 0)
+    await work.execute(OperationKind.UPDATE, 0)
     bucket.errors = [NodeUnavailable("gone", reasons={}, outcome="unknown")]
     with pytest.raises(NodeUnavailable):
-        await work.carry_out(OperationKind.UPDATE, 0)
+        await work.execute(OperationKind.UPDATE, 0)
     bucket.asked.clear()
-    await work.carry_out(OperationKind.UPDATE, 0)
+    await work.execute(OperationKind.UPDATE, 0)
     assert bucket.asked == ["get", "put"]
 
 
@@ -86,22 +86,22 @@ async def test_an_overwrite_replaces_all_values_of_the_last_read(bucket, autojum
     work = work_on(bucket, records=1)
     await bucket.put(key_of(0), b"old")
     await bucket.put(key_of(0), b"its sibling")
-    await work.carry_out(OperationKind.READ, 0)
-    await work.carry_out(OperationKind.UPDATE, 0)
+    await work.execute(OperationKind.READ, 0)
+    await work.execute(OperationKind.UPDATE, 0)
     assert len(bucket.siblings[key_of(0)]) == 1
     assert work.contexts_read == 0
 
 
 async def test_reads_that_find_nothing_are_counted(bucket):
     work = work_on(bucket)
-    await work.carry_out(OperationKind.READ, 0)
+    await work.execute(OperationKind.READ, 0)
     assert work.missing == 1
 
 
 async def test_inserts_put_the_next_records(bucket, autojump_clock):
     work = work_on(bucket, records=5)
     for _ in range(3):
-        await work.carry_out(OperationKind.INSERT, 0)
+        await work.execute(OperationKind.INSERT, 0)
     assert sorted(bucket.siblings) == [key_of(5), key_of(6), key_of(7)]
 
 
@@ -110,6 +110,6 @@ async def test_a_scan_begins_at_a_cursor_and_reads_its_values(bucket, autojump_c
         await bucket.put(key_of(number), b"")
     bucket.asked.clear()
     work = work_on(bucket, cursors=["50"])
-    await work.carry_out(OperationKind.SCAN, 0)
+    await work.execute(OperationKind.SCAN, 0)
     assert bucket.asked[0] == "scan 50"
     assert 1 <= bucket.asked.count("get") <= min(50, SCAN_KEYS_MAX)

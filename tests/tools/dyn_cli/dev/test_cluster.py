@@ -50,7 +50,7 @@ def test_a_node_is_started_with_the_options_of_its_cluster(tmp_path):
 
 
 def test_an_added_node_keeps_its_zone_and_weight(cluster):
-    cluster._save(cluster._entry.with_one_more(zone="cellar", weight=3))
+    cluster._save(cluster._entry.with_new_node(zone="cellar", weight=3))
     again = DevCluster.open(cluster.directory.path)
     assert "--weight 3 --zone cellar" in " ".join(again._arguments(again.node(4)))
     assert "--zone" not in again._arguments(again.node(3))

@@ -9,7 +9,7 @@ import pytest
 from dyn_cli.dev.readiness import (
     NO_ANSWER,
     why_not_answering,
-    why_not_let_in,
+    why_not_joined,
     why_not_ready,
     why_not_serving,
 )
@@ -78,10 +78,10 @@ def test_a_node_answers_if_its_id_is_known_at_its_address():
 
 def test_an_added_node_is_let_in_when_it_is_a_member_or_if_staged_when_it_waits():
     waiting = status(node(1), node(2, membership="joining"))
-    assert why_not_let_in(waiting, "02", is_staged=True) is None
-    assert why_not_let_in(waiting, "02", is_staged=False) == "it is joining and up"
-    assert why_not_let_in(status(node(2, tokens=0)), "02", is_staged=False) is None
-    assert why_not_let_in(None, "02", is_staged=False) == NO_ANSWER
+    assert why_not_joined(waiting, "02", is_staged=True) is None
+    assert why_not_joined(waiting, "02", is_staged=False) == "it is joining and up"
+    assert why_not_joined(status(node(2, tokens=0)), "02", is_staged=False) is None
+    assert why_not_joined(None, "02", is_staged=False) == NO_ANSWER
 
 
 def test_a_node_serves_once_it_has_heard_from_a_majority():

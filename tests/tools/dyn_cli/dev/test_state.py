@@ -25,7 +25,7 @@ def test_node_k_adds_ten_times_k_minus_1_to_the_ports():
 
 
 def test_another_node_gets_the_next_ports():
-    more = cluster().with_one_more()
+    more = cluster().with_new_node()
     assert [node.number for node in more.nodes] == [1, 2, 3, 4]
     assert more.node(4) == cluster(4).node(4)
     assert more.node(1) == cluster().node(1)

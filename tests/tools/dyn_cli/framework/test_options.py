@@ -112,6 +112,6 @@ def test_a_wrong_dyn_nodes_is_a_usage_error_that_says_what_to_write(nodes, said)
 
 def test_help_lists_the_common_options_in_their_own_section():
     shown = CliRunner().invoke(program, ["inner", "leaf", "--help"]).output
-    own, common = shown.split("Options of all commands:")
+    own, common = shown.split("Common options:")
     assert "--nodes" in own
     assert all(name in common for name in ("--node ", "--json", "--timeout"))
