@@ -46,7 +46,6 @@ from dynamo_py.observability.histogram import Histogram
 from dynamo_py.observability.log import get_logger, set_logging
 from dynamo_py.observability.tracing import recorder
 from dynamo_py.observability.unexpected_errors import UnexpectedErrors
-from dynamo_py.replica.index.index_parts import COMPLETE, OF_HEADERS
 from dynamo_py.replica.stored_copies import StoredCopies
 from dynamo_py.replica.voting import VotingCopies
 from dynamo_py.runtime.environment import Environment, Listening
@@ -62,7 +61,7 @@ from dynamo_py.strong.proposals import Proposals
 from dynamo_py.strong.requests import AcceptorRequests
 from dynamo_py.wire.client.cluster import Status
 from dynamo_py.wire.handshake import PEER
-from dynamo_py.wire.levels import LEVEL_WITH_INDEX, LEVEL_WITH_LARGE_TABLE
+from dynamo_py.wire.levels import LEVEL_WITH_LARGE_TABLE
 from dynamo_py.wire.locks import LOCK_PREFIX
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.membership import NodeFacts
@@ -483,12 +482,6 @@ class Node:
     def is_drained(self) -> bool:
         """Whether this node refuses clients until it is restarted, so that it can be stopped."""
         return self.has_cluster and self.client_service.administration.draining.is_drained
-
-    @property
-    def has_built_index(self) -> bool:
-        """Whether all members have an index, and this one of all that HTTP clients have given."""
-        built = self.copies.index.parts.built(OF_HEADERS)
-        return built >= COMPLETE and not self.view.names_below(LEVEL_WITH_INDEX)
 
     async def status(self) -> Status:
         """The cluster as this node sees it, with the stats that each member reports."""
