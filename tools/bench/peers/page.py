@@ -10,6 +10,7 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Literal
 
 from bench.peers.results import Figure, Load, Run, figure, loads, ratio
 from dyn_cli.bench.results import number
@@ -20,7 +21,7 @@ SYSTEMS = ("store", "etcd", "valkey")
 ROOT = Path(__file__).parents[3]
 README = Path("README.md")
 PERFORMANCE = Path("docs/PERFORMANCE.md")
-HEADLINES = (
+HEADLINES: tuple[tuple[Literal["C", "Python"], str, str], ...] = (
     ("Python", "one at a time", "Python, one request at a time"),
     ("Python", "16 threads", "Python, 16 threads"),
     ("Python", "64 in flight, asyncio", "Python, 64 concurrent asyncio tasks"),
