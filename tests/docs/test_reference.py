@@ -162,8 +162,8 @@ def test_each_property_of_a_bucket_has_its_row():
 
 
 def test_each_message_that_a_symptom_quotes_is_one_of_the_program():
-    symptoms = rows(text_of("SYMPTOMS.md"))
-    quoted = {quote for row in symptoms for quote in re.findall(r"`([^`]+ [^`]+)`", row[0])}
+    titles = re.findall(r"^### (.+)$", text_of("SYMPTOMS.md"), re.M)
+    quoted = {quote for title in titles for quote in title.split("`")[1::2] if " " in quote}
     source = "".join(
         path.read_text(encoding="utf-8") for path in (ROOT / "dynamo_py").rglob("*.py")
     )

@@ -87,7 +87,7 @@ SYMPTOMS = {
         "maintenance/test_supervise.py::test_a_failed_loop_is_restarted_and_its_failure_logged"
     ),
 }
-"""The test for each symptom, by a part of the first cell of its row."""
+"""The test for each symptom, by a quotation from its heading."""
 
 ALERTS = {
     "DynamoNodeDown": STARTS,
@@ -116,16 +116,15 @@ ALERTS = {
 
 
 def symptoms() -> list[str]:
-    """The first cell of each row."""
+    """Return the headings of SYMPTOMS.md that name an error or a message."""
     text = (ROOT / "docs" / "SYMPTOMS.md").read_text(encoding="utf-8")
-    tables = re.findall(r"^\|--.*\n((?:\|.*\n)+)", text, re.M)
-    return [row.split("|")[1].strip() for table in tables for row in table.splitlines()]
+    return re.findall(r"^### (.*`.*)$", text, re.M)
 
 
 def test_each_symptom_of_the_page_has_a_test():
-    quoted = {cell: re.findall(r"`([^`]+)`", cell) for cell in symptoms()}
+    quoted = {title: re.findall(r"`([^`]+)`", title) for title in symptoms()}
     assert quoted
-    assert not [cell for cell, words in quoted.items() if not set(words) & SYMPTOMS.keys()]
+    assert not [title for title, words in quoted.items() if not set(words) & SYMPTOMS.keys()]
     assert not [each for each in SYMPTOMS if not any(each in words for words in quoted.values())]
 
 

@@ -33,10 +33,10 @@ WAIT_S = 30.0
 
 
 def commands_for(message: str) -> list[list[str]]:
-    """The `dyn-cli` commands in the last cell of the row that begins with ``message``."""
-    row = next(line for line in PAGE.splitlines() if line.startswith(f"| `{message}`"))
-    found = re.findall(r"`dyn-cli ([^`]+)`", row.split("|")[-2])
-    assert found, row
+    """Return the `dyn-cli` commands in the section whose heading starts with ``message``."""
+    section = PAGE.partition(f"\n### `{message}`")[2].partition("\n#")[0]
+    found = re.findall(r"`dyn-cli ([^`]+)`", section)
+    assert found, message
     return [shlex.split(each) for each in found]
 
 
