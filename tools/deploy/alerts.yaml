@@ -1,12 +1,13 @@
-# Rules for Prometheus, which finds the nodes' HTTP ports as the job "dynamo-py":
+# Prometheus alerting rules. They expect a job named "dynamo-py" that scrapes the nodes' HTTP ports:
 #
 #   scrape_configs:
 #     - job_name: dynamo-py
 #       static_configs: [{targets: ["a:7702", "b:7702", "c:7702"]}]
 #   rule_files: [alerts.yaml]
 #
-# "page" is for what loses requests now, "ticket" for what can wait until the morning. Each runbook
-# is a heading of the manual: put the address at which you serve it in front of the links.
+# The severity "page" marks problems that make requests fail now, and "ticket" marks problems that can
+# wait until the morning. Each runbook_url points to a section of the manual. Prefix these links with
+# the address at which you host the manual.
 groups:
   - name: dynamo-py
     rules:
@@ -15,7 +16,7 @@ groups:
         for: 5m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.instance }} does not answer. The others serve its keys meanwhile"
+          summary: "{{ $labels.instance }} is not responding. The other nodes serve its keys in the meantime"
           runbook_url: docs/SYMPTOMS.md#a-node-does-not-start
 
       - alert: DynamoMajorityDown
@@ -23,7 +24,7 @@ groups:
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: "Half of the nodes or more are down: many keys have no quorum"
+          summary: "At least half of the nodes are down, so many keys have no quorum"
           runbook_url: docs/OPERATIONS.md#lost-nodes
 
       - alert: DynamoNodeNotSeen
@@ -31,14 +32,14 @@ groups:
         for: 5m
         labels: {severity: ticket}
         annotations:
-          summary: "A node cannot reach others that run: look for a fault of the network"
+          summary: "A node cannot reach other running nodes. Check the network"
           runbook_url: docs/SYMPTOMS.md#connections-that-die
 
       - alert: DynamoDiskFull
         expr: dynamo_disk_full > 0
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.instance }} refuses writes, since its disk is full"
+          summary: "{{ $labels.instance }} rejects writes because its disk is full"
           runbook_url: docs/SYMPTOMS.md#messages-in-a-nodes-log
 
       - alert: DynamoCommitsFail
@@ -55,7 +56,7 @@ groups:
         for: 5m
         labels: {severity: page}
         annotations:
-          summary: "More than one in a hundred of the clients' requests ends with an error"
+          summary: "More than 1% of client requests are failing"
           runbook_url: docs/SYMPTOMS.md#errors-of-a-client
 
       - alert: DynamoOverloaded
@@ -63,7 +64,7 @@ groups:
         for: 5m
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.instance }} refuses requests: it has more than it takes on"
+          summary: "{{ $labels.instance }} is overloaded and rejects requests"
           runbook_url: docs/SYMPTOMS.md#errors-of-a-client
 
       - alert: DynamoConnectionsRefused
@@ -72,14 +73,14 @@ groups:
           + increase(dynamo_peer_connections_refused_total[5m]) > 0
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.instance }} has refused connections above its bound"
+          summary: "{{ $labels.instance }} has reached a connection limit and rejected connections"
           runbook_url: docs/METRICS.md#metrics
 
       - alert: DynamoLacksFiles
         expr: dynamo_open_files > 0.8 * dynamo_open_files_max
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.instance }} will soon refuse connections: it has {{ $value }} files open"
+          summary: "{{ $labels.instance }} has {{ $value }} files open, and will reject connections at its limit"
           runbook_url: docs/SYMPTOMS.md#messages-in-a-nodes-log
 
       - alert: DynamoLacksCpu
@@ -87,7 +88,7 @@ groups:
         for: 10m
         labels: {severity: ticket}
         annotations:
-          summary: "Requests on {{ $labels.instance }} wait for {{ $value | humanizeDuration }}"
+          summary: "Event loop lag on {{ $labels.instance }} delays requests by {{ $value | humanizeDuration }}"
           runbook_url: docs/METRICS.md#metrics
 
       - alert: DynamoCopiesIncomplete
@@ -95,7 +96,7 @@ groups:
         for: 1h
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.instance }} has been filling {{ $value }} copies for an hour"
+          summary: "{{ $labels.instance }} is still bootstrapping {{ $value }} replicas after an hour"
           runbook_url: docs/OPERATIONS.md#a-lost-disk
 
       - alert: DynamoReplicasDiffer
@@ -103,35 +104,35 @@ groups:
         for: 1h
         labels: {severity: ticket}
         annotations:
-          summary: "Replicas on {{ $labels.instance }} and on others have differed for an hour"
+          summary: "Replicas on {{ $labels.instance }} have differed from those on other nodes for an hour"
           runbook_url: docs/OPERATIONS.md#background-work
 
       - alert: DynamoHintsRefused
         expr: increase(dynamo_hints_refused_total[5m]) > 0
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.instance }} has no room for more writes of a node that is down"
+          summary: "{{ $labels.instance }} has used up its hint quota and cannot store more writes for nodes that are down"
           runbook_url: docs/METRICS.md#metrics
 
       - alert: DynamoDataDamaged
         expr: increase(dynamo_hints_lost_total[10m]) + increase(dynamo_dot_clashes_total[10m]) > 0
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.instance }} has read damaged data: check its disk"
+          summary: "{{ $labels.instance }} has read corrupt data. Check its disk"
           runbook_url: docs/SYMPTOMS.md#messages-in-a-nodes-log
 
       - alert: DynamoClockWrong
         expr: increase(dynamo_clock_alarms_total[10m]) > 0
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.instance }} hears from a clock more than 10 s ahead of its own"
+          summary: "{{ $labels.instance }} receives messages from a node whose clock is more than 10 s ahead of its own"
           runbook_url: docs/SYMPTOMS.md#messages-in-a-nodes-log
 
       - alert: DynamoTooManySiblings
         expr: increase(dynamo_puts_with_too_many_siblings_total[10m]) > 0
         labels: {severity: ticket}
         annotations:
-          summary: "Puts are refused, since a key has too many values"
+          summary: "Puts are rejected because a key has too many siblings"
           runbook_url: docs/SYMPTOMS.md#errors-of-a-client
 
       - alert: DynamoCertificateExpires
@@ -140,7 +141,7 @@ groups:
           or dynamo_authority_expires_timestamp_seconds - time() < 30 * 86400
         labels: {severity: ticket}
         annotations:
-          summary: "A certificate of {{ $labels.instance }} expires within 30 days: renew it"
+          summary: "A certificate of {{ $labels.instance }} expires within 30 days. Renew it"
           runbook_url: docs/CERTIFICATES.md#renewal
 
       - alert: DynamoCertificateExpiresSoon
@@ -156,5 +157,5 @@ groups:
         expr: dynamo_revocation_lists_outdated > 0
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.instance }} lets in who was revoked lately: it needs a newer crl.pem"
+          summary: "{{ $labels.instance }} has an outdated crl.pem and accepts recently revoked certificates"
           runbook_url: docs/CERTIFICATES.md#revocation

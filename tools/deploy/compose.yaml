@@ -1,4 +1,4 @@
-# Three nodes and one cluster on one machine, to develop against. From the project's root:
+# A three-node cluster on one machine, for development. Run it from the project's root:
 #   docker compose -f tools/deploy/compose.yaml up --build --detach
 #   docker compose -f tools/deploy/compose.yaml run --rm admin put alice apples
 name: dynamo-py
@@ -30,7 +30,7 @@ x-cluster: &cluster
   DYN_NODE_SECURITY_DIRECTORY: /security
 
 services:
-  # Makes the certificates once. Only this one and `admin` have the authority's key.
+  # Creates the certificates on the first start. Only this service and `admin` can read the CA's key.
   certificates:
     <<: *image
     entrypoint: [sh, -ec]

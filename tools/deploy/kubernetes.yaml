@@ -1,12 +1,13 @@
-# A cluster of three nodes, each on its own volume. The nodes' certificates come first, from
-# cert-manager (docs/CERTIFICATES.md) or by these commands:
+# A three-node cluster with one volume for each node. Create the node certificates before you apply
+# this file, either with cert-manager (docs/CERTIFICATES.md) or with the first two of these commands:
 #   dyn-cli security init certs --host dynamo-py --host dynamo-0.dynamo-nodes \
 #       --host dynamo-1.dynamo-nodes --host dynamo-2.dynamo-nodes
 #   kubectl create secret generic dynamo-nodes --from-file=certs/nodes
 #   kubectl apply -f tools/deploy/kubernetes.yaml
 # Pods with the label `dynamo-py-client: "true"` connect to dynamo-py:7700.
 
-# The address of each node. Nodes must find each other before they are ready.
+# Headless service that gives each node a DNS name. It also publishes pods that are not ready, because
+# nodes must find each other before they can become ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -20,7 +21,7 @@ spec:
     - {name: clients, port: 7700}
     - {name: nodes, port: 7701}
 ---
-# Where clients begin. They learn the nodes' own addresses there.
+# Entry point for clients. After a client connects here, it learns the addresses of the individual nodes.
 apiVersion: v1
 kind: Service
 metadata:
@@ -32,7 +33,8 @@ spec:
     - {name: clients, port: 7700}
     - {name: http, port: 7702}
 ---
-# Who reaches which port. Probes come from the pod's own machine, which is always let in.
+# Nodes can reach all ports, and labelled client pods can reach the client and HTTP ports. Probes need
+# no rule, because they come from the pod's own host, which is always allowed.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -53,7 +55,7 @@ spec:
         - {port: clients}
         - {port: http}
 ---
-# With three copies of each key, two must be up.
+# Evict one pod at a time, because a quorum needs two of a key's three replicas.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -72,7 +74,7 @@ metadata:
 spec:
   serviceName: dynamo-nodes
   replicas: 3
-  # Together: none of them is ready before most have started.
+  # Start all pods concurrently, because no node becomes ready until a majority is running.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {app: dynamo-py}
@@ -103,14 +105,14 @@ spec:
               value: $(DYN_NODE_NAME).dynamo-nodes:7700
             - name: DYN_NODE_PEER_ADVERTISE
               value: $(DYN_NODE_NAME).dynamo-nodes:7701
-            # The nodes to begin with. Pods that are added later join them.
+            # The cluster's initial nodes. Pods that you add later join through them.
             - name: DYN_NODE_SEEDS
               value: dynamo-0.dynamo-nodes:7701,dynamo-1.dynamo-nodes:7701,dynamo-2.dynamo-nodes:7701
             - name: DYN_NODE_EXPECT
               value: "3"
             - name: DYN_NODE_SECURITY_DIRECTORY
               value: /security
-            # With cert-manager, uncomment this and give it the URI of the nodes' certificate.
+            # With cert-manager, uncomment this and set it to the URI in the node certificate.
             # - name: DYN_NODE_SECURITY_NODE_NAMES
             #   value: spiffe://cluster.local/ns/default/dynamo-py
           ports:
