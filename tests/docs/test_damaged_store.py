@@ -1,4 +1,4 @@
-"""What OPERATIONS.md says about a damaged store that nobody can fill brings its keys back."""
+"""The steps in OPERATIONS.md recover the keys of a damaged store that has no other replicas."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ LARGE = bytes(5000)
 
 def commands() -> str:
     """The block below the heading, as it is to be typed."""
-    _, text = PAGE.read_text().split("\n### A damaged store that nobody can fill\n")
+    _, text = PAGE.read_text().split("\n### Recovering a damaged store without other replicas\n")
     block = re.search(r"^```text\n(.*?)^```$", text, re.M | re.S)
     assert block
     return block[1]
