@@ -31,11 +31,24 @@ CODE_OR_LINK = re.compile(
 SEARCH_BOOSTS = {
     "docs/CONSISTENCY.md": 2.0,
     "CHANGELOG.md": 0.3,
-    "docs/PROTOCOL.md": 0.5,
+    "docs/GLOSSARY.md": 0.5,
+    "docs/PERFORMANCE.md": 0.5,
+    "docs/REFERENCE.md": 0.3,
+    "docs/PROTOCOL.md": 0.3,
     "docs/NODE_PROTOCOL.md": 0.3,
     "docs/design/": 0.5,
 }
 """Factors for the search rank of pages, by path prefix, so that guides come before internals."""
+
+PAGES_WITHOUT_SIDEBAR = ("README.md", "docs/TUTORIAL.md")
+"""Pages that are alone in their section, so that a sidebar would list only the page itself."""
+
+
+def front_matter(name: str) -> str:
+    """Return the theme's settings for a page, as the YAML header that MkDocs expects."""
+    boost = next((value for prefix, value in SEARCH_BOOSTS.items() if name.startswith(prefix)), 1)
+    hidden = "navigation" if name in PAGES_WITHOUT_SIDEBAR else ""
+    return f"---\nsearch:\n  boost: {boost}\nhide: [{hidden}]\n---\n"
 
 
 class Collector:
@@ -56,10 +69,7 @@ class Collector:
             lambda match: self._follow_link(page, match), page.read_text(encoding="utf-8")
         )
         name = page.relative_to(self._root).as_posix()
-        for prefix, boost in SEARCH_BOOSTS.items():
-            if name.startswith(prefix):
-                text = f"---\nsearch:\n  boost: {boost}\n---\n{text}"
-        self._destination(name).write_text(text, encoding="utf-8")
+        self._destination(name).write_text(front_matter(name) + text, encoding="utf-8")
 
     def _follow_link(self, page: Path, match: re.Match[str]) -> str:
         """Add the link's target to the site, and return the link as the site needs it."""

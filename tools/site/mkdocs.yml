@@ -30,10 +30,12 @@ theme:
     - media: "(prefers-color-scheme: light)"
       scheme: default
       primary: custom
+      accent: custom
       toggle: { icon: material/weather-night, name: Switch to dark mode }
     - media: "(prefers-color-scheme: dark)"
       scheme: slate
       primary: custom
+      accent: custom
       toggle: { icon: material/weather-sunny, name: Switch to light mode }
 
 extra_css:
@@ -42,12 +44,14 @@ extra:
   # The offline plugin loads a script from a CDN unless a polyfill has "iframe-worker" in its name.
   polyfills:
     - assets/iframe-worker.js
+    - assets/search-questions.js
 
 plugins:
   - search:
-      # Also split at dots and underscores, so that "after" finds `forget_after_s`.
-      separator: '[\s\-_,:!=\[\]()"`/?]+|\.(?!\d)'
-      pipeline: [stemmer, stopWordFilter, trimmer]
+      # Underscores do not separate words, so a setting such as `forget_after_s` is one term.
+      separator: '[\s\-,:;!=\[\]()"`/?]+|\.(?!\d)'
+      # No stemmer: the theme searches by prefix, and would then miss words that were shortened.
+      pipeline: [stopWordFilter, trimmer]
   - offline
 
 markdown_extensions:
