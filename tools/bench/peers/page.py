@@ -37,15 +37,16 @@ FIGURES: dict[str, Figure] = {
     "Python": lambda each: each.client_cpu_us,
 }
 """Extracts a figure from a measurement. A client's name selects the CPU time in its table."""
-CPU_OF = {"C": "servers'", "Python": "client's"}
+CPU_OF = {"C": "server", "Python": "client"}
 
 
 def table(runs: Sequence[Run], client: str) -> str:
     """Return the Markdown table of all loads from one client."""
     cpu = CPU_OF[client]
     lines = [
-        f"| from {client} | store, a second | etcd | **store ÷ etcd** | p99 ms | etcd"
-        f" | {cpu} CPU µs | etcd | Valkey, a second |",
+        f"| load from {client} | dynamo-py requests/s | etcd requests/s | **dynamo-py ÷ etcd**"
+        f" | dynamo-py p99 ms | etcd p99 ms | dynamo-py {cpu} CPU µs | etcd {cpu} CPU µs"
+        " | Valkey requests/s |",
         "|---|--:|--:|--:|--:|--:|--:|--:|--:|",
     ]
     for load in loads(runs):
