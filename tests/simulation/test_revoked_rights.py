@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from dynamo_py.client.arguments import access_of
-from dynamo_py.errors import PermissionDenied
+from dynamo_py.errors import PermissionDenied, WrongState
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.machines import encryption
 from dynamo_py.wire.keys import routing_key
@@ -76,5 +76,19 @@ def test_a_lock_that_is_denied_after_a_lost_answer_has_an_unknown_outcome() -> N
                 async with store.lock("job", ttl=300, wait=60):
                     pass
             assert denied.value.outcome == "unknown"
+
+    Simulation(nodes=3, partitions=4, is_encrypted=True).run(main)
+
+
+def test_a_change_of_a_user_waits_for_the_previous_change_on_another_node() -> None:
+    async def main(sim: Simulation) -> None:
+        for k in sim.nodes:
+            sim.slow(k, delay_s=0.02)
+        admin = sim.store.admin
+        await admin.add_user("app")
+        await admin.grant("app", "read", bucket=SHOP)
+        await admin.remove_user("app")
+        with pytest.raises(WrongState, match="there is no user"):
+            await admin.grant("nobody", "read", bucket=SHOP)
 
     Simulation(nodes=3, partitions=4, is_encrypted=True).run(main)

@@ -27,6 +27,10 @@ from dynamo_py.wire.levels import LEVEL_WITH_ACCESS, release_of
 from dynamo_py.wire.peer.membership import AccessEntry
 from dynamo_py.wire.rights import ADMIN_OF_ALL, RIGHTS, ROLE, Scopes
 
+CATCH_UP_S = 0.25
+"""How long a change that does not fit this node's users waits for news from other nodes."""
+POLL_S = 0.01
+
 
 class UserRequests:
     """Answers these requests on one node."""
@@ -129,6 +133,7 @@ class UserRequests:
         hashed = ""
         if isinstance(message, ChangeUser) and message.password:
             hashed = await control.authentication.hashed(message.password)
+        await self._catch_up(message, hashed, within)
         # One at a time: of two changes with the same version only one would last.
         async with self._lock:
             if isinstance(message, ChangeUser) and await self._is_done(message, control):
@@ -143,6 +148,22 @@ class UserRequests:
             if after is not known:
                 await self._store(after)
             return Users([_user(after, message.user)] if after.is_user(message.user) else [])
+
+    async def _catch_up(
+        self, message: ChangeUser | ChangeGrant, hashed: str, within: Scopes
+    ) -> None:
+        """Wait up to `CATCH_UP_S` until ``message`` can be applied to this node's users.
+
+        A client sends consecutive changes to different nodes. So a grant can arrive here before the
+        announcement of the user that the same client has just added on another node.
+        """
+        with trio.move_on_after(CATCH_UP_S):
+            while len(self._membership.view.nodes) > 1:
+                try:
+                    _entries(self._control().users.now, message, hashed, within)
+                    return
+                except WrongState:
+                    await trio.sleep(POLL_S)
 
     async def _is_done(self, message: ChangeUser, control: AccessControl) -> bool:
         """Whether an earlier attempt to add the user has succeeded, and not somebody else's."""
