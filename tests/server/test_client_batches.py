@@ -15,7 +15,7 @@ from dynamo_py.errors import (
     NodeUnavailable,
     QuorumNotMet,
 )
-from dynamo_py.server.clients.client_requests import SHORT_WAIT_S, WAIT_SHARE
+from dynamo_py.net.admission import SHORT_WAIT_S, WAIT_SHARE
 from dynamo_py.wire.client.cluster import GetStatus
 from dynamo_py.wire.client.values import Get, Put, Quorum, Stored
 from dynamo_py.wire.codec import NUMBERS

@@ -43,7 +43,6 @@ from typing import Any, NamedTuple, Protocol
 
 from msgspec.structs import replace
 
-from dynamo_py.config import LARGE_VALUE_BYTES
 from dynamo_py.errors import (
     DeadlineExceeded,
     DynamoError,
@@ -53,6 +52,7 @@ from dynamo_py.errors import (
     WrongState,
     without_frames,
 )
+from dynamo_py.net import admission
 from dynamo_py.net.links.handshake import Incoming
 from dynamo_py.net.links.transit_delay import SHORT_MS, moment_ms
 from dynamo_py.observability.log import get_logger
@@ -81,9 +81,6 @@ is replaced by an `Overloaded` error."""
 REQUESTS_PER_LINK_MAX = 16_384
 """How many requests may be open on one link."""
 
-PILED_UP_BYTES = 32 * 1024
-"""So much arrives at once only where it has waited here. What a slow line has delayed arrives in
-smaller pieces, and is served."""
 PART_BYTES = 8 * 1024
 """What has piled up is handled in parts of this size, and the end of a frame that has begun."""
 
@@ -449,7 +446,7 @@ class LinkCore:
         """Handle what has arrived; raises `ProtocolError` if it cannot be: then close the link."""
         self.received += 1
         self._arrived_bytes, self._held_up_ms = len(data), 0
-        if len(data) < PILED_UP_BYTES or not self._owner.sheds_load:
+        if len(data) < admission.PILED_UP_BYTES or not self._owner.sheds_load:
             self._receive_part(data)
             return
         # What becomes of one part says whether the next is refused unread. To refuse each request
@@ -489,9 +486,7 @@ class LinkCore:
                 if delay_ms >= frame.wait_ms:
                     self.reply_batched(frame, _TOO_LATE)
                     return
-                if delay_ms * 2 > frame.wait_ms and self._is_to_be_shed(frame):
-                    self.shed += 1
-                    self.reply_batched(frame, _HELD_UP)
+                if self._owner.sheds_load and self._shed_if_held_up(frame, delay_ms):
                     return
                 # What the handler asks of other nodes must end when the asking side gives up.
                 frame = replace(frame, wait_ms=frame.wait_ms - delay_ms, delay_ms=delay_ms)
@@ -514,9 +509,15 @@ class LinkCore:
         for request_id in frame.other_ids:
             self._answer(request_id, answer)
 
-    def _is_to_be_shed(self, frame: Frame) -> bool:
-        is_small = len(frame.body) < LARGE_VALUE_BYTES  # Larger ones were granted room.
-        return self._owner.sheds_load and is_small and self._arrived_bytes >= PILED_UP_BYTES
+    def _shed_if_held_up(self, frame: Frame, delay_ms: int) -> bool:
+        """Reject a delayed request if the admission policy says so. Return whether it did."""
+        rejection = admission.after_socket_wait(
+            delay_ms, frame.wait_ms, size_bytes=len(frame.body), read_bytes=self._arrived_bytes
+        )
+        if rejection is not None:
+            self.shed += 1
+            self.reply_batched(frame, _HELD_UP)
+        return rejection is not None
 
     def _is_wrongly_late(self, frame: Frame, error: DeadlineExceeded) -> bool:
         """Whether a request was refused as late that cannot have been: its time is not up yet."""
@@ -640,11 +641,7 @@ class LinkCore:
 
 
 _TOO_LATE = to_message(DeadlineExceeded(TOO_LATE))
-_HELD_UP = to_message(
-    Overloaded(
-        "held up for half of its time, since this node has more than it can serve: try again"
-    )
-)
+_HELD_UP = to_message(admission.HELD_UP)
 
 
 def _take_part(outbound: list[bytes | memoryview]) -> bytes | memoryview:

@@ -5,9 +5,8 @@ carries out by plain calls (`dynamo_py.coordinator.batch`). Every other request 
 has a get or put that must wait for something first (`Coordinator.batch_partition` says which), or
 that the coordinator has to begin again.
 
-A node sheds load before it decodes: past ``client_requests_max`` requests in flight it refuses the
-next one. A request whose deadline has passed before it began is dropped, since its client no longer
-waits.
+`dynamo_py.net.admission` decides which requests are rejected under overload. A request whose
+deadline passes before it starts is dropped, because its client no longer waits for the reply.
 """
 
 from __future__ import annotations
@@ -35,12 +34,13 @@ from dynamo_py.errors import (
     with_final_outcome,
     without_frames,
 )
+from dynamo_py.net.admission import Admission, RequestKind, after_queue_wait
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.net.links.link import OnReply, Refusal
 from dynamo_py.net.links.trio_link import Link
 from dynamo_py.observability.histogram import Histogram
 from dynamo_py.observability.unexpected_errors import OnUnexpected, refusal
-from dynamo_py.runtime.environment import NoPhases, Phases
+from dynamo_py.runtime.environment import Phases
 from dynamo_py.runtime.loop.timers import Timers
 from dynamo_py.runtime.process_limits import refusal_of
 from dynamo_py.server.access.access_control import REMOTE, AccessControl
@@ -86,21 +86,6 @@ CLOSE_S = 3.0
 
 BATCH_MAX = 64
 """Requests of one batch: the event loop is theirs for some milliseconds."""
-
-WAIT_SHARE = 1 / 3
-"""A request is refused on its arrival if it would wait for its turn for more than this share of its
-client's time. Less than the half after which it is refused when its turn comes: what is refused on
-arrival costs least."""
-
-SHORT_WAIT_S = 0.02
-"""Nothing is refused on its arrival for such a wait: those that arrived just before cause it."""
-
-FOR_EVER_MS = 1 << 32
-"""More than any client can say that it waits."""
-
-OPERATORS_SHARE = 2
-"""Requests that are not about keys are refused only beyond so many times the bound: an operator
-must get through where clients ask for more than can be served."""
 
 SCAN_PAUSE_MAX_S = 0.05
 """How long a scan's page waits at most in favour of gets and puts."""
@@ -171,7 +156,7 @@ class ClientRequests:
         in_flight: InFlight,
         is_serving: Callable[[], bool],
         not_serving: Callable[[], DynamoError],
-        phases: Callable[[], Phases] = NoPhases,
+        phases: Callable[[], Phases],
         activity: ActivityMeter,
         access_control: AccessControl | None,
         finder: FindCoordinator,
@@ -193,9 +178,9 @@ class ClientRequests:
         self._monotonic = monotonic
         self._ring_digest = ring_digest
         self._administration = administration
-        self._requests_max = requests_max
+        self._admission = Admission(requests_max)
         self._excess = 0
-        """Requests in flight beyond that when it was lowered."""
+        """How many requests in flight exceeded the limit when it was last changed."""
         self._on_latency = on_latency
         self._on_unexpected = on_unexpected
         self._in_flight = in_flight
@@ -203,11 +188,6 @@ class ClientRequests:
         self._activity = activity
         self.upload_quota = UploadQuota(monotonic, timers)
         """For large values that clients send."""
-        self._stopping = ""  # Why all requests are refused while the node stops.
-        self._drained = ""
-        """Why requests about keys are refused once the node is drained; else empty."""
-        self._shortage = ""
-        """Why requests about keys are refused while memory is short; else empty."""
         self._idle = trio.Event()
         self._workers = Workers(self._serve_all)
         self._batches: dict[_BatchKind, list[_Job]] = {}
@@ -225,14 +205,14 @@ class ClientRequests:
 
     async def finish(self) -> None:
         """Refuse new requests from now on, and wait until those in flight are answered."""
-        self._stopping = "this node is stopping: ask another one"
+        self._admission.stopping = "this node is stopping: ask another one"
         while self._count:
             self._idle = trio.Event()
             await self._idle.wait()
 
     def set_requests_max(self, requests_max: int) -> None:
         """Refuse new requests from now on while so many are in flight."""
-        self._requests_max = requests_max
+        self._admission.requests_max = requests_max
         self._excess = max(0, self._count - requests_max)
 
     async def close_to_clients(self, reason: str) -> None:
@@ -240,14 +220,14 @@ class ClientRequests:
 
         Waits up to `CLOSE_S` until those in flight are answered, for a request that asks for this.
         """
-        self._drained = reason
+        self._admission.drained = reason
         with trio.move_on_after(CLOSE_S):
             while self._count > 1:  # noqa: ASYNC110  Once in the life of a node.
                 await trio.sleep(0.01)
 
     def note_shortage(self, reason: str) -> None:
         """Refuse clients' requests about keys for this reason; empty: accept them again."""
-        self._shortage = reason
+        self._admission.shortage = reason
 
     @property
     def in_flight(self) -> int:
@@ -257,9 +237,7 @@ class ClientRequests:
     @property
     def why_closed(self) -> str:
         """Why new requests of clients are refused; empty if they are not."""
-        if reason := self._stopping or self._drained or self._shortage:
-            return reason
-        return "" if self._workers.is_running else "this node is starting: ask another one"
+        return self._admission.why_closed(self._workers.is_running)
 
     # --- admission --------------------------------------------------------------------------------
 
@@ -276,7 +254,7 @@ class ClientRequests:
         message = decode_body(frame.number, frame.body)
         on_reply: OnReply = partial(self._reply, link, frame, message)
         if isinstance(message, AskRoom):
-            deadline = self._monotonic() + _wait_s(frame)
+            deadline = self._monotonic() + (frame.wait_ms / 1000 or DEFAULT_WAIT_S)
             self.upload_quota.ask(link, message.size_bytes, deadline, on_reply)
             return
         user = None
@@ -311,7 +289,7 @@ class ClientRequests:
         user: str | None = None,
     ) -> None:
         quota_bytes = self.upload_quota.take(link) if len(frame.body) >= LARGE_VALUE_BYTES else 0
-        wait_s, delay_ms = _wait_s(frame), frame.delay_ms
+        wait_s, delay_ms = frame.wait_ms / 1000 or DEFAULT_WAIT_S, frame.delay_ms
         self._start(
             _Job(on_reply, message, wait_s, False, is_forwarded, delay_ms, quota_bytes, user)
         )
@@ -338,7 +316,7 @@ class ClientRequests:
 
     async def ask(self, message: Message, *, timeout_s: float) -> Message:
         """Carry out a request of this process itself, which may do everything; raises its error."""
-        refusal = self._refusal()
+        refusal = self._admission.on_arrival("own", self._count, self._workers.is_running)
         if refusal is not None:
             raise refusal
         reply = AwaitedReply()
@@ -358,7 +336,8 @@ class ClientRequests:
         with the answer or an error; perhaps before this returns.
         """
         on_reply = partial(self._reply_without_link, message, on_reply)
-        refusal = self._refusal(NUMBERS[type(message)])
+        kind: RequestKind = "keys" if NUMBERS[type(message)] in _ABOUT_KEYS else "admin"
+        refusal = self._admission.on_arrival(kind, self._count, self._workers.is_running)
         if refusal is not None:
             self.shed += 1
             on_reply(refusal)
@@ -374,52 +353,30 @@ class ClientRequests:
     # --- refusals ---------------------------------------------------------------------------------
 
     def refusal(self, held_up_ms: int = 0) -> Refusal | None:
-        """What a client's link refuses of what has just arrived, before it is decoded.
+        """Return which requests a client's link must reject without decoding them, if any.
 
-        ``held_up_ms`` says how long that has waited to be read: half of its time is too long.
+        ``held_up_ms`` is how long the bytes that have just arrived waited to be read.
         """
-        error: DynamoError | None = None
-        if self._count >= self._requests_max:
-            error, wait_ms = self._refusal(), FOR_EVER_MS
-        elif (wait_s := self._phases().begin_wait_s) > SHORT_WAIT_S or held_up_ms:
-            error, wait_ms = _MORE_THAN_SERVED, max(int(wait_s * 1000 / WAIT_SHARE), 2 * held_up_ms)
-        if error is None:
+        cutoff = self._admission.before_decoding(
+            self._count, self._workers.is_running, self._phases().begin_wait_s, held_up_ms
+        )
+        if cutoff is None:
             return None
-        skipped = Skipped(_REFUSED_UNREAD, wait_ms, LARGE_VALUE_BYTES, [])
-        return Refusal(skipped, to_message(error), partial(self._note_shed, error))
+        skipped = Skipped(_REFUSED_UNREAD, cutoff.timeout_ms, LARGE_VALUE_BYTES, [])
+        return Refusal(skipped, to_message(cutoff.error), partial(self._note_shed, cutoff.error))
 
     def _note_shed(self, error: DynamoError, count: int) -> None:
         self.shed += count
         self._activity.note_error(error, count)
 
-    def _refusal(self, number: int | None = None) -> DynamoError | None:
-        """Why a request is refused now, if it is; ``number`` is that of a client's message.
-
-        None is for this process, which may go on where clients are refused.
-        """
-        if self._stopping or not self._workers.is_running:
-            return Overloaded(self.why_closed)
-        is_about_keys = number is None or number in _ABOUT_KEYS
-        count_max = self._requests_max * (1 if is_about_keys else OPERATORS_SHARE)
-        if self._count >= count_max:
-            return Overloaded(
-                f"{count_max} requests are in flight here, the most that may"
-                " (server.client_requests_max): try again"
-            )
-        if is_about_keys and number is not None:
-            if self._drained:
-                return NodeUnavailable(self._drained, outcome="not_applied")
-            if self._shortage:
-                return Overloaded(self._shortage)
-        return None
-
     def _is_refused(self, link: Link, frame: Frame) -> bool:
-        refusal = self._refusal(frame.number)
+        kind: RequestKind = "keys" if frame.number in _ABOUT_KEYS else "admin"
+        refusal = self._admission.on_arrival(kind, self._count, self._workers.is_running)
         if len(frame.body) > LARGE_VALUE_BYTES and frame.number not in _WITH_VALUES:
             refusal = _TOO_LONG
         if refusal is None:
             return False
-        if refusal.message in (self._stopping, self._drained):
+        if refusal.message in (self._admission.stopping, self._admission.drained):
             self._redirects += 1  # Planned, and the client turns to another node by itself.
         else:
             self.shed += 1
@@ -470,13 +427,14 @@ class ClientRequests:
         requests = []
         wait_s = 0.0
         for job in jobs:
-            if now_s >= job.deadline:
+            left_s = job.deadline - now_s
+            if left_s <= 0:
                 self._drop(job, _too_late())
-            elif now_s - job.began_s > job.deadline - now_s and not job.is_local:
-                self._refuse_late(job)
+            elif rejection := after_queue_wait(now_s - job.began_s, left_s, job.is_local):
+                self._shed(job, rejection)
             elif job.partition is not None:
                 requests.append(KeyRequest(job.partition, job.message, partial(self._answer, job)))
-                wait_s = max(wait_s, job.deadline - now_s)
+                wait_s = max(wait_s, left_s)
         if requests:
             try:
                 self._coordinator.begin(requests, wait_s=wait_s)
@@ -485,13 +443,10 @@ class ClientRequests:
                     request.answer(refusal())
                 self._on_unexpected(error)
 
-    def _refuse_late(self, job: _Job) -> None:
-        """Refuse a request that has waited here for half of its time: another node may be faster.
-
-        Its answer might come too late, and its work would delay others.
-        """
+    def _shed(self, job: _Job, error: Overloaded) -> None:
+        """Reject a request that was already counted as in flight."""
         self.shed += 1
-        job.reply(_MORE_THAN_SERVED)
+        job.reply(error)
         self._finished(job)
 
     def _answer(self, job: _Job, outcome: Message | DynamoError) -> None:
@@ -668,19 +623,13 @@ class ClientRequests:
         }
 
     def _check(self) -> None:
-        assert 0 <= self._count <= self._requests_max + self._excess
+        assert 0 <= self._count <= self._admission.requests_max + self._excess
         self._coordinator._check()
         self._activity._check()
         self.upload_quota._check()
 
 
-def _wait_s(frame: Frame) -> float:
-    """How long the client waits for the answer to ``frame``."""
-    return frame.wait_ms / 1000 if frame.wait_ms else DEFAULT_WAIT_S
-
-
 _TOO_LONG = InvalidRequest(f"a request without values has at most {LARGE_VALUE_BYTES} bytes")
-_MORE_THAN_SERVED = Overloaded("this node has more than it can serve in time: try again")
 
 
 def _too_late() -> DeadlineExceeded:

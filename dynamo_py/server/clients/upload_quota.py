@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
-from dynamo_py.errors import Overloaded
+from dynamo_py.net.admission import before_upload_wait
 from dynamo_py.net.links.link import OnReply
 from dynamo_py.runtime.loop.timers import Timers
 from dynamo_py.wire.messages import Done
@@ -21,8 +21,6 @@ QUOTA_BYTES = 8 * 1024 * 1024
 UNUSED_S = 10.0
 """After this time without a put, a share that was granted goes to others."""
 LOOK_AGAIN_S = 1.0
-WAITING_MAX = 1024
-"""Clients that may wait; one more is refused."""
 
 
 class Sender(Protocol):
@@ -66,14 +64,9 @@ class UploadQuota:
 
     def ask(self, link: Sender, size_bytes: int, deadline: float, on_reply: OnReply) -> None:
         """Reply with `Done` once the client at ``link`` may send a value of that size."""
-        if len(self._waiting) >= WAITING_MAX:
+        if rejection := before_upload_wait(len(self._waiting)):
             self.refused += 1
-            on_reply(
-                Overloaded(
-                    f"{WAITING_MAX} clients wait here to send large values, the most that may: try"
-                    " again"
-                )
-            )
+            on_reply(rejection)
             return
         self._waiting.append(_Waiting(link, size_bytes, deadline, on_reply))
         self._grant()

@@ -190,7 +190,7 @@ async def test_a_node_uses_each_setting_that_can_be_changed_while_it_runs(tmp_pa
             assert coordinator.gets.hedging.hedge_s == coordinator._scans.hedging.hedge_s == 0.2
             assert scheduler._interval_s == 5.0
             assert node.replica.hints.bytes_max == 2**21
-            assert node.requests._requests_max == 7
+            assert node.requests._admission.requests_max == 7
             assert node.connections._listeners["client"].connections_max == 8
             assert node.connections.security.mode == "optional"
             while not node.copies.is_empty():  # noqa: ASYNC110  The tombstone is collected.

@@ -9,8 +9,8 @@ import pytest
 import trio
 
 from dynamo_py.errors import NodeUnavailable, Overloaded
+from dynamo_py.net import admission
 from dynamo_py.runtime.loop.timers import Timers
-from dynamo_py.server.clients import upload_quota
 from dynamo_py.server.clients.upload_quota import UNUSED_S, UploadQuota
 from dynamo_py.wire.messages import Done
 
@@ -82,7 +82,7 @@ async def test_a_client_that_waits_no_longer_gets_no_room(clients, autojump_cloc
 
 
 async def test_too_many_waiting_clients_are_refused(clients, monkeypatch, autojump_clock):
-    monkeypatch.setattr(upload_quota, "WAITING_MAX", 1)
+    monkeypatch.setattr(admission, "UPLOADS_WAITING_MAX", 1)
     for name in "abcd":
         clients.ask(name)
     assert isinstance(clients.replies["d"], Overloaded)
