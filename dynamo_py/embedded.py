@@ -32,7 +32,7 @@ from dynamo_py.node.node import Node
 from dynamo_py.observability.log import set_logging
 from dynamo_py.runtime.environment import Connection
 from dynamo_py.runtime.lifetimes import background, in_parallel
-from dynamo_py.runtime.loop.event_loop import STAY_S, event_loop
+from dynamo_py.runtime.loop.event_loop import TRIO_DELAY_S, event_loop
 from dynamo_py.runtime.outside_trio import for_trio
 from dynamo_py.runtime.process_id import process_id
 from dynamo_py.storage.directory import data_directory
@@ -260,7 +260,7 @@ class NodeThread:
         self._started.put(self._failure or WrongState("the node was closed while it started"))
 
     async def _main(self, tokens: SimpleQueue[trio.lowlevel.TrioToken]) -> None:
-        event_loop().stay(STAY_S)
+        event_loop().delay_idle_trio(TRIO_DELAY_S)
         tokens.put(trio.lowlevel.current_trio_token())
         with self._starting:
             async with open_node(**self._options) as node, background() as nursery:

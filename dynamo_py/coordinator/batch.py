@@ -22,7 +22,7 @@ from dynamo_py.coordinator.slow_requests import SlowRequests, Timeline
 from dynamo_py.errors import DynamoError
 from dynamo_py.net.links.link import OnReply
 from dynamo_py.observability.unexpected_errors import OnUnexpected, refusal
-from dynamo_py.runtime.environment import Clock, NoPhases, Phases
+from dynamo_py.runtime.environment import Clock, Phases
 from dynamo_py.runtime.loop.signal import Latch
 from dynamo_py.runtime.loop.timers import Timer, Timers
 from dynamo_py.wire.messages import Message
@@ -85,8 +85,8 @@ class Surroundings(NamedTuple):
     slow: SlowRequests
     on_unexpected: OnUnexpected
     pace: Pace | None
-    phases: Callable[[], Phases] = NoPhases
-    """Those of the event loop."""
+    phases: Callable[[], Phases]
+    """Returns the phases of the event loop."""
 
 
 class Group(ABC):

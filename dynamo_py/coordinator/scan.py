@@ -33,7 +33,7 @@ from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.coordinator.replicas.quorum import Needs, because_of, missing_nodes, needs_of_get
 from dynamo_py.coordinator.retries import PlacementChanged
 from dynamo_py.errors import DynamoError, InvalidRequest, QuorumNotMet
-from dynamo_py.runtime.environment import Clock, NoPhases, Phases
+from dynamo_py.runtime.environment import Clock, Phases
 from dynamo_py.storage.engine import KeyRange, RowPage
 from dynamo_py.storage.overlay import cut as cut_page
 from dynamo_py.wire.client.values import Fetched, Get, Quorum, Scan, ScanPage
@@ -157,7 +157,7 @@ class ScanCoordinator:
         hedge_s: float,
         get_all: GetAll,
         pace: Pace | None,
-        phases: Callable[[], Phases] = NoPhases,
+        phases: Callable[[], Phases],
     ) -> None:
         """After ``hedge_s`` seconds without enough answers all primaries are asked.
 

@@ -25,7 +25,7 @@ from dynamo_py.net.tcp.real_environment import in_thread, real_environment
 from dynamo_py.observability.log import get_logger, write_repeated_lines
 from dynamo_py.observability.output import finish_output
 from dynamo_py.runtime.lifetimes import background
-from dynamo_py.runtime.loop.event_loop import NODE_STAYS_S, event_loop, run_alone
+from dynamo_py.runtime.loop.event_loop import NODE_TRIO_DELAY_S, event_loop, run_alone
 from dynamo_py.runtime.loop.garbage import (
     collect_all,
     collect_young_objects_only,
@@ -171,7 +171,7 @@ async def _run_until_signal(node: Node, signals: StopSignals) -> None:
                 # Not before: the kernel's thread that syncs files has begun as this one was, and is
                 # not to wait for a core.
                 _use_batch_scheduling()
-                event_loop().stay(NODE_STAYS_S)
+                event_loop().delay_idle_trio(NODE_TRIO_DELAY_S)
                 waiting.start_soon(_set_once_left, node, stopped)
                 waiting.start_soon(_log_once_ready, node)
                 _note_lag_periodically(node.timers)

@@ -188,47 +188,30 @@ class SyncFile(Protocol):
 
 
 class Phases(Protocol):
-    """Where work waits until more has arrived that can be done with it in one batch.
+    """The queues in which work waits for a later phase of the event loop, to be done in batches.
 
-    `dynamo_py.runtime.loop.event_loop` has the phases. Calls must not block.
+    `dynamo_py.runtime.loop.phases` implements and explains them. Queued calls must not block.
     """
 
     iteration: int
-    """The same for requests that have arrived together. 0: none do."""
+    """The number of the current iteration. Requests that arrived together see the same number."""
 
     def begin_later(self, call: Callable[[], None], /) -> bool:
-        """Have ``call`` begin requests in its turn. Returns False, and does nothing, if nothing is
-        being read."""
+        """Queue ``call`` for the begin phase. Outside an iteration, do nothing and return False."""
         ...
 
     @property
     def begin_wait_s(self) -> float:
-        """How long a further call of `begin_later` would wait, as things have gone lately."""
+        """An estimate of how long a call would wait if `begin_later` queued it now."""
         ...
 
     def commit_later(self, call: Callable[[], None], /) -> bool:
-        """As `begin_later`, for calls that are made once no more is begun."""
+        """Queue ``call`` for the commit phase. Outside an iteration, only return False."""
         ...
 
     def send_now(self) -> None:
-        """Send what is queued on all connections, since another node waits for it."""
+        """Send the queued frames of all connections immediately."""
         ...
-
-
-class NoPhases:
-    """For environments that read each connection in a task of its own."""
-
-    iteration = 0
-    begin_wait_s = 0.0
-
-    def begin_later(self, call: Callable[[], None], /) -> bool:
-        """Nothing is left for later."""
-        return False
-
-    commit_later = begin_later
-
-    def send_now(self) -> None:
-        """Each connection sends at once."""
 
 
 def by_thread() -> AbstractContextManager[SyncFile | None]:
@@ -260,10 +243,10 @@ class Environment(ClockAndRandom, frozen=True):
 
     transport: Transport
     offload: Offload
+    phases: Callable[[], Phases]
+    """Returns the phases of the event loop that reads the connections of ``transport``."""
     syncing: Callable[[], AbstractContextManager[SyncFile | None]] = by_thread
     """Opens a `SyncFile` for as long as the context lasts, None where there is none."""
-    phases: Callable[[], Phases] = NoPhases
-    """Returns those of the present event loop."""
     look_up: LookUp = as_given
     process_name: Callable[[], str] = host_and_pid
     """Returns the name under which this process holds locks."""

@@ -36,7 +36,7 @@ import trio
 
 from dynamo_py.errors import DiskFull, Overloaded, StorageError
 from dynamo_py.observability.histogram import Histogram
-from dynamo_py.runtime.environment import NoPhases, Offload, Phases, SyncFile
+from dynamo_py.runtime.environment import Offload, Phases, SyncFile
 from dynamo_py.runtime.lifetimes import background
 from dynamo_py.storage.checkpoints import Checkpoints
 from dynamo_py.storage.disk_health import DiskHealth
@@ -91,7 +91,7 @@ class Committer(VisibleRows):
         offload: Offload,
         *,
         sync_file: SyncFile | None,
-        phases: Callable[[], Phases] = NoPhases,
+        phases: Callable[[], Phases],
         on_failure: Callable[[StorageError], None],
         is_delete: Callable[[RowChange], bool],
         sync_interval_s: float = SYNC_INTERVAL_S,

@@ -275,11 +275,13 @@ class Simulation:
     @asynccontextmanager
     async def client(self, name: str) -> AsyncIterator[Store]:
         """Another client of the cluster, on a host of this name."""
+        transport = self.network.transport(name)
         environment = Environment(
             SimulatedClock(trio.current_time),
             self.streams.named(f"client {name}"),
-            self.network.transport(name),
+            transport,
             _inline,
+            phases=transport.phases,
             process_name=lambda: name,
         )
         addresses = tuple(host.config.listen or "" for host in self.hosts)

@@ -9,6 +9,7 @@ from typing import Any, cast
 import pytest
 import trio
 
+from builders import idle_phases
 from dynamo_py.cluster.maps.access import first_admin
 from dynamo_py.cluster.maps.members import MEMBER
 from dynamo_py.cluster.membership import HINT_TARGETS_MAX, PROGRESS, Addresses, Membership
@@ -103,7 +104,9 @@ class Cluster:
         state = ClusterState(self._make_store(), table)
         state.merge((), entries)
         clock = cast(Clock, VirtualClock(self.ahead_s))
-        environment = Environment(clock, random.Random(k), cast(Any, None), cast(Any, None))
+        environment = Environment(
+            clock, random.Random(k), cast(Any, None), cast(Any, None), idle_phases
+        )
         address = host or f"host:{k}"
         membership = Membership(
             state,

@@ -18,7 +18,7 @@ from unittest.mock import Mock
 import pytest
 import trio
 
-from builders import build_committer, build_replica
+from builders import build_committer, build_replica, idle_phases
 from dynamo_py.causality import (
     EMPTY,
     Dot,
@@ -40,7 +40,6 @@ from dynamo_py.coordinator.replicas.in_flight import InFlight
 from dynamo_py.coordinator.slow_requests import SlowRequests
 from dynamo_py.errors import DeadlineExceeded, DynamoError, NodeUnavailable, StorageError
 from dynamo_py.observability.unexpected_errors import raise_again
-from dynamo_py.runtime.environment import NoPhases
 from dynamo_py.runtime.loop.timers import Timers
 from dynamo_py.storage.engines.memory import MemoryEngine
 from dynamo_py.wire.client.values import Copy, Get, GetCopy, Put, Quorum
@@ -241,7 +240,7 @@ class World:
         )
         self.slow = SlowRequests()
         self.timers = Timers(trio.current_time)
-        self.phases = NoPhases()
+        self.phases = idle_phases()
         self._assemble()
 
     def _assemble(self) -> None:

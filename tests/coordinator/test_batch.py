@@ -10,12 +10,12 @@ from typing import Any, cast
 import pytest
 import trio
 
+from builders import idle_phases
 from dynamo_py.config import VALUE_BYTES_MAX
 from dynamo_py.coordinator.batch import Batch
 from dynamo_py.coordinator.coordinator import KeyRequest
 from dynamo_py.coordinator.retries import PlacementChanged, RetryAlone
 from dynamo_py.errors import InvalidRequest, NodeUnavailable, ProtocolError, QuorumNotMet
-from dynamo_py.runtime.environment import NoPhases
 from dynamo_py.wire.client.values import Fetched, Get, Put, Quorum, Stored
 from dynamo_py.wire.peer.replicas import (
     BATCH_BYTES_MAX,
@@ -237,7 +237,7 @@ async def test_a_short_answer_is_split_from_the_first_get_on(world, key, autojum
             assert isinstance(message, ReplicaGets)
             on_reply(ReplicaRecords([record]))
 
-    around = cast(Any, SimpleNamespace(peers=ShortOfWords(), phases=NoPhases))
+    around = cast(Any, SimpleNamespace(peers=ShortOfWords(), phases=idle_phases))
     batch = Batch(around, world.view, wait_s=1.0)
     for _ in range(2):
         batch.ask(b"n2", ReplicaGets([ReplicaGet(0, key, 1)]), told.append)

@@ -13,6 +13,7 @@ import trio
 from hypothesis import given
 from hypothesis import strategies as st
 
+from builders import idle_phases
 from dynamo_py.causality import Dot, Record, Sibling, encode_record, vector_of, with_fields
 from dynamo_py.cluster.maps.buckets import NO_BUCKETS
 from dynamo_py.config import CoordinatorConfig
@@ -235,7 +236,9 @@ def test_however_pages_are_cut_every_live_key_of_any_replica_comes_once(held, li
     held[1] |= dead
     replicas = cast(Any, TwoReplicas(held, limits, dead))
     clock = cast(Any, SimpleNamespace(monotonic=lambda: 0.0, wall_ms=lambda: 0))
-    scanner = ScanCoordinator(replicas, clock, hedge_s=0.05, get_all=None, pace=None)
+    scanner = ScanCoordinator(
+        replicas, clock, hedge_s=0.05, get_all=None, pace=None, phases=idle_phases
+    )
 
     async def main() -> list[bytes]:
         found: list[bytes] = []

@@ -15,6 +15,7 @@ from dynamo_py.net.links.links import Links
 from dynamo_py.net.links.listener import Listener
 from dynamo_py.observability.unexpected_errors import raise_again
 from dynamo_py.replica.replica import Replica
+from dynamo_py.runtime.loop.phases import PhaseQueues
 from dynamo_py.security.node_security import NodeSecurity
 from dynamo_py.server.access.authentication import Authentication
 from dynamo_py.server.clients.activity import ActivityMeter
@@ -25,6 +26,11 @@ from dynamo_py.storage.engine import RowChange, Space
 
 def ignore(*event: object) -> None:
     """Do nothing."""
+
+
+def idle_phases() -> PhaseQueues:
+    """Return phases that no event loop drives, so that callers do their work in tasks."""
+    return PhaseQueues(lambda: 0.0, raise_again)
 
 
 def is_removal(change: RowChange) -> bool:
@@ -68,7 +74,12 @@ def build_replica(*args: Any, **given: Any) -> Replica:
 
 
 def build_committer(*args: Any, **given: Any) -> Committer:
-    stand_ins = {"sync_file": None, "on_failure": ignore, "is_delete": is_removal}
+    stand_ins = {
+        "sync_file": None,
+        "on_failure": ignore,
+        "is_delete": is_removal,
+        "phases": idle_phases,
+    }
     return Committer(*args, **stand_ins | given)
 
 

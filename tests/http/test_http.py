@@ -18,6 +18,7 @@ from dynamo_py.net.tcp.real_environment import TcpTransport, in_thread
 from dynamo_py.node.node import Node
 from dynamo_py.runtime.environment import Environment
 from dynamo_py.runtime.lifetimes import background
+from dynamo_py.runtime.loop.event_loop import current_phases
 from dynamo_py.runtime.loop.real_clock import RealClock
 from dynamo_py.storage.engine import DiskSpace
 from dynamo_py.storage.engines.logged import LoggedEngine
@@ -80,7 +81,9 @@ async def test_a_node_that_waits_for_its_seed_is_live_and_not_ready(tmp_path):
             peer_listen="127.0.0.1:0",
             http_listen="127.0.0.1:0",
         )
-        environment = Environment(RealClock(), random.Random(1), TcpTransport(), in_thread)
+        environment = Environment(
+            RealClock(), random.Random(1), TcpTransport(), in_thread, current_phases
+        )
         with open_storage(config, environment) as storage:
             node = Node(config, environment, storage)
             async with background() as nursery:

@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
+from builders import idle_phases
 from dynamo_py.errors import DynamoError, NodeUnavailable, WrongState
 from dynamo_py.net.links.handshake import Incoming
 from dynamo_py.net.links.link import LinkOwner, NoTimestamps, Timestamps
@@ -276,7 +277,7 @@ def network() -> MemoryNetwork:
 
 @pytest.fixture
 def environment(network) -> Environment:
-    return Environment(TrioClock(), random.Random(1), network, inline)
+    return Environment(TrioClock(), random.Random(1), network, inline, idle_phases)
 
 
 @pytest.fixture

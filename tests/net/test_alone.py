@@ -42,7 +42,7 @@ async def read_in(nursery: trio.Nursery, pair: Pair, on_byte: Callable[[], objec
         on_byte()
         return True
 
-    event_loop().stay(math.inf)
+    event_loop().delay_idle_trio(math.inf)
     nursery.start_soon(event_loop().read_each, pair[1].fileno(), read)
     await trio.testing.wait_all_tasks_blocked()
 

@@ -19,6 +19,7 @@ from dynamo_py.net.tcp.real_environment import TcpTransport, in_thread, look_up
 from dynamo_py.node.node import Node
 from dynamo_py.runtime.environment import Environment
 from dynamo_py.runtime.lifetimes import background
+from dynamo_py.runtime.loop.event_loop import current_phases
 from dynamo_py.runtime.loop.real_clock import RealClock
 from dynamo_py.storage.node_storage import open_storage
 
@@ -51,7 +52,7 @@ class Running:
         """
         generator = random.Random(f"{self.number} {self.config.data_dir}")
         environment = Environment(
-            RealClock(), generator, TcpTransport(), in_thread, look_up=look_up
+            RealClock(), generator, TcpTransport(), in_thread, current_phases, look_up=look_up
         )
         try:
             with self._scope, open_storage(self.config, environment) as storage:

@@ -21,6 +21,7 @@ from dynamo_py.errors import DynamoError, InvalidRequest, NodeUnavailable, Wrong
 from dynamo_py.net.tcp.real_environment import TcpTransport
 from dynamo_py.net.tcp.sockets import Endpoint
 from dynamo_py.runtime.environment import Certificate, Connection, Environment
+from dynamo_py.runtime.loop.event_loop import current_phases
 from dynamo_py.runtime.loop.real_clock import clock_and_random
 from dynamo_py.security.authority import Authority
 from dynamo_py.security.node_keys import REVOKED
@@ -251,7 +252,9 @@ async def test_an_address_that_a_name_has_led_to_may_have_a_certificate_for_that
     security = Running(write_node(tmp_path, authority, signed), "required").security
     clock = clock_and_random()
     secure = security.around(
-        Environment(clock.clock, clock.random, TcpTransport(), in_place, look_up=look_up)
+        Environment(
+            clock.clock, clock.random, TcpTransport(), in_place, current_phases, look_up=look_up
+        )
     )
     listening = await secure.transport.listen("127.0.0.1:0")
     nursery.start_soon(serve)

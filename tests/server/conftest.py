@@ -14,7 +14,6 @@ from dynamo_py.coordinator.coordinator import KeyRequest
 from dynamo_py.coordinator.replicas.in_flight import InFlight
 from dynamo_py.observability.unexpected_errors import raise_again
 from dynamo_py.replica.lease_ages import LeaseAges
-from dynamo_py.runtime.environment import NoPhases
 from dynamo_py.runtime.loop.timers import Timers
 from dynamo_py.server.clients.client_requests import ClientRequests
 from dynamo_py.server.clients.lock_requests import LockRequests
@@ -95,10 +94,12 @@ class FakeLink:
         self.fail(frame, to_error(message))
 
 
-class Phases(NoPhases):
+class Phases:
     """Those of an event loop. The test begins what was left to be begun."""
 
     def __init__(self) -> None:
+        self.iteration = 0
+        self.begin_wait_s = 0.0
         self.begins: list[Callable[[], None]] | None = None
         """None while nothing is read."""
 

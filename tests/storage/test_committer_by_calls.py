@@ -16,7 +16,6 @@ import trio.testing
 
 from builders import build_committer
 from dynamo_py.errors import StorageError, SyncFailed
-from dynamo_py.runtime.environment import NoPhases
 from dynamo_py.storage import committer as committer_module
 from dynamo_py.storage.committer import Committer
 from dynamo_py.storage.engine import Durability, RowChange, Space
@@ -26,7 +25,7 @@ from dynamo_py.storage.engines.logged import LoggedEngine
 T = TypeVar("T")
 
 
-class World(NoPhases):
+class World:
     """Connections and a disk. The test says when everything was read, and when a sync ends."""
 
     def __init__(self) -> None:

@@ -25,12 +25,13 @@ from dynamo_py.runtime.environment import by_thread
 from dynamo_py.runtime.loop.uring import syncing_by_uring
 from dynamo_py.storage.committer import Committer
 from dynamo_py.storage.engine import RowChange, Space
+from dynamo_py.runtime.loop.event_loop import current_phases
 from dynamo_py.storage.engines.logged import LoggedEngine
 
 async def main(sync_file):
     engine = LoggedEngine(sys.argv[1])
     committer = Committer(
-        engine, trio.to_thread.run_sync, sync_file=sync_file,
+        engine, trio.to_thread.run_sync, sync_file=sync_file, phases=current_phases,
         on_failure=lambda error: None, is_delete=lambda change: False,
     )
     numbers = iter(range(20_000))

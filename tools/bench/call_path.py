@@ -1,8 +1,11 @@
-"""`python -m bench.call_path`: the functions that one put and one get run through.
+"""`python -m bench.call_path`: the phases and functions that one put and one get run through.
 
-Three nodes and their client run in this process, on simulated links. A function counts if each of
-several requests has called it: background work has not. So nothing is counted twice that runs on
-several nodes, and neither are comprehensions and lambdas, which a reader meets where they stand.
+Three nodes and their client run in the simulator, which drives the same phases as the production
+event loop. Only the selector and the sockets are missing from the list.
+
+A function counts only if it was called during each of several requests, which excludes background
+work. It counts once, even if it runs on several nodes. Comprehensions and lambdas do not count,
+because they are read as part of the function that contains them.
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ import click
 import trio
 
 import dynamo_py
+from dynamo_py.runtime.loop.phases import PhaseQueues
 from dynamo_py.testing import Simulation
 
 ROOT = Path(dynamo_py.__file__).parents[1]
@@ -25,16 +29,23 @@ COUNTED = ("dynamo_py", "ring", "gossip")
 """The packages whose functions count."""
 SIMULATED = "dynamo_py/testing/"
 WARM_UP = 200
-"""Requests that come first: they fill what is computed once for each partition."""
+"""Number of untraced requests that first fill the caches of all partitions."""
 REQUESTS = 10
 PAUSE_S = 0.5
+PHASES = {
+    "read": PhaseQueues._read,
+    "begin": PhaseQueues._begin,
+    "commit": PhaseQueues._commit,
+    "send": PhaseQueues.send_now,
+}
+"""The function that runs each phase of the event loop."""
 
 Functions = dict[CodeType, None]
-"""In the order of their first calls."""
+"""A set of functions, in the order of their first calls."""
 
 
 def file_of(function: CodeType) -> str:
-    """The file of a function, within the source tree."""
+    """Return the path of a function's file, relative to the source tree."""
     return str(Path(function.co_filename).relative_to(ROOT))
 
 
@@ -48,14 +59,14 @@ def _counts(function: CodeType) -> bool:
 
 @contextmanager
 def called() -> Iterator[Functions]:
-    """The functions that are called while the body runs; complete at its end."""
+    """Collect the functions that the body calls. The result is final once the body has ended."""
     found: Functions = {}
 
-    def note(frame: FrameType, event: str, argument: object) -> None:
+    def record(frame: FrameType, event: str, argument: object) -> None:
         if event == "call":
             found.setdefault(frame.f_code)
 
-    sys.setprofile(note)
+    sys.setprofile(record)
     try:
         yield found
     finally:
@@ -65,10 +76,10 @@ def called() -> Iterator[Functions]:
 
 
 async def path_of(request: Callable[[str], Awaitable[object]]) -> list[CodeType]:
-    """The functions that each ``request`` calls, given different keys."""
+    """Call ``request`` with several keys, and return the functions that ran every time."""
     runs = []
     for number in range(REQUESTS):
-        await trio.sleep(PAUSE_S)  # What the last one has left behind is done meanwhile.
+        await trio.sleep(PAUSE_S)  # Lets the previous request finish on all replicas.
         with called() as functions:
             await request(f"key {number}")
         runs.append(functions)
@@ -93,6 +104,8 @@ def main(order: bool) -> None:
     for operation, functions in Simulation(nodes=3).run(_paths).items():
         files = {file_of(each) for each in functions}
         click.echo(f"{operation}: {len(functions)} functions in {len(files)} files")
+        phases = [name for name, phase in PHASES.items() if phase.__code__ in functions]
+        click.echo(f"  phases: {', '.join(phases)}")
         for function in functions if order else ():
             click.echo(f"    {file_of(function)}: {function.co_qualname}")
 

@@ -31,7 +31,7 @@ from dynamo_py.net.tcp.sockets import (
 )
 from dynamo_py.observability.log import get_logger
 from dynamo_py.runtime.environment import Certificate, Connection, Environment, Listening
-from dynamo_py.runtime.loop.event_loop import event_loop
+from dynamo_py.runtime.loop.event_loop import current_phases, event_loop
 from dynamo_py.runtime.loop.real_clock import clock_and_random
 from dynamo_py.runtime.loop.uring import syncing_by_uring
 from dynamo_py.runtime.process_limits import explanation, files_max
@@ -70,8 +70,8 @@ def real_environment() -> Environment:
         own.random,
         TcpTransport(),
         in_thread,
+        current_phases,
         syncing_by_uring,
-        event_loop,
         look_up,
     )
 
@@ -139,7 +139,7 @@ class TcpConnection:
         find_silence(connected)
         self._remote = remote
         self._event_loop = event_loop()
-        self.send_later = self._event_loop.send_later
+        self.send_later = self._event_loop.phases.send_later
 
     @property
     def remote(self) -> str:
@@ -166,7 +166,7 @@ class TcpConnection:
         except OSError:
             sent = 0
         if sent < len(data):
-            self._event_loop.let_trio_go_on()  # The caller has a task send the rest.
+            self._event_loop.request_trio_turn()  # The caller has a task send the rest.
         return sent
 
     def unacknowledged_bytes(self) -> int:

@@ -33,6 +33,7 @@ from dynamo_py.testing.machines.disk import Disk, RowFile, Snapshot
 from dynamo_py.testing.machines.engine import SimulatedEngine
 from dynamo_py.testing.machines.network import Network
 from dynamo_py.testing.machines.older_release import EngineWithoutBallots, OlderNode
+from dynamo_py.testing.machines.processor import Processor
 from dynamo_py.testing.machines.randomness import Streams
 from dynamo_py.testing.machines.trace_hash import TraceHash
 from dynamo_py.testing.machines.virtual_time import Scheduler
@@ -81,7 +82,8 @@ class Host:
         self.name = config.name
         self.machine = machine or config.name
         self.config = config
-        self.clock = SimulatedClock(trio.current_time)
+        self.processor = Processor()
+        self.clock = SimulatedClock(self.processor.now)
         self.database = Path(config.data_dir) / DATABASE_FILE
         """Where the node's rows are on `disk`."""
         self.disk = Disk(
@@ -294,11 +296,18 @@ class Host:
         self.boots += 1
         self.booted_s = trio.current_time()
         generator = self._world.streams.named(f"node {self.name}, boot {self.boots}")
-        transport = self._world.network.transport(self.machine)
+        transport = self._world.network.transport(self.machine, self.processor)
         node_type = Node if self.level == LEVEL else partial(OlderNode, level=self.level)
         engine_type = SimulatedEngine if self.level >= LEVEL_WITH_STRONG else EngineWithoutBallots
         look_up = self._world.network.look_up
-        environment = Environment(self.clock, generator, transport, self._offload, look_up=look_up)
+        environment = Environment(
+            self.clock,
+            generator,
+            transport,
+            self._offload,
+            phases=transport.phases,
+            look_up=look_up,
+        )
         files = self.disk.boot()
         self._world.on_disk_change(self)
         try:

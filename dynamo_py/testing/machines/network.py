@@ -44,9 +44,13 @@ import trio
 
 from dynamo_py.errors import NodeUnavailable, WrongState
 from dynamo_py.net.tcp.sockets import CONNECT_S, UNACKED_S, Endpoint, numeric_address, split_address
-from dynamo_py.runtime.environment import Certificate, Connection, Listening, Transport
+from dynamo_py.runtime.environment import Certificate, Connection, Listening, Phases
+from dynamo_py.runtime.loop.phases import Reader
 from dynamo_py.runtime.loop.signal import Latch, Signal
+from dynamo_py.runtime.loop.task_reader import read_in_phases
 from dynamo_py.testing.machines.alarms import Alarm
+from dynamo_py.testing.machines.process_loop import ProcessLoop
+from dynamo_py.testing.machines.processor import Processor
 
 T = TypeVar("T")
 Pair = tuple[str, str]
@@ -120,11 +124,14 @@ class Network:
         self._routes: dict[Pair, NetworkPath] = {}
         self._faults: list[_Fault] = []
 
-    def transport(self, host: str) -> Transport:
-        """The transport for a new boot of ``host``. Cuts off a boot that is still alive."""
+    def transport(self, host: str, processor: Processor | None = None) -> SimulatedTransport:
+        """Start a new process on ``host`` and return its transport. Cut off any earlier process.
+
+        The process's work is charged to ``processor``. Without a processor, work takes no time.
+        """
         self.cut_off(host, silently=False)
         machine = self.machine(host)
-        machine.boot = Boot(machine)
+        machine.boot = Boot(machine, ProcessLoop(processor or Processor()))
         machine.is_up = True
         self.trace.note("boot", host)
         return SimulatedTransport(self, machine.boot)
@@ -218,6 +225,7 @@ class Network:
         if boot is not None and boot.is_alive:
             self.trace.note("cut off", host, int(silently))
             boot.is_alive = False
+            boot.loop.stop()
             connections = list(boot.connections)
             boot.connections.clear()
             boot.listenings.clear()
@@ -315,6 +323,7 @@ class Boot:
     """One process of a machine, and the sockets that it has open."""
 
     machine: Machine
+    loop: ProcessLoop
     is_alive: bool = True
     connections: dict[SimulatedConnection, None] = field(default_factory=dict)
     listenings: dict[str, SimulatedListening] = field(default_factory=dict)
@@ -343,10 +352,13 @@ class NetworkPath:
         """Whether segments arrive: the route is not blocked, and the target's kernel answers."""
         return self.target.is_up and not self.is_blocked
 
-    def arrival(self) -> float:
-        """When a segment that is sent now arrives: on the grid, and later than now."""
+    def arrival(self, leaves_in_s: float = 0.0) -> float:
+        """Draw the arrival time of a segment that leaves ``leaves_in_s`` from now.
+
+        The time is on the grid, and later than now.
+        """
         latency, draw = self._latency, self._random
-        due = trio.current_time() + self._least_s + self.delay_s
+        due = trio.current_time() + leaves_in_s + self._least_s + self.delay_s
         if latency.jitter_s:
             due += draw.expovariate(1.0) * latency.jitter_s
         if latency.spike_share and draw.random() < latency.spike_share:
@@ -403,13 +415,13 @@ class Pipe:
         self._pause_s = 0.0
         """The pause before the next retransmission."""
 
-    def put(self, what: bytes | Control) -> None:
-        """Sends ``what`` after everything that was put before."""
+    def put(self, what: bytes | Control, leaves_in_s: float = 0.0) -> None:
+        """Send ``what`` in ``leaves_in_s`` seconds, after everything that was put before."""
         if self.is_stopped or not self._is_passable:
             self.in_flight.append(Segment(inf, what))
             self._stop()
             return
-        self._last_due = due = max(self.route.arrival(), self._last_due)
+        self._last_due = due = max(self.route.arrival(leaves_in_s), self._last_due)
         self._send(Segment(due, what))
 
     def truncate(self, count: int) -> None:
@@ -498,6 +510,10 @@ class SimulatedConnection:
         self.pipe = Pipe(route, network.events, deliver=self._deliver, give_up=self.lose)
         self._trace = network.trace
         self._boot = boot
+        self._loop = boot.loop
+        self.send_later = boot.loop.send_later
+        self._reader: Reader | None = None
+        """Set while `receive_each` runs."""
         self._local = local
         self._peer = self  # Until `connect_to`.
         self._listening: SimulatedListening | None = None
@@ -524,8 +540,7 @@ class SimulatedConnection:
         if not (self._is_open and self._unread_bytes + size <= WINDOW_BYTES):
             await self._send_in_pieces(memoryview(data))
         elif size:
-            self._unread_bytes += size
-            self.pipe.put(bytes(data))
+            self._put(bytes(data))
 
     async def _send_in_pieces(self, rest: memoryview) -> None:
         while rest:
@@ -537,38 +552,69 @@ class SimulatedConnection:
             room = WINDOW_BYTES - self._unread_bytes
             if room:
                 piece, rest = bytes(rest[:room]), rest[room:]
-                self._unread_bytes += len(piece)
-                self.pipe.put(piece)
+                self._put(piece)
             else:
                 await self._has_room.wait()
 
+    def _put(self, data: bytes) -> None:
+        processor = self._loop.processor
+        processor.charge_io(len(data))
+        self._unread_bytes += len(data)
+        self.pipe.put(data, processor.backlog_s)
+
     async def receive_some(self, max_bytes: int) -> bytes:
         """Returns some bytes, or ``b""`` at the end. Always a checkpoint."""
-        if self._inbox or self._has_ended or not self._is_open:
+        if self._is_readable:
             await trio.lowlevel.checkpoint()
-        while not (self._inbox or self._has_ended) and self._is_open:
+        while not self._is_readable:
             await self._arrived.wait()
         if not self._boot.is_alive:
             await trio.sleep_forever()
+        return self._receive(max_bytes)
+
+    async def receive_each(self, take: Callable[[bytes], None], max_bytes: int) -> None:
+        """Have the read phase call ``take`` with the bytes that have arrived, until the end."""
+
+        def read() -> bool:
+            if not self._boot.is_alive or not self._is_readable:
+                return True
+            data = self._receive(max_bytes)
+            if data:
+                if self._is_readable:  # Like epoll, report input until all of it has been read.
+                    self._report_input()
+                take(data)
+            return bool(data)
+
+        def attach(reader: Reader) -> None:
+            self._reader = reader
+            if self._is_readable:
+                self._report_input()
+
+        def detach() -> None:
+            self._reader = None
+
+        await read_in_phases(self._loop.phases, read, attach=attach, detach=detach)
+
+    @property
+    def _is_readable(self) -> bool:
+        """Whether there are bytes, the end of the stream, or an error to receive."""
+        return bool(self._inbox) or self._has_ended or not self._is_open
+
+    def _receive(self, max_bytes: int) -> bytes:
         if self._is_closed or not (self._inbox or self._has_ended):
             raise self._loss()
         data = bytes(self._inbox[:max_bytes])
         del self._inbox[:max_bytes]
         self._peer._was_read(len(data))
+        self._loop.processor.charge_io(len(data))
         return data
 
-    async def receive_each(self, take: Callable[[bytes], None], max_bytes: int) -> None:
-        """Calls ``take`` with each piece that arrives, until the end."""
-        while data := await self.receive_some(max_bytes):
-            take(data)
-
     def send_now(self, data: bytes | memoryview) -> int:
-        """Sends nothing, so that the caller uses `send_all`."""
-        return 0
-
-    def send_later(self, call: Callable[[], None]) -> bool:
-        """Calls nothing, so that the caller wakes a task to send."""
-        return False
+        """Send as many bytes as fit into the window, and return their number."""
+        size = min(len(data), WINDOW_BYTES - self._unread_bytes) if self._is_open else 0
+        if size:
+            self._put(bytes(data[:size]))
+        return size
 
     def receive_now(self, max_bytes: int) -> bytes:
         """Nothing, so that the caller waits."""
@@ -582,7 +628,7 @@ class SimulatedConnection:
         """Changes nothing: each piece is received by itself."""
 
     def may_hold(self, text: bytes) -> bool:
-        """True, since nothing waits to be received."""
+        """Return True, which is always allowed."""
         return True
 
     def end_sending(self) -> None:
@@ -633,8 +679,14 @@ class SimulatedConnection:
         if self._is_closed:
             self._inbox.clear()
         self._boot.connections.pop(self, None)
-        self._arrived.set()
+        self._report_input()
         self._has_room.set()
+
+    def _report_input(self) -> None:
+        if self._reader is None:
+            self._arrived.set()
+        else:
+            self._loop.report_input(self._reader)
 
     def _deliver(self, what: bytes | Control) -> None:
         """Hands a segment that has arrived to the other end."""
@@ -645,7 +697,7 @@ class SimulatedConnection:
             self._trace.note("segment", self.remote, self._local, crc32(what), len(what))
             if self._is_open:
                 self._inbox += what
-                self._arrived.set()
+                self._report_input()
             else:
                 self._refuse()
             return
@@ -654,7 +706,7 @@ class SimulatedConnection:
             self.lose()
         elif what is Control.END:
             self._has_ended = True
-            self._arrived.set()
+            self._report_input()
         elif not self._boot.is_alive:
             self._is_open = False
             self._refuse()
@@ -739,6 +791,10 @@ class SimulatedTransport:
     def __init__(self, network: Network, boot: Boot) -> None:
         self._network = network
         self._boot = boot
+
+    def phases(self) -> Phases:
+        """Return the phases in which this process reads its connections."""
+        return self._boot.loop.phases
 
     async def connect(self, address: str) -> Connection:
         """Connects to ``host:port``. Raises `NodeUnavailable`."""

@@ -268,7 +268,8 @@ class _SeldomPolled:
     """Trio's I/O manager, which polls the kernel in one of `TURNS_PER_POLL` turns only.
 
     There are no sockets in virtual time. The kernel can only report Ctrl-C or the end of a thread,
-    which can wait for some turns, or until nothing else can happen.
+    which can wait for some turns, or until nothing else can happen. The exception is a call from
+    ``run_sync_soon``, which trio signals through the kernel: it must run before time moves on.
     """
 
     def __init__(self, manager: Any, prepare: Callable[[], bool]) -> None:
@@ -279,6 +280,8 @@ class _SeldomPolled:
 
     def get_events(self, timeout: float) -> Any:
         """Polls the kernel if it is time to; otherwise returns no events."""
+        if _run.GLOBAL_RUN_CONTEXT.runner.entry_queue.queue:
+            return self._manager.get_events(0)
         self._turns += 1
         if self._prepare() and self._turns % TURNS_PER_POLL:
             return []

@@ -24,7 +24,7 @@ from dynamo_py.net.tcp.real_environment import (
     real_environment,
 )
 from dynamo_py.net.tcp.sockets import CONNECT_S, KEEPALIVE_S, UNACKED_S, places, split_address
-from dynamo_py.runtime.loop.event_loop import event_loop
+from dynamo_py.runtime.loop.event_loop import current_phases
 from dynamo_py.runtime.loop.real_clock import RealClock
 
 
@@ -181,8 +181,8 @@ def test_two_environments_draw_differently():
 
 async def test_calls_before_a_wait_are_made_once_and_in_order():
     made = []
-    event_loop().send_later(lambda: made.append(1))
-    event_loop().send_later(lambda: made.append(2))
+    current_phases().send_later(lambda: made.append(1))
+    current_phases().send_later(lambda: made.append(2))
     assert made == []
     await trio.lowlevel.checkpoint()
     await trio.lowlevel.checkpoint()
@@ -196,8 +196,8 @@ def test_an_error_in_a_call_before_a_wait_ends_the_loop_after_the_other_calls():
         raise ValueError("a defect")
 
     async def main():
-        event_loop().send_later(fail)
-        event_loop().send_later(lambda: made.append(1))
+        current_phases().send_later(fail)
+        current_phases().send_later(lambda: made.append(1))
         await trio.sleep_forever()
 
     with pytest.raises(trio.TrioInternalError) as caught:

@@ -13,8 +13,8 @@ import pytest
 import trio
 import trio.testing
 
-from dynamo_py.runtime.loop import event_loop as module
-from dynamo_py.runtime.loop.event_loop import event_loop
+from dynamo_py.runtime.loop import phases as module
+from dynamo_py.runtime.loop.event_loop import current_phases, event_loop
 
 Pair = tuple[socket.socket, socket.socket]
 
@@ -67,7 +67,7 @@ async def test_what_has_arrived_is_answered_before_each_task_that_yields_to_it(p
 
     def read_once() -> None:
         theirs.recv(100)
-        assert event_loop().commit_later(partial(done.append, "answered"))
+        assert current_phases().commit_later(partial(done.append, "answered"))
 
     async def work() -> None:
         await event_loop().yield_to_requests()
@@ -96,7 +96,7 @@ async def test_a_task_that_yields_goes_on_when_what_had_arrived_is_closed(pairs:
 
 
 async def test_the_wait_for_a_begin_is_estimated_by_those_before(pairs: list[Pair]):
-    loop, now_s, waits_s = event_loop(), [0.0], []
+    loop, now_s, waits_s = current_phases(), [0.0], []
     loop._now_s = lambda: now_s[0]
 
     def begin() -> None:
@@ -110,7 +110,7 @@ async def test_the_wait_for_a_begin_is_estimated_by_those_before(pairs: list[Pai
         return False
 
     pairs[0][0].send(b"x")
-    await loop.read_each(pairs[0][1].fileno(), read_once)
+    await event_loop().read_each(pairs[0][1].fileno(), read_once)
     assert waits_s[-11:] == pytest.approx(range(10, -1, -1), rel=0.01)
 
 
@@ -173,16 +173,16 @@ async def test_each_phase_begins_once_the_one_before_has_ended(pairs: list[Pair]
 
     def read_once(theirs: socket.socket) -> bool:
         done.append(f"read {theirs.recv(10).decode()}")
-        assert event_loop().commit_later(lambda: done.append("commit"))
-        assert event_loop().begin_later(begin)
-        event_loop().send_later(lambda: done.append("send"))
+        assert current_phases().commit_later(lambda: done.append("commit"))
+        assert current_phases().begin_later(begin)
+        current_phases().send_later(lambda: done.append("send"))
         return False
 
     def begin() -> None:
         done.append("begin")
-        assert event_loop().commit_later(lambda: done.append("commit"))
+        assert current_phases().commit_later(lambda: done.append("commit"))
 
-    assert not event_loop().commit_later(lambda: pytest.fail("nothing is being read"))
+    assert not current_phases().commit_later(lambda: pytest.fail("nothing is being read"))
     async with trio.open_nursery() as nursery:
         for _, theirs in pairs:
             nursery.start_soon(event_loop().read_each, theirs.fileno(), partial(read_once, theirs))
@@ -191,7 +191,7 @@ async def test_each_phase_begins_once_the_one_before_has_ended(pairs: list[Pair]
             ours.send(b"x")
     phases = ["read x"] * 5 + ["begin"] * 5 + ["commit"] * 10 + ["send"] * 5
     assert done == phases
-    assert not event_loop().begin_later(lambda: pytest.fail("nothing is being read any more"))
+    assert not current_phases().begin_later(lambda: pytest.fail("nothing is being read any more"))
 
 
 async def test_received_requests_are_served_before_more_are_read(
@@ -202,7 +202,7 @@ async def test_received_requests_are_served_before_more_are_read(
 
     def read_once() -> bool:
         done.append("read")
-        return not event_loop().commit_later(lambda: done.append("served"))
+        return not current_phases().commit_later(lambda: done.append("served"))
 
     for ours, _ in pairs:
         ours.send(b"x")
@@ -228,15 +228,15 @@ async def test_sockets_are_read_between_calls_that_wait_for_their_turn(
     def read_asked() -> bool:
         asked.recv(10)
         for number in range(3):
-            assert event_loop().begin_later(partial(begin, number))
-        assert event_loop().commit_later(lambda: done.append("commit"))
+            assert current_phases().begin_later(partial(begin, number))
+        assert current_phases().commit_later(lambda: done.append("commit"))
         return False
 
     def read_operator() -> bool:
         done.append(f"operator {operator.recv(10)!r}")
         return False
 
-    assert not event_loop().begin_later(lambda: pytest.fail("nothing is being read"))
+    assert not current_phases().begin_later(lambda: pytest.fail("nothing is being read"))
     asking.send(b"x")
     event_loop().watch(
         synced.fileno(), lambda: done.append(f"disk {synced.recv(10)!r}"), finish=lambda: None
@@ -257,7 +257,7 @@ async def test_requests_are_begun_although_there_is_always_more_to_read(
     reads, begun = [], trio.Event()
 
     def read_without_end() -> None:
-        reads.append(event_loop().begin_later(begun.set))
+        reads.append(current_phases().begin_later(begun.set))
 
     for ours, theirs in pairs:
         ours.send(b"never taken")
@@ -280,7 +280,7 @@ async def test_other_tasks_have_turns_while_much_is_read(
 
     def read_once() -> bool:
         see()
-        return not event_loop().commit_later(see)
+        return not current_phases().commit_later(see)
 
     for ours, _ in pairs:
         ours.send(b"x")
@@ -345,7 +345,7 @@ async def test_an_error_in_a_deferred_call_ends_the_reader_that_left_it(
     async def read_all(number: int) -> None:
         def read_once() -> bool:
             pairs[number][1].recv(10)
-            event_loop().commit_later(fail if number == 2 else lambda: None)
+            current_phases().commit_later(fail if number == 2 else lambda: None)
             return True
 
         await event_loop().read_each(pairs[number][1].fileno(), read_once)
@@ -392,7 +392,7 @@ def test_deferred_calls_are_made_even_if_the_event_loop_is_ending(
 
     def read_once() -> bool:
         for number in range(5):
-            event_loop().commit_later(partial(done.append, number))
+            current_phases().commit_later(partial(done.append, number))
         trio.lowlevel.spawn_system_task(fail)
         return False
 

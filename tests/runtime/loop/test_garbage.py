@@ -16,7 +16,7 @@ def run(body: str) -> None:
 import gc, weakref
 import trio
 from dynamo_py.runtime.loop.garbage import NEW_MAX_S, NEW_OBJECTS
-from dynamo_py.runtime.loop.event_loop import event_loop, run_alone
+from dynamo_py.runtime.loop.event_loop import current_phases, event_loop, run_alone
 
 async def main():
     {lines}
@@ -66,7 +66,7 @@ events = []
 gc.callbacks.append(lambda phase, info: events.append(phase))
 while "start" not in events:
     events.clear()
-    event_loop().send_later(lambda: events.append("sent"))
+    current_phases().send_later(lambda: events.append("sent"))
     await trio.sleep(0)
 assert events == ["sent", "start", "stop"], events
 """)

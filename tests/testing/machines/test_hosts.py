@@ -33,10 +33,10 @@ class Recorder:
             self.noted.append((kind, *facts))
             note(trace, kind, *facts)
 
-        def put_too(pipe, what):
+        def put_too(pipe, what, leaves_in_s=0.0):
             if what is not Control.RESET:  # The kernel sends resets.
                 self.sent.append(pipe.route.source.name)
-            put(pipe, what)
+            put(pipe, what, leaves_in_s)
 
         def close_engine_too(engine):
             self.calls_after_end += engine._files.has_ended

@@ -14,3 +14,5 @@ def test_a_path_leads_over_client_coordinator_and_replica_without_background_wor
     assert places == sorted(places)
     assert "Bucket.get" in get
     assert "gossip/" not in output
+    assert "phases: read, begin, commit, send\n" in put
+    assert "phases: read, send\n" in get, "a lone get needs no coordinator"

@@ -1,0 +1,193 @@
+"""The phases of one event loop iteration. Production and the simulator both run this code.
+
+    read      Receive from each connection that has data. Links call the handler of each request.
+    begin     Start the gets and puts of clients, which a coordinator executes in batches.
+    commit    Write the commit log once, for everything that this iteration has stored.
+    send      Send the frames that links have queued.
+
+A handler does little itself, and queues the rest of its work for a later phase. So the more
+requests arrive together, the less each of them costs. No task is woken for a request, because that
+would cost as much as the request's own work (docs/design/hot-path.md).
+
+The read and begin phases stop after about `PHASE_S`, and resume in the next iteration. Requests in
+flight take priority over new ones: no batch is started until every readable connection has been
+read once, because any of them may hold a reply from another node.
+
+This module does no I/O and never waits. Its driver finds the readable connections and calls
+`PhaseQueues.run_iteration`: `dynamo_py.runtime.loop.event_loop` in production, and
+`dynamo_py.testing.machines.process_loop` in the simulator.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+
+PHASE_S = 0.005
+"""Time limit of the read phase and of the begin phase. Each makes at least one call."""
+SMOOTHING = 8
+"""Approximate number of batches in the moving average of the time that one takes to start."""
+
+
+class Reader:
+    """The callbacks of one source of input, such as a socket.
+
+    The read phase calls ``read``. If that returns False or raises, the reader ends, and ``on_end``
+    is called with None or with the exception. An exception from a call that ``read`` has queued for
+    a later phase ends the reader too.
+    """
+
+    __slots__ = ("has_ended", "is_cancelled", "on_end", "read")
+
+    def __init__(
+        self, read: Callable[[], object], on_end: Callable[[Exception | None], None]
+    ) -> None:
+        self.read = read
+        self.on_end = on_end
+        self.is_cancelled = False
+        """Set this during a call of the reader to end the reader when that call returns."""
+        self.has_ended = False
+
+
+_QueuedCall = tuple[Reader | None, Callable[[], None]]
+"""The reader that queued a call for a later phase, and the call."""
+
+
+class PhaseQueues:
+    """The work that waits for each phase in one process.
+
+    ``now_s`` is a monotonic clock. ``on_send_error`` gets each exception from a call that was
+    queued with `send_later`, and must not raise.
+    """
+
+    def __init__(
+        self, now_s: Callable[[], float], on_send_error: Callable[[Exception], None]
+    ) -> None:
+        self.iteration = 0
+        """The number of the current iteration."""
+        self.readable: dict[Reader, None] = {}
+        """The readers that have input, oldest first. The driver adds to it only while it is empty.
+        Otherwise a steady stream of input could keep the begin phase from ever running."""
+        self.current_reader: Reader | None = None
+        """The reader on whose behalf a call is running."""
+        self.is_iterating = False
+        """Whether the read, begin or commit phase is running."""
+        self._now_s = now_s
+        self._on_send_error = on_send_error
+        self._to_begin: deque[_QueuedCall] = deque()
+        self._to_commit: deque[_QueuedCall] = deque()
+        self._to_send: list[Callable[[], None]] = []
+        self._begin_interval_s = 0.0
+        """The average time from the start of one batch to the start of the next waiting one."""
+        self._last_begin_s: float | None = None
+        """When the last batch was started, or None if no other batch was waiting then."""
+
+    def run_iteration(self) -> bool:
+        """Run each phase once. Return whether work is left for the next iteration."""
+        self.iteration += 1
+        self.is_iterating = True
+        try:
+            self._read()
+            if self._to_begin and not self.readable:
+                self._begin()
+            if self._to_commit:
+                self._commit()
+        finally:
+            self.is_iterating = False
+        self.send_now()
+        return bool(self.readable or self._to_begin)
+
+    def _read(self) -> None:
+        ends_s = self._now_s() + PHASE_S
+        readable = self.readable
+        while readable:
+            reader = next(iter(readable))
+            del readable[reader]
+            self._call(reader, reader.read)
+            if readable and self._now_s() >= ends_s:
+                return
+
+    def _begin(self) -> None:
+        now_s = self._now_s()
+        ends_s = now_s + PHASE_S
+        while True:
+            if self._last_begin_s is not None:
+                interval_s = now_s - self._last_begin_s
+                self._begin_interval_s += (interval_s - self._begin_interval_s) / SMOOTHING
+            queued = self._to_begin.popleft()
+            self._last_begin_s = now_s if self._to_begin else None
+            self._call(*queued)
+            if not self._to_begin or (now_s := self._now_s()) >= ends_s:
+                return
+
+    def _commit(self) -> None:
+        while self._to_commit:
+            self._call(*self._to_commit.popleft())
+
+    # --- queueing work for a later phase ----------------------------------------------------------
+
+    def begin_later(self, call: Callable[[], None]) -> bool:
+        """Queue ``call`` for the begin phase. Outside an iteration, do nothing and return False."""
+        if self.is_iterating:
+            self._to_begin.append((self.current_reader, call))
+        return self.is_iterating
+
+    @property
+    def begin_wait_s(self) -> float:
+        """An estimate of how long a call would wait if `begin_later` queued it now."""
+        return len(self._to_begin) * self._begin_interval_s
+
+    def commit_later(self, call: Callable[[], None]) -> bool:
+        """Queue ``call`` for the commit phase. Outside an iteration, only return False."""
+        if self.is_iterating:
+            self._to_commit.append((self.current_reader, call))
+        return self.is_iterating
+
+    def send_later(self, call: Callable[[], None]) -> bool:
+        """Queue ``call`` for the send phase, and return True.
+
+        Tasks call this between iterations too, so the driver must call `send_now` before it waits.
+        """
+        self._to_send.append(call)
+        return True
+
+    def send_now(self) -> None:
+        """Run the send phase immediately."""
+        if self._to_send:
+            calls, self._to_send = self._to_send, []
+            for call in calls:
+                try:
+                    call()
+                except Exception as error:
+                    self._on_send_error(error)  # The other connections still get to send.
+
+    # --- readers ----------------------------------------------------------------------------------
+
+    def end(self, reader: Reader, error: Exception | None) -> None:
+        """End ``reader`` and call its ``on_end`` with ``error``, unless it has ended already."""
+        if not reader.has_ended:
+            self.discard(reader)
+            reader.on_end(error)
+
+    def discard(self, reader: Reader) -> None:
+        """End ``reader`` without calling its ``on_end``. The calls that it has queued still run."""
+        reader.has_ended = True
+        self.readable.pop(reader, None)
+
+    def _call(self, reader: Reader | None, call: Callable[[], object]) -> None:
+        """Run ``call``, and end ``reader`` if the call returns False or raises."""
+        if reader is None or reader.has_ended:
+            call()
+            return
+        self.current_reader = reader
+        try:
+            is_finished = call() is False
+        except Exception as error:
+            if reader.has_ended:
+                raise
+            self.end(reader, error)
+        else:
+            if is_finished or reader.is_cancelled:
+                self.end(reader, None)
+        finally:
+            self.current_reader = None

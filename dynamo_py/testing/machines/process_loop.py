@@ -1,0 +1,90 @@
+"""The event loop of a simulated process, which runs the production phases on simulated connections.
+
+It takes the place of `dynamo_py.runtime.loop.event_loop`. Instead of asking a selector, it is told
+by the simulated network which connections have input.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextvars import copy_context
+
+import trio
+
+from dynamo_py.runtime.loop.phases import PhaseQueues, Reader
+from dynamo_py.runtime.loop.signal import Signal
+from dynamo_py.runtime.loop.task_reader import fail_trio_run
+from dynamo_py.testing.machines.processor import Processor
+
+
+class _TimedPhases(PhaseQueues):
+    """The production phases, with the cost of each batch charged to a processor."""
+
+    def __init__(self, processor: Processor) -> None:
+        super().__init__(processor.now, fail_trio_run)
+        self._processor = processor
+
+    def begin_later(self, call: Callable[[], None]) -> bool:
+        """See `PhaseQueues.begin_later`."""
+
+        def charged_call() -> None:
+            call()
+            self._processor.charge_batch()
+
+        return super().begin_later(charged_call)
+
+
+class ProcessLoop:
+    """Drives the phases of one process, in a task that starts when there first is work.
+
+    That task belongs to the same host as the task that creates this object, so pausing the host
+    pauses the loop.
+    """
+
+    def __init__(self, processor: Processor) -> None:
+        self.processor = processor
+        self.phases = _TimedPhases(processor)
+        self._with_input: dict[Reader, None] = {}
+        """The readers that a selector would report, in the order in which their input arrived."""
+        self._has_work = Signal()
+        self._context = copy_context()
+        self._is_started = False
+        self._is_stopped = False
+
+    def report_input(self, reader: Reader) -> None:
+        """Have the read phase call ``reader`` once."""
+        self._with_input[reader] = None
+        self._wake()
+
+    def send_later(self, call: Callable[[], None]) -> bool:
+        """Queue ``call`` for the send phase, and return True."""
+        if not self.phases.is_iterating:
+            self._wake()
+        return self.phases.send_later(call)
+
+    def stop(self) -> None:
+        """Run no further iteration, because the process has ended."""
+        self._is_stopped = True
+        self._has_work.set()
+
+    def _wake(self) -> None:
+        self._has_work.set()
+        if not self._is_started:
+            self._is_started = True
+            trio.lowlevel.spawn_system_task(self._run, name="<event loop>", context=self._context)
+
+    async def _run(self) -> None:
+        phases = self.phases
+        while True:
+            await self._has_work.wait()
+            # Input piles up while the processor is busy, and the next iteration reads all of it.
+            if backlog_s := self.processor.backlog_s:
+                await trio.sleep(backlog_s)
+            if self._is_stopped:
+                return
+            if not phases.readable:
+                reported, self._with_input = self._with_input, {}
+                phases.readable.update((each, None) for each in reported if not each.has_ended)
+            if phases.run_iteration() or self._with_input:
+                self._has_work.set()
+                await trio.lowlevel.checkpoint()  # The other tasks get their turn.
