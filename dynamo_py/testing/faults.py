@@ -41,6 +41,8 @@ MOVED_PORT = 8000
 RESERVE_BYTES = 8000
 """What a disk that is nearly full has room for: some dozens of deletes."""
 JUMPS_S = (0.05, 1.0, 30.0, 3600.0, 86_400.0)
+SLOWDOWNS = (10.0, 100.0, 300.0)
+"""Factors for the costs in `dynamo_py.testing.machines.processor`."""
 ASLEEP = 0.001
 """The rate of a steady clock that stands still, nearly: one of 0 would never reach a deadline."""
 STALL_S_MAX = 0.8
@@ -341,6 +343,16 @@ def slow_disk(injector: FaultInjector) -> Course:
     host.disk_delays_s.append(delay_s)
     yield f"slow disk: {host.name}, {delay_s * 1000:.0f} ms a commit"
     host.disk_delays_s.remove(delay_s)
+
+
+@fault("cpu", excludes=COPY)
+def slow_processor(injector: FaultInjector) -> Course:
+    """One node's CPU is slow, so its input piles up and is handled in larger batches."""
+    host = injector.random.choice(injector.hosts)
+    slowdown = injector.random.choice(SLOWDOWNS)
+    host.processor.slowdowns.append(slowdown)
+    yield f"slow CPU: {host.name}, {slowdown:g} times"
+    host.processor.slowdowns.remove(slowdown)
 
 
 @fault("pause", ended="resumed", excludes=COPY)

@@ -49,10 +49,10 @@ _IMPORTED = {"LARGE_VALUE_BYTES", "BATCH_BYTES_MAX", "RANGE_KEYS", "LARGE_COPY_K
 
 
 @contextmanager
-def small_bounds() -> Iterator[None]:
-    """Have all of this process use `SMALL_BOUNDS` while the body runs."""
+def small_bounds(by_module: dict[str, dict[str, int]] = SMALL_BOUNDS) -> Iterator[None]:
+    """Make the whole process use the given values of these constants while the body runs."""
     with ExitStack() as stack:
-        for path, bounds in SMALL_BOUNDS.items():
+        for path, bounds in by_module.items():
             home = import_module(f"dynamo_py.{path}")
             for name, small in bounds.items():
                 usual = getattr(home, name)

@@ -20,7 +20,7 @@ OPERATIONS_MIN = 50
 """A run with fewer tests little. Where it has a `rescue`, the cluster is down for most of it."""
 FEW_KINDS = [
     (1, "split,one-way,isolation,majorities,loss,delay"),
-    (1, "slow,pause,crash,memory,full,sync"),
+    (1, "slow,cpu,pause,crash,memory,full,sync"),
     (1, "wipe,damage,rollback,rot,log,crash"),
     (1, "join,leave,replace,crash"),
     (2, "remove,rescue,join,split"),
@@ -109,3 +109,11 @@ def test_a_run_with_all_kinds_of_faults_breaks_no_promise(seed, faults):
 def test_every_kind_of_fault_is_tried():
     tried = {kind for _, faults in FEW_KINDS for kind in faults.split(",")}
     assert tried == set(FAULT_KINDS) - set(SCENARIOS)
+
+
+@pytest.mark.long
+def test_overloaded_nodes_shed_load_and_keep_answering():
+    report = run_standard(StandardRun(1, duration_s=1.0, faults="overload"))
+    assert report.violations == ()
+    assert report.timeline[-1][1].endswith("were shed")
+    assert not report.timeline[-1][1].endswith(" 0 were shed")

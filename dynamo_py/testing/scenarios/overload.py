@@ -1,0 +1,113 @@
+"""A scenario that checks load shedding: an overloaded cluster must keep answering in time.
+
+A node that starts more requests than it can finish answers all of them too late. Its goodput, the
+rate of requests that succeed within their timeout, then falls far below its capacity.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+
+import trio
+
+from dynamo_py.runtime.lifetimes import background
+from dynamo_py.testing.scenarios.testbed import Testbed
+from dynamo_py.testing.small_bounds import small_bounds
+from dynamo_py.testing.workloads import Client
+from dynamo_py.testing.workloads.registers import Registers
+
+SLOWDOWN = 60.0
+"""Slows the nodes down until a few hundred requests per second overload them."""
+BOUNDS = {
+    "server.clients.client_requests": {"BATCH_MAX": 2},
+    "net.links.link": {"PART_BYTES": 256},
+    "net.admission": {"PILED_UP_BYTES": 1024},
+}
+"""Batches and backlogs are scaled down with the load, so that several batches queue up."""
+CLIENTS = 4
+KEYS = 128
+PUTS_SHARE = 0.25
+TIMEOUT_S = 1.0
+CONCURRENCY = 24
+"""The number of requests in flight while the capacity is measured."""
+CAPACITY_WINDOW_S = 1.5
+EXCESS = (2.5, 4.0)
+"""Minimum and maximum load, as a multiple of the measured capacity."""
+RAMP_UP_S = 1.5
+"""Goodput is measured only after the queues have had this long to fill."""
+GOODPUT_WINDOW_S = 2.0
+GOODPUT_SHARE_MIN = 0.5
+"""Minimum goodput under overload, as a share of the measured capacity."""
+
+
+async def overload(testbed: Testbed) -> None:
+    """Send slow nodes several times the load that they can serve, and check their goodput."""
+    registers = testbed.add(Registers("overload", keys_count=KEYS))
+    async with testbed.clients(CLIENTS) as patient:
+        clients = [replace(client, timeout_s=TIMEOUT_S) for client in patient]
+        with small_bounds(BOUNDS), _slow_nodes(testbed):
+            capacity = await _measure_capacity(registers, clients)
+            load = capacity * testbed.random.uniform(*EXCESS)
+            testbed.note(f"overload: {load:.0f} requests/s for a capacity of {capacity:.0f}")
+            async with trio.open_nursery() as nursery:
+                end_s = testbed.sim.now + RAMP_UP_S + GOODPUT_WINDOW_S
+                for client in clients:
+                    nursery.start_soon(_send_at_rate, registers, client, load / CLIENTS, end_s)
+                await trio.sleep(RAMP_UP_S)
+                goodput = await _successes_per_s(registers, GOODPUT_WINDOW_S)
+    shed = sum(node.requests.shed for node in testbed.sim.nodes.values())
+    testbed.note(f"ended: overload: {goodput:.0f} requests/s succeeded, {shed} were shed")
+    if goodput <= GOODPUT_SHARE_MIN * capacity:
+        testbed.violations.append(
+            f"{registers.name}: {goodput:.0f} of {load:.0f} requests/s succeed in time,"
+            f" although the nodes can serve {capacity:.0f}"
+        )
+
+
+@contextmanager
+def _slow_nodes(testbed: Testbed) -> Iterator[None]:
+    processors = [host.processor for host in testbed.hosts]
+    for processor in processors:
+        processor.slowdowns.append(SLOWDOWN)
+    try:
+        yield
+    finally:
+        for processor in processors:
+            processor.slowdowns.remove(SLOWDOWN)
+
+
+async def _measure_capacity(registers: Registers, clients: Sequence[Client]) -> float:
+    """Return the requests per second that succeed if clients wait for each reply."""
+
+    async def keep_asking(client: Client) -> None:
+        while True:
+            await _request(registers, client)
+
+    async with background() as nursery:
+        for number in range(CONCURRENCY):
+            nursery.start_soon(keep_asking, clients[number % len(clients)])
+        return await _successes_per_s(registers, CAPACITY_WINDOW_S)
+
+
+async def _send_at_rate(registers: Registers, client: Client, rate: float, end_s: float) -> None:
+    """Start ``rate`` requests per second until ``end_s``, without waiting for their replies."""
+    async with trio.open_nursery() as nursery:
+        while rate and client.now() < end_s:
+            nursery.start_soon(_request, registers, client)
+            await trio.sleep(client.random.expovariate(rate))
+
+
+async def _request(registers: Registers, client: Client) -> None:
+    key = client.random.choice(registers.keys)
+    if client.random.random() < PUTS_SHARE:
+        await registers.put(client, key, context=None)
+    else:
+        await registers.get(client, key)
+
+
+async def _successes_per_s(registers: Registers, window_s: float) -> float:
+    before = registers.statistics.acknowledged
+    await trio.sleep(window_s)
+    return (registers.statistics.acknowledged - before) / window_s
