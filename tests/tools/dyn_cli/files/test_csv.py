@@ -360,6 +360,7 @@ def test_windows_paths_keep_their_backslashes(read):
         ("sku,a,b\nA,x,\nB,y,z\nC,w,\n\nid,a\nk,x\n", {}, "lines 1 to 4 .* table"),
         ("order,a,b\n#1001,x,y\n#1002,y,z\n\nid,a\nk,x\n", {}, "lines 1 to 3 .* table"),
         ("7,Eve,\nid,name,age\n1,Ann,3\n", {}, "line 1 above it looks like a row"),
+        ("sku, n, m\na, 1, 3\nb, 2, 4\n\nid, a\n4, x\n", {}, "lines 1 to 3 .* table"),
         ("Z,,5\nid,name,age\nA,Ann,3\n", {}, "line 1 above it looks like a row"),
         ("1,a,b\n2,a,b\n3,a,b\n", {"columns": ("id", "a")}, "names 2 columns, but .* 3 cells"),
         ('id,"name\n1,Ann\n', {}, "the header in line 1 cannot be read"),
@@ -417,6 +418,20 @@ def test_groups_and_labels_above_a_table_of_text_are_titles(read, above):
 def test_the_preambles_of_reports_are_titles(read, above):
     found = read(f"{above}id,a,b,c\nx,1,2,3\n")
     assert (found.rows, found.rejected) == ([{"id": "x", "a": 1, "b": 2, "c": 3}], {})
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        "id,name,,\nen,English,,\nid,Indonesian,new,\nit,Italian,,\n",
+        "id,mail\nAnn,a@x.com\nid,mail,phone\nEd,e@x.com,555\n",
+        "#channel,id,topic\n#naming,id,things\n#z,z,1\n#y,y,2\n",
+        ",id,value\na,id,Taste\nb,door,Tuer\nc,x,y\n",
+    ],
+)
+def test_a_row_that_contains_the_name_of_the_key_is_not_the_header(read, data):
+    found = read(data)
+    assert len(found.rows) + len(found.rejected) == 3
 
 
 @pytest.mark.parametrize(("value", "count"), [("2020-01-01", 3), ("text", 21)])

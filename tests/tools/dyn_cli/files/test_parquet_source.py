@@ -358,3 +358,10 @@ def test_column_metadata_that_contradicts_the_schema_does_not_abort_the_process(
     optional, required = b"\x25\x02\x18\x04name", b"\x25\x00\x18\x04name"
     path.write_bytes(path.read_bytes().replace(optional, required))
     assert "damaged" in read(path)[0][0].content
+
+
+@pytest.mark.parametrize("kind", [pa.string(), pa.binary()])
+def test_a_struct_with_a_required_field_may_be_null_throughout_a_group(path, kind):
+    address = pa.struct([pa.field("city", kind, nullable=False)])
+    pq.write_table(pa.table({"key": ["a", "b"], "address": pa.array([None] * 2, address)}), path)
+    assert [document(row)["address"] for row in read(path)[0]] == [None, None]

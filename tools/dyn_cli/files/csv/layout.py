@@ -243,14 +243,22 @@ def _find_header(rows: list[CsvRecord], key: str, guesses: list[str]) -> CsvReco
 
 
 def _row_naming(rows: list[CsvRecord], key: str) -> CsvRecord | None:
-    """Return the first row that names ``key``, unless it is a label or a comment."""
-    naming = [row for row in rows if _has_name(row, key)]
-    for row in naming[1:]:
-        filled = len(_filled_columns(naming[0]))
+    """Return the first row that names ``key``, unless it is a title above the real header."""
+    naming = [at for at, row in enumerate(rows) if _has_name(row, key)]
+    if not naming:
+        return None
+    first = rows[naming[0]]
+    filled = len(_filled_columns(first))
+    for at in naming[1:]:
+        row = rows[at]
         is_label = filled <= 2 and filled < len(_filled_columns(row))
-        if (is_label or _COMMENT.match(naming[0].text)) and not _has_data(row):
+        # A row of data can contain the key's name too, so a header has to start a table visibly.
+        follows_blank_line = rows[at - 1].end + len(row.text) < row.end
+        has_data_below = any(map(_has_data, rows[at + 1 : at + 2]))
+        starts_table = follows_blank_line or (at == naming[0] + 1 and has_data_below)
+        if (is_label or first.text.startswith(b"# ")) and starts_table and not _has_data(row):
             return row
-    return next(iter(naming), None)
+    return first
 
 
 def _has_data(row: CsvRecord) -> bool:
@@ -259,7 +267,8 @@ def _has_data(row: CsvRecord) -> bool:
 
 def _is_remark(row: CsvRecord) -> bool:
     """Whether a row with several cells is a comment, a label with a colon, or a sentence."""
-    is_sentence = all(cell.startswith(b" ") for cell in row.cells[1:])
+    has_phrase = any(b" " in cell.strip() for cell in row.cells) and not _has_data(row)
+    is_sentence = has_phrase and all(cell.startswith(b" ") for cell in row.cells[1:])
     return bool(_COMMENT.match(row.text)) or row.cells[0].rstrip().endswith(b":") or is_sentence
 
 

@@ -299,6 +299,8 @@ def _decoded(data: bytes, flaw: Callable[[], Flaw]) -> str | Flaw:
 
 def _look_up(convert: Callable[[Any, Any], list[Any]], array: Any) -> list[Any]:
     """Convert each dictionary entry that is used once, so that repeated cells share memory."""
+    if not len(array.dictionary):  # Below a null struct, the indices are arbitrary and not null.
+        return [None] * len(array)
     used = array.indices.unique()
     entries = array.dictionary.take(used)
     cells = dict(zip(used.to_pylist(), convert(entries, entries), strict=True))
@@ -352,6 +354,8 @@ def _with_nulls(array: Any, cells: Iterable[Any]) -> list[Any]:
 def _expanded_bytes(array: Any) -> int:
     """Return the size of a dictionary array in which each cell has its own copy, as in JSON."""
     entries = array.dictionary
+    if not len(entries):
+        return 0
     if not (types.is_string(entries.type) or types.is_binary(entries.type)):
         used, counts = array.indices.drop_null().value_counts().flatten()
         pairs = zip(used.to_pylist(), counts.to_pylist(), strict=True)
