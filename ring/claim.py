@@ -439,10 +439,10 @@ def _reorder_around(assignment: Assignment, domains: Domains, token: int) -> boo
         if length + 2 * reach > size:
             return False
         start = token - length // 2
-        around = [owners[(start + offset) % size] for offset in range(-reach, length + reach)]
-        segment = around[reach : reach + length]
+        nearby = [owners[(start + offset) % size] for offset in range(-reach, length + reach)]
+        segment = nearby[reach : reach + length]
         reordered = reorder(
-            segment, around[:reach], around[reach + length :], domains, changes_max=CHANGES_MAX
+            segment, nearby[:reach], nearby[reach + length :], domains, changes_max=CHANGES_MAX
         )
         if reordered is not None:
             for offset, node in enumerate(reordered):

@@ -315,8 +315,8 @@ class TypeState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
                 for name in names:
                     found.setdefault(name, set()).add(data_type)
         for name in [name for name in found if WITHIN in name]:
-            for around in _enclosing_maps(name):
-                found.setdefault(around, set()).add("map")
+            for enclosing in _enclosing_maps(name):
+                found.setdefault(enclosing, set()).add("map")
         return found
 
     def amount(self, name: str = "") -> int:
@@ -387,7 +387,9 @@ def _is_dropped(name: str, change: Operation) -> bool:
     """Return whether ``change`` drops the field ``name`` or a map that contains it."""
     if name in change.dropped:
         return True
-    return WITHIN in name and any(around in change.dropped for around in _enclosing_maps(name))
+    return WITHIN in name and any(
+        enclosing in change.dropped for enclosing in _enclosing_maps(name)
+    )
 
 
 def _check_path(name: str) -> None:

@@ -76,7 +76,7 @@ class Pace(Protocol):
         ...
 
 
-class Surroundings(NamedTuple):
+class CoordinatorDependencies(NamedTuple):
     """What a coordinator uses of its node, whatever is asked."""
 
     peers: Peers
@@ -122,11 +122,13 @@ class Batch:
     one. This node's own part comes after the messages, so that the others work at the same time.
     """
 
-    def __init__(self, around: Surroundings, view: ClusterView, wait_s: float) -> None:
+    def __init__(
+        self, dependencies: CoordinatorDependencies, view: ClusterView, wait_s: float
+    ) -> None:
         """Every request is answered within ``wait_s`` seconds."""
         self.view = view
         self.wait_s = wait_s
-        self._around = around
+        self._dependencies = dependencies
         self.open: dict[Group, None] = {}
         self._timer: Timer | None = None
         self._waiting: dict[tuple[type[Message], bytes], _Waiting] | None = {}
@@ -142,7 +144,7 @@ class Batch:
 
     def ask_alone(self, node: bytes, message: Message, on_reply: OnReply, *, wait_s: float) -> None:
         """Ask ``node`` at once, apart from everything else."""
-        self._around.peers.ask(self.view, node, message, wait_s=wait_s, on_reply=on_reply)
+        self._dependencies.peers.ask(self.view, node, message, wait_s=wait_s, on_reply=on_reply)
 
     def do_here(self, call: Callable[[], None]) -> None:
         """Make a call once the messages have left."""
@@ -157,14 +159,14 @@ class Batch:
         Times are in seconds. After the last step every group is decided.
         """
         assert self._waiting is not None, "sent once"
-        peers, all_waiting, self._waiting = self._around.peers, self._waiting, None
+        peers, all_waiting, self._waiting = self._dependencies.peers, self._waiting, None
         for (_, node), waiting in all_waiting.items():
             for portion in _portions(waiting) if len(waiting) > 1 else (waiting,):
                 message, on_reply = portion[0]
                 if len(portion) > 1:
                     message, on_reply = _joined(portion), partial(_split_reply, portion)
                 peers.ask(self.view, node, message, wait_s=self.wait_s, on_reply=on_reply)
-        self._around.phases().send_now()  # The others begin before this node does its own part.
+        self._dependencies.phases().send_now()  # Other nodes start before the local work.
         own_part, self._own_part = self._own_part, []  # The groups refer to this batch.
         for call in own_part:
             call()
@@ -173,7 +175,7 @@ class Batch:
                 (min(at_s, self.wait_s), partial(self._with_each, step)) for at_s, step in steps
             ]
             calls.append((self.wait_s, partial(self._with_each, Group.decide)))
-            self._timer = self._around.timers.schedule(calls)
+            self._timer = self._dependencies.timers.schedule(calls)
 
     def _with_each(self, step: Callable[..., None]) -> None:
         for group in list(self.open):
@@ -186,14 +188,14 @@ class Batch:
             self._timer.cancel()
             self._timer = None  # The timer refers to this batch: a cycle for each is garbage.
         group.timeline.mark("answered")
-        self._around.slow.note(group.keys, group.timeline)
+        self._dependencies.slow.note(group.keys, group.timeline)
         try:
             outcomes = group.outcomes()
         except DynamoError as error:  # A replica sent a record that this node cannot read.
             outcomes = [error] * len(group.keys)
         except Exception as error:
             outcomes = [refusal()] * len(group.keys)
-            self._around.on_unexpected(error)
+            self._dependencies.on_unexpected(error)
         for answer, outcome in zip(group.answers, outcomes, strict=True):
             answer(outcome)
 

@@ -33,7 +33,7 @@ from dynamo_py.config import (
     CoordinatorConfig,
     NodeConfig,
 )
-from dynamo_py.coordinator.batch import OnOutcome, Outcomes, Surroundings
+from dynamo_py.coordinator.batch import CoordinatorDependencies, OnOutcome, Outcomes
 from dynamo_py.coordinator.bucket_kinds import (
     check_scan,
     check_sorted,
@@ -102,7 +102,7 @@ class Coordinator:
         config: NodeConfig,
         replica: Replica,
         own_copies: OwnCopies,
-        around: Surroundings,
+        dependencies: CoordinatorDependencies,
         links: Links,
         view: Callable[[], ClusterView],
         *,
@@ -117,26 +117,28 @@ class Coordinator:
         """
         self._replica = replica
         self._own_copies = own_copies
-        self._forwarding = Forwarding(links, around.peers.in_flight, view, around.clock.monotonic)
+        self._forwarding = Forwarding(
+            links, dependencies.peers.in_flight, view, dependencies.clock.monotonic
+        )
         self._view = view
-        self._monotonic = around.clock.monotonic
-        self.wall_ms = around.clock.wall_ms
+        self._monotonic = dependencies.clock.monotonic
+        self.wall_ms = dependencies.clock.wall_ms
         self._latest_ms = latest_ms
         self.is_voting = is_voting
         is_durable = config.durability == "commit"
-        self.gets = GetCoordinator(own_copies, around, config.coordinator)
-        self._earlier = EarlierWrites(replica, self.gets, around.clock.monotonic)
+        self.gets = GetCoordinator(own_copies, dependencies, config.coordinator)
+        self._earlier = EarlierWrites(replica, self.gets, dependencies.clock.monotonic)
         self.puts = PutCoordinator(
-            replica, around, config.coordinator, is_durable=is_durable, is_voting=is_voting
+            replica, dependencies, config.coordinator, is_durable=is_durable, is_voting=is_voting
         )
         self._strong = strong
         self._scans = ScanCoordinator(
-            around.peers,
-            around.clock,
+            dependencies.peers,
+            dependencies.clock,
             hedge_s=config.coordinator.hedge_s,
             get_all=self.get_all,
-            pace=around.pace,
-            phases=around.phases,
+            pace=dependencies.pace,
+            phases=dependencies.phases,
         )
 
     @property

@@ -22,7 +22,7 @@ from typing import NamedTuple
 from dynamo_py.causality import decode_record, encode_record, merge_all
 from dynamo_py.cluster.view import ClusterView, Route
 from dynamo_py.config import CoordinatorConfig
-from dynamo_py.coordinator.batch import Batch, Group, OnOutcome, Surroundings
+from dynamo_py.coordinator.batch import Batch, CoordinatorDependencies, Group, OnOutcome
 from dynamo_py.coordinator.replicas.hedging import Hedging
 from dynamo_py.coordinator.replicas.quorum import (
     GetTally,
@@ -76,10 +76,13 @@ class GetCoordinator:
     """Coordinates the gets that reach one node."""
 
     def __init__(
-        self, own_copies: OwnCopies, around: Surroundings, config: CoordinatorConfig
+        self,
+        own_copies: OwnCopies,
+        dependencies: CoordinatorDependencies,
+        config: CoordinatorConfig,
     ) -> None:
         self._own_copies = own_copies
-        self._around = around
+        self._dependencies = dependencies
         self.config = config
         self.hedging = Hedging(config.hedge_s)
 
@@ -88,7 +91,7 @@ class GetCoordinator:
 
         Outcomes are `Fetched`, `QuorumNotMet`, and a `dynamo_py.coordinator.retries.Retry`.
         """
-        batch = Batch(self._around, view, wait_s)
+        batch = Batch(self._dependencies, view, wait_s)
         groups: dict[Hashable, GetGroup] = {}
         """By what the gets of a group have in common."""
         for get in gets:
@@ -101,7 +104,7 @@ class GetCoordinator:
                 except DynamoError as error:
                     get.answer(error)
                     continue
-                clock = self._around.clock
+                clock = self._dependencies.clock
                 group = GetGroup(batch, clock, route, needs, self._own_copies, self.hedging)
                 groups[common] = group
             group.add(get, route.placement_digest)
@@ -126,7 +129,7 @@ class GetCoordinator:
                 case ReplicaRecords(records=[None]):
                     get.answer(Damaged(f"the copy of {name} is damaged"))
                 case ReplicaRecords(records=[ReplicaRecord() as found]):
-                    now_ms, is_degraded = self._around.clock.wall_ms(), not found.complete
+                    now_ms, is_degraded = self._dependencies.clock.wall_ms(), not found.complete
                     get.answer(Fetched(found.record, now_ms, [name], is_degraded, 0))
                 case DynamoError():
                     get.answer(reply)
@@ -134,7 +137,7 @@ class GetCoordinator:
                     get.answer(ProtocolError(f"a get was answered by a {type(reply).__name__}"))
 
         message = ReplicaGets([ReplicaGet(get.partition, get.key, 0)])
-        self._around.peers.ask(view, node, message, wait_s=wait_s, on_reply=on_reply)
+        self._dependencies.peers.ask(view, node, message, wait_s=wait_s, on_reply=on_reply)
 
 
 class GetGroup(Group):

@@ -27,7 +27,7 @@ from msgspec.structs import replace
 from dynamo_py.causality import encode_context
 from dynamo_py.cluster.view import ClusterView, Route
 from dynamo_py.config import CoordinatorConfig
-from dynamo_py.coordinator.batch import Batch, Group, OnOutcome, Surroundings
+from dynamo_py.coordinator.batch import Batch, CoordinatorDependencies, Group, OnOutcome
 from dynamo_py.coordinator.replicas.quorum import (
     Needs,
     PutTally,
@@ -71,7 +71,7 @@ class PutCoordinator:
     def __init__(
         self,
         replica: Replica,
-        around: Surroundings,
+        dependencies: CoordinatorDependencies,
         config: CoordinatorConfig,
         *,
         is_durable: bool,
@@ -82,7 +82,7 @@ class PutCoordinator:
         ``is_voting`` says whether this node's copy of a partition may vote.
         """
         self._replica = replica
-        self._around = around
+        self._dependencies = dependencies
         self.config = config
         self._is_durable = is_durable
         self._is_voting = is_voting
@@ -105,7 +105,10 @@ class PutCoordinator:
         accepted = self._accepted(view, puts, is_primary=stands_in_for is None)
         if not accepted:
             return
-        batch, began_s = Batch(self._around, view, wait_s), self._around.clock.monotonic()
+        batch, began_s = (
+            Batch(self._dependencies, view, wait_s),
+            self._dependencies.clock.monotonic(),
+        )
         groups: list[PutGroup] = []
 
         def on_commit(error: StorageError | None) -> None:
@@ -126,7 +129,7 @@ class PutCoordinator:
             common = (route.replicas, route.fallbacks_up, needs)
             group = open_.get(common)
             if group is None or group.size_bytes >= BATCH_BYTES_MAX:
-                timeline = Timeline("put", self._around.clock.monotonic, began_s)
+                timeline = Timeline("put", self._dependencies.clock.monotonic, began_s)
                 own_place = route.replicas.index(stands_in_for or view.me)
                 group = PutGroup(batch, timeline, route, needs, own_place, self._is_voting)
                 open_[common] = group

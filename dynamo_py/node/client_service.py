@@ -8,7 +8,7 @@ import trio
 
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.config import NodeConfig
-from dynamo_py.coordinator.batch import Surroundings
+from dynamo_py.coordinator.batch import CoordinatorDependencies
 from dynamo_py.coordinator.coordinator import Coordinator
 from dynamo_py.coordinator.multi_key.find import FindCoordinator
 from dynamo_py.maintenance.hinted_handoff.delivery import HintDelivery
@@ -36,7 +36,7 @@ class ClientService:
         self,
         config: NodeConfig,
         coordinator: Coordinator,
-        around: Surroundings,
+        dependencies: CoordinatorDependencies,
         membership: Membership,
         connections: Connections,
         *,
@@ -50,14 +50,14 @@ class ClientService:
     ) -> None:
         self._name, self._membership, self._connections = config.name, membership, connections
         self._activity, self._timers = activity, timers
-        peers, monotonic = around.peers, around.clock.monotonic
+        peers, monotonic = dependencies.peers, dependencies.clock.monotonic
         self.administration = Administration(
             membership,
             connections.links,
             peers,
             hints=hint_delivery.report,
             slow=activity.slow,
-            wall_ms=around.clock.wall_ms,
+            wall_ms=dependencies.clock.wall_ms,
             monotonic=monotonic,
             offload=connections.environment.offload,
             is_serving=is_serving,
@@ -77,9 +77,9 @@ class ClientService:
             in_flight=peers.in_flight,
             is_serving=is_serving,
             not_serving=lambda: not_serving_yet(membership.view),
-            phases=around.phases,
+            phases=dependencies.phases,
             activity=activity,
-            on_unexpected=around.on_unexpected,
+            on_unexpected=dependencies.on_unexpected,
             access_control=connections.access_control,
             finder=FindCoordinator(peers, coordinator),
         )

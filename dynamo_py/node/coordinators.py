@@ -8,7 +8,7 @@ from random import Random
 from dynamo_py.causality import HybridClock
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.config import NodeConfig
-from dynamo_py.coordinator.batch import Surroundings
+from dynamo_py.coordinator.batch import CoordinatorDependencies
 from dynamo_py.coordinator.coordinator import Coordinator
 from dynamo_py.net.links.links import Links
 from dynamo_py.observability.tracing import recorder
@@ -31,7 +31,7 @@ class Coordinators:
         replica_requests: ReplicaRequests,
         proposals: Proposals,
         acceptors: AcceptorRequests,
-        around: Surroundings,
+        dependencies: CoordinatorDependencies,
         links: Links,
         view: Callable[[], ClusterView],
         *,
@@ -40,7 +40,7 @@ class Coordinators:
         latest_ms: Callable[[], int],
         random: Random,
     ) -> None:
-        peers, clock = around.peers, around.clock
+        peers, clock = dependencies.peers, dependencies.clock
         rivals = Rivals(
             acceptors, peers, is_connected=links.is_connected, monotonic=clock.monotonic
         )
@@ -51,7 +51,7 @@ class Coordinators:
             terms,
             proposals,
             replica,
-            around,
+            dependencies,
             view,
             timestamps=timestamps,
             is_voting=is_voting,
@@ -61,7 +61,7 @@ class Coordinators:
             config,
             replica,
             replica_requests.read,
-            around,
+            dependencies,
             recorder().links(links),
             view,
             strong=self.strong,

@@ -29,7 +29,7 @@ from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.state import ClusterState
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.config import NodeConfig
-from dynamo_py.coordinator.batch import Surroundings
+from dynamo_py.coordinator.batch import CoordinatorDependencies
 from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.errors import DynamoError, NodeUnavailable, without_frames
 from dynamo_py.http.port import serve_http
@@ -271,7 +271,7 @@ class Node:
             copies.trees.largest_groups,
         )
         timers, on_unexpected = recorder().timers(self.timers), self.unexpected_errors.note
-        around = Surroundings(
+        dependencies = CoordinatorDependencies(
             peers,
             self.clock,
             timers,
@@ -280,11 +280,11 @@ class Node:
             throttle,
             self.environment.phases,
         )
-        replicas, self.coordinators = self._replicas_and_coordinators(around)
+        replicas, self.coordinators = self._replicas_and_coordinators(dependencies)
         self.client_service = ClientService(
             self.config,
             self.coordinators.main,
-            around,
+            dependencies,
             self.membership,
             self.connections,
             settings=settings,
@@ -312,7 +312,7 @@ class Node:
         )
 
     def _replicas_and_coordinators(
-        self, around: Surroundings
+        self, dependencies: CoordinatorDependencies
     ) -> tuple[ReplicaRequests, Coordinators]:
         """Return the handlers for the local replicas, and the coordinators that use them."""
         membership, is_voting = self.membership, self.voting_copies.is_voting
@@ -329,7 +329,7 @@ class Node:
             self.proposals,
             acceptors,
             self.background,
-            around.peers,
+            dependencies.peers,
             view,
             progress=self.progress,
             is_durable=self.config.durability == "commit",
@@ -340,7 +340,7 @@ class Node:
             replicas,
             self.proposals,
             acceptors,
-            around,
+            dependencies,
             self.links,
             view,
             is_voting=is_voting,

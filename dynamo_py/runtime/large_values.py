@@ -43,13 +43,13 @@ def encode_in_segments(
 ) -> Segments:
     """What ``encode`` would return for ``with_value(value)``, in which ``value`` is large."""
     head = msgspec.Raw(bytes((_LARGE_HEAD,)) + len(value).to_bytes(4, "big"))
-    around = encode(with_value(head))
-    if len(around) >= LARGE_VALUE_BYTES:  # It may have another large value, and that be found.
+    envelope = encode(with_value(head))
+    if len(envelope) >= LARGE_VALUE_BYTES:  # It may have another large value, and that be found.
         return Segments(encode(with_value(value)), b"", b"")
-    found = find_large(around)
+    found = find_large(envelope)
     assert found is not None, "the head was encoded as it is"
     begin, _ = found
-    return Segments(around[:begin], value, around[begin:])
+    return Segments(envelope[:begin], value, envelope[begin:])
 
 
 def decode_around(decode: Callable[[bytes], T], segments: Segments) -> T:

@@ -24,7 +24,7 @@ from dynamo_py.causality.codec import number_of
 from dynamo_py.causality.write_ids import TICKS_PER_MS, strong_sequence_of
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.config import CoordinatorConfig
-from dynamo_py.coordinator.batch import Batch, Surroundings
+from dynamo_py.coordinator.batch import Batch, CoordinatorDependencies
 from dynamo_py.coordinator.consensus import StrongRequest
 from dynamo_py.coordinator.put import REPLICA_BYTES_PER_S
 from dynamo_py.coordinator.retries import BEGINNINGS_MAX, BallotNeeded, RetryAlone
@@ -80,7 +80,7 @@ class StrongCoordinator:
         terms: BallotTerms,
         proposals: Proposals,
         replica: Replica,
-        around: Surroundings,
+        dependencies: CoordinatorDependencies,
         view: Callable[[], ClusterView],
         *,
         timestamps: HybridClock,
@@ -92,12 +92,12 @@ class StrongCoordinator:
         self.config = config
         self._proposals = proposals
         self._replica = replica
-        self._around = around
-        self._monotonic = around.clock.monotonic
+        self._dependencies = dependencies
+        self._monotonic = dependencies.clock.monotonic
         self._view = view
         self._timestamps = timestamps
         self._is_voting = is_voting
-        self._context = RoundContext(terms.on_refusal, set(), around.clock.wall_ms)
+        self._context = RoundContext(terms.on_refusal, set(), dependencies.clock.wall_ms)
         self._chosen: dict[bytes, dict[Place, ChosenRecord]] = {}
         """The chosen records that other primaries have not been told of, by node."""
 
@@ -123,7 +123,7 @@ class StrongCoordinator:
         self, request: StrongRequest, *, deadline: float, unable: Collection[bytes]
     ) -> Message:
         """As `Consensus.carry_out`."""
-        begun_ms, rounds_left = self._around.clock.wall_ms(), BEGINNINGS_MAX
+        begun_ms, rounds_left = self._dependencies.clock.wall_ms(), BEGINNINGS_MAX
         while True:
             write, reply = request.write, AwaitedReply()
             try:
@@ -144,7 +144,9 @@ class StrongCoordinator:
 
     def _limits(self, view: ClusterView) -> Limits:
         has_older_members = view.level < LEVEL_WITH_LANES
-        return Limits(self._around.clock.wall_ms(), self._proposals.floor.value, has_older_members)
+        return Limits(
+            self._dependencies.clock.wall_ms(), self._proposals.floor.value, has_older_members
+        )
 
     def _is_admitted(
         self, request: StrongRequest, write: Write, limits: Limits, wait_s: float
@@ -226,7 +228,7 @@ class StrongCoordinator:
         reads: Iterable[tuple[_Operation, PlannedStep, bytes | None]],
         deadline: float,
     ) -> None:
-        batch = Batch(self._around, view, deadline - self._monotonic())
+        batch = Batch(self._dependencies, view, deadline - self._monotonic())
         rounds: dict[Hashable, ReadRound] = {}
         compared: list[_Operation] = []
 
@@ -292,7 +294,7 @@ class StrongCoordinator:
         changes: dict[Place, tuple[bytes | None, list[_Operation]]],
         wait_s: float,
     ) -> None:
-        batch, limits = Batch(self._around, view, wait_s), self._limits(view)
+        batch, limits = Batch(self._dependencies, view, wait_s), self._limits(view)
         rounds: list[AcceptRound] = []
         open_rounds: dict[Hashable, AcceptRound] = {}
         for (partition, key), (newest, operations) in changes.items():
@@ -370,13 +372,13 @@ class StrongCoordinator:
         self._proposals.choose((chosen,))
         for node in others:
             if not self._chosen:
-                self._around.timers.set(CHOSEN_S, self._tell_chosen)
+                self._dependencies.timers.set(CHOSEN_S, self._tell_chosen)
             self._chosen.setdefault(node, {})[chosen.partition, chosen.key] = chosen
 
     def _tell_chosen(self) -> None:
         all_chosen, self._chosen = self._chosen, {}
         for node, chosen in all_chosen.items():
-            self._around.peers.tell(self._view(), node, Chosen(list(chosen.values())))
+            self._dependencies.peers.tell(self._view(), node, Chosen(list(chosen.values())))
 
     async def settle(self, get: Callable[[bytes], Awaitable[object]]) -> None:
         """Decide on proposals whose coordinator has failed or given up, until cancelled.

@@ -147,9 +147,9 @@ def decode_body(number: int, body: bytes | Segments) -> Message:
     decoder = _decoders.get(number) or _add_decoder(number)
     try:
         if isinstance(body, Segments):
-            around = decode_around(decoder.decode, body)
-            if _value_of(around) is not None:
-                return _with_value(around, body.value)
+            envelope = decode_around(decoder.decode, body)
+            if _value_of(envelope) is not None:
+                return _with_value(envelope, body.value)
             body = body.joined()  # A batch that has more than the one record.
         message: Message = decoder.decode(body)
     except UNREADABLE as error:

@@ -210,10 +210,10 @@ class FrameDecoder:
     def _take_with_value(self) -> Frame:
         """The begun frame, which is whole, and has a large value."""
         assert self._value is not None
-        around, value, begin = self._begun, self._value, self._value_begin - HEAD_BYTES
+        envelope, value, begin = self._begun, self._value, self._value_begin - HEAD_BYTES
         self._begun, self._value = bytearray(), None
-        _LENGTH.pack_into(around, 0, len(around) - _LENGTH_BYTES)
-        (frame,), _ = self._cut(memoryview(around), None)
+        _LENGTH.pack_into(envelope, 0, len(envelope) - _LENGTH_BYTES)
+        (frame,), _ = self._cut(memoryview(envelope), None)
         assert isinstance(frame.body, bytes)
         if len(frame.body) < begin:
             raise ProtocolError("a frame is too short for its moment of sending")

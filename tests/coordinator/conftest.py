@@ -34,7 +34,7 @@ from dynamo_py.cluster.maps.members import MEMBER, MemberMap
 from dynamo_py.cluster.maps.ownership import OwnershipTable
 from dynamo_py.cluster.view import DOWN, UP, ClusterView, NodeView, Placement
 from dynamo_py.config import NodeConfig
-from dynamo_py.coordinator.batch import Surroundings
+from dynamo_py.coordinator.batch import CoordinatorDependencies
 from dynamo_py.coordinator.coordinator import Coordinator
 from dynamo_py.coordinator.replicas.in_flight import InFlight
 from dynamo_py.coordinator.slow_requests import SlowRequests
@@ -249,7 +249,7 @@ class World:
             NodeConfig(name="n0", data_dir="unused"),
             self.replica,
             cast(Any, partial(self.peers.own_copies, self.me)),
-            Surroundings(
+            CoordinatorDependencies(
                 cast(Any, self.peers),
                 clock,
                 self.timers,

@@ -237,8 +237,8 @@ async def test_a_short_answer_is_split_from_the_first_get_on(world, key, autojum
             assert isinstance(message, ReplicaGets)
             on_reply(ReplicaRecords([record]))
 
-    around = cast(Any, SimpleNamespace(peers=ShortOfWords(), phases=idle_phases))
-    batch = Batch(around, world.view, wait_s=1.0)
+    dependencies = cast(Any, SimpleNamespace(peers=ShortOfWords(), phases=idle_phases))
+    batch = Batch(dependencies, world.view, wait_s=1.0)
     for _ in range(2):
         batch.ask(b"n2", ReplicaGets([ReplicaGet(0, key, 1)]), told.append)
     batch.send()

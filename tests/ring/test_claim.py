@@ -36,8 +36,8 @@ def equal(numbers: Sequence[int], zones: int | None = None) -> dict[Node, Claima
 
 def clashes(owners: Sequence[object], replicas: int) -> int:
     """How many windows of N consecutive tokens have an owner, or a zone, twice."""
-    around = [*owners, *owners[: replicas - 1]]
-    windows = zip(*(around[step:] for step in range(replicas)), strict=False)
+    wrapped = [*owners, *owners[: replicas - 1]]
+    windows = zip(*(wrapped[step:] for step in range(replicas)), strict=False)
     return sum(len(set(window)) < replicas for window in windows)
 
 

@@ -644,13 +644,13 @@ class RemoteRequests:
 
         The probe is an extra get that nobody waits for. Of puts, the one that is due is the probe.
         """
-        around = self._router.around_slow(partition, order, measured, now)
-        if around is order or not measured.probe(order[0], now):
-            return around
+        reordered = self._router.around_slow(partition, order, measured, now)
+        if reordered is order or not measured.probe(order[0], now):
+            return reordered
         if not isinstance(message, Get):
             return order
         self._probe(order[0], message, measured, now)
-        return around
+        return reordered
 
     def _probe(self, address: str, message: Message, measured: Distances, now: float) -> None:
         """Send a get that is only measured."""

@@ -63,10 +63,10 @@ def _parts(state: TypeState, data_type: str) -> dict[str, Any]:
     root = _part(state, "", "map")
     maps = {"": root["fields"]}
     for path, types in sorted(state.types.items()):  # A map comes before its fields.
-        around, _, name = path.rpartition(WITHIN)
+        parent, _, name = path.rpartition(WITHIN)
         for each in sorted(types):  # Several if clients made the field at once.
             part = {"name": name, **_part(state, path, each)}
-            maps[around].append(part)
+            maps[parent].append(part)
             if each == "map":
                 maps[path] = part["fields"]
     return root

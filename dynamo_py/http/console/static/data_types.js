@@ -41,10 +41,10 @@ const SHOWN = {
     newField(send, path, id)),
 };
 
-function field(part, send, path, around) {
+function field(part, send, path, parentId) {
   const drop = async () => {
     if (await confirmed(`Remove ${part.name}?`, "This removes the field with all that you see in it. What others change meanwhile stays.", "Remove it"))
-      await send({ field: path, drop: true }, "Removed", around);
+      await send({ field: path, drop: true }, "Removed", parentId);
   };
   return h("li", null,
     h("div", { class: "about" }, name(part.name), h("small", null, part.type)),
