@@ -1,28 +1,33 @@
-"""The time of day that the nodes of a cluster agree on, for values that expire.
+"""The time of day that the nodes of a cluster agree on, which decides when values expire.
 
-A node whose own clock is an hour behind would give a value with half an hour to live an end that
-has passed for all others. So each node compares its clock with those of the others:
+Suppose that a node's clock is an hour behind, and the node stores a value with a TTL of half an
+hour. All other nodes would consider that value expired already. To prevent this, each node compares
+its clock with the other nodes' clocks:
 
-1. Gossip arrives from every member now and then, with the time by that member's own clock.
-2. The median of all clocks, this node's own among them, is the cluster's time. A minority of wrong
-   clocks does not change it.
-3. If an even number of clocks has no single median, values get their end by the later of the two,
-   and expire by the earlier: they may live longer, but none is lost.
+1. Every member's gossip messages carry the time on that member's own clock.
+2. The cluster time is the median of all clocks, including this node's. A minority of wrong clocks
+   therefore cannot change it.
+3. An even number of clocks has two medians. Expiry times are computed from the later median, and
+   checked against the earlier median. A value may then live too long, but it never expires early.
 
-Each clock is kept as its distance from this node's monotonic clock, so it goes on by itself, and a
-change of one clock changes nothing else. A difference of up to `TOLERATED_MS` between the median
-and this node's clock is left as it is.
+Each clock is stored as an offset from this node's monotonic clock. It therefore keeps advancing
+between messages, and setting one clock does not affect the others. If the median is within
+`TOLERATED_MS` of this node's clock, the node uses its own clock uncorrected.
 
-The first releases send a hybrid timestamp instead. It never goes back, so one that is far ahead of
-its node's clock stands still until that has caught up. As long as it does, it tells nothing, and
-its node's clock does not count.
+The earliest releases send a hybrid logical clock timestamp instead of the wall time. Such a
+timestamp never decreases, so if it is far ahead of its node's clock, it stands still until the
+clock catches up. While it stands still it says nothing about the time, and that node's clock is
+ignored.
 
-If this node's clock is suddenly ahead, either it was set, or the machine slept, while its monotonic
-clock stood still. Then the others have gone on by as much. Until a member is heard again, its clock
-counts as the earlier of the two where values expire, and as the later where they get their end.
+If this node's clock jumps forward, there are two possible causes. Either the clock was set, or the
+machine was suspended while its monotonic clock stood still. In the second case, the other clocks
+have advanced by the same amount. Until a member's next message arrives, its clock therefore has two
+possible readings. The earlier reading is used to check expiry, and the later reading is used to
+compute expiry times.
 
-So does a clock that was set, for some seconds. Another one may have been set right just before, and
-this node has not heard it since: most of what it knows is wrong then, though most clocks are right.
+A clock that has just been set is treated in the same way for a few seconds, with its old and its
+new reading. Another clock may have been corrected just before, without this node knowing yet. Most
+of this node's readings could then be wrong, although most clocks are right.
 """
 
 from __future__ import annotations
@@ -34,138 +39,156 @@ from dynamo_py.causality.hlc import AHEAD_MS_MAX, milliseconds, timestamp_at
 from dynamo_py.runtime.environment import Clock
 
 TOLERATED_MS = AHEAD_MS_MAX + 5_000
-"""A hybrid timestamp that goes on may be ahead of its node's clock by `AHEAD_MS_MAX`. The rest is
-for messages that were held up on their way."""
-WATCHED_S = 1.0
-"""How long it takes to see whether a hybrid timestamp goes on: it has a counter, too."""
+"""Maximum difference between two clocks that still counts as agreement.
+
+A hybrid timestamp that is advancing may be up to `AHEAD_MS_MAX` ahead of its node's clock. The
+remainder allows for delayed messages.
+"""
+ADVANCE_CHECK_S = 1.0
+"""Minimum time between two hybrid timestamps that are compared to see whether they advance. A
+shorter time would be misleading, because such a timestamp also contains a counter."""
 CONFIRMED_S = 3.0
-"""How long a clock that was set counts as before, too, and how long this node's clock is wrong
-before it is reported: a process that was stopped reads old messages first."""
+"""How long a clock's old reading still counts after the clock was set.
+
+This node's clock must also be wrong for this long before that is reported, because a process that
+was paused reads old messages first.
+"""
 KEPT_S = 600.0
-"""How long a member's clock still counts after its last message."""
+"""How long a member's clock still counts after the member's last message."""
 
 
-class _Heard(NamedTuple):
-    """The clock of a node, in milliseconds ahead of this node's monotonic clock."""
+class _ClockRange(NamedTuple):
+    """The range of possible readings of a node's clock, as offsets in milliseconds from this node's
+    monotonic clock."""
 
     earliest_ms: float
     latest_ms: float
     at_s: float
-    """When it was heard."""
-    both_until_s: float = 0.0
-    """Until then it counts as it was before it was set, too."""
+    """The monotonic time of the latest reading."""
+    ambiguous_until_s: float = 0.0
+    """If the clock was set, its old reading also counts until this monotonic time."""
 
-    def then(self, heard_ms: float, now_s: float) -> _Heard:
-        """The clock as it is heard next."""
-        until_s = self.both_until_s
+    def updated(self, reading_ms: float, now_s: float) -> _ClockRange:
+        """Return the range of readings after the new reading ``reading_ms`` has arrived."""
+        until_s = self.ambiguous_until_s
         if now_s >= until_s:
             expected = self.earliest_ms, self.latest_ms
-            if min(abs(heard_ms - each) for each in expected) <= TOLERATED_MS:
-                return _Heard(heard_ms, heard_ms, now_s)
+            if min(abs(reading_ms - each) for each in expected) <= TOLERATED_MS:
+                return _ClockRange(reading_ms, reading_ms, now_s)
             until_s = now_s + CONFIRMED_S
-        earliest_ms, latest_ms = min(heard_ms, self.earliest_ms), max(heard_ms, self.latest_ms)
-        return _Heard(earliest_ms, latest_ms, now_s, until_s)
+        earliest_ms, latest_ms = min(reading_ms, self.earliest_ms), max(reading_ms, self.latest_ms)
+        return _ClockRange(earliest_ms, latest_ms, now_s, until_s)
 
 
 class ClusterClock:
-    """This node's clock, corrected by those of the others. A `Clock` of the environment."""
+    """This node's clock, corrected by the other nodes' clocks. Implements the `Clock` interface."""
 
     def __init__(self, clock: Clock, *, on_change: Callable[[int], None]) -> None:
-        """``on_change`` is called when this node's clock is found wrong, or right again.
+        """``on_change`` is called when this node's clock turns out to be wrong, or is right again.
 
-        It gets the milliseconds by which the clock is ahead of the cluster's time: 0 if it is
-        right.
+        Its argument is the number of milliseconds by which the clock is ahead of the cluster time,
+        or 0 if the clock is right.
         """
         self.monotonic = clock.monotonic
         self._own_wall_ms = clock.wall_ms
         self._on_change = on_change
-        self._others: dict[bytes, _Heard] = {}
+        self._others: dict[bytes, _ClockRange] = {}
         self._hybrid: dict[bytes, tuple[int, float]] = {}
-        """The milliseconds of hybrid timestamps, and when each came, by the node that sent it."""
-        # Milliseconds ahead of the monotonic clock:
+        """For each sender, an earlier hybrid timestamp in milliseconds, and its arrival time."""
+        # The following readings are offsets in milliseconds from the monotonic clock.
         self._own_ms = 0.0
-        self._own: _Heard | None = None
-        """This node's clock, as those of the others."""
+        self._own: _ClockRange | None = None
+        """This node's clock, tracked in the same way as the other nodes' clocks."""
         self._earliest_ms = 0.0
-        """The earlier median."""
+        """The earlier median, against which expiry times are checked."""
         self._latest_ms = 0.0
-        """The later one."""
+        """The later median, from which expiry times are computed."""
         self._wrong_since_s: float | None = None
         self._is_reported = False
-        """Whether ``on_change`` was called since this clock is wrong."""
+        """Whether ``on_change`` has been told that this node's clock is currently wrong."""
 
     def wall_ms(self) -> int:
-        """Milliseconds since 1970 by the cluster's time: what ends before it has expired."""
+        """Return the cluster time in milliseconds since 1970. Earlier expiry times have passed."""
         if not self._others:
             return self._own_wall_ms()
         return int(self.monotonic() * 1000 + self._earliest_ms)
 
     def latest_ms(self) -> int:
-        """The time from which the life of a new value counts. Never before `wall_ms`."""
+        """Return the time from which a new value's TTL counts. It is never before `wall_ms`."""
         if not self._others:
             return self._own_wall_ms()
         now_s = self.monotonic()
-        self._read_own(now_s)  # The machine may have slept since the last message.
+        self._read_own(now_s)  # The machine may have been suspended since the last message.
         return int(now_s * 1000 + self._latest_ms)
 
     def compare(self, node: bytes, timestamp: int) -> None:
-        """A message of ``node`` arrives with the time by its clock, 0 for none. O(n log n)."""
+        """Record the time in a message from ``node``, and recompute the cluster time.
+
+        A ``timestamp`` of 0 means that the message carries no time. Takes O(n log n) for n nodes.
+        """
         if not timestamp:
             return
         now_s = self.monotonic()
         self._read_own(now_s)
-        told_ms = milliseconds(timestamp)
-        goes_on = timestamp == timestamp_at(told_ms) or self._goes_on(node, told_ms, now_s)
-        if goes_on:
-            heard_ms = told_ms - now_s * 1000
-            before = self._others.get(node, _Heard(heard_ms, heard_ms, now_s))
-            self._others[node] = heard = before.then(heard_ms, now_s)
-            was_set = before.both_until_s or heard.both_until_s
-            if not was_set and heard_ms - before.earliest_ms > TOLERATED_MS:
-                # It has gone on with this node's clock: the machine slept, and none was set.
+        sent_ms = milliseconds(timestamp)
+        is_advancing = timestamp == timestamp_at(sent_ms) or self._is_advancing(
+            node, sent_ms, now_s
+        )
+        if is_advancing:
+            reading_ms = sent_ms - now_s * 1000
+            before = self._others.get(node, _ClockRange(reading_ms, reading_ms, now_s))
+            self._others[node] = readings = before.updated(reading_ms, now_s)
+            was_set = before.ambiguous_until_s or readings.ambiguous_until_s
+            if not was_set and reading_ms - before.earliest_ms > TOLERATED_MS:
+                # The sender's clock has jumped together with this node's clock. So this machine was
+                # suspended, and neither clock was set.
                 self._own = None
-        elif goes_on is False:
+        elif is_advancing is False:
             self._others.pop(node, None)
-        for other, heard in list(self._others.items()):
-            if now_s - heard.at_s > KEPT_S:
+        for other, readings in list(self._others.items()):
+            if now_s - readings.at_s > KEPT_S:
                 del self._others[other]
         self._report(self._own_ms - self._find_medians(now_s), now_s)
 
-    def _goes_on(self, node: bytes, told_ms: int, now_s: float) -> bool | None:
-        """Whether the hybrid timestamps of ``node`` go on with time; None if it is too early."""
-        before_ms, before_s = self._hybrid.setdefault(node, (told_ms, now_s))
+    def _is_advancing(self, node: bytes, sent_ms: int, now_s: float) -> bool | None:
+        """Return whether the hybrid timestamps of ``node`` advance; None if not yet known."""
+        before_ms, before_s = self._hybrid.setdefault(node, (sent_ms, now_s))
         passed_s = now_s - before_s
-        if passed_s < WATCHED_S:
+        if passed_s < ADVANCE_CHECK_S:
             return None
-        self._hybrid[node] = (told_ms, now_s)
-        return told_ms - before_ms > passed_s * 500  # Half of it: messages may be held up.
+        self._hybrid[node] = (sent_ms, now_s)
+        # Half the elapsed time is enough, because messages may be delayed.
+        return sent_ms - before_ms > passed_s * 500
 
     def _read_own(self, now_s: float) -> None:
-        """Read this node's clock, and notice if it has jumped."""
+        """Read this node's clock, and recompute the cluster time if the clock has jumped."""
         before_ms, self._own_ms = self._own_ms, self._own_wall_ms() - now_s * 1000
         ahead_ms = self._own_ms - before_ms
         if ahead_ms > TOLERATED_MS:
-            for other, heard in self._others.items():
-                self._others[other] = heard._replace(latest_ms=heard.latest_ms + ahead_ms)
+            for other, readings in self._others.items():
+                self._others[other] = readings._replace(latest_ms=readings.latest_ms + ahead_ms)
         if abs(ahead_ms) > TOLERATED_MS:
             self._find_medians(now_s)
 
     def _find_medians(self, now_s: float) -> float:
-        """Find the cluster's time. Returns what this node's clock should show."""
-        own = self._own or _Heard(self._own_ms, self._own_ms, now_s)
-        self._own = own.then(self._own_ms, now_s)
+        """Recompute the cluster time, and return the offset that this node's clock should have."""
+        own = self._own or _ClockRange(self._own_ms, self._own_ms, now_s)
+        self._own = own.updated(self._own_ms, now_s)
         clocks = (self._own, *self._others.values())
-        earliest = sorted([heard.earliest_ms for heard in clocks])
-        latest = sorted([heard.latest_ms for heard in clocks])
-        self._earliest_ms = self._unless_tolerated(earliest[(len(earliest) - 1) // 2])
-        self._latest_ms = self._unless_tolerated(latest[len(latest) // 2])
-        return latest[(len(latest) - 1) // 2]  # So a machine that slept has no wrong clock.
+        earliest = sorted([readings.earliest_ms for readings in clocks])
+        latest = sorted([readings.latest_ms for readings in clocks])
+        self._earliest_ms = self._own_if_close(earliest[(len(earliest) - 1) // 2])
+        self._latest_ms = self._own_if_close(latest[len(latest) // 2])
+        # Use the later readings, so that the clock of a machine that was suspended is not reported
+        # as wrong.
+        return latest[(len(latest) - 1) // 2]
 
-    def _unless_tolerated(self, median_ms: float) -> float:
+    def _own_if_close(self, median_ms: float) -> float:
         return median_ms if abs(median_ms - self._own_ms) > TOLERATED_MS else self._own_ms
 
     def _report(self, ahead_ms: float, now_s: float) -> None:
-        # Half of the bound: a clock at the bound is reported once.
+        # A wrong clock counts as right again only within half the tolerance. Otherwise a clock near
+        # the limit would be reported repeatedly.
         if abs(ahead_ms) <= TOLERATED_MS / 2:
             self._wrong_since_s = None
             if self._is_reported:

@@ -1,17 +1,18 @@
-"""Who is a member and who is up: joins the agreed state with gossip into one `ClusterView`.
+"""Combines the cluster state with gossip into a `ClusterView` of the members and their liveness.
 
-How a change of the state gets to all nodes:
+A change of the cluster state reaches all nodes as follows:
 
-    1. the node that decides it sends the new entries to every member that is up
-    2. gossip carries a digest of each node's state
-    3. a node whose digest differs from another's fetches that one's state, and merges it
+1. The node that makes the change sends the new entries to every member that is up.
+2. Gossip carries a digest of each node's state.
+3. If a node sees a digest that differs from its own, it fetches that node's state and merges it.
 
-Users and rights are taken from nodes alone that have shown a node's certificate. Without one a node
-may join while a cluster is converted to a secure one: it must not bring admins.
+Users and rights are accepted only from nodes that have presented a node certificate. While security
+is being enabled in a running cluster, a node can still join without a certificate, and such a node
+must not be able to add admins.
 
-Gossip also carries each node's addresses, the nodes for which it keeps hints, the progress of its
-store, and by how much its clock is wrong. Its failure detector decides who is up, and nothing else:
-it never moves data.
+Gossip also carries each node's addresses, the nodes for which it holds hints, the number of batches
+that its store has committed, and the error of its clock. The gossip failure detector only decides
+which nodes are up. It never causes data to move.
 """
 
 from __future__ import annotations
@@ -39,13 +40,13 @@ from dynamo_py.wire.levels import LEVEL_WITH_FORGETTING, UNKNOWN_LEVEL
 from dynamo_py.wire.peer.membership import GetTable, Gossip, Table
 
 FETCH_S = 5.0
-"""How long a member may take to send its state."""
+"""Timeout for fetching another member's cluster state."""
 HINT_TARGETS_MAX = 128
-"""Nodes that `HintTargets` names at most; if there are more, it says ``anybody``."""
+"""Maximum number of nodes that `HintTargets` lists. If there are more, it sets ``anybody``."""
 SETTLE_S = 0.2
-"""Pause before states are compared: a change that was sent directly has arrived by then."""
+"""Delay before digests are compared, so that a change that was sent directly can arrive first."""
 RETRY_S = 1.0
-"""Pause before the state is fetched again from members whose digest still differs."""
+"""Delay before the state is fetched again from members whose digest still differs."""
 
 _STATES = {
     gossip.State.ALIVE: UP,
@@ -60,19 +61,19 @@ T = TypeVar("T")
 
 
 class Addresses(msgspec.Struct, frozen=True, array_like=True):
-    """A node's addresses, as it publishes them."""
+    """The addresses that a node publishes by gossip."""
 
     peer: str
     client: str
     http: str
     level: int = 0
-    """The level of its messages and formats."""
+    """The node's protocol level, which says which messages and formats it supports."""
     drained: bool = False
-    """Whether clients should use other nodes until it is restarted."""
+    """Whether clients should use other nodes until this node is restarted."""
 
 
 class StateDigest(msgspec.Struct, frozen=True, array_like=True):
-    """The digests of a node's state; equal digests mean equal states."""
+    """The digests of a node's cluster state. Nodes with equal digests have equal states."""
 
     version: int
     table: int
@@ -82,7 +83,10 @@ class StateDigest(msgspec.Struct, frozen=True, array_like=True):
 
 
 class HintTargets(msgspec.Struct, frozen=True, array_like=True):
-    """The nodes for which a node keeps hints, sorted by id; ``anybody`` if they are too many."""
+    """The nodes for which a node holds hints, sorted by id.
+
+    If there are too many to list, ``anybody`` is set instead.
+    """
 
     targets: list[bytes]
     anybody: bool = False
@@ -90,24 +94,24 @@ class HintTargets(msgspec.Struct, frozen=True, array_like=True):
 
 @dataclass(frozen=True)
 class Topic(Generic[T]):
-    """What a gossip payload is about, and how it is read."""
+    """One kind of gossip payload, with its number and its decoder."""
 
     number: int
     decoder: msgspec.msgpack.Decoder[T]
     absent: T
-    """What holds for a member that has published nothing."""
+    """The value to assume for a member that has not published this payload."""
     unreadable: T
-    """What holds if this release cannot read the payload."""
+    """The value to assume if this release cannot decode the payload."""
 
     def read(self, data: bytes) -> T:
-        """The content of a payload."""
+        """Decode a payload. Return `unreadable` if that fails."""
         try:
             return self.decoder.decode(data)
         except UNREADABLE:
             return self.unreadable
 
     def of(self, member: gossip.Member | None) -> T:
-        """What ``member`` has published last."""
+        """Return the latest value that ``member`` has published for this topic."""
         payload = None if member is None else member.payloads.get(self.number)
         return self.absent if payload is None else self.read(payload.data)
 
@@ -120,11 +124,11 @@ STATE_DIGEST = Topic[StateDigest | None](2, _decoder(StateDigest | None), None, 
 HINT_TARGETS = Topic(3, _decoder(HintTargets), HintTargets([]), HintTargets([], anybody=True))
 PROGRESS = Topic[int](4, _decoder(Annotated[int, msgspec.Meta(ge=0)]), 0, 0)
 CLOCK = Topic(5, _decoder(int), 0, 0)
-"""By how many milliseconds the member's clock is ahead."""
+"""The number of milliseconds by which a member's clock is ahead of the cluster time."""
 
 
 class Membership:
-    """This node's view of the cluster, kept up to date by `run`."""
+    """Maintains this node's view of the cluster. `run` keeps the view up to date."""
 
     def __init__(
         self,
@@ -139,7 +143,7 @@ class Membership:
         remembered: Mapping[bytes, str] | None,
         config: gossip.GossipConfig | None = None,
     ) -> None:
-        """``remembered`` are the last known peer addresses, for members that are not up."""
+        """``remembered`` holds the last known peer addresses, for members that are not up."""
         self.state = state
         self._links = links
         self._wall_ms = environment.clock.wall_ms
@@ -147,15 +151,16 @@ class Membership:
         self._published: dict[int, bytes] = {}
         """The last payload that this process has published, by topic."""
         self._remembered = {} if remembered is None else remembered
-        self._noted: dict[bytes, tuple[str, int]] = {}
-        """From `note_address`: the address, and the version of the published one before it."""
+        self._handshake_addresses: dict[bytes, tuple[str, int]] = {}
+        """For each node, the address from `record_address`, and the version of the addresses that
+        the node had published at that time."""
         self._hint_targets = HINT_TARGETS.absent
         self._work = Signal()
         self._on_view: Subscribers[[ClusterView]] = Subscribers()
         self.on_placement: Subscribers[[Placement]] = Subscribers()
-        """Called with the placement from before, when the view has a new one."""
+        """Called with the previous placement whenever the view gets a new placement."""
         self.is_placing = False
-        """Whether there is a new placement of which not every part of the node has heard yet."""
+        """Whether a new placement is still being announced to the other parts of this node."""
         self._changed = trio.Event()
         self._agent = gossip.Agent(
             cluster=state.cluster_id,
@@ -168,7 +173,8 @@ class Membership:
         )
         self._agent.subscribe(self._on_gossip)
         self._publish(ADDRESSES, addresses)
-        self._publish(CLOCK, 0)  # In place of what an earlier process may have published.
+        # Replace any clock error that an earlier process of this node has published.
+        self._publish(CLOCK, 0)
         self._me, self._name = me, name
         self._addresses = addresses
         self.view = self._build()
@@ -179,30 +185,30 @@ class Membership:
     # --- the view -----------------------------------------------------------------------------
 
     def observe(self, observer: Callable[[ClusterView], None]) -> None:
-        """Call ``observer`` with the present view now, and with each new one."""
+        """Call ``observer`` with the current view now, and later with each new view."""
         self._on_view.subscribe(observer)
         observer(self.view)
 
     @property
     def changed(self) -> trio.Event:
-        """Set at the next new view."""
+        """An event that is set when the view next changes."""
         return self._changed
 
     @property
     def digests(self) -> dict[bytes, StateDigest]:
-        """The digests that each member has published."""
+        """The latest state digest that each member has published, by node id."""
         found = {member.node: STATE_DIGEST.of(member) for member in self._agent.members()}
         return {node: digest for node, digest in found.items() if digest is not None}
 
     @property
     def is_converged(self) -> bool:
-        """Whether all members that are up have published the digests of this node's state."""
+        """Whether every member that is up has published the same state digest as this node."""
         known, mine = self._comparable_digests(), self._own_digest()
         return all(known.get(seen.node) == mine for seen in self.view.others_up)
 
     @property
     def has_current_users(self) -> bool:
-        """Whether a majority of the members is up, and all that are up have this node's users."""
+        """Whether a majority of the members is up, and all of these have this node's users."""
         view, known = self.view, self._comparable_digests()
         return len(view.up) * 2 > len(view.nodes) and all(
             seen.node in known and known[seen.node].access == self.state.access.digest
@@ -210,12 +216,15 @@ class Membership:
         )
 
     def progress_of(self, node: bytes) -> int:
-        """The progress that ``node`` last published, before a restart too; 0 if there is none."""
+        """Return the count of committed batches that ``node`` last published, or 0.
+
+        The count may come from a process that has since been restarted.
+        """
         return PROGRESS.of(self._agent.member(node))
 
     @property
     def clocks_ahead_ms(self) -> dict[bytes, int]:
-        """The nodes whose clocks are wrong, and how far each is ahead: negative if behind."""
+        """The nodes whose clocks are wrong, and how far each is ahead (negative if behind)."""
         found = {member.node: CLOCK.of(member) for member in self._agent.members()}
         return {node: ahead_ms for node, ahead_ms in found.items() if ahead_ms}
 
@@ -226,9 +235,10 @@ class Membership:
         self._agent.receive(payload)
 
     def receive_table(self, table: Table, *, is_authenticated: bool = True) -> bool:
-        """Merge a peer's state if it is of this cluster; return whether that changed anything.
+        """Merge a peer's state if it belongs to this cluster. Return whether anything changed.
 
-        ``is_authenticated`` says whether the peer has shown a node's certificate, where nodes do.
+        ``is_authenticated`` is False if nodes use certificates and the peer has not presented a
+        node certificate. The peer's users and rights are then ignored.
         """
         return table.cluster_id == self.state.cluster_id and self.state.merge(
             table.entries,
@@ -239,56 +249,59 @@ class Membership:
         )
 
     def link_lost(self, address: str, *, has_moved_there: bool = False) -> None:
-        """Have the failure detector check the peer whose link was lost.
+        """Ask the failure detector to check the peer at ``address``, whose link was lost.
 
-        ``has_moved_there`` says that another member than the expected one has answered.
+        ``has_moved_there`` means that a different member than expected answered at that address.
         """
         self._agent.link_lost(address)
         if has_moved_there:
             return
-        lost = [node for node, (at, _) in self._noted.items() if at == address]
+        lost = [node for node, (at, _) in self._handshake_addresses.items() if at == address]
         for node in lost:
-            # That may have been a copy of the member's directory, which runs no longer.
-            del self._noted[node]
+            # The address may have belonged to a process on a duplicate of the member's data
+            # directory, and that process has now stopped.
+            del self._handshake_addresses[node]
         if lost:
             self._rebuild()
 
     def link_made(self, address: str) -> None:
-        """Have gossip contact the peer to which there is a new link, unless it is up."""
+        """Tell gossip to contact the newly linked peer, unless the peer is known to be up."""
         self._agent.link_made(address)
-        self._work.set()  # Its users and rights may count from now on.
+        # The new link may be authenticated, in which case the peer's users and rights now count.
+        self._work.set()
 
     def remember(self, node: bytes, address: str) -> None:
-        """Use this peer address for ``node`` until it publishes one."""
+        """Use this peer address for ``node`` until the node publishes its own."""
         self._remembered = {**self._remembered, node: address}
         self._rebuild()
 
     def set_seeds(self, seeds: Sequence[str]) -> None:
-        """Have gossip look for members at these addresses too."""
+        """Tell gossip to look for members at these addresses too."""
         self._agent.set_seeds(seeds)
 
     def set_addresses(self, addresses: Addresses) -> None:
-        """Publish other addresses of this node."""
+        """Publish new addresses for this node."""
         self._addresses = addresses
         self._agent.set_address(addresses.peer)
         self._publish(ADDRESSES, addresses)
         self._rebuild()
 
-    def note_address(self, node: bytes, address: str) -> None:
-        """Use this peer address, shown in a handshake, until ``node`` publishes its own again.
+    def record_address(self, node: bytes, address: str) -> None:
+        """Use a peer address learned in a handshake, until ``node`` next publishes its addresses.
 
-        Its publication may need this: a member that knew another node there would not connect.
+        Waiting for gossip is not enough. If this node expects a different member at that address,
+        it refuses to connect there, so the published address might never arrive.
         """
-        self._noted[node] = (address, _address_version(self._agent.member(node)))
+        self._handshake_addresses[node] = (address, _address_version(self._agent.member(node)))
         self._rebuild()
 
     # --- what this node publishes -------------------------------------------------------------
 
     def publish_hint_targets(self, targets: tuple[bytes, ...]) -> None:
-        """Publish the nodes for which this one keeps hints; ``targets`` are sorted ids."""
-        can_be_named = len(targets) <= HINT_TARGETS_MAX
+        """Publish the nodes for which this node holds hints. ``targets`` are sorted node ids."""
+        can_be_listed = len(targets) <= HINT_TARGETS_MAX
         self._hint_targets = (
-            HintTargets(list(targets)) if can_be_named else HintTargets([], anybody=True)
+            HintTargets(list(targets)) if can_be_listed else HintTargets([], anybody=True)
         )
         self._publish(HINT_TARGETS, self._hint_targets)
         self._rebuild()
@@ -298,7 +311,7 @@ class Membership:
         self._publish(PROGRESS, sequence)
 
     def publish_clock(self, ahead_ms: int) -> None:
-        """Publish how far this node's clock is ahead of the others'; 0 if it is right again."""
+        """Publish how far this node's clock is ahead of the cluster time; 0 if it is right."""
         if ahead_ms:
             log.error("this node's clock is wrong", node=self._name, ahead_s=ahead_ms // 1000)
         else:
@@ -313,37 +326,41 @@ class Membership:
         self._agent.set_payload(topic.number, self._next_version(), data)
 
     def _next_version(self) -> int:
-        """A payload version above every one that this node has used, in earlier processes too."""
-        # The agent may know a payload of an earlier process before `_republish` is called for it.
+        """Return a payload version higher than any that this node has used, even before a
+        restart."""
+        # The gossip agent may already hold a payload from an earlier process, for which
+        # `_republish` has not been called yet.
         known = max((payload.version for payload in self._agent.me.payloads.values()), default=0)
         self._payload_version = max(self._payload_version + 1, known + 1, self._wall_ms())
         return self._payload_version
 
     def _republish(self, other: gossip.PayloadChanged) -> None:
-        """Publish a payload again that another process of this node has replaced.
+        """Publish a payload again if another process with this node's id has overwritten it.
 
-        That was an earlier process, whose clock was ahead, or one on a copy of the data directory.
+        That process is either an earlier process whose clock was ahead, or a process that runs on a
+        duplicate of the data directory.
         """
         mine = self._published.get(other.topic)
         if mine not in (None, other.data):
             self._agent.set_payload(other.topic, self._next_version(), mine)
 
-    # --- lifetimes ----------------------------------------------------------------------------
+    # --- background tasks -------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Gossip, and keep the state equal to that of the other members, until cancelled."""
+        """Run gossip, and keep the cluster state in sync with the other members, until
+        cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._agent.run)
             nursery.start_soon(self._synchronise)
 
     async def announce_stop(self) -> None:
-        """Announce that this node stops on purpose, so that nobody waits for it."""
+        """Announce that this node is shutting down, so that other nodes do not wait for it."""
         await self._agent.leave()
 
     async def _synchronise(self) -> None:
         while True:
             await trio.sleep(SETTLE_S)
-            differing = self._differing()
+            differing = self._nodes_with_other_state()
             for name, address in differing:
                 await self._synchronise_with(name, address)
             await self.drop_gone()
@@ -351,14 +368,16 @@ class Membership:
                 await self._work.wait()
 
     async def drop_gone(self) -> None:
-        """Drop the entries of what is gone, if this node is to decide that and all members know it.
+        """Purge the entries of deleted users, rights and bucket properties, if that is safe.
 
-        One of them decides: the first that is up and knows how.
+        Only one node does this: of the members that are up and support purging, the member with the
+        lowest id. It waits until all members are up and have the same state. If any member runs a
+        release that cannot purge, it disables purging instead.
         """
         view = self.view
         levels = {node: seen.level for node, seen in view.nodes.items()}
-        able = (node for node in view.up if levels[node] >= LEVEL_WITH_FORGETTING)
-        if min(able, default=None) != self._me:
+        can_purge = (node for node in view.up if levels[node] >= LEVEL_WITH_FORGETTING)
+        if min(can_purge, default=None) != self._me:
             return
         is_mixed = any(0 <= level < LEVEL_WITH_FORGETTING for level in levels.values())
         is_known_to_all = len(view.up) == len(levels) and self.is_converged
@@ -369,14 +388,16 @@ class Membership:
         except StorageError as error:
             log.debug("entries of what is gone are not dropped yet", reason=error.message)
 
-    def _differing(self) -> list[tuple[str, str]]:
-        """Return the name and address of each node that is up and has another state.
+    def _nodes_with_other_state(self) -> list[tuple[str, str]]:
+        """Return the name and address of each node that is up and has a different state.
 
-        Nodes with an older table are left out: they find this node by the same rule.
+        Nodes with an older ownership table are omitted, because by the same rule they will fetch
+        the state from this node.
         """
         known, mine = self._comparable_digests(), self._own_digest()
         nodes = [(seen.node, seen.name, seen.peer_address) for seen in self.view.others_up]
-        # Members that this node knows only by gossip count too, because all others may be gone.
+        # Include members that this node knows only from gossip, because all the members in its own
+        # state may be gone.
         nodes += (
             (member.node, member.name, member.address)
             for member in self._agent.members()
@@ -389,9 +410,9 @@ class Membership:
         ]
 
     def _comparable_digests(self) -> dict[bytes, StateDigest]:
-        """As `digests`, with this node's own one for the users and rights of unauthenticated nodes.
+        """Return `digests`, but treat unauthenticated nodes as having this node's users and rights.
 
-        These are not taken over, so fetching them again and again would lead nowhere.
+        Their users and rights are never merged, so fetching their state again would not help.
         """
         known, users = self.digests, self.state.access.digest
         for seen in self.view.others_up:
@@ -400,7 +421,7 @@ class Membership:
         return known
 
     async def _synchronise_with(self, name: str, address: str) -> None:
-        """Fetch and merge another node's state; send the result back if that node lacks any."""
+        """Fetch and merge another node's state. Send the result back if that node is behind."""
         try:
             reply = await self._links.ask(address, GetTable(), wait_s=FETCH_S)
         except DynamoError as error:
@@ -426,7 +447,10 @@ class Membership:
         self.is_placing = False
 
     def _on_decided(self, news: Table) -> None:
-        """Send the new entries to all members; one that misses them finds its digest differs."""
+        """Send new entries to all members that are up.
+
+        A member that misses them notices later that its digest differs, and fetches the state.
+        """
         for seen in self.view.others_up:
             self._links.tell(seen.peer_address, news)
 
@@ -436,7 +460,7 @@ class Membership:
                 self._republish(event)
                 return
             case gossip.PayloadChanged(topic=PROGRESS.number | CLOCK.number):
-                return  # `progress_of` and `clocks_ahead_ms` read them when they are needed.
+                return  # `progress_of` and `clocks_ahead_ms` read these payloads on demand.
             case gossip.PayloadChanged(topic=STATE_DIGEST.number):
                 self._compare(event.node, STATE_DIGEST.read(event.data))
                 self._notify()
@@ -454,7 +478,8 @@ class Membership:
 
     def _compare(self, node: bytes, theirs: StateDigest | None) -> None:
         if node != self._me and theirs is not None:
-            self._work.set()  # To fetch its state, or to forget what all know to be gone.
+            # Fetch that node's state, or purge deleted entries if all members now agree.
+            self._work.set()
 
     def _own_digest(self) -> StateDigest:
         return StateDigest(self.state.table.version, *self.state.digest())
@@ -474,7 +499,7 @@ class Membership:
         known = {member.node: member for member in self._agent.members()}
         moved = {
             node: address
-            for node, (address, version) in self._noted.items()
+            for node, (address, version) in self._handshake_addresses.items()
             if version == _address_version(known.get(node))
         }
         nodes = {}
@@ -489,7 +514,7 @@ class Membership:
                 liveness = DOWN if member is None else _STATES[member.state]
             peer = addresses.peer or (remembered if member is None else member.address)
             if moved and entry.node != self._me:
-                # The address of one that has moved may have belonged to another member.
+                # A member may have moved to this member's address, which is then no longer valid.
                 peer = moved.get(entry.node, "" if peer in moved.values() else peer)
                 liveness = liveness if peer else DOWN
             if addresses.drained and liveness == UP:
@@ -516,16 +541,16 @@ class Membership:
             state.members,
             nodes,
             up,
-            self._hinted(nodes, known),
+            self._nodes_with_pending_hints(nodes, known),
             state.buckets,
             frozenset(node for node, seen in nodes.items() if seen.state == DRAINED),
             state.access,
         )
 
-    def _hinted(
+    def _nodes_with_pending_hints(
         self, nodes: dict[bytes, NodeView], known: dict[bytes, gossip.Member]
     ) -> frozenset[bytes]:
-        """The nodes for which some member keeps hints, even one that is down."""
+        """Return the nodes for which any member holds hints, even if that member is down."""
         hinted: set[bytes] = set()
         for node in nodes:
             published = HINT_TARGETS.of(known.get(node))
@@ -540,6 +565,6 @@ class Membership:
 
 
 def _address_version(member: gossip.Member | None) -> int:
-    """The version of the addresses that a member has published; 0 if it has published none."""
+    """Return the version of the addresses that a member has published, or 0 if it has none."""
     payload = None if member is None else member.payloads.get(ADDRESSES.number)
     return 0 if payload is None else payload.version

@@ -1,8 +1,12 @@
-"""The agreed state of the cluster: ownership table, members, properties of buckets, users.
+"""The cluster state: the ownership table, the members, the bucket properties and the users.
 
-`ClusterState.merge`    entries from another node, which has them on disk: applied at once
-`ClusterState.decide`   entries that this node makes: written to its disk, then applied, and only
-                        then announced, so that no crash takes back what others have seen
+The state changes in two ways:
+
+- `ClusterState.merge` takes entries from another node. It applies them immediately, because that
+  node already has them on disk.
+- `ClusterState.decide` takes entries that this node creates. It writes them to disk, then applies
+  them, and only then announces them. A crash therefore cannot undo a change that other nodes have
+  seen.
 """
 
 from __future__ import annotations
@@ -34,10 +38,10 @@ _decoder = msgspec.msgpack.Decoder(Table)
 
 
 class ClusterState:
-    """The state as this node knows it."""
+    """This node's version of the cluster state, which it stores and merges with other nodes'."""
 
     def __init__(self, store: RowStore, stored: Table) -> None:
-        """``stored`` is the state to start with, as `load` returns it."""
+        """``stored`` is the initial state, as returned by `load`."""
         self._store = store
         self.cluster = stored.cluster
         self.cluster_id = stored.cluster_id
@@ -47,13 +51,13 @@ class ClusterState:
         self.buckets = BucketMap(stored.buckets)
         self.access = AccessMap(stored.access)
         self._deciding: list[Table] = []
-        """New entries of this node that are being written to disk, and are not applied yet."""
+        """Entries that this node has created and is still writing to disk. Not yet applied."""
         table = OwnershipTable.unowned(stored.partitions).merged(stored.entries)
         self.placement = Placement(table, self.members.ring(table.owners, self.replicas))
         self.on_change: Subscribers[[Placement]] = Subscribers()
-        """Called after each change, with the placement from before."""
+        """Called with the previous placement after each change of the state."""
         self.on_decided: Subscribers[[Table]] = Subscribers()
-        """Called after each decision with its entries alone, to announce them."""
+        """Called with only the new entries after each `decide`, so that they can be announced."""
 
     @property
     def table(self) -> OwnershipTable:
@@ -69,7 +73,7 @@ class ClusterState:
         *,
         spreads_over_zones: bool = False,
     ) -> bool:
-        """Apply the entries that are newer than the known ones; return whether any were."""
+        """Apply the entries that are newer than this node's. Return whether anything changed."""
         table = self.table.merged(entries)
         merged = self.members.merged(members, spreads_over_zones=spreads_over_zones)
         properties = self.buckets.merged(buckets)
@@ -82,15 +86,16 @@ class ClusterState:
         self.buckets = properties
         self.access = users
         if is_placement_new:
-            self.placement = self._placed(table, merged)
+            self.placement = self._placement_for(table, merged)
         with suppress(DynamoError):
-            # Applied even if the store refuses it: the node that made it has it on disk.
+            # The change applies even if the store rejects this write, because the node that made
+            # the change has it on disk.
             self._store.submit((self._row(self._with_decisions()),), _ignore, durable=True)
         self.on_change(before)
         return True
 
     def merge_entries(self, entries: Iterable[TableEntry]) -> bool:
-        """`merge` for table entries alone."""
+        """Merge only entries of the ownership table. See `merge`."""
         return self.merge(entries, ())
 
     async def decide(
@@ -100,9 +105,9 @@ class ClusterState:
         buckets: Iterable[BucketEntry] = (),
         access: Iterable[AccessEntry] = (),
     ) -> None:
-        """Write entries that this node has made to disk, apply them, and announce them.
+        """Write entries that this node has created to disk, then apply and announce them.
 
-        Raises `StorageError` if they cannot be stored; nothing is changed then.
+        Raises `StorageError` if they cannot be stored. The state is then unchanged.
         """
         news = self._message(entries, members, buckets, access)
         self._deciding.append(news)
@@ -114,32 +119,36 @@ class ClusterState:
         self.on_decided(news)
 
     async def spread_over_zones(self) -> None:
-        """Switch to the rule that spreads replicas over few zones, and announce it.
+        """Switch to the placement rule that spreads replicas evenly if there are few zones.
 
-        Raises `StorageError`; the rule is switched all the same, and spreads by gossip.
+        The switch is stored and announced. Raises `StorageError` if it cannot be stored, but it
+        still takes effect, and spreads by gossip.
         """
-        # Applied before it is stored, unlike a decision: the rule then reaches the disk together
-        # with the sources of the copies that this node gains by it.
+        # Unlike in `decide`, the change is applied before it is stored. The new rule then reaches
+        # the disk together with the bootstrap sources of the replicas that this node gains from it.
         self.merge((), (), spreads_over_zones=True)
         await self.decide()
 
     async def drop_gone(self, *, is_allowed: bool) -> None:
-        """Drop the entries of buckets, users and rights that are gone, if they are many.
+        """Purge the entries of deleted users, rights and bucket properties, if there are many.
 
-        All members must have this very state. With ``is_allowed`` False nothing is dropped from now
-        on, since a member would not know how. Raises `StorageError`.
+        All members must have exactly this state. Pass ``is_allowed=False`` if a member's release
+        cannot purge; this disables purging from now on. Raises `StorageError`.
         """
         buckets = self.buckets.with_floor(is_raised=is_allowed)
         access = self.access.with_floor(is_raised=is_allowed)
         if buckets is not self.buckets or access is not self.access:
-            # A floor goes with its whole map.
+            # A version floor is only valid together with its whole map, so send all entries.
             await self.decide(
                 buckets=() if buckets is self.buckets else buckets.whole,
                 access=() if access is self.access else access.whole,
             )
 
     def _with_decisions(self) -> Table:
-        """The state with all decisions being written, so that no write takes back another one."""
+        """Return the state including all entries that are still being written to disk.
+
+        Every write stores this state, so that concurrent writes cannot undo each other.
+        """
         table, members, buckets, access = self.table, self.members, self.buckets, self.access
         for news in self._deciding:
             table = table.merged(news.entries)
@@ -149,7 +158,7 @@ class ClusterState:
         return self._message(table.entries, members.entries, buckets.whole, access.whole)
 
     def message(self) -> Table:
-        """The whole state, as it is sent to other nodes and stored."""
+        """Return the whole state, in the form in which it is stored and sent to other nodes."""
         return self._message(
             self.table.entries, self.members.entries, self.buckets.whole, self.access.whole
         )
@@ -174,20 +183,23 @@ class ClusterState:
         )
 
     def digest(self) -> tuple[int, int, int, int]:
-        """The digests of table, members, buckets and users; equal for equal states."""
+        """Return the digests of the ownership table, the members, the buckets and the users.
+
+        Equal states have equal digests.
+        """
         return (self.table.digest, self.members.digest, self.buckets.digest, self.access.digest)
 
     def removal_of(self, node: bytes) -> MemberEntry:
-        """The entry by which ``node``, a member, is removed."""
+        """Return a new entry that marks the member ``node`` as removed."""
         entry = self.members.get(node)
         assert entry is not None
         return entry._replace(version=entry.version + 1, state=REMOVED, staged="")
 
     def placement_with(self, entries: Iterable[TableEntry]) -> Placement:
-        """The placement as it would be with these entries."""
-        return self._placed(self.table.merged(entries), self.members)
+        """Return the placement that would result from merging these ownership entries."""
+        return self._placement_for(self.table.merged(entries), self.members)
 
-    def _placed(self, table: OwnershipTable, members: MemberMap) -> Placement:
+    def _placement_for(self, table: OwnershipTable, members: MemberMap) -> Placement:
         return self.placement.after(table, members.ring(table.owners, self.replicas))
 
     @staticmethod
@@ -195,8 +207,9 @@ class ClusterState:
         stored = msgspec.structs.replace(
             table, members=stored_entries(table.members), buckets=stored_buckets(table.buckets)
         )
-        # Unused fields are left out, so that earlier releases can read the state: release 0.3
-        # while the cluster has the old rule for zones, and release 0.1 if it has no users either.
+        # Omit unused trailing fields, so that earlier releases can read the state. Release 0.3 can
+        # read it while the cluster uses the old rule for zones. Release 0.1 can read it if the
+        # cluster also has no users.
         row = msgspec.structs.astuple(stored)
         if not table.spreads_over_zones:
             row = row[:-1] if table.access else row[:-2]
@@ -209,13 +222,13 @@ class ClusterState:
 
 
 def load(store: RowStore) -> Table | None:
-    """The state on this node's disk; None on a new disk. Raises `StorageError`."""
+    """Return the cluster state on this node's disk, or None. Raises `StorageError`."""
     row = store.get(Space.META, 0, KEY)
     return None if row is None else decode_row(row)
 
 
 def decode_row(row: bytes) -> Table:
-    """The state that ``row`` holds; raises `StorageError` if it cannot be read."""
+    """Decode the stored cluster state in ``row``. Raises `StorageError` if it is unreadable."""
     try:
         if row[:1] == _FORMAT:
             return _decoder.decode(memoryview(row)[1:])
@@ -225,23 +238,23 @@ def decode_row(row: bytes) -> Table:
 
 
 async def save(store: RowStore, table: Table) -> None:
-    """Write ``table`` to disk, and wait until it is there; raises `StorageError`."""
+    """Write the cluster state to disk, and wait until it is durable. Raises `StorageError`."""
     await save_row(store, KEY, ClusterState._row(table).value)
 
 
 async def save_row(store: RowStore, key: bytes, value: bytes | None) -> None:
-    """Write a row of `Space.META` to disk, and wait until it is there; raises `StorageError`."""
+    """Write a row of `Space.META`, and wait until it is durable. Raises `StorageError`."""
     await commit(store, (RowChange(Space.META, 0, key, value),), durable=True)
 
 
 def founding_table(
     *, cluster: str, cluster_id: bytes, partitions: int, replicas: int, founder: MemberEntry
 ) -> Table:
-    """The state of a new cluster, whose founder owns every token."""
+    """Return the state of a new cluster, in which the founder owns every token."""
     assert founder.state == MEMBER
     table = OwnershipTable.founded(partitions, founder.node)
     return Table(cluster, cluster_id, partitions, replicas, list(table.entries), [founder])
 
 
 def _ignore(error: object) -> None:
-    """The committer reports a failed commit to the node."""
+    """Ignore a commit's result, because the committer itself reports failures to the node."""

@@ -1,8 +1,9 @@
-"""One frozen snapshot of the cluster: members, who is up, placement, properties of buckets.
+"""An immutable snapshot of the cluster: members, liveness, placement and bucket properties.
 
-A request takes the `ClusterView` of its start, and uses it to the end. `Placement` derives the
-preference lists from the ownership table, and a digest for each: two nodes that have the same
-placement digest for a partition agree on its primaries.
+A request takes the current `ClusterView` when it starts, and uses that view until it finishes.
+
+`Placement` derives each partition's preference list from the ownership table, along with a
+placement digest. If two nodes have the same digest for a partition, they agree on its primaries.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ import msgspec
 
 from dynamo_py.cluster.maps.access import NOBODY, AccessMap
 from dynamo_py.cluster.maps.buckets import NO_BUCKETS, BucketMap
-from dynamo_py.cluster.maps.members import MemberMap, one_called
+from dynamo_py.cluster.maps.members import MemberMap, find_by_name_or_id
 from dynamo_py.cluster.maps.ownership import OwnershipTable, digest_of
 from dynamo_py.errors import InvalidRequest, NodeUnavailable, WrongState
 from dynamo_py.ring import (
@@ -37,13 +38,14 @@ UP = "up"
 SUSPECT = "suspect"
 DOWN = "down"
 DRAINED = "drained"
-"""It answers, but refuses clients until it is restarted."""
+"""The state of a node that still responds, but rejects clients until it is restarted."""
 FALLBACKS_MAX = 16
-"""Fallbacks that a request can turn to. If none of them answers, most of the cluster is gone."""
+"""Maximum number of fallbacks that a request can try. If none of this many responds, most of the
+cluster is down anyway."""
 
 
 class NodeView(msgspec.Struct, frozen=True):
-    """One member, as this node sees it. Addresses are empty until gossip has brought them."""
+    """One member, as this node sees it. Its addresses are empty until gossip delivers them."""
 
     node: bytes
     name: str
@@ -55,13 +57,13 @@ class NodeView(msgspec.Struct, frozen=True):
     client_address: str = ""
     http_address: str = ""
     level: int = 0
-    """The level of its messages and formats (`dynamo_py.wire.levels`), or `UNKNOWN_LEVEL`."""
+    """The member's protocol level (see `dynamo_py.wire.levels`), or `UNKNOWN_LEVEL`."""
     machine: str = ""
-    """Empty while no member has named its machine."""
+    """The machine that the member runs on. Empty if no member has configured a machine name."""
 
 
 class Placement:
-    """Preference lists and placement digests of one ownership table, computed when first needed."""
+    """The preference lists and placement digests for one ownership table, computed lazily."""
 
     def __init__(self, table: OwnershipTable, placed: Ring) -> None:
         self.table = table
@@ -72,7 +74,7 @@ class Placement:
         self._partitions: dict[bytes, frozenset[int]] = {}
 
     def after(self, table: OwnershipTable, placed: Ring) -> Placement:
-        """The placement of a later table. What the changed entries do not affect is reused."""
+        """Return the placement for a newer table, reusing the results that have not changed."""
         later = Placement(table, placed)
         later._lists = self._lists.after(placed)
         changed = {
@@ -89,7 +91,10 @@ class Placement:
         return later
 
     def changes_to(self, after: Placement) -> tuple[Change, ...]:
-        """The primaries that each partition gains and loses if ``after`` replaces this. O(Q)."""
+        """Return the primaries that each partition gains and loses in the placement ``after``.
+
+        Takes time linear in the number of partitions.
+        """
         pairs = zip(self.preference_lists, after.preference_lists, strict=True)
         return tuple(
             change
@@ -99,26 +104,29 @@ class Placement:
 
     @property
     def preference_lists(self) -> Sequence[PreferenceList]:
-        """The lists of all partitions. A later placement reuses the object if nothing changed."""
+        """The preference lists of all partitions.
+
+        A newer placement reuses the same object for each list that has not changed.
+        """
         return self._lists.all()
 
     def preference_list(self, partition: int) -> PreferenceList:
-        """The primaries of ``partition``, and the tokens that decide them."""
+        """Return the primaries of ``partition``, and the tokens that determine them."""
         return self._lists.of_partition(partition)
 
     def fallbacks(self, partition: int) -> Iterator[bytes]:
-        """The nodes that stand in for the primaries, in order."""
+        """Iterate over the nodes that can stand in for the partition's primaries, in order."""
         return self._lists.fallbacks(partition)
 
     def deciding_entries(self, partition: int) -> list[TableEntry]:
-        """The table entries that decide who the primaries of ``partition`` are."""
+        """Return the ownership table entries that determine the primaries of ``partition``."""
         return [self.table.entries[token] for token in self._lists.of_partition(partition).walked]
 
     def digest(self, partition: int) -> int:
-        """The digest of the deciding entries and the primaries of ``partition``; never 0.
+        """Return a digest of the partition's primaries and the table entries that determine them.
 
-        The primaries are part of it because zones and N, which are not in the table, also decide
-        who they are.
+        The digest is never 0. It includes the primaries themselves, because they also depend on the
+        zones and the number of replicas, which are not in the table.
         """
         found = self._digests.get(partition)
         if found is None:
@@ -129,13 +137,13 @@ class Placement:
 
     @cached_property
     def whole_digest(self) -> int:
-        """The digest of the placement of all partitions."""
+        """A digest that covers the placement of all partitions."""
         digests = map(self.digest, range(self.ring.partitions))
         return digest_of((), b"".join(each.to_bytes(8, "big") for each in digests))
 
     @cached_property
     def unspread_partitions(self) -> tuple[int, ...]:
-        """The partitions that would get other primaries by `Ring.spreads_over_zones`."""
+        """The partitions whose primaries would change if `Ring.spreads_over_zones` were enabled."""
         ring = self.ring
         if ring.spreads_over_zones or not ring.has_few_zones:
             return ()
@@ -143,7 +151,7 @@ class Placement:
         return tuple(change.partition for change in changes(ring, spread))
 
     def partitions_of(self, node: bytes) -> frozenset[int]:
-        """The partitions of which ``node`` is a primary."""
+        """Return the partitions for which ``node`` is a primary."""
         found = self._partitions.get(node)
         if found is None:
             lists = enumerate(self.preference_lists)
@@ -153,22 +161,23 @@ class Placement:
 
 
 class Route(msgspec.Struct, frozen=True):
-    """The replicas of one partition, in the orders in which requests need them."""
+    """The nodes that hold one partition, sorted in the different ways that requests need."""
 
     primaries: tuple[bytes, ...]
     nearest_first: tuple[bytes, ...]
-    """The primaries: this node first, then those that are up, drained ones, those that are down."""
+    """The primaries, ordered as: this node, nodes that are up, drained nodes, nodes that are
+    down."""
     replicas: tuple[bytes, ...]
-    """The primaries by id: equal for all partitions with the same primaries."""
+    """The primaries sorted by id, so partitions with the same primaries have equal tuples."""
     fallbacks_up: tuple[bytes, ...]
-    """The first `FALLBACKS_MAX` fallbacks that are up, in order; drained ones last."""
+    """The first `FALLBACKS_MAX` fallbacks that are up, in order, but with drained nodes last."""
     placement_digest: int
-    """`Placement.digest` of the partition."""
+    """The partition's `Placement.digest`."""
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterView:
-    """A snapshot of the cluster, replaced by another one at every change."""
+    """An immutable snapshot of the cluster. Every change produces a new snapshot."""
 
     me: bytes
     cluster: str
@@ -178,15 +187,15 @@ class ClusterView:
     nodes: Mapping[bytes, NodeView]
     up: frozenset[bytes] = field(default_factory=frozenset)
     hinted: frozenset[bytes] = field(default_factory=frozenset)
-    """Nodes for which some other node keeps hints: they may lack acknowledged writes."""
+    """The nodes for which another node holds hints. They may be missing acknowledged writes."""
     buckets: BucketMap = NO_BUCKETS
     drained: frozenset[bytes] = field(default_factory=frozenset)
-    """Nodes that may be stopped at any moment, and are asked last."""
+    """The drained nodes. Requests try them last, because they may be stopped at any moment."""
     access: AccessMap = NOBODY
     _routes: dict[int, Route] = field(default_factory=dict, init=False, compare=False, repr=False)
-    """Routes by partition, computed when first needed."""
+    """A cache of `route`, by partition."""
     _client_digest: list[int] = field(default_factory=list, init=False, compare=False, repr=False)
-    """Holds `client_digest` once it is computed, because every reply needs it."""
+    """A cache of `client_digest`, which every reply needs."""
 
     @property
     def table(self) -> OwnershipTable:
@@ -195,7 +204,10 @@ class ClusterView:
 
     @property
     def client_digest(self) -> int:
-        """A digest of what clients get with the ring: owners, buckets, which nodes are drained."""
+        """A digest of the data that clients cache with the ring.
+
+        It covers the token owners, the bucket properties and the set of drained nodes.
+        """
         if not self._client_digest:
             self._client_digest.append(self._compute_client_digest())
         return self._client_digest[0]
@@ -204,24 +216,26 @@ class ClusterView:
         digest = self.placement.table.digest ^ self.buckets.digest
         if self.ring.spreads_over_zones:
             digest ^= digest_of((), b"spreads over zones")
-        if self.drained:  # So that clients hear of it by their next request to any node.
+        # A client then learns of a drained node from its next request to any node.
+        if self.drained:
             digest ^= digest_of((), b"".join(sorted(self.drained)))
         return digest
 
     @property
     def ring(self) -> Ring:
-        """The ring of the present owners."""
+        """The ring with the current token owners."""
         return self.placement.ring
 
     def names_below(self, level: int) -> list[str]:
-        """The names of the members that do not know what came with ``level``."""
+        """Return the names of the members whose protocol level is below ``level``."""
         return sorted(member.name for member in self.nodes.values() if member.level < level)
 
     def check_level(self, level: int, what: str) -> None:
-        """Raise unless all members know ``what``, which came with ``level``.
+        """Raise an error unless all members support the protocol level ``level``.
 
-        `WrongState`, or `NodeUnavailable` where a member has not said yet which release it runs:
-        one that has just joined soon does.
+        ``what`` names the feature that needs this level, for the error message. Raises `WrongState`
+        if a member runs an older release. Raises `NodeUnavailable` if a member has not reported its
+        release yet, because a node that has just joined will do so soon.
         """
         if older := self.names_below(level):
             kind = WrongState if self.level < level else NodeUnavailable
@@ -232,21 +246,21 @@ class ClusterView:
             )
 
     def partition_of(self, routing_key: bytes) -> int:
-        """The partition of a key."""
+        """Return the partition that a routing key belongs to."""
         return partition_of(position_of(routing_key), self.placement.partitions)
 
     def preference_list(self, partition: int) -> PreferenceList:
-        """The primaries of ``partition``, and the tokens that decide them."""
+        """Return the primaries of ``partition``, and the tokens that determine them."""
         return self.placement.preference_list(partition)
 
     def route(self, partition: int) -> Route:
-        """The `Route` to the replicas of ``partition``."""
+        """Return the `Route` to the replicas of ``partition``."""
         found = self._routes.get(partition)
         if found is None:
-            found = self._routes[partition] = self._make_route(partition)
+            found = self._routes[partition] = self._compute_route(partition)
         return found
 
-    def _make_route(self, partition: int) -> Route:
+    def _compute_route(self, partition: int) -> Route:
         primaries = self.preference_list(partition).primaries
         fallbacks_up = (node for node in self.placement.fallbacks(partition) if node in self.up)
         drained = self.drained
@@ -259,21 +273,24 @@ class ClusterView:
         )
 
     def lacking_hints(self, prefix: bytes) -> frozenset[bytes]:
-        """The nodes that may lack what hints hold of such keys. Strong keys are in no hint."""
+        """Return the nodes that may be missing writes under ``prefix`` because of pending hints.
+
+        The result is empty for strong buckets, which never use hints.
+        """
         return frozenset() if is_strong(prefix) else self.hinted
 
     def is_up(self, node: bytes) -> bool:
-        """Whether ``node`` is not believed to be down. This node always is up."""
+        """Return True unless ``node`` is believed to be down. This node itself is always up."""
         return node in self.up
 
     @property
     def level(self) -> int:
-        """The lowest level of a member, as far as they are known."""
+        """The lowest protocol level among the members whose level is known."""
         return min((n.level for n in self.nodes.values() if n.level >= 0), default=0)
 
     @property
     def others_up(self) -> list[NodeView]:
-        """The other members that are not down, by node id."""
+        """The other members that are not down, sorted by node id."""
         return [seen for node, seen in self.nodes.items() if node in self.up and node != self.me]
 
     @property
@@ -283,16 +300,17 @@ class ClusterView:
         return {seen.node: seen.peer_address for seen in others if seen.peer_address}
 
     def node_at(self, peer_address: str) -> bytes | None:
-        """The only member with this peer address; None if there is none, or more than one."""
+        """Return the member with this peer address, or None unless there is exactly one."""
         found = [node for node, seen in self.nodes.items() if seen.peer_address == peer_address]
         return found[0] if len(found) == 1 else None
 
     def is_primary(self, partition: int, node: bytes) -> bool:
-        """Whether ``node`` is one of the primaries of ``partition``."""
+        """Return whether ``node`` is one of the primaries of ``partition``."""
         return node in self.placement.preference_list(partition).primaries
 
     def shared_places(self) -> list[str]:
-        """Warnings about replicas of a key that share a machine or a zone."""
+        """Return warnings if several replicas of a key are on the same machine or in the same
+        zone."""
         ring = self.ring
         warnings = self._zone_rule_warnings()
         replicas, lists = ring.replicas_in_force, self.placement.preference_lists
@@ -301,7 +319,7 @@ class ClusterView:
             ("zone", ring.zones, ring.zone_of),
         ):
             if kind == "zone" and self.placement.unspread_partitions:
-                break  # The warning about the pending switch says more.
+                break  # The warning about the pending switch of the zone rule is more specific.
             counts = {len(set(map(domain_of, each.primaries))) for each in lists}
             if labels and (count := min(counts)) < replicas:
                 keys = "each key" if len(counts) == 1 else "some keys"
@@ -311,7 +329,11 @@ class ClusterView:
         return warnings
 
     def _zone_rule_warnings(self) -> list[str]:
-        """A warning if the switch to spreading over zones is pending, or locks a member out."""
+        """Return a warning if the rule that spreads replicas over zones needs attention.
+
+        Either the switch to that rule is still pending, or the rule is in force and locks out a
+        member that runs an older release.
+        """
         release = release_of(LEVEL_WITH_ZONE_SPREAD)
         older = sorted(n.name for n in self.nodes.values() if 0 <= n.level < LEVEL_WITH_ZONE_SPREAD)
         upgrade = f": upgrade {', '.join(older)}" if older else ""
@@ -325,21 +347,21 @@ class ClusterView:
         return []
 
     def name_of(self, node: bytes) -> str:
-        """The node's name, or its id in hex if it is not a member."""
+        """Return the node's name, or its id in hex if it is not a member."""
         found = self.nodes.get(node)
         return found.name if found is not None else node.hex()
 
     def address_of(self, node: bytes) -> str:
-        """The peer address of ``node``; empty if it is not known."""
+        """Return the peer address of ``node``, or an empty string if it is unknown."""
         found = self.nodes.get(node)
         return found.peer_address if found is not None else ""
 
     def named(self, name: str) -> NodeView | None:
-        """The member that `one_called` finds."""
-        return one_called(self.nodes.values(), name)
+        """Return the member with this name or hex id, or None. See `find_by_name_or_id`."""
+        return find_by_name_or_id(self.nodes.values(), name)
 
     def member_named(self, name: str) -> NodeView:
-        """As `named`, but raises `InvalidRequest` if there is none."""
+        """Return the member with this name or hex id. Raises `InvalidRequest` if there is none."""
         seen = self.named(name)
         if seen is None:
             names = ", ".join(sorted(each.name for each in self.nodes.values()))

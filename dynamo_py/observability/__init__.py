@@ -1,1 +1,1 @@
-"""What others see of a process: log, traces, histograms."""
+"""Logging, tracing and histograms, which let operators observe a running process."""

@@ -1,7 +1,7 @@
-"""Loggers for events with facts, on top of the standard library's logging.
+"""Structured logging on top of the standard library: each event has a message and named fields.
 
-An embedded node must not print: its program configures `logging`, and finds an event's facts in
-``record.facts``. A process that is a node calls `log_to_stderr`.
+An embedded node must not print anything. Its host program configures `logging`, and finds an
+event's fields in ``record.facts``. A process that runs only a node calls `log_to_stderr`.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ Format = Literal["text", "json"]
 
 
 class Logger:
-    """Logs events with facts: ``log.info("node started", node="n1")``."""
+    """Logs events with named fields, for example ``log.info("node started", node="n1")``."""
 
     def __init__(self, name: str) -> None:
         self._logger = logging.getLogger(name)
@@ -38,7 +38,7 @@ class Logger:
         self._log(logging.WARNING, event, facts)
 
     def error(self, event: str, *, error: Exception | None = None, **facts: object) -> None:
-        """With an ``error`` its traceback is logged."""
+        """Log an error event. If ``error`` is given, include its traceback."""
         self._log(logging.ERROR, event, facts, error)
 
     def _log(
@@ -46,13 +46,13 @@ class Logger:
     ) -> None:
         if self._logger.isEnabledFor(level):
             text = " ".join([event, *(f"{key}={_quoted(fact)}" for key, fact in facts.items())])
-            # The event is logged where this class was called from.
+            # `stacklevel` attributes the record to the code that called this class.
             extra = {"event": event, "facts": facts}
             self._logger.log(level, text, extra=extra, exc_info=error, stacklevel=3)
 
 
 def get_logger(name: str) -> Logger:
-    """The logger of the module ``name``."""
+    """Return the logger for the module ``name``."""
     return Logger(name)
 
 
@@ -60,21 +60,23 @@ _LOST = "lines are missing here, since they could not be written"
 
 
 class _Handler(logging.StreamHandler[TextIO]):
-    """Writes lines, and counts those that repeat (`dynamo_py.observability.repeated_lines`)."""
+    """Writes log lines, but only counts repeats (see `dynamo_py.observability.repeated_lines`)."""
 
     monotonic: Callable[[], float]
-    """A clock in seconds; set before anything is logged."""
+    """A monotonic clock in seconds. It must be set before anything is logged."""
     process = ""
-    """The name of this process, which each line shows; or empty."""
+    """The process name to show on each line, or an empty string."""
 
     def __init__(self) -> None:
         super().__init__(sys.stderr)
         self._repeated: RepeatedLines[logging.LogRecord] = RepeatedLines()
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Called by `logging`, one call at a time."""
+        """Write a record, unless it is a repeat. `logging` never calls this concurrently."""
         kept = record
-        if record.exc_info is not None:  # The first line shows it, and it would keep objects alive.
+        # Do not keep the traceback. The first line already shows it, and it would keep objects
+        # alive.
+        if record.exc_info is not None:
             kept = copy.copy(record)
             kept.exc_info = None
         (message, facts), now_s = _kind_of(record), self.monotonic()
@@ -84,7 +86,7 @@ class _Handler(logging.StreamHandler[TextIO]):
             super().emit(record)
 
     def write_repeated(self, *, is_end: bool) -> None:
-        """Write the last of each kind of lines that were held back, and how many they were."""
+        """For each kind of suppressed line that is due, write the last line with a repeat count."""
         self.acquire()
         try:
             self._write(self._repeated.due(self.monotonic(), is_end=is_end))
@@ -92,7 +94,7 @@ class _Handler(logging.StreamHandler[TextIO]):
             self.release()
 
     def text_of_loss(self, lines: int) -> str:
-        """The line in place of those that could not be written."""
+        """Return a log line that reports how many lines could not be written."""
         record = logging.LogRecord(
             __name__, logging.WARNING, __file__, 0, f"{_LOST} lines={lines}", None, None
         )
@@ -107,20 +109,23 @@ class _Handler(logging.StreamHandler[TextIO]):
 
 
 _handler = _Handler()
-"""Writes this process's log, once `log_to_stderr` was called."""
+"""The handler that writes this process's log after `log_to_stderr` has been called."""
 
 
 def log_to_stderr(monotonic: Callable[[], float], process: str = "") -> None:
-    """Write what all loggers of this process log to stderr; `set_logging` says how.
+    """Send the output of all loggers in this process to stderr.
 
-    ``monotonic`` is a clock in seconds. Each line names the ``process``, if it has a name. Call
-    `write_repeated_lines` from time to time, and in the end.
+    `set_logging` sets the level and the format. ``monotonic`` is a clock in seconds. If ``process``
+    is given, each line includes that name. Call `write_repeated_lines` periodically, and once more
+    before the process exits.
 
-    Neither this nor what else the process prints ever waits for the reader: see `output`.
+    After this call, neither logging nor printing ever blocks on a slow reader (see
+    `dynamo_py.observability.output`).
     """
     write_in_threads()
     _handler.monotonic, _handler.process = monotonic, process
-    _handler.stream = sys.stderr  # `setStream` would flush the former one, which may be closed.
+    # `setStream` would flush the previous stream, which may be closed.
+    _handler.stream = sys.stderr
     if (output := output_of(sys.stderr)) is not None:
         output.text_of_loss = _handler.text_of_loss
     logging.getLogger().addHandler(_handler)
@@ -129,16 +134,17 @@ def log_to_stderr(monotonic: Callable[[], float], process: str = "") -> None:
 
 
 def write_repeated_lines(*, is_end: bool = False) -> None:
-    """Write how often lines have repeated that `log_to_stderr` held back; at the end, of all."""
+    """Write the repeat counts that are due for suppressed log lines; with ``is_end``, all
+    counts."""
     _handler.write_repeated(is_end=is_end)
-    _handler.flush()  # Which says, once that is possible, how many lines could not be written.
+    _handler.flush()  # This also reports any lost lines, once writing is possible again.
 
 
 def set_logging(level: Level, format_: Format) -> None:
-    """Set the least level that is logged, and how a line looks; holds from the next line on.
+    """Set the minimum log level and the log format, with effect from the next line.
 
-    May be called at any time. The format is that of `log_to_stderr`: a program with an embedded
-    node formats its log itself.
+    You can call this at any time. The format only applies to `log_to_stderr`, because a program
+    with an embedded node formats its own log.
     """
     number = logging.getLevelNamesMapping()[level.upper()]
     logging.getLogger("dynamo_py").setLevel(number)
@@ -148,12 +154,12 @@ def set_logging(level: Level, format_: Format) -> None:
 
 
 def _kind_of(record: logging.LogRecord) -> tuple[Hashable, Hashable]:
-    """The message of a line, and the facts that tell it from other lines with this message."""
+    """Return a record's message, and the fields that distinguish records with the same message."""
     source = record.name, record.levelno
-    if not hasattr(record, "event"):  # From another library.
+    if not hasattr(record, "event"):  # The record comes from another library.
         return (*source, str(record.msg)), record.getMessage()
     facts = dict(record.facts)  # type: ignore[attr-defined]
-    if "remote" in facts:  # Each connection of one host has another port.
+    if "remote" in facts:  # Ignore the port, which differs for each connection from a host.
         facts["remote"] = facts["remote"].rpartition(":")[0]
     return (*source, record.event), tuple(str(v) for v in facts.values() if not _is_number(v))
 
@@ -163,29 +169,31 @@ def _is_number(fact: object) -> bool:
 
 
 class _TextFormatter(logging.Formatter):
-    """``time LEVEL module: message key=value key=value``, and how often it was repeated.
+    """Formats a record as ``time LEVEL module: message key=value``, plus any repeat count.
 
-    Each line begins with ``process | ``, if the process has a name. Only the first line of a record
-    begins with a time: others, as of a traceback, are indented, whatever texts they quote.
+    If the process has a name, each line starts with ``process | ``. Only a record's first line
+    starts with a time. Further lines, such as a traceback, are indented, so quoted text cannot pose
+    as a separate record.
     """
 
     def __init__(self, process: str) -> None:
         super().__init__("%(asctime)s %(levelname)s %(name)s: %(message)s")
-        self._begin = f"{process} | " if process else ""
+        self._prefix = f"{process} | " if process else ""
 
     def format(self, record: logging.LogRecord) -> str:
         lines = printable_lines(super().format(record))
-        text = self._begin + lines.replace("\n", f"\n{self._begin}")
+        text = self._prefix + lines.replace("\n", f"\n{self._prefix}")
         if (repeated := getattr(record, "repeated", None)) is None:
             return text
         return f"{text} ({repeated['repeated']} more in {repeated['seconds']} s)"
 
 
 class _JsonFormatter(logging.Formatter):
-    """One JSON object a line: ``time``, ``level``, ``logger``, ``message``, and the facts.
+    """Formats a record as one line of JSON.
 
-    Also ``process``, if the process has a name. The last of several like lines also has
-    ``repeated``, their number, and ``seconds``.
+    The object has ``time``, ``level``, ``logger``, ``message`` and the event's fields, and
+    ``process`` if the process has a name. A line that summarizes suppressed repeats also has
+    ``repeated``, which is their number, and ``seconds``.
     """
 
     def __init__(self, process: str) -> None:
@@ -202,7 +210,8 @@ class _JsonFormatter(logging.Formatter):
         }
         if record.exc_info:
             own["traceback"] = self.formatException(record.exc_info)
-        # Own first, so that a line begins with them; and last, so that no fact replaces one.
+        # `own` comes first so that the line starts with its keys, and last so that an event's
+        # fields cannot overwrite them.
         facts = getattr(record, "facts", {}) | getattr(record, "repeated", {})
         return json.dumps(own | facts | own, default=str)
 

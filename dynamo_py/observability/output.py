@@ -1,9 +1,12 @@
-"""Output of a process that must not wait for whoever reads it.
+"""Non-blocking stdout and stderr, for a process that must never wait for a slow reader.
 
-A pipe that nobody reads, a disk that hangs or a terminal after Ctrl-S would stop a node with the
-next line that it writes. Here a thread writes, and `Output.write` returns at once. If more than
-`PENDING_BYTES_MAX` wait for the thread, or the system refuses a line, as on a full disk, it is lost
-and counted. Once the output goes on, a line says how many were lost there.
+A pipe that is not being read, a hung disk or a terminal paused with Ctrl-S would block a node as
+soon as it wrote a line. Here a background thread does the writing, and `Output.write` returns
+immediately.
+
+A line is dropped and counted if more than `PENDING_BYTES_MAX` are waiting for the thread, or if the
+write fails, for example because the disk is full. When output resumes, a line reports how many
+lines are missing.
 """
 
 from __future__ import annotations
@@ -24,9 +27,10 @@ from typing import TextIO
 from dynamo_py.runtime.process_id import process_id
 
 PENDING_BYTES_MAX = 1024 * 1024
-"""How much may wait to be written. After a loss, lines are taken again once half of it is free."""
+"""Maximum number of bytes waiting to be written. After an overflow, lines are dropped until half of
+this buffer is free."""
 FINISH_S = 1.0
-"""How long a process that ends waits for the reader of its last lines."""
+"""How long an exiting process waits for its last lines to be read."""
 
 
 def _text_of_loss(lines: int) -> str:
@@ -34,151 +38,159 @@ def _text_of_loss(lines: int) -> str:
 
 
 class Output(io.RawIOBase):
-    """A file descriptor to which a thread writes. May be used in signal handlers."""
+    """A stream that writes to a file descriptor in a background thread. Safe in signal handlers."""
 
     def __init__(self, file: int) -> None:
         self.text_of_loss: Callable[[int], str] = _text_of_loss
-        """Returns the line that says how many are missing. Called by the thread."""
+        """Returns the line that reports a number of lost lines. The writer thread calls it."""
         self.lost_lines = 0
-        """How many lines were lost since the process began."""
+        """The number of lines lost since the process started."""
         self._file = file
         self._process = 0
-        self._begin()
+        self._reset()
 
-    def _begin(self) -> None:
-        """Begin with nothing to write. In a forked process too: the other one writes the rest."""
+    def _reset(self) -> None:
+        """Reset to an empty queue. A forked child does this too, as its parent writes the
+        backlog."""
         self._process = process_id()
         self._changed = threading.Condition(threading.RLock())
         self._pending: deque[bytes | int] = deque()
-        """What to write, and in place of lost lines their number."""
+        """The queue of lines to write. An integer stands for that many lost lines."""
         self._pending_bytes = 0
-        self._unsaid = 0
-        """Lines lost before the first one that is pending."""
+        self._unreported = 0
+        """The number of lost lines before the first pending line that have not been reported
+        yet."""
         self._has_thread = False
-        self._is_cut = False
-        """Whether the last line was written in part."""
+        self._is_partial_line = False
+        """Whether the last line was only partly written."""
 
     def fileno(self) -> int:
-        """The file descriptor, for what has to write at once, such as a traceback of a crash."""
+        """Return the file descriptor, for output that cannot be queued, such as a crash
+        traceback."""
         return self._file
 
     def isatty(self) -> bool:
-        """Whether a terminal shows it."""
+        """Return whether the output goes to a terminal."""
         return os.isatty(self._file)
 
     def writable(self) -> bool:
-        """True."""
+        """Return True, because this stream is always writable."""
         return True
 
     def close(self) -> None:
-        """Do nothing: the file descriptor is the process's, and may be another file's by now."""
+        """Do nothing. The process owns the descriptor, which may refer to another file by now."""
 
     def write(self, data: bytes | memoryview, /) -> int:  # type: ignore[override]
-        """Have the thread write ``data``, or drop it; returns its length."""
+        """Queue ``data`` for the writer thread, or drop it if the queue is full. Return its
+        length."""
         if self._process != process_id():
-            self._begin()
+            self._reset()
         line = bytes(data)
         with self._changed:
             has_lost = bool(self._pending) and isinstance(self._pending[-1], int)
             bytes_max = PENDING_BYTES_MAX // 2 if has_lost else PENDING_BYTES_MAX
             if self._pending and self._pending_bytes + len(line) > bytes_max:
-                lost = self._lose(line)
+                lost = self._count_lost(line)
                 self._pending.append(lost + int(self._pending.pop()) if has_lost else lost)
             else:
                 self._pending.append(line)
                 self._pending_bytes += len(line)
-            self._start()
+            self._start_writer()
         return len(line)
 
     def flush(self) -> None:
-        """Try to say what was lost, if that was not possible yet. Does not wait."""
-        if self._process == process_id() and self._unsaid and not self._has_thread:
+        """Try again to report any lost lines that have not been reported yet. Does not block."""
+        if self._process == process_id() and self._unreported and not self._has_thread:
             with self._changed:
                 self._pending.append(0)
-                self._start()
+                self._start_writer()
 
     def finish(self, timeout_s: float = FINISH_S) -> bool:
-        """Wait until each line is written or lost; returns False if time was up before."""
+        """Wait until every queued line is written or lost. Return False if the timeout expires."""
         if self._process != process_id():
             return True
         with self._changed:
             return self._changed.wait_for(lambda: not self._has_thread, timeout_s)
 
-    def _lose(self, line: bytes) -> int:
-        """Count the lines in ``line`` as lost; returns their number."""
+    def _count_lost(self, line: bytes) -> int:
+        """Count the lines in ``line`` as lost, and return their number."""
         lost = max(1, line.count(b"\n"))
         self.lost_lines += lost
         return lost
 
-    def _start(self) -> None:
-        """Have a thread write what is pending."""
+    def _start_writer(self) -> None:
+        """Start a thread that writes the pending lines, unless one is already running."""
         if self._has_thread:
             return
         self._has_thread = True
-        if sys.is_finalizing():  # Threads do not run any more.
-            self._write_all(is_patient=False)
+        if sys.is_finalizing():  # Threads no longer run during interpreter shutdown.
+            self._write_all(may_block=False)
             return
-        # A new thread has the signals blocked that this one has: none may interrupt it, and a
-        # process that waits for signals (`signal.sigtimedwait`) has to get them itself.
+        # A new thread inherits this thread's signal mask, so block all signals while starting it.
+        # Signals must not interrupt the writer, and a process that waits for them with
+        # `signal.sigtimedwait` has to receive them itself.
         before = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         try:
-            start_new_thread(self._write_all, ())  # `Thread.start` waits until it runs.
-        except RuntimeError:  # There is none left.
-            self._write_all(is_patient=False)
+            # `Thread.start` would block until the thread runs.
+            start_new_thread(self._write_all, ())
+        except RuntimeError:  # The system cannot start any more threads.
+            self._write_all(may_block=False)
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
-    def _write_all(self, *, is_patient: bool = True) -> None:
-        """Write until nothing is pending. If not ``is_patient``, lose what would have to wait."""
+    def _write_all(self, *, may_block: bool = True) -> None:
+        """Write all pending lines. Unless ``may_block`` is set, drop lines that would block."""
         while (line := self._next()) is not None:
             try:
-                if self._unsaid:
-                    lost = self._unsaid
-                    self._write_now(self.text_of_loss(lost).encode(), is_patient=is_patient)
-                    self._unsaid -= lost
-                self._write_now(line, is_patient=is_patient)
+                if self._unreported:
+                    lost = self._unreported
+                    self._write_now(self.text_of_loss(lost).encode(), may_block=may_block)
+                    self._unreported -= lost
+                self._write_now(line, may_block=may_block)
             except OSError:
                 if line:
-                    self._unsaid += self._lose(line)
+                    self._unreported += self._count_lost(line)
 
     def _next(self) -> bytes | None:
-        """The next line; an empty one in place of lost ones; None if the thread is to end."""
+        """Return the next line, empty bytes in place of lost lines, or None if the queue is
+        empty."""
         with self._changed:
             if self._pending:
                 first = self._pending.popleft()
                 if isinstance(first, bytes):
                     self._pending_bytes -= len(first)
                     return first
-                self._unsaid += first
+                self._unreported += first
                 return b""
             self._has_thread = False
             self._changed.notify_all()
             return None
 
-    def _write_now(self, line: bytes, *, is_patient: bool) -> None:
-        """Write it, and wait for the reader if need be. Raises `OSError`."""
-        rest = memoryview(b"\n" + line if self._is_cut and line else line)
-        # Others may have made the descriptor non-blocking, and it is theirs as well.
+    def _write_now(self, line: bytes, *, may_block: bool) -> None:
+        """Write ``line``, waiting for the reader if ``may_block`` is set. Raises `OSError`."""
+        rest = memoryview(b"\n" + line if self._is_partial_line and line else line)
+        # Use poll, because other processes share the descriptor and may have made it non-blocking.
         poll = select.poll()
         poll.register(self._file, select.POLLOUT)
         while rest:
-            if not poll.poll(None if is_patient else 0):
+            if not poll.poll(None if may_block else 0):
                 raise BlockingIOError
             with suppress(BlockingIOError):
                 rest = rest[os.write(self._file, rest[: select.PIPE_BUF]) :]
-                self._is_cut = bool(rest)
+                self._is_partial_line = bool(rest)
 
 
 def write_in_threads() -> None:
-    """Have threads write what this process prints to stdout and stderr from now on.
+    """Replace stdout and stderr with streams that write in background threads and never block.
 
-    May be called again. A process that ends with `os._exit` calls `finish_output` before.
+    It is safe to call this again. A process that exits with `os._exit` must call `finish_output`
+    first.
     """
     for name, file in (("stdout", 1), ("stderr", 2)):
         stream = getattr(sys, name)
         if stream is None:
-            _occupy(file)
-        elif output_of(stream) is None and _number_of(stream) == file:
+            _reserve_descriptor(file)
+        elif output_of(stream) is None and _descriptor_of(stream) == file:
             stream.flush()
             output = Output(file)
             text = io.TextIOWrapper(
@@ -188,20 +200,20 @@ def write_in_threads() -> None:
                 line_buffering=True,
             )
             setattr(sys, name, text)
-            # A terminal may stop who writes to it from the background (``stty tostop``).
+            # With ``stty tostop``, a terminal would suspend a background process that writes to it.
             signal.signal(signal.SIGTTOU, signal.SIG_IGN)
     atexit.unregister(finish_output)
     atexit.register(finish_output)
 
 
 def output_of(stream: object) -> Output | None:
-    """The `Output` to which a text stream writes, if that is one."""
+    """Return the `Output` that a text stream writes to, or None if it is a different stream."""
     buffer = getattr(stream, "buffer", None)
     return buffer if isinstance(buffer, Output) else None
 
 
 def finish_output() -> None:
-    """Give the readers of stdout and stderr a moment to take what was written last."""
+    """Wait briefly for the pending output on stdout and stderr to be written."""
     for stream in (sys.stdout, sys.stderr):
         if (output := output_of(stream)) is not None:
             stream.flush()
@@ -209,15 +221,16 @@ def finish_output() -> None:
 
 
 def metrics() -> dict[str, float]:
-    """The metrics by name."""
+    """Return the metric that counts lost output lines, keyed by its name."""
     outputs = filter(None, map(output_of, (sys.stdout, sys.stderr)))
     return {"output_lines_lost_total": sum(output.lost_lines for output in outputs)}
 
 
-def _occupy(file: int) -> None:
-    """Keep the number of a closed stdout or stderr from a file that is opened later.
+def _reserve_descriptor(file: int) -> None:
+    """Open ``/dev/null`` on the descriptor of stdout or stderr if that descriptor is closed.
 
-    What the system or a library writes there would damage that file.
+    Otherwise a file opened later could get the same descriptor, and anything that the system or a
+    library printed would corrupt that file.
     """
     try:
         os.fstat(file)
@@ -228,8 +241,8 @@ def _occupy(file: int) -> None:
             os.close(nowhere)
 
 
-def _number_of(stream: TextIO) -> int:
-    """Its file descriptor; -1 if it has none."""
+def _descriptor_of(stream: TextIO) -> int:
+    """Return the stream's file descriptor, or -1 if it has none."""
     try:
         return stream.fileno()
     except (OSError, ValueError):

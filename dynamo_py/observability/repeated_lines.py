@@ -1,12 +1,13 @@
-"""Finds the lines of a log that repeat, so that a fault that lasts does not fill the disk.
+"""Suppresses repeated log lines, so that a persistent fault does not fill the disk.
 
-The first line of a kind is written at once. Like ones that follow within `PAUSE_S` are held back
-and counted. The last one of them is written with the count each `PERIOD_S`, and when they have
-paused.
+Lines are of the same *kind* if they have the same message and the same fields. The first line of a
+kind is written immediately. Further lines that follow within `PAUSE_S` of each other are held back
+and counted. The latest of them is written with the count once every `PERIOD_S`, and when the
+repeats stop.
 
-A kind is a message with its facts. Where a message always has new facts, or the messages themselves
-are always new, most lines share one kind: so memory and the number of lines are bounded, whatever
-is logged. Pure: the caller passes the time.
+If a message keeps appearing with new fields, or new messages keep appearing, the excess lines are
+treated as a single kind. Memory use and the number of written lines are therefore bounded, whatever
+is logged. This module does no I/O, and the caller passes in the time.
 """
 
 from __future__ import annotations
@@ -19,20 +20,20 @@ import msgspec
 PAUSE_S = 10.0
 PERIOD_S = 60.0
 FACTS_MAX = 10
-"""Kinds with one message; further ones share a kind."""
+"""Maximum number of kinds for one message. Lines with further field values share one more kind."""
 MESSAGES_MAX = 100
-"""Messages that have kinds of their own; further ones count as one message."""
+"""Maximum number of messages that are tracked separately. Further messages count as one message."""
 
 Line = TypeVar("Line")
 
 
 class HeldBackLines(msgspec.Struct, Generic[Line], frozen=True):
-    """Lines of one kind that were held back."""
+    """A summary of the repeats of one log line that were held back."""
 
     last: Line
     count: int
     seconds: float
-    """Since a line of this kind was written."""
+    """The time since a line of this kind was last written."""
 
 
 class _Kind(msgspec.Struct, Generic[Line]):
@@ -40,11 +41,11 @@ class _Kind(msgspec.Struct, Generic[Line]):
     last_s: float
     written_s: float
     count: int = 0
-    """The number of lines held back since then."""
+    """The number of lines held back since ``written_s``."""
 
 
 class RepeatedLines(msgspec.Struct, Generic[Line]):
-    """The kinds of the last ``period_s``, by message and facts."""
+    """Tracks the log lines of the last ``period_s`` by message and fields, to detect repeats."""
 
     pause_s: float = PAUSE_S
     period_s: float = PERIOD_S
@@ -52,7 +53,10 @@ class RepeatedLines(msgspec.Struct, Generic[Line]):
     _kinds: dict[Hashable, dict[Hashable, _Kind[Line]]] = msgspec.field(default_factory=dict)
 
     def hold_back(self, message: Hashable, facts: Hashable, line: Line, now_s: float) -> bool:
-        """Whether to hold ``line`` back: `due` returns it later. Else it is to be written."""
+        """Return True if ``line`` is a repeat to hold back, or False if it should be written now.
+
+        `due` later returns a summary of the lines that were held back.
+        """
         if message not in self._kinds and len(self._kinds) >= MESSAGES_MAX:
             message = None
         kinds = self._kinds.setdefault(message, {})
@@ -67,7 +71,8 @@ class RepeatedLines(msgspec.Struct, Generic[Line]):
         return True
 
     def due(self, now_s: float, *, is_end: bool = False) -> list[HeldBackLines[Line]]:
-        """Take out what is to be written by now, in the order of the lines; at the end, all."""
+        """Remove and return the summaries that are due, oldest first; with ``is_end``, all of
+        them."""
         found = [
             kind
             for kinds in self._kinds.values()
@@ -77,13 +82,15 @@ class RepeatedLines(msgspec.Struct, Generic[Line]):
             or now_s - kind.written_s >= self.period_s
         ]
         counted = self._take(found, now_s)
-        self._forget(now_s)
+        self._evict_idle(now_s)
         return counted
 
     def earlier(self, facts: Hashable, now_s: float) -> list[HeldBackLines[Line]]:
-        """Take out other messages with these facts, before a new line with them is written.
+        """Remove and return the summaries of held-back lines with these fields, for any message.
 
-        So the last line on a member that went up and down says how it is.
+        Call this before writing a new line with the same fields, to keep the lines in order. For
+        example, if a member keeps going up and down, the last line about it then shows its current
+        state.
         """
         return self._take([kinds[facts] for kinds in self._kinds.values() if facts in kinds], now_s)
 
@@ -94,7 +101,7 @@ class RepeatedLines(msgspec.Struct, Generic[Line]):
             kind.count, kind.written_s = 0, now_s
         return counted
 
-    def _forget(self, now_s: float) -> None:
+    def _evict_idle(self, now_s: float) -> None:
         for message, kinds in list(self._kinds.items()):
             for facts, kind in list(kinds.items()):
                 if not kind.count and now_s - kind.last_s >= self.period_s:

@@ -1,8 +1,8 @@
-"""Where traces are recorded: the parts of clients and nodes that can be observed.
+"""Hooks for tracing the components of clients and nodes.
 
-Each such part is passed through the `recorder` once, where it is constructed. The default recorder
-returns it unchanged, so traces cost nothing while nobody records them. `dynamo_py.opentelemetry`
-sets another recorder, which returns an observing object with the same methods.
+Each traceable component is passed through the `recorder` once, when it is constructed. The default
+recorder returns the component unchanged, so tracing costs nothing while it is disabled.
+`dynamo_py.opentelemetry` installs a recorder that returns a tracing wrapper with the same methods.
 """
 
 from __future__ import annotations
@@ -13,36 +13,38 @@ T = TypeVar("T")
 
 
 class Recorder:
-    """Records nothing."""
+    """The default recorder, which traces nothing and returns each component unchanged."""
 
     def requests(self, requests: T) -> T:
-        """Observe what a client asks (`dynamo_py.client.routing.requests.Requests`)."""
+        """Trace a client's requests (`dynamo_py.client.routing.requests.Requests`)."""
         return requests
 
     def links(self, links: T) -> T:
-        """Send the current trace with each request (`dynamo_py.net.links.links.Links`)."""
+        """Send the trace context with each request (`dynamo_py.net.links.links.Links`)."""
         return links
 
     def timers(self, timers: T) -> T:
-        """Keep the current trace for what a timer begins
-        (`dynamo_py.runtime.loop.timers.Timers`)."""
+        """Carry the trace context into timer callbacks (`dynamo_py.runtime.loop.timers.Timers`)."""
         return timers
 
     def handler(self, handler: T) -> T:
-        """Have a function that takes a link and a frame continue the trace of the frame."""
+        """Make a handler, which takes a link and a frame, continue the trace sent with the
+        frame."""
         return handler
 
     def coordinator(self, coordinator: T) -> T:
-        """Observe gets and puts (`dynamo_py.coordinator.coordinator.Coordinator`)."""
+        """Trace gets and puts (`dynamo_py.coordinator.coordinator.Coordinator`)."""
         return coordinator
 
     def replicas(self, replicas: T) -> T:
-        """Observe what coordinators ask
-        (`dynamo_py.server.peers.replica_requests.ReplicaRequests`)."""
+        """Trace the requests that a replica receives from coordinators.
+
+        See `dynamo_py.server.peers.replica_requests.ReplicaRequests`.
+        """
         return replicas
 
     def routes(self, routes: T) -> T:
-        """Observe requests over HTTP (`dynamo_py.http.serving.routes.Routes`)."""
+        """Trace HTTP requests (`dynamo_py.http.serving.routes.Routes`)."""
         return routes
 
 
@@ -51,10 +53,10 @@ class _Current:
 
 
 def recorder() -> Recorder:
-    """The recorder of this process."""
+    """Return this process's current trace recorder."""
     return _Current.recorder
 
 
 def record_by(another: Recorder) -> None:
-    """Hand all that is constructed from now on to ``another`` recorder."""
+    """Use the recorder ``another`` for all components that are constructed from now on."""
     _Current.recorder = another

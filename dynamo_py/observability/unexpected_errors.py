@@ -1,18 +1,21 @@
-"""Errors that nobody foresaw, met while a node handles a message: bugs of this program.
+"""Handles unexpected exceptions, that is, bugs, that occur while a node processes a message.
 
-The node survives them. If it ended, its client would send the same request to the next node, and
-one request would end them all.
+The node survives such an error. If it exited, the client would retry the request on the next node,
+and a single request could bring down the whole cluster.
 
-What such an error interrupts stays half done:
+The interrupted operation stays half done, with these consequences:
 
-- The disk is in order, since a crash may follow each submission to the store anyway.
-- What is derived from the store in memory may be wrong. The node goes on as after a failed commit:
-  it derives that again, issues no dot twice, and begins the collection of tombstones again.
-- Some parts of the node may not have heard of a new placement, and a primary might vote without its
-  data. So an error in such a change ends the node. It finds the placement on its disk when it
-  starts.
+- The data on disk is consistent, because the store already has to tolerate a crash after any
+  submission.
+- In-memory state that is derived from the store may be wrong. The node recovers as it does after a
+  failed commit: it rebuilds that state, makes sure that it never reuses a dot, and restarts
+  tombstone collection.
+- If a change of the placement is interrupted, some parts of the node may have missed it, and a
+  primary without its data might count towards quorums. An error during such a change therefore
+  stops the node. It reads the placement from its disk when it restarts.
 
-Errors of the committer and of background loops end the node as well: nothing else does their work.
+Errors in the committer and in background loops also stop the node, because nothing else would do
+their work.
 """
 
 from __future__ import annotations
@@ -25,31 +28,32 @@ from dynamo_py.observability.log import get_logger
 log = get_logger(__name__)
 
 OnUnexpected = Callable[[Exception], None]
-"""Called with an unexpected error, whose request has ended. What it raises ends the node."""
+"""A callback for an unexpected error, called after the request has failed. If the callback raises,
+the node stops."""
 
 
 def raise_again(error: Exception) -> None:
-    """An `OnUnexpected` for programs that are no nodes: the error leaves as it is."""
+    """Re-raise ``error``. This is the `OnUnexpected` callback for programs that are not nodes."""
     raise error
 
 
 def refusal() -> NodeUnavailable:
-    """The answer to a request that has met such an error."""
+    """Return the error to reply with when a request has hit an unexpected exception."""
     return NodeUnavailable("this node has met an unexpected error, which its log shows")
 
 
 class UnexpectedErrors:
-    """Logs and counts the unexpected errors of a node, and has it recover."""
+    """Logs and counts a node's unexpected errors, and triggers its recovery."""
 
     def __init__(self, recover: Callable[[], bool]) -> None:
-        """``recover`` returns whether the node may go on."""
+        """``recover`` repairs the node's state, and returns whether the node can keep running."""
         self._recover = recover
         self._count = 0
         self.are_fatal = False
-        """Whether each one ends the node, so that a simulation finds it."""
+        """Whether every unexpected error stops the node, so that a simulation notices it."""
 
     def note(self, error: Exception) -> None:
-        """Log and count ``error``, and have the node recover. This is an `OnUnexpected`."""
+        """Log and count ``error``, and let the node recover. This is an `OnUnexpected` callback."""
         if self.are_fatal:
             raise error
         self._count += 1
@@ -59,5 +63,5 @@ class UnexpectedErrors:
         without_frames(error)
 
     def metrics(self) -> dict[str, float]:
-        """The metrics by name."""
+        """Return the metric that counts unexpected errors, keyed by its name."""
         return {"unexpected_errors_total": self._count}

@@ -1,1 +1,1 @@
-"""Certificates and keys: issuing, loading and checking them, and who may connect to a node."""
+"""Issues, loads and checks certificates and keys, and decides which connections a node accepts."""

@@ -1,6 +1,7 @@
-"""A certificate authority for clusters that have none: it signs for nodes and for users.
+"""A certificate authority (CA) that signs node and user certificates, for clusters without a CA.
 
-For ``dyn-cli security init``, and for tests. `cryptography` does all that is cryptographic.
+``dyn-cli security init`` and the tests use it. The `cryptography` package performs all
+cryptographic operations.
 """
 
 from __future__ import annotations
@@ -20,9 +21,9 @@ from dynamo_py.errors import InvalidRequest
 
 AUTHORITY_DAYS = 3650
 DAYS = 365
-"""How long the certificates of nodes and users are valid."""
-CLOCKS_APART = timedelta(hours=1)
-"""Certificates are valid from this long before they are made: not all clocks are right."""
+"""Number of days for which node and user certificates are valid."""
+CLOCK_SKEW_MAX = timedelta(hours=1)
+"""Certificates are backdated by this much, to allow for clocks that are behind."""
 
 _REVOCATION_LIST = re.compile(
     rb"-----BEGIN X509 CRL-----.*?-----END X509 CRL-----[ \t]*(?:\r?\n)?", re.S
@@ -32,22 +33,22 @@ Key = ec.EllipticCurvePrivateKey | ed25519.Ed25519PrivateKey
 
 
 class Signed(NamedTuple):
-    """A certificate and its key, both in PEM form."""
+    """A certificate and its private key, both in PEM format."""
 
     certificate: bytes
     key: bytes
 
 
 def new_key() -> Key:
-    """A key that every TLS library and every browser takes."""
+    """Generate a private key of a type that all TLS libraries and browsers support."""
     return ec.generate_private_key(ec.SECP256R1())
 
 
 class Authority:
-    """Signs certificates."""
+    """A certificate authority (CA), which signs and revokes certificates."""
 
     def __init__(self, certificate: x509.Certificate, key: Key, now: datetime) -> None:
-        """What it signs is valid from ``now`` on."""
+        """``now`` is the time from which the certificates that this CA signs are valid."""
         self._certificate = certificate
         self._key = key
         self._now = now
@@ -56,7 +57,11 @@ class Authority:
     def create(
         cls, name: str, now: datetime, *, key: Key | None = None, days: float = AUTHORITY_DAYS
     ) -> Authority:
-        """A new one. With an Ed25519 ``key`` it makes such keys, whose signatures have one size."""
+        """Create a new CA with a self-signed certificate.
+
+        If ``key`` is an Ed25519 key, the CA also issues Ed25519 keys, whose signatures have a fixed
+        size.
+        """
         own = key or new_key()
         subject = _name(name)
         builder = _builder(subject, subject, own, now, days).add_extension(
@@ -68,7 +73,7 @@ class Authority:
 
     @classmethod
     def load(cls, certificate: bytes, key: bytes, now: datetime) -> Authority:
-        """The one whose certificate and key these are, in PEM form; raises `InvalidRequest`."""
+        """Load a CA from its certificate and key in PEM format. Raises `InvalidRequest`."""
         try:
             found = serialization.load_pem_private_key(key, None)
             known = x509.load_pem_x509_certificates(certificate)
@@ -83,31 +88,32 @@ class Authority:
 
     @property
     def certificate(self) -> bytes:
-        """Its certificate, by which others know it, in PEM form."""
+        """The CA's certificate in PEM format, which nodes and clients need in order to trust it."""
         return self._certificate.public_bytes(serialization.Encoding.PEM)
 
     @property
     def key(self) -> bytes:
-        """Its key, in PEM form. Who has it can make certificates for everybody."""
+        """The CA's private key in PEM format. Anyone who has it can issue any certificate."""
         return _pem_of(self._key)
 
     def sign_node(self, name: str, hosts: Iterable[str], *, days: float = DAYS) -> Signed:
-        """A certificate for nodes that are reached by these host names and IP addresses.
+        """Issue a certificate for nodes that are reached at these host names and IP addresses.
 
-        Of URIs it has the names as well: see `dynamo_py.security.node_names`.
+        ``hosts`` may also contain URIs, which identify the cluster's nodes (see
+        `dynamo_py.security.node_names`).
         """
         both = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
         return self._sign(name, both, days, x509.SubjectAlternativeName(map(_general_name, hosts)))
 
     def sign_user(self, name: str, *, days: float = DAYS) -> Signed:
-        """A certificate for the user of that name."""
+        """Issue a client certificate for the user ``name``."""
         return self._sign(name, [ExtendedKeyUsageOID.CLIENT_AUTH], days, None)
 
     def revoke(self, certificate: x509.Certificate, former: bytes | None) -> bytes:
-        """The ``former`` revocation lists, in PEM form, with ``certificate`` in this authority's.
+        """Add ``certificate`` to this CA's revocation list, and return all lists in PEM format.
 
-        Those of other authorities stay as they are. Raises `InvalidRequest` if another one has
-        signed the certificate, or if a list cannot be read.
+        ``former`` holds the existing lists. The lists of other CAs are left unchanged. Raises
+        `InvalidRequest` if another CA signed the certificate, or if a list cannot be parsed.
         """
         subject = self._certificate.subject
         if certificate.issuer != subject:
@@ -123,7 +129,7 @@ class Authority:
         return others + signed.public_bytes(serialization.Encoding.PEM)
 
     def _split(self, lists: bytes) -> tuple[bytes, dict[int, x509.RevokedCertificate]]:
-        """The revocation lists of others, and by serial number what this authority has revoked."""
+        """Return the revocation lists of other CAs, and this CA's revocations by serial number."""
         own: dict[int, x509.RevokedCertificate] = {}
 
         def without_own(found: re.Match[bytes]) -> bytes:
@@ -172,14 +178,14 @@ def _builder(
         .issuer_name(issuer)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
-        .not_valid_before(min(now, now + timedelta(days=days)) - CLOCKS_APART)
+        .not_valid_before(min(now, now + timedelta(days=days)) - CLOCK_SKEW_MAX)
         .not_valid_after(now + timedelta(days=days))
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
     )
 
 
 def _issuer_key(issuer: x509.Certificate) -> x509.AuthorityKeyIdentifier:
-    """By this OpenSSL finds the right one of several authorities with the same name."""
+    """Return the key identifier that OpenSSL uses to choose between CAs with the same name."""
     known = issuer.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
     return x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(known)
 

@@ -1,8 +1,9 @@
-"""Reads certificates: whom they name, of which kind they are, and when they expire.
+"""Reads the names, kind and expiry time of certificates, and reads revocation lists.
 
-A node's certificate may be used by a server and by a client, a user's by a client alone: its
-extended key usage says so. OpenSSL checks signatures, names and times when a connection is made
-(`dynamo_py.net.tls.core`).
+The extended key usage distinguishes the two kinds. A node certificate is valid for both server and
+client authentication, and a user certificate only for client authentication. OpenSSL verifies
+signatures, names and validity periods when a connection is established (see
+`dynamo_py.net.tls.core`).
 """
 
 from __future__ import annotations
@@ -22,8 +23,8 @@ from dynamo_py.net.tls.security_files import CERTIFICATE, REVOCATION_LIST, is_pr
 from dynamo_py.runtime.environment import Certificate
 from dynamo_py.security.node_names import names_of
 
-SIGNERS_KEPT = 64
-"""How many authorities' certificates are not read again with each connection."""
+CACHED_SIGNERS_MAX = 64
+"""Maximum number of CA certificates that are cached, to avoid parsing them for every connection."""
 _MALFORMED = (
     ValueError,
     x509.InvalidVersion,
@@ -33,21 +34,21 @@ _MALFORMED = (
 
 
 class Validity(NamedTuple):
-    """Until when a certificate is valid."""
+    """The expiry time of a certificate, with the details needed to warn about it."""
 
     file: str
-    """Empty for one that a client has shown."""
+    """The file that contains the certificate. Empty if a client presented the certificate."""
     subject: str
     expires_s: float
-    """Seconds since 1970."""
+    """The expiry time in seconds since 1970."""
     is_authority: bool = False
 
     def days_left(self, now_s: float) -> float:
-        """For how many days it is still valid; negative once it has expired."""
+        """Return the number of days until the certificate expires; negative if it has expired."""
         return (self.expires_s - now_s) / 86_400
 
     def warning(self, now_s: float) -> str:
-        """That it expires soon, or has expired, and what to do."""
+        """Return a warning that the certificate expires soon or has expired, with the remedy."""
         day, left = datetime.fromtimestamp(self.expires_s, UTC).date(), self.days_left(now_s)
         days = f"{int(left)} days" if left >= 2 else "a day" if left >= 1 else "less than a day"
         when = f"expires in {days}, on {day}" if left >= 0 else f"has expired on {day}"
@@ -57,15 +58,15 @@ class Validity(NamedTuple):
 
 
 class RevocationLists(NamedTuple):
-    """What the revocation lists in a file say."""
+    """The contents of a file of certificate revocation lists."""
 
     revoked: frozenset[str] = frozenset()
-    """All that they name, as in `Certificate.numbers`."""
+    """All revoked certificates, identified in the same format as in `Certificate.numbers`."""
     due_s: tuple[tuple[str, float], ...] = ()
-    """The authorities that say when their next list is due, in seconds since 1970."""
+    """Each CA that announces its next list, and when that list is due, in seconds since 1970."""
 
     def warnings(self, now_s: float) -> list[str]:
-        """That an authority's next list is due, and what to do: a line for each."""
+        """Return a warning, with the remedy, for each CA whose next revocation list is overdue."""
         return [
             f"the revocation list of {authority} in crl.pem is out of date: a newer one was due on"
             f" {datetime.fromtimestamp(due_s, UTC).date()}. Get it from the authority, since those"
@@ -76,37 +77,39 @@ class RevocationLists(NamedTuple):
 
 
 def read_shown(certificates: list[bytes]) -> tuple[Certificate, Validity]:
-    """Whom the first certificate names, which the other side has shown, and its validity.
+    """Parse the certificate chain that a peer presented, and return its identity and validity.
 
-    Those after it lead to a trusted authority.
+    The first certificate is the peer's own. The remaining certificates lead to a trusted CA.
     """
     found = x509.load_der_x509_certificate(certificates[0])
     validity = validity_of(None, found)
     signers = [_read_signer(each) for each in certificates[1:]]
-    is_node = is_nodes(found)
+    is_node = is_node_certificate(found)
     shown = Certificate(
         common_name(found),
         is_node,
-        (_number(found.issuer, found), *(number for number, _ in signers)),
+        (_serial_with_issuer(found.issuer, found), *(number for number, _ in signers)),
         min([validity.expires_s, *(expires_s for _, expires_s in signers)]),
         names_of(found) if is_node else frozenset(),
     )
     return shown, validity
 
 
-@lru_cache(SIGNERS_KEPT)
+@lru_cache(CACHED_SIGNERS_MAX)
 def _read_signer(certificate: bytes) -> tuple[str, float]:
-    """The number of an authority's certificate, and when it expires."""
+    """Return the serial number (with its issuer) and the expiry time of a CA certificate."""
     found = x509.load_der_x509_certificate(certificate)
-    return _number(found.issuer, found), found.not_valid_after_utc.timestamp()
+    return _serial_with_issuer(found.issuer, found), found.not_valid_after_utc.timestamp()
 
 
-def _number(issuer: x509.Name, numbered: x509.Certificate | x509.RevokedCertificate) -> str:
+def _serial_with_issuer(
+    issuer: x509.Name, numbered: x509.Certificate | x509.RevokedCertificate
+) -> str:
     return f"{numbered.serial_number:x} of {_canonical(issuer)}"
 
 
 def _canonical(name: x509.Name) -> str:
-    """Return a name without differences of case and white space (RFC 5280, section 7.1)."""
+    """Return a name with its case and white space normalized (RFC 5280, section 7.1)."""
     return ",".join(
         "+".join(
             sorted(
@@ -119,13 +122,16 @@ def _canonical(name: x509.Name) -> str:
 
 
 def common_name(certificate: x509.Certificate) -> str:
-    """The common name of its subject; empty if there is none."""
+    """Return the common name of the certificate's subject, or an empty string if it has none."""
     names = certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
     return str(names[0].value) if names else ""
 
 
-def is_nodes(certificate: x509.Certificate) -> bool:
-    """Whether it is for a server and a client. One that says neither is no node's."""
+def is_node_certificate(certificate: x509.Certificate) -> bool:
+    """Return whether this is a node certificate: valid for both server and client authentication.
+
+    A certificate without an extended key usage is not a node certificate.
+    """
     try:
         usage = certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
     except x509.ExtensionNotFound:
@@ -134,7 +140,7 @@ def is_nodes(certificate: x509.Certificate) -> bool:
 
 
 def hosts_of(certificate: x509.Certificate) -> list[str]:
-    """The host names and IP addresses that it names."""
+    """Return the host names and IP addresses that the certificate is valid for."""
     try:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except x509.ExtensionNotFound:
@@ -144,14 +150,17 @@ def hosts_of(certificate: x509.Certificate) -> list[str]:
 
 
 def is_named(host: str, names: Iterable[str]) -> bool:
-    """Whether one of a certificate's ``names`` fits this host name or IP address."""
+    """Return whether any of a certificate's ``names`` matches this host name or IP address."""
     host = host.lower()
     wanted = {host, f"*.{host.partition('.')[2]}"}
     return any(name.lower() in wanted for name in names)
 
 
 def fits_a_host(name: str) -> bool:
-    """Whether TLS libraries take a name with a ``*``: that needs two further names after it."""
+    """Return False for a wildcard name that TLS libraries reject.
+
+    They require at least two labels after the ``*``, as in ``*.example.com``.
+    """
     return "*" not in name or re.fullmatch(r"\*(\.[a-zA-Z0-9-]+){2,}", name) is not None
 
 
@@ -160,7 +169,8 @@ def read_certificates(path: Path) -> list[x509.Certificate]:
     objects = read_objects(path, CERTIFICATE).objects
     try:
         found = [x509.load_der_x509_certificate(each) for each in objects]
-        # `cryptography` parses these on first use, and callers do not expect an error then.
+        # `cryptography` parses these fields lazily. Parse them now, because callers do not expect
+        # an error later.
         for each in found:
             common_name(each)
         hosts_of(found[0])
@@ -170,10 +180,10 @@ def read_certificates(path: Path) -> list[x509.Certificate]:
 
 
 def read_revocation_lists(path: Path) -> RevocationLists:
-    """Return the revocation lists in a PEM or DER file, or none if there is no such file.
+    """Return the revocation lists in a PEM or DER file, or no lists if the file does not exist.
 
-    Raises `InvalidRequest` if any part of the file cannot be parsed. Like the file of authorities
-    beside it, the lists are trusted as they are, even after their next update is due.
+    Raises `InvalidRequest` if any part of the file cannot be parsed. Like the CA file in the same
+    directory, the lists are trusted without verification, even after their next update is due.
     """
     if not is_present(path):
         return RevocationLists()
@@ -205,22 +215,22 @@ def _is_delta(revocations: x509.CertificateRevocationList) -> bool:
 
 
 def _revoked_by(revocations: x509.CertificateRevocationList) -> Iterator[str]:
-    """Yield the number of each revoked certificate.
+    """Yield the serial number and issuer of each revoked certificate, as one string.
 
-    In an indirect list, an entry may name another issuer for itself and for the entries after it
-    (RFC 5280, section 5.3.3).
+    In an indirect revocation list, an entry may name a different issuer, which applies to that
+    entry and the entries after it (RFC 5280, section 5.3.3).
     """
     issuers = [revocations.issuer]
     for entry in revocations:
         for extension in entry.extensions:
             if isinstance(extension.value, x509.CertificateIssuer):
                 issuers = extension.value.get_values_for_type(x509.DirectoryName)
-        yield from (_number(issuer, entry) for issuer in issuers)
+        yield from (_serial_with_issuer(issuer, entry) for issuer in issuers)
 
 
 def validity_of(
     path: Path | None, certificate: x509.Certificate, *, is_authority: bool = False
 ) -> Validity:
-    """Until when ``certificate`` is valid. It was read from ``path``, or shown by a client."""
+    """Return the `Validity` of ``certificate``. ``path`` is None if a client presented it."""
     expires: datetime = certificate.not_valid_after_utc
     return Validity(str(path or ""), common_name(certificate), expires.timestamp(), is_authority)

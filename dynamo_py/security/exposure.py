@@ -1,6 +1,7 @@
-"""Whether anybody may use a node, and the commands that change it, with the hosts of its cluster.
+"""Detects that a node is open to anyone on the network, and suggests commands to secure it.
 
-`dyn-cli node run`, the log, `cluster status` and the console have their words from here.
+The commands include the cluster's actual hosts. `dyn-cli node run`, the log, `cluster status` and
+the console all take their wording from this module.
 """
 
 from __future__ import annotations
@@ -15,26 +16,27 @@ from fcntl import ioctl
 from dynamo_py.config import WILDCARDS, NodeConfig, SecurityConfig
 
 LOOPBACK = ("127.", "localhost:", "[::1]:")
-"""How addresses begin that only this machine reaches."""
+"""Prefixes of the addresses that can only be reached from this machine."""
 _GET_ADDRESS = 0x8915
-"""``SIOCGIFADDR`` of Linux: asks for the IPv4 address of a network interface."""
+"""Linux's ``SIOCGIFADDR`` ioctl, which returns the IPv4 address of a network interface."""
 
 
 def exposure(security: SecurityConfig, addresses: Iterable[str]) -> str:
-    """That anybody may use a node with these bound ``addresses``; empty if that is not so.
+    """Return a warning if anyone on the network can use a node bound to ``addresses``.
 
-    Also empty once somebody has chosen it, by the mode ``off``.
+    Return an empty string if the node is not exposed, or if the operator has explicitly chosen the
+    security mode ``off``.
     """
     reachable = [each for each in addresses if not each.startswith(LOOPBACK)]
     if not reachable or security.mode == "off" or security.mode_in_force == "required":
         return ""
-    # No host: that of a listener may be 0.0.0.0, which is of no use to others.
+    # Show only the ports, because a listener's host may be 0.0.0.0, which others cannot connect to.
     ports = ", ".join(each.rpartition(":")[2] for each in reachable)
     return f"whoever reaches this node at port {ports} can read and write everything"
 
 
 def remedy(security: SecurityConfig, hosts: Sequence[str]) -> str:
-    """What to do about an `exposure`; ``hosts`` are those of the cluster's nodes."""
+    """Return advice on securing an exposed node. ``hosts`` are the hosts of the cluster's nodes."""
     if security.mode == "optional":
         return (
             "once all clients and nodes use TLS, run dyn-cli config set NODE security.mode=required"
@@ -47,20 +49,20 @@ def remedy(security: SecurityConfig, hosts: Sequence[str]) -> str:
 
 
 def init_command(hosts: Sequence[str]) -> str:
-    """The command that makes certificates for nodes at ``hosts``."""
+    """Return the command that creates certificates for nodes at ``hosts``."""
     named = (f"--host {shlex.quote(host)}" for host in hosts or ["HOST"])
     return f"dyn-cli security init certs {' '.join(named)}"
 
 
 def hosts_of_cluster(config: NodeConfig, learned: Iterable[str] = ()) -> list[str]:
-    """The hosts by which others reach the nodes: of the settings, and of ``learned`` addresses."""
+    """Return the hosts of the cluster's nodes, from the settings and the ``learned`` addresses."""
     own = _hosts(
         [
             *(config.advertise, config.peer_advertise, config.http_advertise),
             *(config.listen, config.peer_listen, config.http_listen),
         ]
     )
-    if not own and not config.expect:  # With it this node is one of the seeds.
+    if not own and not config.expect:  # With `expect`, the seeds already include this node.
         own = _hosts_of_machine()
     return list(dict.fromkeys([*own, *_hosts([*config.seeds, *learned])]))
 
@@ -76,11 +78,11 @@ def _hosts(addresses: Iterable[str | None]) -> list[str]:
 
 
 def _hosts_of_machine() -> list[str]:
-    """The name and the IPv4 addresses of this machine."""
+    """Return this machine's host name and IPv4 addresses, excluding loopback addresses."""
     found = [socket.gethostname()]
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as any_socket:
         for _, name in socket.if_nameindex():
-            with suppress(OSError):  # It has no address.
+            with suppress(OSError):  # The interface has no IPv4 address.
                 answer = ioctl(any_socket, _GET_ADDRESS, struct.pack("256s", name.encode()))
                 found.append(socket.inet_ntoa(answer[20:24]))
     return [host for host in found if not f"{host}:".startswith(LOOPBACK)]

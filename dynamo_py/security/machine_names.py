@@ -1,4 +1,4 @@
-"""The host names of this machine, as far as its own files tell them: no name server is asked."""
+"""Finds this machine's host names from local files, without any DNS lookup."""
 
 from __future__ import annotations
 
@@ -9,9 +9,10 @@ HOSTS, RESOLVER = Path("/etc/hosts"), Path("/etc/resolv.conf")
 
 
 def machine_names(hosts: Path = HOSTS, resolver: Path = RESOLVER, name: str = "") -> set[str]:
-    """The name of this machine, those beside it in ``/etc/hosts``, and with its domains behind it.
+    """Return the names of this machine, in lower case.
 
-    All are in lower case. ``name`` is for tests.
+    These are its host name, its aliases in ``/etc/hosts``, and its host name combined with each
+    search domain in ``/etc/resolv.conf``. Tests can override the host name with ``name``.
     """
     own = (name or socket.gethostname()).lower()
     found = {own}
@@ -25,7 +26,7 @@ def machine_names(hosts: Path = HOSTS, resolver: Path = RESOLVER, name: str = ""
 
 
 def _lines(file: Path) -> list[list[str]]:
-    """The words of each line that has any, without comments."""
+    """Return the words on each non-empty line of a file, ignoring comments."""
     try:
         text = file.read_text(errors="replace").lower()
     except OSError:

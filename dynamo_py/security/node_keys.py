@@ -1,4 +1,4 @@
-"""Reads a node's certificate, its key, and the authorities that it trusts."""
+"""Reads a node's certificate, its private key, and the certificate authorities that it trusts."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from dynamo_py.security.certificates import (
     Validity,
     fits_a_host,
     hosts_of,
-    is_nodes,
+    is_node_certificate,
     read_certificates,
     read_revocation_lists,
     validity_of,
@@ -24,55 +24,56 @@ from dynamo_py.security.node_names import NODE_NAMES, names_in_force
 from dynamo_py.security.private_files import check_is_private
 
 FILES = ("ca.crt", "tls.crt", "tls.key")
-"""In the node's directory: the names that cert-manager and Kubernetes use."""
+"""The files in a node's certificate directory. cert-manager and Kubernetes use the same names."""
 REVOKED = "crl.pem"
-"""Beside them, if certificates were revoked."""
+"""The optional file of revocation lists, in the same directory."""
 NODES = "nodes"
-"""The part of what ``dyn-cli security init`` makes that belongs on a node."""
+"""The subdirectory of the output of ``dyn-cli security init`` that is copied to the nodes."""
 Stamps = tuple[tuple[int, int, int], ...]
-"""Inode, time and size of each file."""
+"""The inode, modification time and size of each file, used to detect changes."""
 
 
 class Keys(NamedTuple):
-    """What was read from the files."""
+    """The contents of a node's certificate directory, ready for use in TLS connections."""
 
     stamps: Stamps
-    """Tells whether the files have changed since."""
+    """The state of the files when they were read, used to detect later changes."""
     accepting: Callable[[str], TlsSession]
-    """A session for the connection that was accepted from an address."""
+    """Creates a TLS session for an incoming connection from the given address."""
     connecting: Callable[[str], TlsSession]
-    """A session for the connection to an address."""
+    """Creates a TLS session for an outgoing connection to the given address."""
     hosts: list[str]
-    """The hosts that the node's certificate names."""
+    """The hosts that the node's certificate is valid for."""
     validities: list[Validity]
     lists: RevocationLists
-    useless_names: list[str]
-    """Those of the node's certificate by which nobody can connect."""
+    invalid_wildcards: list[str]
+    """The invalid wildcard names in the node's certificate, which cannot match any host."""
     node_names: frozenset[str]
-    """Another node's certificate must have one of these, if there are any."""
+    """Another node's certificate must contain one of these names, unless the set is empty."""
 
     @property
     def expires_s(self) -> float:
-        """When the node's certificate expires, in seconds since 1970."""
+        """The expiry time of the node's certificate, in seconds since 1970."""
         return self.validities[0].expires_s
 
     @property
     def revoked(self) -> frozenset[str]:
-        """Those that are refused, as in `Certificate.numbers`."""
+        """The revoked certificates, identified in the same format as in `Certificate.numbers`."""
         return self.lists.revoked
 
 
 def files_in(directory: Path) -> Path:
-    """Where the node's files are: in ``directory``, or in its part for nodes."""
+    """Return the directory with the node's files: ``directory`` or its ``nodes`` subdirectory."""
     if not (directory / FILES[1]).exists() and (directory / NODES).exists():
         return directory / NODES
     return directory
 
 
 def read_keys(directory: Path, node_names: Iterable[str] = ()) -> Keys:
-    """Read a node's files; raises `InvalidRequest` if they cannot be used, with what to do.
+    """Read a node's certificate directory.
 
-    ``node_names`` is the setting of that name.
+    ``node_names`` is the setting `security.node_names`. If the files are unusable, raises
+    `InvalidRequest` with a message that says how to fix them.
     """
     stamps = stamps_of(directory)
     if directory.is_file():
@@ -84,7 +85,7 @@ def read_keys(directory: Path, node_names: Iterable[str] = ()) -> Keys:
         )
     known, own = read_certificates(authorities), read_certificates(certificate)[0]
     check_is_private(key)
-    if not is_nodes(own):
+    if not is_node_certificate(own):
         raise InvalidRequest(
             f"{certificate} is no node's certificate: its extended key usage must have server auth"
             " and client auth"
@@ -96,7 +97,7 @@ def read_keys(directory: Path, node_names: Iterable[str] = ()) -> Keys:
         reason = getattr(error, "reason", None) or str(error)
         words = reason.lower().replace("_", " ")
         raise InvalidRequest(f"{certificate} and {key} cannot be used: {words}") from error
-    _prove(accepting, connecting, certificate, hosts_of(own))
+    _test_handshake(accepting, connecting, certificate, hosts_of(own))
     names = names_in_force(own, node_names, directory)
     return Keys(
         stamps,
@@ -113,10 +114,13 @@ def read_keys(directory: Path, node_names: Iterable[str] = ()) -> Keys:
     )
 
 
-def _prove(
+def _test_handshake(
     accepting: ssl.SSLContext, connecting: ssl.SSLContext, certificate: Path, hosts: list[str]
 ) -> None:
-    """Do a TLS handshake with itself, so that a wrong certificate is found here, not by others."""
+    """Perform an in-memory TLS handshake with the node's own certificate.
+
+    This detects a bad certificate when it is loaded, before other nodes fail to connect.
+    """
     fitting = [host.replace("*", "any") for host in hosts if fits_a_host(host)]
     if not fitting:
         found = f" but {', '.join(hosts)}, which fits none" if hosts else ""
@@ -136,12 +140,13 @@ def _prove(
 
 
 def stamps_of(directory: Path) -> Stamps:
-    """What tells whether a node's files have changed; zeros for one that is missing."""
+    """Return the inode, modification time and size of each file; zeros for a missing file."""
     found = []
     for name in (*FILES, REVOKED, NODE_NAMES):
         path = directory / name
         try:
-            seen = path.stat() if path.exists() else path.lstat()  # A broken link is a change too.
+            # A broken symbolic link also counts as a change.
+            seen = path.stat() if path.exists() else path.lstat()
             found.append((seen.st_ino, seen.st_mtime_ns, seen.st_size))
         except OSError:
             found.append((0, 0, 0))

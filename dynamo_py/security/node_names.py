@@ -1,12 +1,13 @@
-"""Which certificates make a node: those that name it as one of this cluster.
+"""Decides which certificates identify a node of this cluster.
 
-An authority may sign for others as well, such as web servers and printers. So a node's certificate
-has a name that nobody else's has: a URI in the form of SPIFFE, which other authorities can write,
-too. The file ``node-names`` beside the certificates has it, a name on each line.
+A certificate authority may also sign certificates for other things, such as web servers and
+printers. A node certificate therefore contains a name that no other certificate has. This name is a
+URI in SPIFFE format, which other certificate authorities can issue too. The file ``node-names`` in
+the certificate directory lists the accepted names, one per line.
 
-A cluster whose certificates are older has no such file, and takes all that are for a server and a
-client. When it gets one, nodes still show the former certificate for a while: its fingerprint is a
-name as well.
+A cluster with older certificates has no such file, and accepts any certificate that is valid for
+both server and client authentication. When the file is added, some nodes still present the previous
+certificate for a while. A certificate's fingerprint can therefore also be listed as a name.
 """
 
 from __future__ import annotations
@@ -24,12 +25,15 @@ NODE_NAMES = "node-names"
 
 
 def fingerprint(certificate: x509.Certificate) -> str:
-    """The name that each certificate has, and no other one."""
+    """Return the certificate's SHA-256 fingerprint, which serves as a unique name for it."""
     return f"sha256:{certificate.fingerprint(SHA256()).hex()}"
 
 
 def names_of(certificate: x509.Certificate) -> frozenset[str]:
-    """As `dynamo_py.runtime.environment.Certificate.names`."""
+    """Return the certificate's fingerprint and its alternative names, in lower case.
+
+    See `dynamo_py.runtime.environment.Certificate.names`.
+    """
     try:
         found = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except x509.ExtensionNotFound:
@@ -42,7 +46,7 @@ _NAMED = x509.DNSName | x509.IPAddress | x509.UniformResourceIdentifier
 
 
 def read_names(directory: Path) -> frozenset[str]:
-    """The names in a node's directory; none if it has no such file. Raises `InvalidRequest`."""
+    """Return the names in the ``node-names`` file, if it exists. Raises `InvalidRequest`."""
     path = directory / NODE_NAMES
     return frozenset(read_text(path).lower().split() if is_present(path) else ())
 
@@ -50,16 +54,17 @@ def read_names(directory: Path) -> frozenset[str]:
 def names_in_force(
     certificate: x509.Certificate, wanted: Iterable[str], directory: Path
 ) -> frozenset[str]:
-    """The names of which a node's certificate must have one; none if each will do.
+    """Return the names that identify a node's certificate. If empty, no name is required.
 
-    ``certificate`` is this node's, and ``wanted`` the setting `security.node_names`. Raises
-    `InvalidRequest` if the node itself has none of these.
+    ``certificate`` is this node's own certificate, and ``wanted`` is the setting
+    `security.node_names`. Raises `InvalidRequest` if this node's certificate contains none of the
+    names.
     """
     own, names = names_of(certificate), frozenset(map(str.lower, wanted))
     source = "security.node_names"
     if not names:
         names, source = read_names(directory), str(directory / NODE_NAMES)
-        # A release that knew no names has renewed the certificate, and dropped its URI.
+        # A release without support for node names has renewed the certificate, and dropped its URI.
         if names.isdisjoint(own) and _has_uri(names) and not _has_uri(own):
             return frozenset()
     if names and names.isdisjoint(own):

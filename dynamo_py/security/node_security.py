@@ -1,15 +1,17 @@
-"""A node's certificates and keys, and whom it lets in by them.
+"""Manages a node's certificates and keys, and uses them to accept or reject connections.
 
-`NodeSecurity` reads ``ca.crt``, ``tls.crt``, ``tls.key`` and ``crl.pem`` at the start, and again
-when they have changed (`run`). What is broken then is logged, and the former files stay in use.
-Connections that are open stay open, but for those whose certificate was revoked or has expired.
+`NodeSecurity` reads ``ca.crt``, ``tls.crt``, ``tls.key`` and ``crl.pem`` at startup, and `run`
+reloads them when they change. If the new files are unusable, the problem is logged and the previous
+files stay in use. Open connections stay open, unless their certificate has been revoked or has
+expired.
 
-`security.mode` says what happens to plain connections:
+The setting `security.mode` controls unencrypted connections:
 
-    off         TLS is not spoken
-    optional    both are accepted at one port. This node connects with TLS, and without where the
-                other side has none: so a running cluster is converted node by node
-    required    plain connections are refused, and those that are open are ended
+    off         TLS is not used.
+    optional    Each port accepts both kinds of connection. This node connects with TLS, and falls
+                back to an unencrypted connection if the other side has no TLS. This lets you
+                enable TLS in a running cluster, one node at a time.
+    required    Unencrypted connections are rejected, and any that are open are closed.
 """
 
 from __future__ import annotations
@@ -49,20 +51,22 @@ if TYPE_CHECKING:
     from dynamo_py.security.node_keys import Keys, Stamps
 
 LOOK_S = 5.0
-"""How often the files are looked at. A broken one is reported if it is still broken at the next
-look: files are replaced one after the other."""
-RENEWED_S = 30.0
-"""How long before a link between nodes would end it is made again, with newer certificates."""
+"""Interval between checks of the certificate files. An unusable file is reported only if it is
+still unusable at the next check, because the files are replaced one at a time."""
+RECONNECT_BEFORE_EXPIRY_S = 30.0
+"""How long before its certificate expires a link between nodes is reopened with newer
+certificates."""
 WARNED_DAYS = (30, 7)
-"""How many days before a certificate expires it is logged. `warnings` has it from the first on."""
+"""A warning is logged at each of these numbers of days before a certificate expires. `warnings`
+includes the certificate from the first of these days on."""
 EXPIRING_MAX = 20
-"""How many clients with certificates that expire soon are remembered."""
+"""Maximum number of soon-to-expire client certificates that are remembered for warnings."""
 
 log = get_logger(__name__)
 
 
 class NodeSecurity:
-    """The security of one node. Without a directory it does nothing but warn."""
+    """Applies TLS to one node's connections. Without a certificate directory, it only warns."""
 
     def __init__(
         self,
@@ -71,9 +75,9 @@ class NodeSecurity:
         wall_ms: Callable[[], int],
         hosts: Callable[[], Sequence[str]],
     ) -> None:
-        """Read the files. Raises `InvalidRequest` if they cannot be used.
+        """Read the certificate files. Raises `InvalidRequest` if they are unusable.
 
-        ``hosts`` returns those of the cluster's nodes, as far as they are known.
+        ``hosts`` returns the known hosts of the cluster's nodes.
         """
         self._config = config
         self._hosts = hosts
@@ -81,30 +85,33 @@ class NodeSecurity:
         self._directory: Path | None = None
         self._keys: Keys | None = None
         if config.directory:
-            # Here, since it takes long to load: other nodes start sooner without it.
+            # This import is slow, so only nodes that use certificates pay for it.
             from dynamo_py.security.node_keys import files_in, read_keys
 
             self._directory = files_in(Path(config.directory))
             self._keys = read_keys(self._directory, config.node_names)
         self._broken: Stamps | None = None
-        """The files that could not be used at the last look."""
+        """The stamps of the files, if they were unusable at the last check."""
         self._why_broken = ""
         self._expiring: dict[str, Validity] = {}
-        """By user, the certificates of clients that expire soon; the latest seen last."""
+        """Client certificates that expire soon, by user name, with the most recently seen last."""
         self._warned: dict[Validity, int] = {}
-        """For each certificate the number of days of the last warning."""
+        """For each certificate, the threshold in days for which a warning was last logged."""
         self._next_expiry_s = math.inf
-        """Before this moment no certificate expires with which a connection was made."""
+        """A lower bound on the expiry times of the certificates of all open connections."""
         self._outdated: list[str] = []
-        """The warnings about revocation lists that were logged last."""
+        """The most recently logged warnings about outdated revocation lists."""
 
     @property
     def mode(self) -> str:
-        """``off``, ``optional`` or ``required``."""
+        """The security mode in force: ``off``, ``optional`` or ``required``."""
         return self._config.mode_in_force
 
     def configure(self, config: SecurityConfig) -> None:
-        """Go on with other settings; raises `InvalidRequest` for names that this node has not."""
+        """Apply new security settings.
+
+        Raises `InvalidRequest` if this node's certificate has none of the new ``node_names``.
+        """
         if self._directory is not None and config.node_names != self._config.node_names:
             from dynamo_py.security.node_keys import read_keys
 
@@ -114,16 +121,17 @@ class NodeSecurity:
     # --- connections -----------------------------------------------------------------------------
 
     def around(self, environment: Environment) -> Environment:
-        """``environment`` with TLS on its connections, as the mode says at each of them."""
+        """Return ``environment`` with TLS added. Each new connection uses the mode then in
+        force."""
         if self._keys is None:
             return environment
         transport = _SecureTransport(environment, self)
         return replace(environment, transport=transport, look_up=transport.look_up)
 
     def check(self, connection: Connection, role: str) -> None:
-        """Raise the reason to refuse a connection whose handshake came to the port for ``role``.
+        """Raise `WrongState` if a connection to the port for ``role`` must be rejected.
 
-        For `PEER` also one to another node.
+        With the role `PEER`, this also checks outgoing connections to other nodes.
         """
         shown = connection.certificate
         if shown is not None and (reason := self.why_refused(shown)):
@@ -139,7 +147,7 @@ class NodeSecurity:
             self._check_node(shown)
 
     def _check_node(self, shown: Certificate | None) -> None:
-        """Raise why a certificate makes no node of this cluster."""
+        """Raise `WrongState` unless the certificate identifies a node of this cluster."""
         if shown is None or not shown.is_node:
             whose = f"that of {shown.name!r} is a user's" if shown else "there is none"
             raise WrongState(f"this port is for nodes, which need a node's certificate: {whose}")
@@ -151,7 +159,7 @@ class NodeSecurity:
             )
 
     def shows_node(self, connection: Connection) -> bool:
-        """Whether the other side has shown the certificate of a node of this cluster."""
+        """Return whether the other side presented a valid certificate of a node of this cluster."""
         if self._keys is None:
             return False
         shown = connection.certificate
@@ -164,19 +172,26 @@ class NodeSecurity:
         return True
 
     def check_link(self, connection: Connection) -> None:
-        """As `check`, for one to another node; raises also where a new one would last longer."""
+        """Check an outgoing connection to another node. See `check`.
+
+        Also raises `WrongState` if the connection's certificates are about to expire and a new
+        connection would last longer.
+        """
         self.check(connection, PEER)
         shown = connection.certificate
-        if shown is not None and shown.expires_s < min(self._soon_s(), self.keys.expires_s):
+        if shown is not None and shown.expires_s < min(
+            self._reconnect_horizon_s(), self.keys.expires_s
+        ):
             raise WrongState("the certificates with which this connection was made expire soon")
 
-    def _soon_s(self) -> float:
-        return self._wall_ms() / 1000 + RENEWED_S
+    def _reconnect_horizon_s(self) -> float:
+        return self._wall_ms() / 1000 + RECONNECT_BEFORE_EXPIRY_S
 
     def why_refused(self, certificate: Certificate) -> str:
-        """Why a certificate with which a connection was made counts no more; empty if it does.
+        """Return why a connection's certificate is no longer valid, or "" if it still is.
 
-        It ``was revoked``, or ``has expired``; or an authority that has signed it.
+        The reason is ``was revoked`` or ``has expired``. It may apply to the certificate itself or
+        to a CA that signed it.
         """
         if not self.keys.revoked.isdisjoint(certificate.numbers):
             return "was revoked"
@@ -186,7 +201,8 @@ class NodeSecurity:
         return ""
 
     def is_certified(self, host: str) -> bool:
-        """Whether others accept this node's certificate when they connect to ``host``."""
+        """Return whether others would accept this node's certificate when connecting to
+        ``host``."""
         if self._keys is None:
             return True
         from dynamo_py.security.certificates import is_named
@@ -194,9 +210,10 @@ class NodeSecurity:
         return is_named(host.strip("[]"), self._keys.hosts)
 
     def read_certificate(self, certificates: list[bytes]) -> Certificate:
-        """Whom a certificate names that was shown here; remembers a client's that expires soon.
+        """Return the identity in the certificate chain that the other side presented.
 
-        It is the first one; the others lead to a trusted authority.
+        The first certificate is the other side's own, and the rest lead to a trusted CA. A client
+        certificate that expires soon is remembered for `warnings`.
         """
         from dynamo_py.security.certificates import read_shown
 
@@ -210,11 +227,11 @@ class NodeSecurity:
 
     @property
     def keys(self) -> Keys:
-        """The key and the certificates in use."""
+        """The private key and certificates that are currently in use."""
         assert self._keys is not None
         return self._keys
 
-    # --- changes of the files --------------------------------------------------------------------
+    # --- reloading the files ----------------------------------------------------------------------
 
     async def run(
         self,
@@ -222,10 +239,11 @@ class NodeSecurity:
         addresses: Mapping[str, str],
         on_refused: Callable[[], None],
     ) -> None:
-        """Log what is wrong, and read the files again whenever they have changed.
+        """Log security problems, and reload the certificate files whenever they change.
 
-        ``addresses`` are those that are bound. ``on_refused`` is called when connections may have
-        to end, since files have changed or certificates expire: see `check` and `check_link`.
+        ``addresses`` are the node's bound addresses. ``on_refused`` is called when the files have
+        changed or certificates are about to expire, because open connections may then have to be
+        closed (see `check` and `check_link`).
         """
         if warning := self.exposure(addresses.values()):
             log.warning("anybody may connect", reason=warning)
@@ -235,13 +253,14 @@ class NodeSecurity:
             self._warn_of_expiry()
             await trio.sleep(LOOK_S)
             before = self.keys
-            await offload(partial(self._look, self._directory))
-            if self.keys is not before or self._next_expiry_s < self._soon_s():
-                self._next_expiry_s = math.inf  # Until the certificates of others are looked at.
+            await offload(partial(self._reload_if_changed, self._directory))
+            if self.keys is not before or self._next_expiry_s < self._reconnect_horizon_s():
+                # Checking the open connections again will lower this bound.
+                self._next_expiry_s = math.inf
                 on_refused()
 
-    def _look(self, directory: Path) -> None:
-        """Read the files if they are not those in use. In a thread."""
+    def _reload_if_changed(self, directory: Path) -> None:
+        """Reload the certificate files if they have changed. Runs in a worker thread."""
         from dynamo_py.security.node_keys import read_keys, stamps_of
 
         stamps = stamps_of(directory)
@@ -268,10 +287,10 @@ class NodeSecurity:
             revoked = len(self._keys.revoked)
             log.info("certificates read again", directory=str(directory), revoked=revoked)
 
-    # --- what the operator should know -----------------------------------------------------------
+    # --- warnings and metrics ---------------------------------------------------------------------
 
     def warnings(self, addresses: Mapping[str, str]) -> list[str]:
-        """What is wrong with this node's security, a line for each; ``addresses`` are bound."""
+        """Return a warning for each security problem. ``addresses`` are the bound addresses."""
         found = [*filter(None, [self.exposure(addresses.values())])]
         found += self._node_name_warnings()
         if self._keys is not None:
@@ -283,14 +302,14 @@ class NodeSecurity:
             found += [
                 f"the node's certificate names {name}, which fits no host: a * needs two names"
                 " after it"
-                for name in self._keys.useless_names
+                for name in self._keys.invalid_wildcards
             ]
         if self._why_broken:
             found.append(f"new certificates cannot be used: {self._why_broken}")
         return found
 
     def exposure(self, addresses: Iterable[str]) -> str:
-        """That anybody may use this node at ``addresses``, and what to do about it; or empty."""
+        """Return a warning with advice if anyone can use this node at ``addresses``, or ""."""
         if not (found := exposure(self._config, addresses)):
             return ""
         return f"{found}: {remedy(self._config, self._hosts())}"
@@ -305,7 +324,7 @@ class NodeSecurity:
         ]
 
     def metrics(self) -> dict[str, float]:
-        """The metrics by name: when the first certificate of each file expires, for instance."""
+        """Return the security metrics by name, such as the earliest expiry time in each file."""
         if self._keys is None:
             return {}
         outdated = self._keys.lists.warnings(self._wall_ms() / 1000)
@@ -317,9 +336,10 @@ class NodeSecurity:
         return first
 
     def _warn_of_expiry(self) -> None:
-        """Log each certificate once at 30 days, at 7, and when it has expired.
+        """Log warnings about expiring certificates and outdated revocation lists.
 
-        Each revocation list once the next one is due.
+        Each certificate is logged once at 30 days before it expires, once at 7 days, and once when
+        it has expired. Each revocation list is logged once, when its successor is due.
         """
         now_s = self._wall_ms() / 1000
         before, self._outdated = self._outdated, self.keys.lists.warnings(now_s)
@@ -335,23 +355,24 @@ class NodeSecurity:
 
 
 def refuse_plain(connection: Connection) -> None:
-    """Raise `WrongState` for a plain connection. The next one may be encrypted."""
+    """Raise `WrongState` for an unencrypted connection, so that it can be reopened with TLS."""
     if not connection.is_encrypted:
         raise WrongState("this node speaks TLS by now")
 
 
 class _SecureTransport:
-    """Connections with TLS, and plain ones as far as the mode allows them."""
+    """A transport that uses TLS, and unencrypted connections only if the mode allows them."""
 
     def __init__(self, environment: Environment, security: NodeSecurity) -> None:
         self._environment = environment
         self._plain = environment.transport
         self._security = security
         self._names: dict[str, str] = {}
-        """By address the one with a name that has led to it: the certificate may have either."""
+        """Maps each IP address to the named address that resolved to it. The other node's
+        certificate may be valid for either."""
 
     async def connect(self, address: str) -> Connection:
-        """A connection to ``host:port``."""
+        """Connect to ``host:port``, with TLS if the mode and the other side allow it."""
         mode = self._security.mode
         if mode == "off":
             return await self._plain.connect(address)
@@ -364,9 +385,11 @@ class _SecureTransport:
         return await self._plain.connect(address)
 
     async def look_up(self, address: str) -> Sequence[str]:
-        """As `dynamo_py.runtime.environment.LookUp`."""
+        """Resolve ``address``, and remember its name. See
+        `dynamo_py.runtime.environment.LookUp`."""
         found = await self._environment.look_up(address)
-        if not has_host_name(address):  # Links look up what they dial, numbers too.
+        # Links look up every address that they dial, even IP addresses.
+        if not has_host_name(address):
             return found
         others = {other: name for other, name in self._names.items() if name != address}
         self._names = others | dict.fromkeys(map(numeric_address, found), address)
@@ -383,9 +406,9 @@ class _SecureTransport:
             return await connect_tls(self._plain, address, lambda _: connecting(name))
 
     async def _checked(self, connection: TlsConnection) -> Connection:
-        """The connection to a node whose certificate is valid; raises `ProtocolError`."""
+        """Return the connection if the node's certificate is valid, or raise `ProtocolError`."""
         shown = self._security.read_certificate(connection.certificates)
-        # The other side ends the connection when this node's certificate expires.
+        # The other side closes the connection when this node's certificate expires.
         expires_s = min(shown.expires_s, self._security.keys.expires_s)
         connection.certificate = shown._replace(expires_s=expires_s)
         try:
@@ -409,7 +432,7 @@ class _SecureListening:
         self.address = plain.address
 
     async def accept(self) -> Connection:
-        """The next connection, whose first byte says whether it is plain."""
+        """Accept the next connection. Its first byte will show whether it uses TLS."""
         connection = await self._plain.accept()
         if self._security.mode == "off":
             return connection

@@ -1,4 +1,4 @@
-"""Files with keys and tokens: for their owner alone."""
+"""Checks and writes files that only their owner may read, such as keys and access tokens."""
 
 from __future__ import annotations
 
@@ -10,23 +10,24 @@ from dynamo_py.errors import InvalidRequest
 
 
 def check_is_private(path: Path) -> None:
-    """Raise `InvalidRequest` if other users of this machine may read ``path``, or it is missing.
+    """Raise `InvalidRequest` if ``path`` is missing, or if other local users can access it.
 
-    Its group may read it where root owns it: so Kubernetes hands secrets to other users.
+    If root owns the file, its group may read it, because that is how Kubernetes provides secrets to
+    non-root users.
     """
     try:
         found = path.stat()
     except OSError as error:
         raise InvalidRequest(f"{path}: {(error.strerror or str(error)).lower()}") from error
-    is_handed_out = found.st_uid == 0 and os.geteuid() != 0
-    of_group = stat.S_IWGRP | stat.S_IXGRP if is_handed_out else stat.S_IRWXG
-    if found.st_mode & (of_group | stat.S_IRWXO):
+    is_provided_by_root = found.st_uid == 0 and os.geteuid() != 0
+    forbidden_group_bits = stat.S_IWGRP | stat.S_IXGRP if is_provided_by_root else stat.S_IRWXG
+    if found.st_mode & (forbidden_group_bits | stat.S_IRWXO):
         mode = stat.S_IMODE(found.st_mode)
         raise InvalidRequest(f"others may read {path} (its mode is {mode:04o}): chmod 600 {path}")
 
 
 def write_private(path: Path, content: bytes) -> None:
-    """Replace ``path`` as a whole by a file that only its owner may read. Raises `OSError`."""
+    """Atomically replace ``path`` with a file that only its owner can read. Raises `OSError`."""
     temporary = path.with_name(f"{path.name}.new")
     temporary.unlink(missing_ok=True)
     file = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)

@@ -253,10 +253,10 @@ async def test_members_that_swap_their_addresses_are_known_by_them_once_both_hav
     member = (await cluster.start_all(3))[0]
     cluster.crash(1)
     cluster.crash(2)
-    member.note_address(node(1), "host:2")
+    member.record_address(node(1), "host:2")
     assert member.view.node_at("host:2") == node(1)
     assert member.view.address_of(node(2)) == "", "another member answers where it was"
-    member.note_address(node(2), "host:1")
+    member.record_address(node(2), "host:1")
     assert (member.view.node_at("host:2"), member.view.node_at("host:1")) == (node(1), node(2))
 
 

@@ -80,7 +80,9 @@ SYMPTOMS = {
     "new certificates cannot be used": CERTIFICATES,
     "turned away by a node": REMOVED,
     "answers at this address now": f"{SIMULATED}a_node_whose_address_another_one_has_got_",
-    "former id of a member removed": "simulation/test_namesakes.py::test_a_node_that_has_joined_",
+    "former id of a member removed": (
+        "simulation/test_duplicate_names.py::test_a_node_that_has_joined_"
+    ),
     "slow request": f"{ON_DISK}a_slow_request_over_http_is_explained",
     "request failed": QUORUM,
     "background work failed": (

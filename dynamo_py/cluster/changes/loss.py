@@ -1,4 +1,4 @@
-"""What the removal of lost members may cost: keys without a copy, and the newest writes. Pure."""
+"""Estimates the data loss from removing members: whole keys, or their latest writes. No I/O."""
 
 from __future__ import annotations
 
@@ -10,10 +10,11 @@ from dynamo_py.wire.client.members import Loss
 
 
 def loss_without(view: ClusterView, names: Collection[str]) -> Loss:
-    """What may be lost if the members called ``names`` are removed; if empty, the staged ones.
+    """Return the data that may be lost if the members in ``names`` are removed.
 
-    Members that are down count as lost too, and so do removed ones whose tokens nobody has taken
-    over: it is not known whether any of them comes back.
+    If ``names`` is empty, use the members whose removal is staged. Two other kinds of node also
+    count as lost, because they may never return: members that are down, and removed members whose
+    tokens have not been taken over yet.
     """
     members = view.members
     lost = {

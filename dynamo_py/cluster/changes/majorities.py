@@ -1,17 +1,17 @@
-"""Decides which copies may vote immediately after a partition's primaries have changed. Pure.
+"""Decides which replicas are in sync immediately after a partition's primaries change. No I/O.
 
-Strong buckets, and quorum reads of other buckets, rely on one invariant: every majority of voting
-primaries contains a copy of each write that an earlier majority has acknowledged. Members change
-without a leader, so several changes can happen concurrently, or on both sides of a network split.
+Strong buckets, and quorum reads in other buckets, rely on one invariant: every majority of in-sync
+primaries holds each write that an earlier majority acknowledged. Membership changes have no leader,
+so several changes can happen concurrently, or on both sides of a network split.
 
-    change                      votes immediately               bootstraps first
-    one primary is replaced     the successor, if its copy      every other new primary
-                                was confirmed
-    the primaries grow          the former primaries            the new primaries
-    the primaries shrink                                        the remaining primaries
+    change                      in sync immediately             must bootstrap first
+    one primary is replaced     the successor, if its replica   every other new primary
+                                was confirmed as complete
+    primaries are added         the former primaries            the new primaries
+    primaries are removed                                       the remaining primaries
 
-A copy bootstraps from all primaries before and after the change. That gives it their writes, and it
-also proves that none of them accepts requests under the old placement any more.
+A replica bootstraps from all nodes that are primaries before or after the change. This gives it
+their writes, and also proves that none of them still accepts requests under the old placement.
 """
 
 from __future__ import annotations
@@ -20,19 +20,20 @@ from collections.abc import Collection
 
 
 def is_replacement(before: Collection[bytes], after: Collection[bytes], giver: bytes) -> bool:
-    """Whether exactly one new primary replaces ``giver``, so that it can inherit the giver's vote.
+    """Return whether exactly one new primary replaces ``giver``.
 
-    An additional primary inherits nothing. If it voted immediately, the two nodes of a split
-    cluster could each admit a third one, and both sides would have two votes of three.
+    Only such a replacement can count towards quorums immediately, in place of ``giver``. An
+    additional primary cannot. Otherwise, the two nodes of a split cluster could each admit a third
+    node, and both sides would have a majority of two out of three.
     """
     return len(before) == len(after) and set(before) - set(after) == {giver}
 
 
 def must_catch_up(count_before: int, count_after: int) -> bool:
-    """Whether the remaining primaries must bootstrap because their number has decreased.
+    """Return whether the remaining primaries must bootstrap because there are now fewer of them.
 
-    A write is on two of three primaries. If both go, the third lacks it. If only one goes, a single
-    disk may hold the write. The bootstrap makes the leaving primary keep its data until all
-    remaining ones have it.
+    Suppose that a write is on two of three primaries. If both of those leave, the third lacks the
+    write. If only one leaves, the write may be left on a single disk. Bootstrapping makes a
+    departing primary keep its data until all remaining primaries have it.
     """
     return count_after < count_before

@@ -1,7 +1,8 @@
-"""The plan of a change of members: tokens, copies and bytes that it would move.
+"""Computes which tokens, replicas and bytes a membership change would move.
 
-The nodes that need a copy are found by comparing preference lists before and after, because a token
-that changes its owner can make third nodes primaries, or end their being primaries.
+To find the nodes that need a new replica, the plan compares the preference lists before and after
+the change. Comparing token owners is not enough, because when a token moves between two nodes,
+other nodes can also become primaries or stop being primaries.
 """
 
 from __future__ import annotations
@@ -19,14 +20,14 @@ UNKNOWN = -1
 
 
 class ClusterLayout(msgspec.Struct, frozen=True):
-    """Members and owners of tokens, before or after a change."""
+    """The members and the token owners, either before or after a membership change."""
 
     members: MemberMap
     owners: tuple[bytes, ...]
     replicas: int
 
     def ring(self) -> ring.Ring:
-        """The ring of these owners."""
+        """Return the ring for this layout."""
         return self.members.ring(self.owners, self.replicas)
 
 
@@ -39,22 +40,22 @@ def plan_of(
     problem: str,
     silent: Sequence[str],
 ) -> Plan:
-    """The plan of going from ``before`` to ``after``.
+    """Return the plan for changing the cluster from ``before`` to ``after``.
 
-    ``sizes`` maps a partition to the bytes of one copy, where they are known. ``staged``,
-    ``problem`` and ``silent`` are copied into the `Plan`.
+    ``sizes`` maps each partition whose size is known to the size of one replica in bytes.
+    ``staged``, ``problem`` and ``silent`` are copied into the `Plan` unchanged.
     """
     now, then = before.ring(), after.ring()
-    held, will_hold = _held(now, sizes), _held(then, sizes)
+    held, will_hold = _bytes_by_node(now, sizes), _bytes_by_node(then, sizes)
     copies = [
-        partition for change in ring.changes(now, then) for partition in _gained_copies(change)
+        partition for change in ring.changes(now, then) for partition in _gained_replicas(change)
     ]
     moves = ring.plan(before.owners, after.owners, sizes)
     primaries = [found.primaries for found in ring.PreferenceLists(then).all()]
     return Plan(
         list(staged),
         [
-            _node(entry, before, after, held, will_hold)
+            _plan_node(entry, before, after, held, will_hold)
             for entry in sorted(before.members.entries, key=lambda entry: entry.name)
             if entry in before.members.present or entry.node in before.owners
         ],
@@ -79,12 +80,12 @@ def plan_of(
     )
 
 
-def _gained_copies(change: ring.Change) -> list[int]:
-    """The partition, once for each node that needs a copy of it."""
+def _gained_replicas(change: ring.Change) -> list[int]:
+    """Return a list that repeats the partition once for each node that gains a replica of it."""
     return [change.partition] * len(change.gainers)
 
 
-def _node(
+def _plan_node(
     entry: MemberEntry,
     before: ClusterLayout,
     after: ClusterLayout,
@@ -105,8 +106,11 @@ def _node(
     )
 
 
-def _held(placed: ring.Ring, sizes: Mapping[int, int]) -> dict[bytes, int]:
-    """The bytes that each node holds as a primary; `UNKNOWN` if any partition's size is."""
+def _bytes_by_node(placed: ring.Ring, sizes: Mapping[int, int]) -> dict[bytes, int]:
+    """Return the number of bytes that each node holds as a primary.
+
+    A node's total is `UNKNOWN` if the size of any of its partitions is unknown.
+    """
     held: dict[bytes, int] = {}
     for partition, found in enumerate(ring.PreferenceLists(placed).all()):
         for node in found.primaries:

@@ -1,16 +1,17 @@
-"""Changes of members: how operators stage and commit them, and which are refused.
+"""Stages and commits the membership changes that operators request, and rejects unsafe changes.
 
-Each function takes the member map and returns newer entries for it, or raises `WrongState`. A
-staged change is stored in the entry of its member (`MemberEntry.staged`), so all nodes get to know
-it, and it moves no token. A commit gives each such member the state that was staged for it:
+The functions take the member map and return newer entries for it, or raise `WrongState`. A staged
+change is stored in the member's entry (`MemberEntry.staged`), so it spreads to all nodes, but it
+does not move any tokens. A commit moves each such member to its staged state:
 
-    joining -> member <-> leaving -> removed       from each also straight to removed
+    joining -> member <-> leaving -> removed       (any state can also go straight to removed)
 
-Two sides of a network split may both commit changes. When their maps are merged, a committed state
-is never undone by a change that was staged or cleared on the other side: the state further along
-wins. Only a node that knows that a member is leaving can make it a member again, and counts that.
+Both sides of a network split can commit changes. When their maps are merged, the state that is
+further along wins. A committed state is therefore never undone by a change that was staged or
+cleared on the other side. Only a node that knows that a member is leaving can cancel the leave, and
+the member's entry counts these cancellations.
 
-Invariant: a staged change alters neither `claimants` nor `owners_for_claim`.
+Invariant: staging a change affects neither `claimants` nor `owners_for_claim`.
 """
 
 from __future__ import annotations
@@ -36,29 +37,31 @@ _STAGED_STATE = {MEMBER: "join", LEAVING: "leave", REMOVED: "be removed"}
 
 
 class StateRequest(NamedTuple):
-    """An operator's request to bring the member called ``node`` to ``state``."""
+    """An operator's request to move the member named ``node`` to the membership state ``state``."""
 
     state: str
-    """`MEMBER` (it joins, or is not to leave after all), `LEAVING` or `REMOVED`."""
+    """`MEMBER` (to join, or to cancel a leave), `LEAVING` or `REMOVED`."""
     node: str
     successor: str = ""
-    """The name of the node that takes a removed one's place; empty: the others share its tokens."""
+    """The name of the node that replaces a removed node. If empty, the remaining members share the
+    removed node's tokens."""
 
 
 class MemberStatus(NamedTuple):
-    """What a member has just reported."""
+    """The current status of a member, used to check whether a membership change is safe."""
 
     is_up: bool
-    """Whether it is not believed to be down."""
+    """False if the member is believed to be down."""
     incomplete: int | None
-    """How many of its copies may not vote yet; None if it did not answer."""
+    """The number of the member's replicas that are still bootstrapping; None if it did not
+    reply."""
 
 
-# --- who should own tokens, by the committed states ----------------------------------------------
+# --- token owners according to the committed states -----------------------------------------------
 
 
 def claimants(members: MemberMap) -> dict[bytes, ring.Claimant]:
-    """The nodes that should own tokens."""
+    """Return the nodes that should own tokens, with their weight, zone and machine."""
     machines = members.machines
     return {
         entry.node: ring.Claimant(entry.weight, zone_of(entry), machines.get(entry.node, ""))
@@ -68,79 +71,87 @@ def claimants(members: MemberMap) -> dict[bytes, ring.Claimant]:
 
 
 def owners_for_claim(owners: Sequence[bytes], members: MemberMap) -> tuple[bytes, ...]:
-    """The ``owners`` by token that `ring.claim` starts from: successors in place of removed nodes.
+    """Return the owner of each token, with removed nodes replaced by their successors.
 
-    A removed node without a successor stays. It is no claimant, so `ring.claim` takes its tokens as
-    free.
+    `ring.claim` starts from this assignment. A removed node without a successor stays in the
+    result. It is not a claimant, so `ring.claim` treats its tokens as free.
     """
     successors = {node: _last_successor(node, members) for node in dict.fromkeys(owners)}
     return tuple(successors[owner] for owner in owners)
 
 
 def _last_successor(node: bytes, members: MemberMap) -> bytes:
-    """The node that has ``node``'s place now, after one or more replacements; else ``node``."""
-    passed = [node]
+    """Follow the chain of replacements from ``node``, and return the last node in it.
+
+    Return ``node`` itself if it has not been replaced.
+    """
+    chain = [node]
     while True:
-        entry = members.get(passed[-1])
+        entry = members.get(chain[-1])
         if entry is None or entry.state != REMOVED or not entry.successor:
-            return passed[-1]
-        if entry.successor in passed:
-            return node  # Each was replaced by the other, on two sides of a network split.
-        passed.append(entry.successor)
+            return chain[-1]
+        if entry.successor in chain:
+            return node  # A cycle: the nodes replaced each other on two sides of a network split.
+        chain.append(entry.successor)
 
 
 # --- staging and committing ----------------------------------------------------------------------
 
 
 def stage(members: MemberMap, change: StateRequest) -> list[MemberEntry]:
-    """The entries that stage ``change``.
+    """Return the entries that stage ``change``.
 
-    Raises `WrongState` if there is no such node, or if it is in that state already.
+    Raises `WrongState` if there is no such node, or if the node is already in the requested state.
     """
-    entry = _present(members, change.node)
+    entry = _require_member(members, change.node)
     if entry.state == JOINING and change.state == LEAVING:
-        change = change._replace(state=REMOVED)  # It has nothing to give away.
+        # A node that has not joined yet has no data to hand over.
+        change = change._replace(state=REMOVED)
     successor = b""
     entries = []
     if change.successor:
         successor_entry = _successor(members, entry, change.successor)
         successor = successor_entry.node
         if successor_entry.state == JOINING:
-            entries.append(_next(successor_entry, staged=MEMBER))
+            entries.append(_next_version(successor_entry, staged=MEMBER))
     _refuse_no_change(entry, change.state, successor)
-    return [_next(entry, staged=change.state, successor=successor), *entries]
+    return [_next_version(entry, staged=change.state, successor=successor), *entries]
 
 
 def commit(entries: Iterable[MemberEntry]) -> list[MemberEntry]:
-    """The entries that bring every member with a staged state to that state."""
+    """Return the entries that move every member with a staged change to its staged state."""
     return [_committed(entry) for entry in entries if entry.staged]
 
 
 def _committed(entry: MemberEntry) -> MemberEntry:
     is_taken_back = entry.state == LEAVING and entry.staged == MEMBER
     taken_back = entry.taken_back + is_taken_back
-    return _next(entry, state=entry.staged, staged="", taken_back=taken_back)
+    return _next_version(entry, state=entry.staged, staged="", taken_back=taken_back)
 
 
 def clear(members: MemberMap) -> list[MemberEntry]:
-    """The entries that discard all staged changes.
+    """Return the entries that discard all staged changes.
 
-    Nodes that wait to join are removed: they own nothing, and nobody lets them in any more.
+    Nodes that are waiting to join are removed, because they own nothing and their join will never
+    be committed.
     """
     return [
-        _next(entry, state=REMOVED if entry.state == JOINING else entry.state, staged="")
+        _next_version(entry, state=REMOVED if entry.state == JOINING else entry.state, staged="")
         for entry in members.present
         if entry.staged or entry.state == JOINING
     ]
 
 
 def after_commit(members: MemberMap) -> MemberMap:
-    """The map as it would be with all staged changes committed."""
+    """Return the member map as it would be after committing all staged changes."""
     return members.merged(commit(members.present))
 
 
 def is_done(members: MemberMap, change: StateRequest, *, is_staged: bool) -> bool:
-    """Whether ``change`` was made already (or, with ``is_staged``, staged): it may be repeated."""
+    """Return whether ``change`` has already been made, so that repeating the request is harmless.
+
+    With ``is_staged``, a change that has only been staged also counts.
+    """
     entries = [
         entry
         for entry in members.entries
@@ -157,24 +168,24 @@ def _has_successor(entry: MemberEntry, name: str, members: MemberMap) -> bool:
     return not name if successor is None else is_called(successor, name)
 
 
-def _next(entry: MemberEntry, **fields: str | bytes | int) -> MemberEntry:
+def _next_version(entry: MemberEntry, **fields: str | bytes | int) -> MemberEntry:
     return entry._replace(version=entry.version + 1, **fields)  # type: ignore[arg-type]
 
 
-# --- changes in words ----------------------------------------------------------------------------
+# --- descriptions of changes ----------------------------------------------------------------------
 
 
 def staged_changes(members: MemberMap) -> list[str]:
-    """The staged changes, a line each, by the nodes' names."""
+    """Return a one-line description of each staged change, sorted by node name."""
     return [
-        _in_words(entry, entry.staged, members)
+        _describe(entry, entry.staged, members)
         for entry in sorted(members.present, key=lambda entry: entry.name)
         if entry.staged
     ]
 
 
 def staged_waits(members: MemberMap) -> list[str]:
-    """The staged changes as lines of the cluster's status, with the command that commits them."""
+    """Return a line for the cluster status about each staged change and how to commit it."""
     waits = []
     for entry in sorted(members.present, key=lambda entry: entry.name):
         if entry.staged:
@@ -185,32 +196,32 @@ def staged_waits(members: MemberMap) -> list[str]:
 
 
 def differences(before: MemberMap, after: MemberMap) -> list[str]:
-    """The changes from ``before`` to ``after``, a line each, by the nodes' names."""
+    """Return a one-line description of each change from ``before`` to ``after``, by node name."""
     lines = []
     for entry in sorted(after.entries, key=lambda entry: entry.name):
         was = before.get(entry.node)
         if was is None or was.state != entry.state:
-            lines.append(_in_words(entry, entry.state, after))
+            lines.append(_describe(entry, entry.state, after))
         elif entry.staged and was != entry:
-            lines.append(f"staged: {_in_words(entry, entry.staged, after)}")
+            lines.append(f"staged: {_describe(entry, entry.staged, after)}")
         elif was.staged and not entry.staged:
-            lines.append(f"not staged any more: {_in_words(was, was.staged, after)}")
+            lines.append(f"not staged any more: {_describe(was, was.staged, after)}")
     return lines
 
 
-def _in_words(entry: MemberEntry, state: str, members: MemberMap) -> str:
+def _describe(entry: MemberEntry, state: str, members: MemberMap) -> str:
     if state == REMOVED and entry.successor:
         successor = members.get(entry.successor)
         name = successor.name if successor else entry.successor.hex()
         return f"{entry.name} is replaced by {name}"
-    does = {MEMBER: "joins", LEAVING: "leaves", REMOVED: "is removed"}
-    return f"{entry.name} {does.get(state, state)}"
+    verbs = {MEMBER: "joins", LEAVING: "leaves", REMOVED: "is removed"}
+    return f"{entry.name} {verbs.get(state, state)}"
 
 
-# --- refused because it is impossible ------------------------------------------------------------
+# --- rejecting impossible changes -----------------------------------------------------------------
 
 
-def _present(members: MemberMap, name: str) -> MemberEntry:
+def _require_member(members: MemberMap, name: str) -> MemberEntry:
     entry = members.named(name)
     if entry is None:
         known = ", ".join(sorted(each.name for each in members.present))
@@ -219,7 +230,7 @@ def _present(members: MemberMap, name: str) -> MemberEntry:
 
 
 def _successor(members: MemberMap, entry: MemberEntry, name: str) -> MemberEntry:
-    successor = _present(members, name)
+    successor = _require_member(members, name)
     if successor.node == entry.node:
         raise WrongState(f"{name} cannot replace itself: start a new node, of another name")
     if successor.state == LEAVING or successor.staged in (LEAVING, REMOVED):
@@ -238,15 +249,16 @@ def _refuse_no_change(entry: MemberEntry, state: str, successor: bytes) -> None:
 
 
 def refuse_no_holders(after: MemberMap) -> None:
-    """Raise `WrongState` if no member would be left to hold data: `--force` does not help."""
+    """Raise `WrongState` if no member would be left to hold data, even with ``--force``."""
     if not _holders(after):
         raise WrongState("no member would be left to hold data")
 
 
 def refuse_survivors(before: MemberMap, after: MemberMap, is_up: Callable[[bytes], bool]) -> None:
-    """Raise `WrongState` if a member that is up would be removed: `--force` does not help.
+    """Raise `WrongState` if a member that is up would be removed, even with ``--force``.
 
-    For a cluster most of whose members are down: what the others hold may be the last copies.
+    This check applies when most members are down, because the surviving members may then hold the
+    last replicas of some keys.
     """
     for entry in before.present:
         if entry.state != JOINING and after.is_removed(entry.node) and is_up(entry.node):
@@ -256,7 +268,7 @@ def refuse_survivors(before: MemberMap, after: MemberMap, is_up: Callable[[bytes
             )
 
 
-# --- refused because it may lose data ------------------------------------------------------------
+# --- rejecting changes that may lose data ---------------------------------------------------------
 
 
 def refuse_unsafe(
@@ -267,16 +279,17 @@ def refuse_unsafe(
     status: Mapping[bytes, MemberStatus],
     is_commit: bool = True,
 ) -> None:
-    """Raise `WrongState` if going from ``before`` to ``after`` may lose data.
+    """Raise `WrongState` if changing the members from ``before`` to ``after`` may lose data.
 
-    ``replicas`` is N; ``status`` is that of the members of ``before``. With ``is_commit`` False,
-    reasons that may have passed by the time of the commit do not count.
+    ``replicas`` is the number of replicas per key, and ``status`` holds the status of the members
+    in ``before``. If ``is_commit`` is False, ignore temporary problems that may be over by the time
+    the change is committed.
     """
     removed = [e for e in before.present if e.state != JOINING and after.is_removed(e.node)]
     _refuse_too_few(before, after, replicas)
     if len(removed) > replicas // 2:
         raise WrongState(
-            f"{_listed(removed)} may have the only copies of some writes, since {replicas} replicas"
+            f"{_names(removed)} may have the only copies of some writes, since {replicas} replicas"
             " are kept: start them if that is possible, or remove fewer at a time; --force gives"
             " these writes up"
         )
@@ -319,29 +332,29 @@ def _refuse_while_incomplete(
     status: Mapping[bytes, MemberStatus],
     removed: Sequence[MemberEntry],
 ) -> None:
-    """Raise if a member that stays may need data of a removed one to complete its copies."""
+    """Raise `WrongState` if a remaining member may need to bootstrap from a removed member."""
     for entry in before.present:
         if entry.state == JOINING or after.is_removed(entry.node):
             continue
         incomplete = status[entry.node].incomplete if entry.node in status else None
         if incomplete is None:
             raise WrongState(
-                f"{entry.name} does not answer, and may need data of {_listed(removed)}: wait until"
+                f"{entry.name} does not answer, and may need data of {_names(removed)}: wait until"
                 " it answers, or --force"
             )
         if incomplete:
             raise WrongState(
                 f"{entry.name} has {incomplete} incomplete"
                 f" {'copy' if incomplete == 1 else 'copies'}, and may need data of"
-                f" {_listed(removed)}: wait until it has none; --force if it waits for that data"
+                f" {_names(removed)}: wait until it has none; --force if it waits for that data"
                 " alone"
             )
 
 
 def _holders(members: MemberMap) -> list[MemberEntry]:
-    """The members that hold data, or will."""
+    """Return the members that hold data or will be assigned some."""
     return [entry for entry in members.present if entry.state == MEMBER and entry.weight]
 
 
-def _listed(entries: Sequence[MemberEntry]) -> str:
+def _names(entries: Sequence[MemberEntry]) -> str:
     return ", ".join(sorted(entry.name for entry in entries))

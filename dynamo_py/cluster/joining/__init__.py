@@ -1,1 +1,1 @@
-"""How a node founds, finds, joins and leaves a cluster."""
+"""Founding, finding, joining and leaving a cluster."""

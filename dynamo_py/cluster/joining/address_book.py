@@ -1,8 +1,8 @@
-"""The addresses of the other members, kept on disk for the next start.
+"""Stores the other members' addresses on disk, for use after a restart.
 
-A node that restarts must find the others even if it was given no seed, as the founder was. It must
-also know the address of a member that is down, in case that one has lost its disk and asks to be
-let back in.
+A restarted node must be able to find the other members even if it has no seeds, which is the case
+for the founder. It also needs the address of a member that is down, in order to recognize that
+member if it loses its disk and asks to rejoin.
 """
 
 from __future__ import annotations
@@ -22,23 +22,23 @@ _decoder = msgspec.msgpack.Decoder(dict[bytes, str])
 
 
 class AddressBook:
-    """Peer addresses by node id, on this node's disk."""
+    """The peer addresses of the other members by node id, stored on this node's disk."""
 
     def __init__(self, store: RowStore) -> None:
         self._store = store
         self.addresses = _stored(store)
 
     def keep(self, addresses: Mapping[bytes, str]) -> None:
-        """Replace the stored addresses with these, unless there are none."""
+        """Replace the stored addresses with ``addresses``, unless ``addresses`` is empty."""
         if addresses and addresses != self.addresses:
             change = RowChange(Space.META, 0, _KEY, _encode(addresses))
-            with suppress(DynamoError):  # If the store refuses, the next call tries again.
+            with suppress(DynamoError):  # If the store rejects the write, the next call retries.
                 self._store.submit((change,), _ignore)
                 self.addresses = dict(addresses)
 
 
 def _stored(store: RowStore) -> dict[bytes, str]:
-    """The addresses on disk; empty if there are none, or if they cannot be read."""
+    """Return the stored addresses, or an empty dict if they are missing or unreadable."""
     try:
         row = store.get(Space.META, 0, _KEY)
         return {} if row is None else _decoder.decode(row)
@@ -47,4 +47,4 @@ def _stored(store: RowStore) -> dict[bytes, str]:
 
 
 def _ignore(error: object) -> None:
-    """The committer reports a failed commit to the node."""
+    """Ignore a commit's result, because the committer itself reports failures to the node."""

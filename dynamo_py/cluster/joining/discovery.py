@@ -1,4 +1,4 @@
-"""Where a member looks for the others: at their addresses, where they were before, at the seeds."""
+"""Looks for the other members at their current addresses, their stored addresses and the seeds."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from dynamo_py.errors import NodeUnavailable
 from dynamo_py.net.links.links import Links
 
 LOOK_UP_S = 5.0
-"""How often names are looked up while members are missing."""
+"""Interval between DNS lookups while members are missing."""
 
 
 class Discovery:
-    """Keeps links to all places where members may be."""
+    """Maintains links to all addresses at which other members might be found."""
 
     def __init__(
         self,
@@ -42,16 +42,16 @@ class Discovery:
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        """Where gossip looks for members of which none is up."""
+        """The addresses at which gossip looks for members when no other member is up."""
         return tuple(self._others((*self._seeds.addresses, *self._book.addresses.values())))
 
     def _others(self, addresses: Iterable[str]) -> dict[str, None]:
-        """Those that are not this node's own, each once and in order, to look up."""
+        """Return the addresses that are not this node's own, as an ordered set."""
         is_own = self._ports.is_own_peer_address
         return dict.fromkeys(each for each in addresses if not is_own(each))
 
     def on_view(self, view: ClusterView) -> None:
-        """Link to the members of another view, and keep their addresses for the next start."""
+        """Connect to the members in a new view, and store their addresses for the next start."""
         self._keep_links(view)
         self._book.keep(view.peer_addresses)
 
@@ -63,16 +63,17 @@ class Discovery:
             each.keep(kept)
 
     async def run(self, membership: Membership) -> None:
-        """Look names up again, since they may lead elsewhere by now, until cancelled.
+        """Resolve host names periodically until cancelled, because their addresses can change.
 
-        Those of the seeds, while some lead nowhere or members are missing; this node's own, while
-        others know another address.
+        The seeds are resolved while any seed fails to resolve or any member is down. This node's
+        own host name is resolved if another node has reached it at an IP address instead, to check
+        whether the name stands for several nodes.
         """
         while True:
-            if name := self._ports.doubted_name:
+            if name := self._ports.unverified_name:
                 with suppress(NodeUnavailable):
                     found = nodes_at(await self._seeds.look_up(name))
-                    self._ports.judge_name(is_shared=len(found) > 1)
+                    self._ports.verify_name(is_shared=len(found) > 1)
                     membership.set_addresses(self._ports.published)
             if self._seeds.reasons or len(membership.view.up) < len(membership.view.nodes):
                 before = self._seeds.addresses

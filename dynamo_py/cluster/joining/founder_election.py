@@ -1,19 +1,19 @@
-"""Elects the node that founds the cluster, where all nodes are started with the same seeds.
+"""Elects the node that founds the cluster, if all nodes are started with the same seeds.
 
-There may be a seed for each node, or one name that stands for all
-(`dynamo_py.cluster.joining.seeds`).
+The seeds can list each node, or be a single host name that resolves to all nodes (see
+`dynamo_py.cluster.joining.seeds`).
 
-The nodes at the seeds' addresses vote. Each of them proposes itself, until one is elected or has a
-cluster that the others can join:
+The nodes at the seed addresses are the voters. Each of them keeps proposing itself until a founder
+is elected, or until one of them has a cluster that the others can join:
 
-    1. the proposer asks for promises to ignore earlier ballots
-    2. once ``expect`` nodes have promised, it asks them to vote for a founder: the one that the
-       latest earlier vote was for, else itself
-    3. a founder that ``expect`` nodes voted for is elected, and founds the cluster
+1. The proposer asks the voters to promise to ignore earlier ballots.
+2. Once ``expect`` voters have promised, the proposer asks them to vote for a founder. It proposes
+   the founder from the most recent earlier vote, or itself if there is no earlier vote.
+3. A node that receives ``expect`` votes is elected, and founds the cluster.
 
-This is Paxos for a single value (Lamport 2001, "Paxos Made Simple"). ``expect`` is more than half
-of the nodes, so any two elections share a voter, and have the same result. Votes are on disk before
-they are sent, so that crashes do not change them.
+This is single-value Paxos (Lamport 2001, "Paxos Made Simple"). ``expect`` is more than half of the
+nodes, so any two elections share a voter and have the same result. Votes are written to disk before
+they are sent, so that a crash cannot change them.
 """
 
 from __future__ import annotations
@@ -38,19 +38,20 @@ from dynamo_py.wire.frames import Frame
 from dynamo_py.wire.peer.membership import ElectFounder, FounderVote
 
 VOTE_S = 2.0
-"""How long a node may take to vote: it writes its vote to disk first."""
+"""Timeout for a node's vote, which includes writing the vote to disk."""
 PAUSE_S = 0.5
-"""The longest pause after a ballot without a result. It is random, so that one proposer wins."""
-FOUND_S = 60.0
-"""How long one name for all nodes may take to lead to each of them."""
+"""Maximum delay after a failed ballot. The delay is random, so that one proposer eventually
+wins."""
+DISCOVERY_S = 60.0
+"""How long to wait for a host name that is shared by all nodes to resolve to each of them."""
 _KEY = b"founder_vote"
-_AT_ONCE = "several nodes want to found the cluster at once"
+_CONCURRENT_BALLOTS = "several nodes want to found the cluster at once"
 
 log = get_logger(__name__)
 
 
 class Voter:
-    """This node's vote, and its answers to other nodes while it has no cluster."""
+    """Stores this node's vote for a founder, and replies to other nodes until it has a cluster."""
 
     def __init__(self, store: RowStore, node: bytes, name: str) -> None:
         self.node = node
@@ -59,7 +60,7 @@ class Voter:
         self._lock = trio.Lock()
 
     def handle(self, nursery: trio.Nursery, link: Link, frame: Frame) -> None:
-        """Answer a request of a node: only with a vote, since this node has no cluster yet."""
+        """Reply to a request for a vote. Reject other requests, because there is no cluster yet."""
         message = decode_body(frame.number, frame.body)
         if isinstance(message, ElectFounder):
             nursery.start_soon(self._answer, link, frame, message)
@@ -80,7 +81,10 @@ class Voter:
             link.fail(frame, error)
 
     async def vote(self, asked: ElectFounder) -> FounderVote:
-        """Vote as ``asked`` if nothing that was promised forbids it; the vote is on disk."""
+        """Promise or vote as ``asked``, unless an earlier promise forbids it.
+
+        Return this node's resulting vote, once it is on disk.
+        """
         async with self._lock:
             row = self._store.get(Space.META, 0, _KEY)
             before = FounderVote(self.node) if row is None else _decoder.decode(row)
@@ -94,7 +98,7 @@ _decoder = msgspec.msgpack.Decoder(FounderVote)
 
 
 def vote_after(vote: FounderVote, asked: ElectFounder) -> FounderVote:
-    """The vote of a node that had ``vote`` and is asked for another one."""
+    """Return a voter's new state, given its previous state ``vote`` and the request ``asked``."""
     if (asked.round, asked.proposer) < (vote.promised_round, vote.promised_to):
         return vote
     vote = msgspec.structs.replace(vote, promised_round=asked.round, promised_to=asked.proposer)
@@ -106,13 +110,14 @@ def vote_after(vote: FounderVote, asked: ElectFounder) -> FounderVote:
 
 
 def elected_by(votes: Sequence[FounderVote], needed: int) -> bytes:
-    """The founder for which ``needed`` nodes have voted in one ballot; empty if there is none."""
+    """Return the founder with ``needed`` votes in a single ballot, or empty bytes if there is
+    none."""
     ballots = Counter((v.accepted_round, v.accepted_from, v.founder) for v in votes if v.founder)
     return next((ballot[2] for ballot, count in ballots.items() if count >= needed), b"")
 
 
 class FounderElection:
-    """Holds ballots among the nodes at the seeds' addresses."""
+    """Runs Paxos ballots among the nodes at the seed addresses to elect the cluster's founder."""
 
     def __init__(
         self,
@@ -124,7 +129,7 @@ class FounderElection:
         is_own: Callable[[str], bool],
         random_: random.Random,
     ) -> None:
-        """``is_own`` returns whether an address is this node's."""
+        """``is_own`` returns whether an address belongs to this node."""
         self._voter = voter
         self._links = links
         self._seeds = seeds
@@ -133,12 +138,12 @@ class FounderElection:
         self._random = random_
         self._round = 0
         self._missing_since_s: dict[bytes, float] = {}
-        """When an elected founder was missing for the first time."""
+        """For each elected founder, the time at which it was first found to be missing."""
 
     async def is_founder(self) -> bool:
-        """Hold a ballot; returns whether this node is elected.
+        """Run one ballot, and return True if this node is elected.
 
-        Raises `NodeUnavailable` if too few nodes vote, or another one is elected.
+        Raises `NodeUnavailable` if too few nodes vote, or if another node is elected.
         """
         addresses = self._seeds.addresses
         if not any(map(self._is_own, addresses)):
@@ -156,12 +161,12 @@ class FounderElection:
             if founder != self._voter.node:
                 raise _undecided(f"node {founder.hex()} is elected to found the cluster")
             return True
-        # Nodes that hold ballots at the same moment hinder each other.
+        # Back off for a random time, because concurrent ballots block each other.
         await trio.sleep(PAUSE_S * self._random.random())
         raise failure
 
     async def _ballot(self, addresses: Sequence[str]) -> bytes:
-        """The founder that is elected. Raises `NodeUnavailable` if none is."""
+        """Run one ballot, and return the elected founder. Raises `NodeUnavailable` if it fails."""
         me = self._voter.node
         self._round += 1
         ballot = (self._round, me)
@@ -169,8 +174,9 @@ class FounderElection:
         self._round = max(self._round, *(vote.promised_round for vote in votes))
         voters = {vote.voter for vote in votes}
         elected = elected_by(votes, self._expect)
-        is_complete = len(votes) == len(addresses) and self._are_all(elected, voters)
-        # Also if this ballot comes too late: else a busy proposer could keep the founder waiting.
+        is_complete = len(votes) == len(addresses) and self._are_all_nodes(elected, voters)
+        # Accept an earlier result even if this ballot has been superseded. Otherwise a busy
+        # proposer could keep the founder waiting.
         if elected in voters or (elected and not is_complete):
             return elected
         promises = [v for v in votes if (v.promised_round, v.promised_to) == ballot]
@@ -178,38 +184,41 @@ class FounderElection:
         if len(votes) < needed:
             raise _undecided(f"{len(votes)} of the {needed} expected nodes are there to found it")
         if len(promises) < needed:
-            raise _undecided(_AT_ONCE)
+            raise _undecided(_CONCURRENT_BALLOTS)
         latest = max(promises, key=lambda vote: (vote.accepted_round, vote.accepted_from))
         founder = latest.founder or me
-        if is_complete and founder not in voters:  # It has lost its disk.
+        # The chosen founder has lost its disk, and with it its id.
+        if is_complete and founder not in voters:
             founder, needed = me, len(votes)
         votes = await self._ask(addresses, ElectFounder(*ballot, founder))
         if sum((v.accepted_round, v.accepted_from) == ballot for v in votes) < needed:
-            raise _undecided(_AT_ONCE)
+            raise _undecided(_CONCURRENT_BALLOTS)
         return founder
 
-    def _are_all(self, elected: bytes, voters: Collection[bytes]) -> bool:
-        """Whether there are no nodes but these, so that a founder who is missing is lost.
+    def _are_all_nodes(self, elected: bytes, voters: Collection[bytes]) -> bool:
+        """Return whether ``voters`` are all the nodes, so that a missing founder must be lost.
 
-        A name may not lead to all nodes yet. So it has `FOUND_S` to lead to the elected founder.
+        A shared host name may not resolve to all nodes yet. In that case, allow `DISCOVERY_S` for
+        the elected founder to appear.
         """
         if not self._seeds.are_shared:
             return True
         if not elected or elected in voters:
             return False
         now_s = trio.current_time()
-        return now_s >= self._missing_since_s.setdefault(elected, now_s) + FOUND_S
+        return now_s >= self._missing_since_s.setdefault(elected, now_s) + DISCOVERY_S
 
     async def _ask(self, addresses: Sequence[str], message: ElectFounder) -> list[FounderVote]:
-        """The votes of all nodes that answer, this one included, each once."""
-        # This node first: after a crash it must not use the same ballot for another founder.
+        """Send ``message`` to all voters, including this node. Return one vote per responder."""
+        # This node votes first, so that after a crash it cannot reuse the ballot for a different
+        # founder.
         votes = {self._voter.node: await self._voter.vote(message)}
 
         async def ask(seed: str) -> None:
             try:
                 reply = await self._links.ask(seed, message, wait_s=VOTE_S)
             except DynamoError:
-                return  # It is down, or has a cluster, which this node joins next.
+                return  # The node is down, or already has a cluster that this node will join.
             if isinstance(reply, FounderVote):
                 votes[reply.voter] = reply
 

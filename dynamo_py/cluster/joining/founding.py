@@ -1,13 +1,14 @@
-"""The cluster state with which a node starts: from its disk, from a seed, or newly founded.
+"""Obtains a starting node's cluster state: from its disk, from a seed, or by founding a cluster.
 
-the disk has a readable state      go on with it
-otherwise, the node has seeds      join the cluster of a seed (`dynamo_py.cluster.joining.joining`);
-with
-                                   ``expect``, found it if this node is elected to
-                                   (`dynamo_py.cluster.joining.founder_election`)
-otherwise, it had seeds before     go on joining with those
-otherwise, the directory is new    found a cluster
-otherwise                          refuse to start: its records are lost or damaged
+The first case that applies is used:
+
+1. The disk has a readable state. The node continues with that state.
+2. The node has seeds. It joins a seed's cluster (see `dynamo_py.cluster.joining.joining`). If
+   ``expect`` is set, it may instead be elected to found the cluster (see
+   `dynamo_py.cluster.joining.founder_election`).
+3. The node had seeds at an earlier start. It resumes joining with those seeds.
+4. The data directory is new. The node founds a cluster.
+5. Otherwise the node's cluster state is lost or damaged, and it refuses to start.
 """
 
 from __future__ import annotations
@@ -38,23 +39,23 @@ from dynamo_py.storage.node_storage import NodeStorage
 from dynamo_py.wire.peer.membership import Join, MemberEntry, Table
 
 _SEEDS = b"seeds"
-"""The key of the row that holds the seeds with which this node has begun to join."""
+"""The key of the row that holds the seeds with which this node started to join a cluster."""
 
 log = get_logger(__name__)
 
 
 class FoundingContext(msgspec.Struct, frozen=True):
-    """What a node without a cluster needs in order to deal with other nodes."""
+    """The collaborators that a node needs to talk to other nodes before it has a cluster."""
 
     links: Links
     voter: Voter
     ports: Ports
     accept: Callable[[], None]
-    """Begins to answer other nodes; safe to call more than once."""
+    """Starts accepting connections from other nodes. Safe to call more than once."""
     on_wait: Callable[[str], None]
-    """Gets the reasons each time when a seed has not let this node in."""
+    """Called with the reasons each time that a seed has not admitted this node."""
     seeds: Seeds
-    """Gets the seeds by which this node joins."""
+    """Resolves the seeds. `initial_cluster_state` sets the seeds to use on this object."""
 
 
 async def initial_cluster_state(
@@ -64,30 +65,31 @@ async def initial_cluster_state(
     peers: FoundingContext,
     random_: random.Random,
 ) -> ClusterState:
-    """The state to start with.
+    """Return the cluster state for a starting node, joining or founding a cluster if necessary.
 
-    Raises `WrongState` if a cluster refuses this node or its records are lost, `NodeRemoved` if it
-    was removed from its cluster, and `StorageError` if the stored state is damaged and there is no
-    seed to fetch it from.
+    Raises `WrongState` if a cluster rejects this node or its stored state is lost, and
+    `NodeRemoved` if it was removed from its cluster. Raises `StorageError` if the stored state is
+    damaged and there is no seed to fetch it from.
     """
     refuse_second_cluster(config, store)
-    table = _stored(store, config)
+    table = _stored_state(store, config)
     if table is None:
-        peers.seeds.given = seeds = config.seeds or _seeds_before(store, config)
+        peers.seeds.given = seeds = config.seeds or _earlier_seeds(store, config)
         if seeds:
-            # First: a seed may let this node in just before it is killed.
+            # Store the seeds first, because this node could be killed just after a seed admits it.
             await save_row(store, _SEEDS, msgspec.msgpack.encode(seeds))
             joined = await _join(config, storage, peers, random_)
-            table = joined or _found(config, storage, store, random_)
+            table = joined or _found_cluster(config, storage, store, random_)
         elif storage.cluster_id is None:
-            table = _found(config, storage, store, random_)
+            table = _found_cluster(config, storage, store, random_)
         else:
             raise WrongState(
                 f"{config.data_dir} belongs to a cluster, but its records are lost: start the"
                 " node with the peer address of another node as seed"
             )
-        # Before the directory is marked as the cluster's: a node that is stopped in between goes on
-        # with this state. The other way round it would find its records lost.
+        # Store the state before marking the directory as belonging to the cluster. A node that is
+        # stopped between the two steps then continues with this state. In the opposite order, it
+        # would conclude that its state was lost.
         await save(store, table)
     removed = removal_in(table, storage.node_id)
     if removed is not None:
@@ -99,8 +101,8 @@ async def initial_cluster_state(
     return ClusterState(store, table)
 
 
-def _stored(store: RowStore, config: NodeConfig) -> Table | None:
-    """The state on this node's disk; None if there is none, or if a seed can replace it."""
+def _stored_state(store: RowStore, config: NodeConfig) -> Table | None:
+    """Return the stored state, or None if it is missing, or damaged but available from a seed."""
     try:
         return load(store)
     except Damaged as error:
@@ -109,13 +111,14 @@ def _stored(store: RowStore, config: NodeConfig) -> Table | None:
                 "the stored state of the cluster is damaged: start the node with the peer address"
                 " of another node as seed"
             ) from error
-        # Nothing is lost: this node is a member by its id, and others know all that it announced.
+        # Nothing is lost. This node's id still makes it a member, and the other nodes have every
+        # change that it announced.
         log.error("the stored state of the cluster is damaged", reason=error.message)
         return None
 
 
-def _seeds_before(store: RowStore, config: NodeConfig) -> tuple[str, ...]:
-    """The seeds with which an earlier process began to join; empty if none did."""
+def _earlier_seeds(store: RowStore, config: NodeConfig) -> tuple[str, ...]:
+    """Return the seeds with which an earlier process started to join, or an empty tuple."""
     row = store.get(Space.META, 0, _SEEDS)
     if row is None:
         return ()
@@ -133,10 +136,10 @@ def _seeds_before(store: RowStore, config: NodeConfig) -> tuple[str, ...]:
     return seeds
 
 
-def _found(
+def _found_cluster(
     config: NodeConfig, storage: NodeStorage, store: RowStore, random_: random.Random
 ) -> Table:
-    """Found a cluster, of which this node owns everything."""
+    """Found a cluster in which this node owns all partitions, and return its state."""
     voting_copies = VotingCopies(store, config.partitions)
     for partition in range(config.partitions):
         voting_copies.hold(partition, ())
@@ -168,18 +171,16 @@ async def _join(
     peers: FoundingContext,
     random_: random.Random,
 ) -> Table | None:
-    """Wait until a seed lets this node into its cluster; return the state of that cluster.
-
-    None: this node is elected to found it.
-    """
+    """Wait until a seed admits this node, and return the state of the seed's cluster. Return None
+    if this node is elected to found the cluster instead."""
     if len(config.zone) > ZONE_CHARACTERS_MAX:
         raise InvalidRequest(
             f"{config.label('zone')}: longer than {ZONE_CHARACTERS_MAX} characters"
         )
-    is_new = storage.cluster_id is None  # Else it must not vote for another cluster.
+    is_new = storage.cluster_id is None  # A member of a cluster must not vote to found another.
     await peers.seeds.refresh()
     if is_new and (peers.seeds.are_shared or config.expect):
-        peers.accept()  # One of the addresses may be its own, which its answer shows.
+        peers.accept()  # A seed may be this node, which it finds out by answering itself.
 
     def request() -> Join:
         return Join(
@@ -196,7 +197,7 @@ async def _join(
 
     def on_wait(reasons: Mapping[str, str]) -> None:
         if is_new:
-            peers.accept()  # Nodes that wait for each other must learn that.
+            peers.accept()  # Nodes that are waiting for each other need to find that out.
         peers.on_wait("; ".join(f"{seed}: {why}" if seed else why for seed, why in reasons.items()))
         for seed, reason in reasons.items():
             if (seed, reason) not in logged:
@@ -218,7 +219,7 @@ async def _join(
     if admitted is None:
         return None
     table = admitted.table
-    # Before the state is stored, because it is of use only together with the id that it names.
+    # Store the node id first, because the state is only usable with the id that it lists.
     storage.join_cluster(table.cluster_id, admitted.node)
     log.info("cluster joined", cluster=table.cluster, id=table.cluster_id.hex())
     return table

@@ -1,9 +1,12 @@
-"""What a node says of itself in handshakes, and what it learns there about addresses.
+"""Identifies this node in handshakes with other nodes, and learns addresses from the handshakes.
 
-- The address at which others see this node, which it publishes if it listens on all its addresses.
-- The new address of a member that has moved: this node connects to it there from now on.
-- Two running processes of one member: one of them has a copy of the other's data directory. The one
-  that came later is refused.
+A handshake can reveal three things:
+
+- The address at which other nodes reach this node. The node publishes this address if it listens on
+  all network interfaces.
+- The new address of a member that has moved. This node uses the new address from then on.
+- Two running processes with the same node id, which means that one of them runs on a duplicate of
+  the other's data directory. The process that connected later is rejected.
 """
 
 from __future__ import annotations
@@ -35,7 +38,8 @@ log = get_logger(__name__)
 
 
 class Handshakes:
-    """One node's handshakes with others. What it raises is the reason why another is refused."""
+    """Handles this node's handshakes with other nodes. Its methods raise an error to reject a
+    node."""
 
     def __init__(
         self,
@@ -45,42 +49,44 @@ class Handshakes:
         ports: Ports,
         process: str,
     ) -> None:
-        """``process`` differs for each start of this node."""
+        """``process`` is an identifier that differs each time that this node starts."""
         self._config = config
         self._storage = storage
         self._removal = removal
         self._ports = ports
         self._process = process
         self.clusters: dict[str, bytes | None] = {}
-        """The cluster of the node at each address, None if it had none at the last handshake."""
+        """The cluster id of the node at each address; None if it had none at the last handshake."""
         self._processes: dict[str, tuple[bytes, str]] = {}
-        """The node that answered last at each address, and which of its processes."""
+        """For each address, the node id and process identifier from the last handshake."""
         self._taken_over: set[str] = set()
-        """Addresses at which another member than the expected one has just answered. The link ends
-        then, but what was learned by it holds."""
+        """Addresses at which a different member than expected has just answered. The link is then
+        closed, but the new address that it revealed stays valid."""
         self._is_member = False
         self._membership: Membership
         self._links: Links
         self._second_cluster: SecondCluster
 
     def join(self, membership: Membership, links: Links, second_cluster: SecondCluster) -> None:
-        """Go on as a member of a cluster. Before, only this node's own address is learned."""
+        """Start acting as a cluster member. Until then, handshakes only reveal this node's
+        address."""
         self._is_member = True
         self._membership, self._links = membership, links
         self._second_cluster = second_cluster
 
     def keep(self, addresses: Collection[str]) -> None:
-        """Drop what is known of other ``addresses`` than those to which there are links."""
+        """Discard the handshake results for all addresses except ``addresses``, which have
+        links."""
         self.clusters = {at: found for at, found in self.clusters.items() if at in addresses}
         self._processes = {at: found for at, found in self._processes.items() if at in addresses}
 
     def on_link_made(self, address: str) -> None:
-        """There is a link to the node at ``address``."""
+        """Handle a new link to the node at ``address``."""
         if self._is_member:
             self._membership.link_made(address)
 
     def on_link_lost(self, address: str) -> None:
-        """The link to the node at ``address`` is lost, or cannot be made."""
+        """Handle a link to ``address`` that was lost or could not be established."""
         if self._is_member:
             has_moved_there = address in self._taken_over
             self._taken_over.discard(address)
@@ -89,7 +95,7 @@ class Handshakes:
     # --- this node's side -----------------------------------------------------------------------
 
     def identity(self) -> Identity:
-        """What this node says of itself to whoever connects."""
+        """Return the identity that this node presents in handshakes."""
         config, storage = self._config, self._storage
         return Identity(
             storage.node_id,
@@ -104,7 +110,7 @@ class Handshakes:
 
     @property
     def _peer_level_min(self) -> int:
-        """The lowest level of messages with which this node accepts other nodes."""
+        """The lowest protocol level that another node must support to be accepted."""
         has_users = self._is_member and self._membership.view.access.entries
         has_machines = self._is_member and self._membership.view.members.machines
         is_spread = self._is_member and self._membership.view.members.spreads_over_zones
@@ -116,31 +122,31 @@ class Handshakes:
         )
 
     def hello(self, address: str) -> Hello:
-        """What this node says to the one at ``address``, to which it connects."""
+        """Return the `Hello` that this node sends when it connects to ``address``."""
         member = self.node_at(address)
         name = "" if member is None else self._membership.view.name_of(member)
         return hello_from_peer(self.identity(), address, name, self._removal.standing_for(address))
 
     def node_at(self, address: str) -> bytes | None:
-        """The member that has to answer at ``address``, if it is known."""
+        """Return the member that is expected to answer at ``address``, or None if unknown."""
         return self._membership.view.node_at(address) if self._is_member else None
 
     def answering_at(self, address: str) -> bytes | None:
-        """The node to which there is a link at ``address``, if there is one."""
+        """Return the node that this node is currently connected to at ``address``, or None."""
         node, _ = self._processes.get(address, (None, ""))
         return node if self._links.is_connected(address) else None
 
     # --- the other side -------------------------------------------------------------------------
 
     def on_hello(self, hello: Hello) -> None:
-        """Another node or a client has connected to this one."""
+        """Handle the `Hello` of a node or client that has connected to this node."""
         if hello.role != PEER:
             return
         terms = decode_terms(hello.proof)
         if terms.process == self._process:
             self._ports.reached_itself_at(terms.address)
             raise NodeUnavailable("this node has reached itself")
-        self._note_own_address(terms)
+        self._learn_own_address(terms)
         if hello.cluster_id is not None and self._storage.cluster_id is None:
             raise NodeUnavailable("this node has no cluster yet: members have to wait")
         if not self._is_member:
@@ -155,13 +161,13 @@ class Handshakes:
             self._links.dial_again(self._membership.view.address_of(node))
 
     def on_welcome(self, address: str, welcome: Welcome) -> None:
-        """The node at ``address`` has answered this node's hello."""
+        """Handle the reply of the node at ``address`` to this node's `Hello`."""
         if self._config.machine and self._storage.cluster_id is None:
             refuse_older_seed(welcome)
         terms = decode_terms(welcome.challenge)
         self.clusters[address] = welcome.cluster_id
         self._processes[address] = (welcome.node, terms.process)
-        self._note_own_address(terms)
+        self._learn_own_address(terms)
         if self._is_member and welcome.cluster_id == self._storage.cluster_id:
             view = self._membership.view
             expected = view.node_at(address)
@@ -170,9 +176,9 @@ class Handshakes:
                 self._taken_over.add(address)
 
     def _check_address(self, node: bytes, name: str, its_process: str, address: str) -> None:
-        """Take over a member's new address.
+        """Record a member's new address, if it has changed.
 
-        Raises `WrongState` if another process of the member still answers at the one before.
+        Raises `WrongState` if another process of that member still answers at the old address.
         """
         view = self._membership.view
         known = view.address_of(node)
@@ -187,9 +193,10 @@ class Handshakes:
             )
         if known:
             log.info("member has another address", node=name, address=address, before=known)
-        self._membership.note_address(node, address)
+        self._membership.record_address(node, address)
 
-    def _note_own_address(self, terms: Terms) -> None:
-        """Publish this node's addresses again if another node has shown what they are."""
+    def _learn_own_address(self, terms: Terms) -> None:
+        """Republish this node's addresses if the handshake has revealed a new host for this
+        node."""
         if self._ports.reached_at(terms.address) and self._is_member:
             self._membership.set_addresses(self._ports.published)

@@ -1,13 +1,14 @@
-"""How a node gets into a cluster: the new node asks its seeds, and a member answers.
+"""Both sides of joining a cluster: a new node asks its seeds, and a member admits or rejects it.
 
-    new node                       becomes a member at once, and gets tokens
-    new node, with ``--stage``     waits without tokens until an operator commits the change
-    name and address of a member   it is that member and has lost its disk: it gets its former id,
-    that is down                   and refills its copies from the others before they vote
-    removed node, by its old id    is refused for good
+- A new node becomes a member immediately, and is assigned tokens.
+- A new node with ``--stage`` waits without tokens until an operator commits the change.
+- A node with the name and address of a member that is down is taken to be that member, after the
+  loss of its disk. It gets its former id back, and its replicas bootstrap from the other nodes
+  before they count towards reads.
+- A removed node that uses its old id is rejected permanently.
 
-Should a lost directory turn up again, it counts as an old copy of that node's, as a restored backup
-does (`dynamo_py.maintenance.recovery`).
+If a lost data directory turns up again, it is treated as an outdated version of that node's
+directory, like a restored backup (see `dynamo_py.maintenance.recovery`).
 """
 
 from __future__ import annotations
@@ -35,15 +36,15 @@ from dynamo_py.wire.messages import Message, Welcome
 from dynamo_py.wire.peer.membership import Join, MemberEntry, Readmission, Table
 
 ANSWER_S = 10.0
-"""How long a seed may take to answer."""
+"""Timeout for a seed's reply to a join request."""
 RETRY_S = 0.2
-"""Pause before all seeds are asked again."""
+"""Delay before all seeds are tried again."""
 
 log = get_logger(__name__)
 
 
 class Admissions:
-    """Answers nodes that ask to join, one at a time."""
+    """Handles join requests from other nodes, one at a time."""
 
     def __init__(
         self,
@@ -53,9 +54,9 @@ class Admissions:
         on_admitted: Callable[[Link, Join], None],
         on_unexpected: OnUnexpected,
     ) -> None:
-        """``is_serving`` returns whether this node's directory is known to be up to date.
+        """``is_serving`` returns whether this node's data directory is known to be up to date.
 
-        ``on_admitted`` is called with each node that was no member before, or has lost its disk.
+        ``on_admitted`` is called for each admitted node that is new or has lost its disk.
         """
         self._membership = membership
         self._on_admitted = on_admitted
@@ -64,15 +65,16 @@ class Admissions:
         self._lock = trio.Lock()
 
     async def answer(self, link: Link, frame: Frame, join: Join) -> None:
-        """Let a node in, or answer with the reason why not."""
+        """Admit the node that sent ``join``, or reply with the reason for rejecting it."""
         try:
-            # One at a time, so that two nodes that ask at once do not get the same name.
+            # The lock prevents two concurrent requests from being admitted with the same name.
             async with self._lock:
                 state, view = self._membership.state, self._membership.view
                 is_new = state.members.get(join.node) is None
                 reply: Message = await admit(state, view, join, is_serving=self._is_serving())
             if isinstance(reply, Table):
-                # It may lose its disk before gossip has spread its address.
+                # Remember the address now, because the node could lose its disk before gossip has
+                # spread the address.
                 self._membership.remember(join.node, join.peer_address)
             if is_new:
                 self._on_admitted(link, join)
@@ -101,14 +103,17 @@ async def ask_to_join(
     is_own: Callable[[str], bool] = lambda seed: False,
     is_founder: Callable[[], Awaitable[bool]] | None = None,
 ) -> Readmission | None:
-    """Ask the seeds in turn until one lets this node in; return the node's id and the state.
+    """Ask the seeds in turn until one admits this node. Return the node's id and the cluster state.
 
-    ``request`` is called once a seed is connected: that may show this node its own address.
-    ``on_wait`` is called with the reasons why it has to wait, by seed, whenever one is added; the
-    empty seed stands for all of them together. Seeds for which ``is_own`` is true are this node
-    itself. ``is_founder`` is called when no seed has a cluster: once it returns True, this node is
-    to found it, and None is returned. Raises `WrongState`, or another error with which a seed
-    refuses this node.
+    - ``request`` builds the join request. It is called only once a seed is connected, because the
+      handshake may reveal this node's own address.
+    - ``on_wait`` is called whenever there is a new reason to wait, with all reasons by seed. An
+      empty key holds a reason that concerns all seeds.
+    - ``is_own`` returns whether a seed is this node itself.
+    - ``is_founder`` is called if no seed has a cluster. If it returns True, this node must found
+      the cluster, and this function returns None.
+
+    If a seed rejects this node permanently, raises the seed's error, such as `WrongState`.
     """
     while True:
         await seeds.refresh()
@@ -121,7 +126,7 @@ async def ask_to_join(
             try:
                 return await _ask_seed(links, seed, request)
             except DynamoError as error:
-                if is_own(seed):  # The handshake has shown it.
+                if is_own(seed):  # The handshake has just revealed that this seed is this node.
                     continue
                 if not isinstance(error, NodeUnavailable):
                     raise
@@ -138,7 +143,7 @@ async def ask_to_join(
 
 
 async def _ask_seed(links: Links, seed: str, request: Callable[[], Join]) -> Readmission:
-    """Ask one seed; raises `NodeUnavailable` if it may let this node in later."""
+    """Ask one seed to admit this node. Raises `NodeUnavailable` if a retry may succeed."""
     try:
         await links.wait_connected(seed)
         join = request()
@@ -154,7 +159,8 @@ async def _ask_seed(links: Links, seed: str, request: Callable[[], Join]) -> Rea
         reply = Readmission(join.node, reply)
     if not isinstance(reply, Readmission):
         raise ProtocolError(f"{seed} answered a join with a {type(reply).__name__}")
-    if links.is_unauthenticated(seed):  # As in `Membership.receive_table`.
+    # Ignore its users and rights, like `Membership.receive_table`.
+    if links.is_unauthenticated(seed):
         reply = replace(reply, table=replace(reply.table, access=[]))
     return reply
 
@@ -162,12 +168,14 @@ async def _ask_seed(links: Links, seed: str, request: Callable[[], Join]) -> Rea
 async def admit(
     state: ClusterState, view: ClusterView, join: Join, *, is_serving: bool = True
 ) -> Table | Readmission:
-    """Make the node that sent ``join`` a member, and return the state that it starts with.
+    """Make the node that sent ``join`` a member, and return its initial cluster state.
 
-    Raises `NodeRemoved` if it was removed, `WrongState` if another member has its name, and
-    `NodeUnavailable` if it should ask again. While this node is not ``is_serving`` it may know too
-    few members, and lets nobody new in. A lost member is let back in even then, since this node may
-    need that one's answer to start serving.
+    Raises `NodeRemoved` if the node was removed, `WrongState` if another member has its name, and
+    `NodeUnavailable` if it should retry.
+
+    While ``is_serving`` is False, this node may not know all members yet, so it admits no new
+    nodes. It still readmits a member that has lost its disk, because it may need a reply from that
+    member before it can start serving.
     """
     known = state.members.get(join.node)
     if known is not None:
@@ -176,10 +184,10 @@ async def admit(
         return state.message()
     named = [entry.node for entry in state.members.present if entry.name == join.name]
     if named:
-        # Of several with this name (`dynamo_py.cluster.changes.namesakes`) it is the one at its
-        # address.
+        # If several members have this name, choose the member with the same address (see
+        # `dynamo_py.cluster.changes.duplicate_names`).
         member = max(named, key=lambda node: view.address_of(node) == join.peer_address)
-        _check_returned(view, member, join)
+        _check_is_returning_member(view, member, join)
         return Readmission(member, state.message())
     if not is_serving:
         raise NodeUnavailable("this node has just started: ask again", outcome="not_applied")
@@ -195,10 +203,10 @@ async def admit(
 
 
 def _check_levels(state: ClusterState, view: ClusterView) -> None:
-    """Raise `NodeUnavailable` while some member may not place replicas by machines.
+    """Raise `NodeUnavailable` if any member may be too old to place replicas by machine.
 
-    That member would disagree with the others on who the primaries are. Once a member has named its
-    machine, nodes of older releases are refused, and there is nothing left to check.
+    Such a member would disagree with the others about the primaries. Once any member has a machine
+    name, nodes of older releases are rejected in the handshake, so this check is no longer needed.
     """
     older = sorted(n.name for n in view.nodes.values() if n.level < LEVEL_WITH_MACHINES)
     if older and not state.members.machines:
@@ -206,7 +214,7 @@ def _check_levels(state: ClusterState, view: ClusterView) -> None:
 
 
 def refuse_older_seed(welcome: Welcome) -> None:
-    """Raise `NodeUnavailable` if the node that has answered would not read `Join.machine`."""
+    """Raise `NodeUnavailable` if the seed that replied is too old to understand `Join.machine`."""
     if common_level(welcome.challenge) < LEVEL_WITH_MACHINES:
         raise _needs_upgrade(welcome.name)
 
@@ -219,8 +227,8 @@ def _needs_upgrade(nodes: str) -> NodeUnavailable:
     )
 
 
-def _check_returned(view: ClusterView, member: bytes, join: Join) -> None:
-    """Raise unless ``join`` comes from ``member``, which has lost its disk."""
+def _check_is_returning_member(view: ClusterView, member: bytes, join: Join) -> None:
+    """Raise an error unless ``join`` comes from ``member`` itself, after the loss of its disk."""
     address = view.address_of(member)
     if address and address != join.peer_address:
         raise WrongState(
@@ -229,7 +237,8 @@ def _check_returned(view: ClusterView, member: bytes, join: Join) -> None:
             " another name"
         )
     if view.is_up(member):
-        # Its crash may not have been noticed yet. If it is there after all, this stays so.
+        # The member's crash may not have been detected yet, so the node should retry. If the member
+        # really is up, every retry fails here.
         reason = "it is believed to be up still"
     elif not address:
         reason = "its address is not known here"

@@ -1,4 +1,4 @@
-"""The settings that hold since a node became a member, whatever it is started with."""
+"""The settings that are fixed when a node becomes a member, and that a restart cannot change."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from dynamo_py.config import NodeConfig
 
 
 def settings_in_force(state: ClusterState, node: bytes) -> dict[str, str | int]:
-    """The values of these settings for ``node``; empty before it is a member."""
+    """Return the fixed settings of ``node``, or an empty dict if it is not a member yet."""
     member = state.members.get(node)
     if member is None:
         return {}
@@ -22,9 +22,9 @@ def settings_in_force(state: ClusterState, node: bytes) -> dict[str, str | int]:
 
 
 def ignored_settings(config: NodeConfig, state: ClusterState, node: bytes) -> list[str]:
-    """Each setting that was given, and does not hold: a line that says why.
+    """Return a warning for each setting that was specified but has no effect.
 
-    Most of them differ from what holds since this node became a member.
+    Usually the reason is that a different value was fixed when this node became a member.
     """
     return config.warnings() + [
         f"{setting} is {held}, not {getattr(config, setting)}: it cannot be changed by a start"

@@ -1,9 +1,10 @@
-"""The ports that a node listens on: bound before anything else starts, and closed last.
+"""The ports that a node listens on, and the addresses at which others can reach them.
 
-Also the addresses at which others reach them. A node that listens on all addresses of its machine
-(0.0.0.0) does not know these: it takes the host by which another node has reached it, and rather
-one that its certificate names. If that is a name which turns out to lead to several nodes, it takes
-the address of the host instead.
+The ports are bound before anything else starts, and are closed last.
+
+A node that listens on all network interfaces (0.0.0.0) does not know its own address. It adopts the
+host that another node used to reach it, preferring a host that is named in its certificate. If that
+host is a DNS name that turns out to resolve to several nodes, it uses its IP address instead.
 """
 
 from __future__ import annotations
@@ -21,32 +22,32 @@ _LOOPBACK = ("localhost", "127.", "[::1]")
 
 
 class Ports:
-    """The bound ports of one node."""
+    """The listening ports of one node, and the addresses that it advertises for them."""
 
     def __init__(self, is_certified: Callable[[str], bool]) -> None:
-        """``is_certified`` tells whether others accept this node's certificate at a host."""
+        """``is_certified`` returns whether this node's certificate is valid for a host."""
         self._is_certified = is_certified
         self.listening: dict[str, Listening] = {}
-        """By role: ``client``, ``peer`` and ``http``, as far as they are configured."""
+        """The listener for each configured role: ``client``, ``peer`` and ``http``."""
         self.level = LEVEL
-        """The level of this node's messages and formats."""
+        """This node's protocol level, which says which messages and formats it supports."""
         self.is_drained = False
-        """Whether clients should use other nodes until this one is restarted."""
+        """Whether clients should use other nodes until this node is restarted."""
         self._name = ""
         self._advertised: dict[str, str | None] = {}
         self._host = ""
-        """The host by which another node has reached this one; empty until one has."""
-        self._number = ""
-        """If that is a name: the address of the host by which another node has reached this one."""
+        """The host that another node used to reach this node. Empty until that happens."""
+        self._ip_address = ""
+        """If `_host` is a DNS name, an IP address that another node used to reach this node."""
         self._shared_name = ""
-        """The last name that turned out to lead to several nodes."""
+        """The most recent DNS name that turned out to resolve to several nodes."""
         self._own: set[str] = set()
-        """Addresses at which this node has reached itself."""
+        """The addresses at which this node has connected to itself."""
 
     async def bind(self, config: NodeConfig, transport: Transport) -> None:
-        """Bind the addresses in ``config``; raises `WrongState` if one is in use.
+        """Bind the addresses in ``config``. Raises `WrongState` if an address is in use.
 
-        Ports that are bound by then stay bound until `aclose`.
+        After an error, the ports that were already bound stay bound until `aclose` is called.
         """
         self._name = config.name
         self._advertised = {
@@ -61,27 +62,27 @@ class Ports:
         ):
             address = getattr(config, setting)
             if address is not None:
-                with _naming(config, setting):
+                with _naming_setting_in_errors(config, setting):
                     self.listening[role] = await transport.listen(address)
 
     @property
     def addresses(self) -> dict[str, str]:
-        """The bound addresses by role: ``client``, ``peer``, ``http``, as far as configured."""
+        """The bound address for each configured role: ``client``, ``peer`` and ``http``."""
         return {role: listening.address for role, listening in self.listening.items()}
 
     def reached_at(self, address: str) -> bool:
-        """Learn that another node sees this one at ``address``; its port does not matter.
+        """Record that another node reached this node at ``address``. The port is ignored.
 
-        The first host is kept, unless it is of no use to other machines: a loopback address, or one
-        that the certificate does not name. Returns whether `advertised` has changed.
+        The first host is kept, unless other machines cannot use it because it is a loopback address
+        or is not named in this node's certificate. Returns whether `advertised` has changed.
         """
         host, before = address.rpartition(":")[0], self.advertised
         if host not in WILDCARDS and self._is_better(host):
             if self._host and not has_host_name(f"{self._host}:"):
-                self._number = "" if self._host.startswith(_LOOPBACK) else self._host
+                self._ip_address = "" if self._host.startswith(_LOOPBACK) else self._host
             self._host = host
         elif not (host in WILDCARDS or host.startswith(_LOOPBACK) or has_host_name(address)):
-            self._number = host
+            self._ip_address = host
         return self.advertised != before
 
     def _is_better(self, host: str) -> bool:
@@ -92,30 +93,37 @@ class Ports:
         return self._is_certified(host) and not self._is_certified(self._host)
 
     @property
-    def doubted_name(self) -> str:
-        """The name by which others reach this node, if one has used a number; or empty."""
+    def unverified_name(self) -> str:
+        """This node's learned peer address if its DNS name needs checking, otherwise empty.
+
+        The name needs checking if another node has reached this node by IP address instead, because
+        the name may then stand for several nodes.
+        """
         peer = self.advertised.get("peer", "")
-        is_learned = bool(self._number) and peer.startswith(f"{self._host}:")
+        is_learned = bool(self._ip_address) and peer.startswith(f"{self._host}:")
         return peer if is_learned and has_host_name(peer) else ""
 
-    def judge_name(self, *, is_shared: bool) -> None:
-        """End the doubt: a name that stands for several nodes makes way for the number."""
+    def verify_name(self, *, is_shared: bool) -> None:
+        """Record the result of checking `unverified_name`.
+
+        If the name resolves to several nodes, advertise this node's IP address instead.
+        """
         if is_shared:
-            self._shared_name, self._host = self._host, self._number
-        self._number = ""
+            self._shared_name, self._host = self._host, self._ip_address
+        self._ip_address = ""
 
     def reached_itself_at(self, address: str) -> None:
-        """Learn that ``address``, a seed for instance, is this node's own."""
+        """Record that ``address``, which may be a seed, belongs to this node itself."""
         self._own.add(address)
 
     def is_own_peer_address(self, address: str) -> bool:
-        """Whether ``address`` is known to lead to this node's port for peers."""
+        """Return whether ``address`` is known to lead to this node's peer port."""
         known = (self.addresses.get("peer"), self.advertised.get("peer"))
         return address in self._own or address in known
 
     @property
     def advertised(self) -> dict[str, str]:
-        """The addresses at which others reach this node, by role; empty where that is not known."""
+        """The address at which others can reach this node for each role; empty if not yet known."""
         return {
             role: self._advertised.get(role) or self._reachable(address)
             for role, address in self.addresses.items()
@@ -123,7 +131,7 @@ class Ports:
 
     @property
     def published(self) -> Addresses:
-        """What this node publishes of them to the other members."""
+        """The addresses that this node publishes to the other members by gossip."""
         found = self.advertised
         peer = found.get("peer") or self.addresses.get("peer", f"{self._name}:0")
         client, http = found.get("client", ""), found.get("http", "")
@@ -136,15 +144,16 @@ class Ports:
         return f"{self._host}:{port}" if self._host else ""
 
     async def aclose(self) -> None:
-        """Close them all."""
+        """Close all ports."""
         for listening in self.listening.values():
             await listening.aclose()
 
 
 @contextmanager
-def _naming(config: NodeConfig, setting: str) -> Iterator[None]:
-    """Name the setting of an address in the error about it."""
-    option = f"--{setting.replace('_', '-')}"  # Only `dyn-cli node run` listens by default.
+def _naming_setting_in_errors(config: NodeConfig, setting: str) -> Iterator[None]:
+    """Extend any error about an address with the name of the setting that specifies it."""
+    # A default address can only come from `dyn-cli node run`, so name its option.
+    option = f"--{setting.replace('_', '-')}"
     chosen_by = config.label(setting) if setting in config.given else option
     try:
         yield

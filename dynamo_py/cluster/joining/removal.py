@@ -1,17 +1,19 @@
-"""Ends this node when it is removed from the cluster, and keeps other removed nodes out.
+"""Stops this node when it is removed from the cluster, and keeps other removed nodes out.
 
-A removal is final for a node's id. The removed node learns of it from its own disk, from a table
-that it receives, or from a peer that refuses its handshake, if it was down meanwhile. It must not
-serve after that. The other nodes refuse its handshake and close its links: without it they may have
-collected tombstones that its old records would undo (docs/design/tombstones.md).
+The removal of a node id is permanent. A node learns of its removal from its own disk, or from a
+cluster state that it receives. If it was down at the time, it learns of it when a peer rejects its
+handshake. It must not serve requests after that. The other nodes reject its handshakes and close
+its links, because they may have collected tombstones without it, and its old records would bring
+the deleted values back (see docs/design/tombstones.md).
 
-A node that has left by itself (`maintenance.ownership_transfer.leave`) ends without an error.
+A node that has left voluntarily (see `maintenance.ownership_transfer.leave`) exits without an
+error.
 
-During a network split, operators on each side may remove the nodes of the other. When the split
-heals, each side refuses the other one, and without a rule all nodes would end. So each node has a
-*standing* (`standing_of`), which it states when it refuses another node. Of two nodes that have
-removed each other, the one with the lower standing ends. The other one goes on, and states its own
-standing in its next handshake.
+During a network split, operators on each side may remove the nodes on the other side. When the
+split heals, each side rejects the other, and all nodes would exit unless a rule decided between
+them. Each node therefore has a rank, called its *standing* (see `standing_of`), which it sends when
+it rejects another node. If two nodes have removed each other, the node with the lower standing
+exits. The other node keeps running, and sends its own standing in its next handshake.
 """
 
 from __future__ import annotations
@@ -31,17 +33,19 @@ from dynamo_py.wire.handshake import removed_error
 from dynamo_py.wire.peer.membership import Table
 
 ANNOUNCE_S = 10.0
-"""How long a node that has left waits for another member to know it, before it ends anyway."""
+"""How long a node that has left waits for another member to learn of that, before it exits
+anyway."""
 RETRY_S = 0.2
 
 log = get_logger(__name__)
 
 
 class Removal:
-    """Watches the members for removed nodes, this one included."""
+    """Watches the member map for removed nodes, including this node."""
 
     def __init__(self, name: str, incoming_links: IncomingLinks) -> None:
-        """``name`` is this node's; ``incoming_links`` are those that other nodes made to it."""
+        """``name`` is this node's name. ``incoming_links`` are the links that peers opened to
+        it."""
         self._name = name
         self._incoming_links = incoming_links
         self._members = MemberMap()
@@ -51,21 +55,25 @@ class Removal:
         self._error: NodeRemoved | None = None
         self._removed = trio.Event()
         self._refusals: dict[str, str] = {}
-        """The last refusal by each address, so that each is logged once."""
-        self._overruled: set[str] = set()
-        """The addresses of removed nodes that have refused this one and have a lower standing."""
+        """The latest rejection message from each address, so that each message is logged once."""
+        self._outranked: set[str] = set()
+        """The addresses of removed nodes that have rejected this node, but rank lower than it."""
         self.standing = ""
         self.on_final_refusal: Subscribers[[]] = Subscribers()
-        """Called when another node has refused this one as removed, so that this is stored."""
+        """Called when another node has rejected this node as removed, so that this can be
+        stored."""
         self.left = trio.Event()
-        """Set when this node has left the cluster by itself, and its process can end."""
+        """Set when this node has voluntarily left the cluster, and its process can exit."""
 
     def is_removed(self, node: bytes) -> bool:
-        """Whether ``node`` was a member and was removed."""
+        """Return whether ``node`` has been removed from the cluster."""
         return self._members.is_removed(node)
 
     def on_view(self, view: ClusterView) -> None:
-        """Close the links of nodes that are removed in the new view; notice if this node is one."""
+        """Close the links from nodes that the new view lists as removed.
+
+        If this node itself is removed, wake up `run`.
+        """
         if view.members is self._members:
             return
         self._members, self._cluster = view.members, view.cluster
@@ -83,55 +91,60 @@ class Removal:
             self._removed.set()
 
     def on_refused(self, address: str, error: DynamoError) -> None:
-        """The node at ``address`` has refused this node's handshake."""
+        """Handle the rejection of this node's handshake by the node at ``address``."""
         if isinstance(error, NodeRemoved) and self._has_left:
-            self.on_left()  # The other node knows that this one has left.
+            self.on_left()  # The rejection shows that the other node knows that this node has left.
             return
         if self._refusals.get(address) != error.message:
             self._refusals[address] = error.message
             log.warning("turned away by a node", address=address, reason=error.message)
         if isinstance(error, NodeRemoved):
             if self._has_removed(error.standing) and error.standing < self.standing:
-                self._overruled.add(address)
+                self._outranked.add(address)
                 return
-            self._end(error)
+            self._stop_as_removed(error)
 
     def keep(self, addresses: Collection[str]) -> None:
-        """Forget what was refused at other ``addresses`` than those to which there are links."""
+        """Discard the recorded rejections for all addresses except ``addresses``, which have
+        links."""
         self._refusals = {at: why for at, why in self._refusals.items() if at in addresses}
-        self._overruled.intersection_update(addresses)
+        self._outranked.intersection_update(addresses)
 
     def standing_for(self, address: str) -> str:
-        """This node's standing if the node at ``address`` has to end because of it; else empty."""
-        return self.standing if address in self._overruled else ""
+        """Return this node's rank if it obliges the node at ``address`` to exit, otherwise ""."""
+        return self.standing if address in self._outranked else ""
 
     def on_hello(self, node: bytes, standing: str) -> None:
-        """``node`` has connected. It states a ``standing`` if it has removed this node."""
+        """Handle a connection from ``node``, which sends a ``standing`` if it has removed this
+        node.
+
+        If the two nodes have removed each other and ``node`` ranks higher, this node exits.
+        """
         if self.is_removed(node) and standing > self.standing:
-            self._end(removed_error(self._cluster, self._name, standing))
+            self._stop_as_removed(removed_error(self._cluster, self._name, standing))
 
     def _has_removed(self, standing: str) -> bool:
-        """Whether the node with this ``standing`` is removed itself, as far as is known here."""
+        """Return whether this node's member map lists the sender of ``standing`` as removed."""
         return any(
             entry.state == REMOVED and standing.endswith(entry.node.hex())
             for entry in self._members.entries
         )
 
-    def _end(self, error: NodeRemoved) -> None:
+    def _stop_as_removed(self, error: NodeRemoved) -> None:
         self.on_final_refusal()
         self._error = error
         self._removed.set()
 
     def on_left(self) -> None:
-        """This node has left, and another member knows."""
+        """Record that this node has left the cluster, and that another member knows it."""
         if not self.left.is_set():
             log.info("left the cluster", node=self._name, cluster=self._cluster)
             self.left.set()
 
     async def run(self) -> None:
-        """Wait until this node is removed, and raise `NodeRemoved`.
+        """Wait until this node is removed, and then raise `NodeRemoved`.
 
-        If it has left by itself, set `left` instead, and never return.
+        If the node has left voluntarily, set `left` instead, and never return.
         """
         await self._removed.wait()
         if self._error is not None:
@@ -144,20 +157,22 @@ class Removal:
 
 
 def standing_of(members: MemberMap, me: bytes) -> str:
-    """The standing of the node ``me``, a text to compare; it ends with the node's id.
+    """Return the rank of node ``me``, as a string that is compared with other nodes' ranks.
 
-    Nodes of the side with more members have the higher one. Between sides of equal size the side
-    without the lowest id has it.
+    After a network split, the nodes on the side with more members rank higher. If the sides are
+    equal in size, the side that contains the lowest node id ranks lower. The string ends with the
+    node's id.
     """
     present = [entry.node for entry in members.present]
     return f"{len(present):08x}-{min(present, default=me).hex()}-{me.hex()}"
 
 
 async def announce_removal(links: Links, addresses: Iterable[str], table: Table) -> None:
-    """Send ``table``, by which this node is removed, until a node at one of ``addresses`` has it.
+    """Send ``table``, which lists this node as removed, until a node at ``addresses`` has it.
 
-    Needed when a node starts that had left the cluster and was killed before another member knew. A
-    member that knows refuses its handshake. Gives up after `ANNOUNCE_S`.
+    A starting node needs this if it had left the cluster, but was killed before any other member
+    found out. A member that already knows rejects the handshake, which also counts as success.
+    Gives up after `ANNOUNCE_S`.
     """
 
     async def announce(address: str) -> None:
@@ -181,7 +196,7 @@ async def _announce(links: Links, address: str, table: Table) -> bool:
 
 
 def removal_in(table: Table, node: bytes) -> NodeRemoved | None:
-    """The error for ``node`` if it is removed in ``table``."""
+    """Return the error to raise if ``table`` lists ``node`` as removed, otherwise None."""
     members = MemberMap(table.members)
     if not members.is_removed(node):
         return None

@@ -1,12 +1,14 @@
-"""Ends a node that has founded a second cluster because it had lost its disk.
+"""Stops a node that has accidentally founded a second cluster after losing its disk.
 
-    1. a member loses its disk, and is started without a seed: it founds another cluster
-    2. a member of the first cluster connects to it, and names the member that it knows there
-    3. the node notes this on its disk, and ends with an error; later starts end with it at once
+1. A member loses its disk, and is restarted without seeds. It therefore founds a new cluster.
+2. A member of the original cluster connects to it, and names the member that it expects there.
+3. The node records this on its disk, and exits with an error. Later starts fail immediately with
+   the same error.
 
-If it went on, its clients would not find older keys, and the first cluster would not find what they
-write. What they have written by then stays in the directory. A node without a port for peers may
-serve it, since no client of the first cluster can take it for a member.
+If the node kept running, its clients would not find older keys, and the original cluster would not
+see their writes. Any data that they have already written stays in the data directory. A node
+without a peer port may still serve that directory, because clients of the original cluster cannot
+mistake such a node for a member.
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ from dynamo_py.wire.messages import Hello
 
 _KEY = b"second_cluster"
 REPORTED_MAX = 100
-"""Members of other clusters that are logged."""
+"""Maximum number of members of other clusters that are reported in the log."""
 
 _encode = msgspec.msgpack.Encoder().encode
 _decoder = msgspec.msgpack.Decoder(tuple[str, str])
@@ -37,7 +39,8 @@ log = get_logger(__name__)
 
 
 class SecondCluster:
-    """Watches handshakes for a node of the first cluster."""
+    """Watches handshakes for a sign that this node was a member of another cluster of the same
+    name."""
 
     def __init__(
         self, config: NodeConfig, store: RowStore, view: Callable[[], ClusterView]
@@ -45,23 +48,24 @@ class SecondCluster:
         self._config = config
         self._store = store
         self._view = view
-        self._first: tuple[str, str] | None = None
-        """The name and the peer address of the member of the first cluster that has called."""
-        self._found = trio.Event()
+        self._original_member: tuple[str, str] | None = None
+        """The name and peer address of the original cluster's member that has connected."""
+        self._detected = trio.Event()
         self._reported: set[str] = set()
-        """Names of other clusters' members that were logged: each connects again and again."""
+        """The members of other clusters that were already logged, because each keeps
+        reconnecting."""
 
     def on_hello(self, hello: Hello) -> None:
-        """Notice a handshake that shows this cluster to be the second one.
+        """Check whether a handshake shows that this node has accidentally founded a second cluster.
 
-        Only a founder that is still alone can be in this state: where others have joined it, two
-        clusters have the same name on purpose, or an operator has to decide.
+        This only applies to a founder that is still alone. If other nodes have joined it, either
+        the two clusters have the same name on purpose, or an operator has to decide what to do.
         """
         if hello.cluster != self._config.cluster or hello.cluster_id is None:
             return
         view, terms = self._view(), decode_terms(hello.proof)
         is_expected = terms.member == self._config.name
-        if hello.cluster_id == view.cluster_id or not is_expected or self._found.is_set():
+        if hello.cluster_id == view.cluster_id or not is_expected or self._detected.is_set():
             return
         if len(view.members.entries) > 1:
             if hello.name not in self._reported and len(self._reported) < REPORTED_MAX:
@@ -73,21 +77,24 @@ class SecondCluster:
                     address=terms.peer_address,
                 )
             return
-        self._first = (hello.name, terms.peer_address)
-        self._found.set()
+        self._original_member = (hello.name, terms.peer_address)
+        self._detected.set()
 
     async def run(self) -> None:
-        """Wait until this cluster is known to be the second one; note that, and raise it."""
-        await self._found.wait()
-        assert self._first is not None
-        await save_row(self._store, _KEY, _encode(self._first))
-        error = _error(self._config, *self._first)
+        """Wait until a second cluster is detected. Then record that on disk, and raise an error."""
+        await self._detected.wait()
+        assert self._original_member is not None
+        await save_row(self._store, _KEY, _encode(self._original_member))
+        error = _error(self._config, *self._original_member)
         log.error("second cluster founded", reason=error.message)
         raise error
 
 
 def refuse_second_cluster(config: NodeConfig, store: RowStore) -> None:
-    """Raise `WrongState` if the store was found to hold a second cluster, and peers can connect."""
+    """Raise `WrongState` if the store is marked as an accidental second cluster.
+
+    A node without a peer port is allowed to start anyway.
+    """
     row = store.get(Space.META, 0, _KEY)
     if row is not None and config.peer_listen is not None:
         raise _error(config, *_decoder.decode(row))

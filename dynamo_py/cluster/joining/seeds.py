@@ -1,9 +1,12 @@
-"""The addresses at which a node looks for its cluster.
+"""Resolves the seeds, which are the addresses at which a node looks for its cluster.
 
-A seed mostly names one node, which is dialled by that name. It may also be one name for all nodes,
-as an orchestrator gives it to a service. Then each address that the name has is dialled by itself:
-by the name one would reach any of them, and tell that one the name as its own address. Names are
-looked up again as long as anybody asks, since they may lead to other nodes by then, or to more.
+A seed usually names a single node, which is dialled by that name. A seed can also be one DNS name
+for all nodes, such as the name that an orchestrator gives to a service. Each of the name's IP
+addresses is then dialled separately. Dialling the name would reach an arbitrary node, which would
+then mistake the shared name for its own address.
+
+Names are resolved again for as long as callers need them, because they may resolve to different or
+additional nodes later.
 """
 
 from __future__ import annotations
@@ -19,35 +22,35 @@ from dynamo_py.net.tcp.sockets import numeric_address
 from dynamo_py.runtime.environment import LookUp
 
 LOOK_UP_S = 1.0
-"""How often names are looked up at most."""
+"""Minimum interval between DNS lookups of the seeds."""
 WAIT_S = 2.0
-"""How long a slow name server may keep the other seeds waiting. A name that it has not found by
-then is taken for that of one node, which is dialled as soon as its address is known."""
+"""How long a slow DNS lookup may delay the other seeds. A name that is not resolved by then is
+assumed to belong to a single node, which is dialled as soon as its address is known."""
 
 
 class Seeds:
-    """The seeds that a node was given, and the addresses that they stand for."""
+    """A node's configured seeds, and the addresses that they resolve to."""
 
     def __init__(self, given: Sequence[str], look_up: LookUp, *, expect: int = 0) -> None:
-        """If more nodes are expected than there are seeds, each stands for several."""
+        """If ``expect`` exceeds the number of seeds, each seed is taken to name several nodes."""
         self.given = given
         self.look_up = look_up
         self._expect = expect
         self._found: dict[str, Sequence[str]] = {}
         self._shared: set[str] = set()
-        """The seeds that have had several addresses."""
+        """The seeds that have resolved to several addresses at some point."""
         self._looked_up_s = -math.inf
         self.reasons: dict[str, str] = {}
-        """Why a name leads nowhere, by seed."""
+        """The error message for each seed that could not be resolved."""
 
     @property
     def are_shared(self) -> bool:
-        """Whether one of them stands for several nodes: more may turn up later."""
+        """Whether any seed stands for several nodes, in which case more nodes may appear later."""
         return any(map(self._is_shared, self.given))
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        """What to dial, as far as it is known, without duplicates."""
+        """The addresses to dial that are known so far, without duplicates."""
         found = [
             self._found[seed] if self._is_shared(seed) else (seed,)
             for seed in self.given
@@ -56,7 +59,7 @@ class Seeds:
         return tuple(dict.fromkeys(chain(*found)))
 
     async def refresh(self) -> None:
-        """Look the names up, unless that was done just now."""
+        """Resolve the seeds, unless they were resolved within the last `LOOK_UP_S`."""
         if trio.current_time() < self._looked_up_s + LOOK_UP_S:
             return
         async with trio.open_nursery() as nursery:
@@ -74,18 +77,18 @@ class Seeds:
                 self.reasons.pop(seed, None)
                 if len(found) > 1:
                     self._shared.add(seed)
-            except NodeUnavailable as error:  # What it has led to is tried further.
+            except NodeUnavailable as error:  # Keep trying the addresses from earlier lookups.
                 self.reasons[seed] = error.message
             return
         self._found.setdefault(seed, (seed,))
 
 
-def nodes_at(places: Sequence[str]) -> Sequence[str]:
-    """An address for each node at the places of one name.
+def nodes_at(resolved: Sequence[str]) -> Sequence[str]:
+    """Return one address per node, given all the addresses that a DNS name resolves to.
 
-    A node may have one of IPv4 and one of IPv6. So only those of one family count: of that which
-    has more, or else of IPv4.
+    A node may have both an IPv4 and an IPv6 address, so only one family is used. That is the family
+    with more addresses, or IPv4 if there is a tie.
     """
-    found = [numeric_address(place) for place in places]
+    found = [numeric_address(each) for each in resolved]
     with_v6 = [address for address in found if address.startswith("[")]
     return max([address for address in found if address not in with_v6], with_v6, key=len)

@@ -1,16 +1,17 @@
-"""Users, their credentials and their rights: one immutable map, merged entry by entry.
+"""An immutable map of users, credentials and rights, which nodes merge entry by entry.
 
-Each user, credential and right has an entry with a version, which rises each time that it is given
-or withdrawn: it is given while the version is odd. The higher version wins. So what one side of a
-network split has withdrawn stays withdrawn when the split heals, unless it was given again on a
-node that knew of the withdrawal. (Yu and Rostad 2020, "A Low-Cost Set CRDT Based on Causal
-Lengths", describe this for sets.)
+Each user, credential and right has an entry with a version. The version increases whenever the
+entry is granted or revoked. An odd version means granted, an even version means revoked, and the
+higher version wins a merge. If one side of a network split revokes a right, the right therefore
+stays revoked when the split heals, unless a node that knew of the revocation granted it again. Yu
+and Rostad describe this technique for sets in "A Low-Cost Set CRDT Based on Causal Lengths" (2020).
 
 Credentials and rights belong to one version of their user. A user who is removed and added again
-begins without any, and the entries of the earlier version are deleted. Those of what was withdrawn
-go in time as well (`dynamo_py.cluster.maps.versioned_map`).
+starts without any, and the entries for the earlier version are deleted. Revoked entries are
+eventually purged too (see `dynamo_py.cluster.maps.versioned_map`).
 
-A role is a user whose rights others can be given. Roles of a role do not count.
+A role is a user whose rights can be granted to other users. Roles do not nest: a user does not
+inherit the roles of a role.
 """
 
 from __future__ import annotations
@@ -38,17 +39,19 @@ USER = "user"
 PASSWORD = "password"
 TOKEN = "token"
 ENTRIES_MAX = 5_000
-"""How many users, credentials and rights there can be."""
+"""Maximum total number of users, credentials and rights."""
 SCOPE_BYTES_MAX = 2048
-"""How long the beginning of keys may be that a right is for. Each node sends all rights at once."""
+"""Maximum length of the key prefix that a right applies to. It is limited because nodes send all
+rights in one message."""
 KEPT_MAX = 2 * ENTRIES_MAX
-"""Entries kept at most, also of what was withdrawn. Those go once all members are up."""
+"""Maximum number of entries, including revoked entries. Revoked entries can only be purged while
+all members are up."""
 RESERVED = ("token", "cert", "file", "admin.token")
-"""Names that no user can have. Credentials begin with the first three; the last one is the name of
-whoever logs in with the token in a node's data directory."""
+"""Names that a user cannot have. The first three are prefixes of credentials. The last is the user
+name of a client that logs in with the token from a node's data directory."""
 
 _Key = tuple[str, int, str, bytes]
-_KEPT = Limit(
+_TOTAL_LIMIT = Limit(
     KEPT_MAX,
     f"{KEPT_MAX} users, credentials and rights were given since all members were up, which is the"
     " limit: start those that are down, or remove them",
@@ -57,36 +60,36 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class AccessMap(VersionedMap[_Key, AccessEntry]):
-    """An immutable map of what is given to whom; a change makes another map."""
+    """An immutable map of users, credentials and rights. Every change produces a new map."""
 
-    __slots__ = ("_by_token", "_given", "_rights", "_users", "digest")
+    __slots__ = ("_by_token", "_granted", "_rights", "_users", "digest")
 
     FLOOR: _Key = ("", 0, "floor", b"")
-    """In place of a user's key. The entry holds the floor as ``secret``."""
+    """The reserved key of the entry that holds the version floor, in its ``secret`` field."""
 
     def __init__(self, entries: Iterable[AccessEntry] = ()) -> None:
         found = sorted(entries)
         self._users = {entry.user: entry for entry in found if entry.kind == USER}
         super().__init__(entry for entry in found if not self._is_outdated(entry))
-        self._given: dict[str, list[AccessEntry]] = {}
-        """The entries that are given now, by user."""
+        self._granted: dict[str, list[AccessEntry]] = {}
+        """The entries that are currently granted, by user name."""
         for entry in self._by_key.values():
             if self.holds(entry):
-                self._given.setdefault(entry.user, []).append(entry)
+                self._granted.setdefault(entry.user, []).append(entry)
         self._by_token = {
             entry.scope: entry
-            for given in self._given.values()
+            for given in self._granted.values()
             for entry in given
             if entry.kind == TOKEN
         }
         self._rights: dict[str, Rights] = {}
-        """A cache of `rights`, which each request looks up."""
+        """A cache of `rights`, which every request calls."""
         data = _encode(self.whole)
         self.digest = mmh3.hash64(data, signed=False)[0] if self._by_key else 0
-        """64 bits, equal for equal maps; 0 for an empty one."""
+        """A 64-bit hash of the map. Equal maps have equal digests, and an empty map has 0."""
 
     def _is_outdated(self, entry: AccessEntry) -> bool:
-        """Whether the entry belongs to an earlier version of its user."""
+        """Return whether the entry belongs to an earlier version of its user."""
         user = self._users.get(entry.user)
         return entry.kind != USER and user is not None and entry.user_version < user.version
 
@@ -94,9 +97,10 @@ class AccessMap(VersionedMap[_Key, AccessEntry]):
         return entry[:4]
 
     def _precedence(self, entry: AccessEntry) -> tuple[int, str]:
-        return (entry.version, entry.secret)  # Of two passwords that were set at once, either may.
+        # If two passwords were set concurrently, either may win, but all nodes must agree.
+        return (entry.version, entry.secret)
 
-    def _is_gone(self, entry: AccessEntry) -> bool:
+    def _is_deleted(self, entry: AccessEntry) -> bool:
         return not entry.version % 2
 
     def _scope(self, entry: AccessEntry) -> bytes:
@@ -108,55 +112,57 @@ class AccessMap(VersionedMap[_Key, AccessEntry]):
     def _floor_entry(self, version: int, floor: int) -> AccessEntry:
         return AccessEntry(*self.FLOOR, version, str(floor))
 
-    # --- looking up ---------------------------------------------------------------------------
+    # --- lookups ----------------------------------------------------------------------------------
 
     @property
     def users(self) -> list[str]:
-        """The names of the users, roles too, sorted."""
+        """The names of all users, including roles, in sorted order."""
         return [name for name, entry in self._users.items() if entry.version % 2]
 
     def is_user(self, name: str) -> bool:
-        """Whether there is a user of this name."""
+        """Return whether a user with this name exists."""
         entry = self._users.get(name)
         return entry is not None and entry.version % 2 == 1
 
     def holds(self, entry: AccessEntry) -> bool:
-        """Whether ``entry`` still applies: it was neither withdrawn nor replaced."""
+        """Return whether ``entry`` still applies, that is, it was neither revoked nor replaced."""
         if not entry.version % 2 or self._by_key.get(self._key(entry)) != entry:
             return False
         user = self.user(entry.user)
         return user is not None and (entry.kind == USER or entry.user_version == user.version)
 
     def stored(self, entry: AccessEntry) -> AccessEntry | None:
-        """Return the entry about the same thing as ``entry``, even if it is withdrawn."""
+        """Return the map's entry with the same key as ``entry``, even if it has been revoked."""
         return self._by_key.get(self._key(entry))
 
     def user(self, name: str) -> AccessEntry | None:
-        """The user's own entry; None if there is no such user."""
+        """Return the entry for the user itself, or None if there is no such user."""
         return self._users[name] if self.is_user(name) else None
 
     def password(self, name: str) -> AccessEntry | None:
-        """The user's password; None without one."""
+        """Return the user's password entry, or None if the user has no password."""
         found = self._by_key.get((name, self._version(name), PASSWORD, b""))
         return found if found is not None and self.holds(found) else None
 
     def token(self, digest: bytes) -> AccessEntry | None:
-        """The token with this SHA-256; None if it is nobody's."""
+        """Return the entry of the access token with this SHA-256 hash, or None if there is none."""
         return self._by_token.get(digest)
 
     def given(self, name: str, *kinds: str) -> list[AccessEntry]:
-        """The user's own entries of these kinds, without those of its roles."""
-        return [entry for entry in self._given.get(name, ()) if entry.kind in kinds]
+        """Return the entries of these kinds that were granted to the user directly, not to a
+        role."""
+        return [entry for entry in self._granted.get(name, ()) if entry.kind in kinds]
 
     @property
     def has_admin(self) -> bool:
-        """Whether some user may do everything."""
+        """Whether at least one user has the admin right for everything."""
         return any(EVERYTHING in self.rights(name).admin for name in self.users)
 
     def rights(self, name: str) -> Rights:
-        """What the user may do, by itself and through its roles."""
+        """Return the user's rights, including the rights of the user's roles."""
         if not self.is_user(name):
-            return Rights()  # Not kept: certificates may have any number of names.
+            # Not cached, because certificates can carry any number of unknown names.
+            return Rights()
         found = self._rights.get(name)
         if found is None:
             found = self._rights[name] = self._rights_of(name)
@@ -167,7 +173,9 @@ class AccessMap(VersionedMap[_Key, AccessEntry]):
         given = [entry for each in {name, *roles} for entry in self.given(each, *RIGHTS)]
         return Rights(
             *(
-                _widest(entry.scope for entry in given if RIGHTS.index(entry.kind) >= least)
+                _outermost_prefixes(
+                    entry.scope for entry in given if RIGHTS.index(entry.kind) >= least
+                )
                 for least in range(len(RIGHTS))
             )
         )
@@ -176,16 +184,16 @@ class AccessMap(VersionedMap[_Key, AccessEntry]):
         user = self._users.get(name)
         return 0 if user is None else user.version
 
-    # --- changing -----------------------------------------------------------------------------
+    # --- changes ----------------------------------------------------------------------------------
 
     @property
     def next_given_version(self) -> int:
-        """The version for new entries that are given together."""
+        """The version to use for several new entries that are granted in one change."""
         return self._next_version() | 1
 
     def added(self, name: str) -> AccessEntry:
-        """The entry of a new user; raises `InvalidRequest` or `WrongState`."""
-        if not _is_name(name):
+        """Return the entry that adds a user. Raises `InvalidRequest` or `WrongState`."""
+        if not _is_valid_name(name):
             raise InvalidRequest(
                 f"{name!r} cannot be a user's name: it has 1 to {NAME_CHARACTERS_MAX} printable"
                 f" characters without a colon, and is not {', '.join(RESERVED)}"
@@ -195,60 +203,67 @@ class AccessMap(VersionedMap[_Key, AccessEntry]):
                 f"there is a user {name} already: `dyn-cli security user password` sets a new"
                 f" password, `dyn-cli security user add {name} --token` adds a token"
             )
-        return self._next(AccessEntry(name, 0, USER, b"", 0))
+        return self._toggled(AccessEntry(name, 0, USER, b"", 0))
 
     def removed(self, name: str) -> AccessEntry:
-        """The entry that removes a user, with all credentials and rights."""
-        return self._next(self._needed(name))
+        """Return the entry that removes a user, along with all the user's credentials and
+        rights."""
+        return self._toggled(self._require_user(name))
 
     def with_password(self, name: str, hashed: str) -> AccessEntry:
-        """The entry that gives a user a password, in place of any earlier one."""
-        new = self._next(AccessEntry(name, self._needed(name).version, PASSWORD, b"", 0))
+        """Return the entry that sets a user's password, replacing any previous password."""
+        new = self._toggled(AccessEntry(name, self._require_user(name).version, PASSWORD, b"", 0))
         return new._replace(version=new.version | 1, secret=hashed)
 
     def given_to(
         self, name: str, kind: str, scope: bytes, within: Scopes = ADMIN_OF_ALL
     ) -> AccessEntry:
-        """The entry that gives a user a token, role or right; the present one if it is given.
+        """Return the entry that grants a user an access token, a role or a right.
 
-        ``within`` says where the one who gives it is an admin.
+        If the user already has it, return the existing entry. ``within`` holds the key prefixes
+        that the granting user administers, which determine that user's quota of entries.
         """
         if len(scope) > SCOPE_BYTES_MAX:
             raise InvalidRequest(
                 f"the bucket and the prefix of a right have at most {SCOPE_BYTES_MAX} bytes"
             )
-        user = self._needed(name)
+        user = self._require_user(name)
         if kind == ROLE:
-            self._needed(scope.decode(errors="replace"))
+            self._require_user(scope.decode(errors="replace"))
             if scope == name.encode():
                 raise InvalidRequest(f"{name} cannot be the role of {name}: name another user")
-        entry = self._known(AccessEntry(name, user.version, kind, scope, 0))
-        return entry if entry.version % 2 else self._next(entry, within)
+        entry = self._current_or(AccessEntry(name, user.version, kind, scope, 0))
+        return entry if entry.version % 2 else self._toggled(entry, within)
 
     def withdrawn(self, name: str, kind: str, scope: bytes) -> AccessEntry:
-        """The entry that withdraws a token, role or right; raises `WrongState` if none is given."""
-        entry = self._known(AccessEntry(name, self._needed(name).version, kind, scope, 0))
+        """Return the entry that revokes a user's access token, role or right.
+
+        Raises `WrongState` if the user does not have it.
+        """
+        entry = self._current_or(
+            AccessEntry(name, self._require_user(name).version, kind, scope, 0)
+        )
         if not entry.version % 2:
             raise WrongState(f"{name} was not given that: `dyn-cli security user list` shows what")
-        return self._next(entry)
+        return self._toggled(entry)
 
-    def _known(self, entry: AccessEntry) -> AccessEntry:
+    def _current_or(self, entry: AccessEntry) -> AccessEntry:
         return self._by_key.get(self._key(entry), entry)
 
-    def _next(self, entry: AccessEntry, within: Scopes = ADMIN_OF_ALL) -> AccessEntry:
-        known = self._known(entry)
+    def _toggled(self, entry: AccessEntry, within: Scopes = ADMIN_OF_ALL) -> AccessEntry:
+        known = self._current_or(entry)
         version = self._next_version()
         version += version % 2 == known.version % 2
         if version % 2:
-            there = Limit(
+            live_limit = Limit(
                 ENTRIES_MAX,
                 f"there are {ENTRIES_MAX} users, credentials and rights, which is the limit: remove"
                 " users, or give rights to roles",
             )
-            self._refuse_one_more(known, within, there, _KEPT)
+            self._check_limits(known, within, live_limit, _TOTAL_LIMIT)
         return known._replace(version=version)
 
-    def _needed(self, name: str) -> AccessEntry:
+    def _require_user(self, name: str) -> AccessEntry:
         user = self.user(name)
         if user is None:
             raise WrongState(f"there is no user {name!r}: `dyn-cli security user add` adds one")
@@ -261,16 +276,16 @@ class AccessMap(VersionedMap[_Key, AccessEntry]):
 
 
 NOBODY = AccessMap()
-"""The map of a cluster without security."""
+"""The empty map, which a cluster without security uses."""
 
 
 def first_admin(name: str) -> list[AccessEntry]:
-    """The entries that a cluster begins with. They are the same on each node that makes them."""
+    """Return the entries that create a cluster's first admin. Every node derives the same ones."""
     return [AccessEntry(name, 0, USER, b"", 1), AccessEntry(name, 1, ADMIN, EVERYTHING, 1)]
 
 
-def _widest(scopes: Iterable[bytes]) -> tuple[bytes, ...]:
-    """The scopes without those that lie within another one."""
+def _outermost_prefixes(scopes: Iterable[bytes]) -> tuple[bytes, ...]:
+    """Return the key prefixes in ``scopes`` that no other prefix in ``scopes`` covers."""
     found: list[bytes] = []
     for scope in sorted(set(scopes)):
         if not scope.startswith(tuple(found)):
@@ -278,6 +293,6 @@ def _widest(scopes: Iterable[bytes]) -> tuple[bytes, ...]:
     return tuple(found)
 
 
-def _is_name(name: str) -> bool:
+def _is_valid_name(name: str) -> bool:
     is_text = name.isprintable() and name == name.strip() and ":" not in name
     return is_text and 0 < len(name) <= NAME_CHARACTERS_MAX and name not in RESERVED

@@ -1,11 +1,12 @@
-"""The properties of buckets: defaults for requests that leave a value open.
+"""Bucket properties, which supply defaults for the options that a request does not specify.
 
-They are set on any node and merged bucket by bucket: the higher version wins, then the content, so
-all nodes come to the same map. A bucket whose properties are all unset again keeps its entry for a
-while (`dynamo_py.cluster.maps.versioned_map`): an older entry that arrives late would win
-otherwise.
+Properties can be set on any node, and are merged bucket by bucket. The higher version wins, and the
+content breaks ties, so all nodes converge on the same map. If all properties of a bucket are unset
+again, its entry is kept for a while, because an older entry that arrived late would otherwise win
+(see `dynamo_py.cluster.maps.versioned_map`).
 
-A bucket type (`dynamo_py.wire.client.buckets`) has an entry as well, which holds for its buckets.
+A bucket type (see `dynamo_py.wire.client.buckets`) also has an entry, which applies to all buckets
+of that type.
 """
 
 from __future__ import annotations
@@ -35,21 +36,22 @@ from dynamo_py.wire.rights import ADMIN_OF_ALL, Scopes
 from dynamo_py.wire.terms import HEADER_INDEX
 
 KEPT_MAX = 4 * BUCKETS_MAX
-"""Entries kept at most, also of buckets without properties. Those go once all members are up."""
+"""Maximum number of entries, including the empty entries of buckets whose properties were unset.
+Empty entries can only be purged while all members are up."""
 HTTP_PROPERTIES_BYTES_MAX = 1024
-"""How long the properties may be that only HTTP clients use. Each `Ring` message has those of all
-buckets."""
+"""Maximum size of a bucket's properties that only HTTP clients use. It is limited because every
+`Ring` message contains these properties for all buckets."""
 _TYPE_END = TYPE_END.encode()
 _LAST_ALONE = LAST_ALONE.encode()
 _QUORUMS = ("r", "w", "dw", "pr", "pw")
 _NAMES = {"resolver": BUCKET_RESOLVERS, "codec": BUCKET_CODECS}
 
-_WITH_PROPERTIES = Limit(
+_LIVE_LIMIT = Limit(
     BUCKETS_MAX,
     f"{BUCKETS_MAX} buckets have properties, which is the limit: unset those of one, or give the"
     " values with each request",
 )
-_KEPT = Limit(
+_TOTAL_LIMIT = Limit(
     KEPT_MAX,
     f"{KEPT_MAX} buckets have had properties since all members were up, which is the limit: start"
     " those that are down, or remove them",
@@ -58,9 +60,9 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 def stored_entries(entries: Iterable[BucketEntry]) -> list[BucketEntry]:
-    """The entries without an empty ``http``, as release 0.1 encodes them.
+    """Return the entries as release 0.1 encodes them, with the ``http`` field omitted if empty.
 
-    So both releases compute the same digests, and 0.1 can read what this one has stored.
+    Both releases then compute the same digests, and release 0.1 can read the stored entries.
     """
     return [
         entry if entry.properties.http else entry._replace(properties=entry.properties[:-1])  # type: ignore[arg-type]
@@ -69,12 +71,13 @@ def stored_entries(entries: Iterable[BucketEntry]) -> list[BucketEntry]:
 
 
 class BucketMap(VersionedMap[str, BucketEntry]):
-    """An immutable map of bucket name to `BucketEntry`; a change makes another map."""
+    """An immutable map from bucket name to `BucketEntry`. Every change produces a new map."""
 
     __slots__ = ("_properties", "digest")
 
     FLOOR = "\0"
-    """In place of a bucket's name, which has no NUL. The entry holds the floor as ``ttl_ms``."""
+    """The reserved key of the entry that holds the version floor, in its ``ttl_ms`` field. A bucket
+    name cannot contain NUL."""
 
     def __init__(self, entries: Iterable[BucketEntry] = ()) -> None:
         super().__init__(sorted(entries))
@@ -83,7 +86,7 @@ class BucketMap(VersionedMap[str, BucketEntry]):
         }
         data = _encode(stored_entries(self.whole))
         self.digest = mmh3.hash64(data, signed=False)[0] if self._by_key else 0
-        """64 bits, equal for equal maps; 0 for an empty one."""
+        """A 64-bit hash of the map. Equal maps have equal digests, and an empty map has 0."""
 
     def _key(self, entry: BucketEntry) -> str:
         return entry.bucket
@@ -91,8 +94,11 @@ class BucketMap(VersionedMap[str, BucketEntry]):
     def _precedence(self, entry: BucketEntry) -> tuple[int, bytes]:
         return (entry.version, _encode(entry))
 
-    def _is_gone(self, entry: BucketEntry) -> bool:
-        """Whether a bucket has no properties, as without an entry. A type is there without any."""
+    def _is_deleted(self, entry: BucketEntry) -> bool:
+        """Return whether the entry has no properties, which is the same as having no entry.
+
+        This does not apply to a bucket type, which exists even without properties.
+        """
         return entry.properties == NO_PROPERTIES and not entry.bucket.endswith(TYPE_END)
 
     def _scope(self, entry: BucketEntry) -> bytes:
@@ -105,13 +111,13 @@ class BucketMap(VersionedMap[str, BucketEntry]):
         return BucketEntry(self.FLOOR, version, BucketProperties(ttl_ms=floor))
 
     def get(self, bucket: str) -> BucketEntry | None:
-        """The entry of ``bucket``, if it has ever had properties."""
+        """Return the entry for ``bucket``, or None if it has none."""
         return self._by_key.get(bucket)
 
     def properties_of_key(self, key: bytes) -> BucketProperties:
-        """The properties of the bucket in which a routing key, or a prefix of one, lies."""
+        """Return the properties of the bucket that a routing key or key prefix belongs to."""
         if not self._by_key and key[: len(_LAST_ALONE)] != _LAST_ALONE:
-            return NO_PROPERTIES  # The usual case, on the path of every request.
+            return NO_PROPERTIES  # Fast path for the usual case, because every request calls this.
         name, separator, _ = key.partition(SEPARATOR)
         if not separator:
             return NO_PROPERTIES
@@ -121,11 +127,11 @@ class BucketMap(VersionedMap[str, BucketEntry]):
         return NO_PROPERTIES if found is None else found
 
     def properties_of(self, bucket: str) -> BucketProperties:
-        """The properties of a bucket; those that it leaves open come from its type."""
+        """Return a bucket's properties. Any that it does not set come from its bucket type."""
         return self.properties_of_key(bucket.encode() + SEPARATOR)
 
     def indexed(self) -> dict[tuple[str, str], str]:
-        """The codec of each field that the properties of a bucket have indexed."""
+        """Return the codec of each field with a secondary index, keyed by (bucket, field)."""
         return {
             (name.decode(), field): properties.codec
             for name, properties in self._properties.items()
@@ -136,21 +142,21 @@ class BucketMap(VersionedMap[str, BucketEntry]):
     def changed(
         self, change: SetBucket, *, replicas: int, within: Scopes = ADMIN_OF_ALL
     ) -> BucketEntry:
-        """The entry that ``change`` makes; the present one if it changes nothing.
+        """Return the entry that results from ``change``, or the current entry if nothing changes.
 
-        ``replicas`` is how many are in force. ``within`` says where the one who asks is an admin.
-        Raises `InvalidRequest` for a name or value that is not allowed, and `WrongState` if too
-        many buckets have properties.
+        ``replicas`` is the cluster's effective number of replicas. ``within`` holds the key
+        prefixes that the requesting user administers. Raises `InvalidRequest` for an invalid name
+        or value, and `WrongState` if too many buckets have properties.
         """
-        bucket_prefix(change.bucket)  # Raises if the name is not allowed.
+        bucket_prefix(change.bucket)  # Raises if the bucket name is invalid.
         first = FIRST_PROPERTIES.get(change.bucket, NO_PROPERTIES)
-        held = self._by_key.get(change.bucket) or BucketEntry(change.bucket, 0, first)
+        current = self._by_key.get(change.bucket) or BucketEntry(change.bucket, 0, first)
         given = {
             name: value
             for name in BucketProperties._fields
             if (value := getattr(change, name)) is not None
         }
-        properties = held.properties._replace(**given)
+        properties = current.properties._replace(**given)
         if change.indexed is not None:
             check_index(change.bucket, change.indexed)
             properties = properties.with_indexed(change.indexed)
@@ -163,11 +169,11 @@ class BucketMap(VersionedMap[str, BucketEntry]):
             raise InvalidRequest(
                 f"index={properties.indexed}: say how the values are written as well: codec=json"
             )
-        if properties == held.properties:
-            return held
+        if properties == current.properties:
+            return current
         entry = BucketEntry(change.bucket, self._next_version(), properties)
-        if self._is_gone(held) and not self._is_gone(entry):
-            self._refuse_one_more(entry, within, _WITH_PROPERTIES, _KEPT)
+        if self._is_deleted(current) and not self._is_deleted(entry):
+            self._check_limits(entry, within, _LIVE_LIMIT, _TOTAL_LIMIT)
         return entry
 
     def _check(self) -> None:
@@ -179,7 +185,7 @@ NO_BUCKETS = BucketMap()
 
 
 def apply_put_defaults(properties: BucketProperties, put: Put) -> Put:
-    """``put`` with the bucket's values where it leaves them open."""
+    """Return ``put`` with the bucket's defaults for the quorums and TTL that it does not set."""
     if properties is NO_PROPERTIES:
         return put
     quorum = apply_write_defaults(properties, put.quorum)
@@ -188,7 +194,7 @@ def apply_put_defaults(properties: BucketProperties, put: Put) -> Put:
 
 
 def apply_write_defaults(properties: BucketProperties, asked: Quorum) -> Quorum:
-    """The quorum of a write, with the bucket's values where the request leaves them open."""
+    """Return a write's quorum, with the bucket's defaults for the values that are not set."""
     if properties is NO_PROPERTIES:
         return asked
     return Quorum(
@@ -199,25 +205,28 @@ def apply_write_defaults(properties: BucketProperties, asked: Quorum) -> Quorum:
 
 
 def apply_read_defaults(properties: BucketProperties, asked: Quorum) -> Quorum:
-    """The quorum of a read, with the bucket's values where the request leaves them open."""
+    """Return a read's quorum, with the bucket's defaults for the values that are not set."""
     if properties is NO_PROPERTIES:
         return asked
     return Quorum(asked.answers or properties.r, asked.durable, asked.primaries or properties.pr)
 
 
 def is_last_write_wins(properties: BucketProperties) -> bool:
-    """Whether readers of the bucket see only the latest write."""
+    """Return whether readers of the bucket see only the latest write instead of siblings."""
     return properties.resolver == LAST_WRITE_WINS
 
 
 def check_quorum(name: str, value: int, replicas: int) -> None:
-    """Raise `InvalidRequest` for a default that no request could meet with so many replicas."""
+    """Raise `InvalidRequest` if a default quorum cannot be met with this number of replicas."""
     if value not in (0, ALL, MAJORITY) and not 0 < value <= replicas:
         raise InvalidRequest(f"{name}={value}: it can be 1 to {replicas}, the replicas in force")
 
 
 def check_index(bucket: str, index: str) -> None:
-    """Raise `InvalidRequest` unless these are names of fields, and there is such a bucket."""
+    """Raise `InvalidRequest` unless ``index`` is a valid comma-separated list of field names.
+
+    Also raise it if ``bucket`` is a bucket type, because only buckets can have indexes.
+    """
     names = index.split(",") if index else []
     if names and bucket.endswith(TYPE_END):
         raise InvalidRequest(f"index: {bucket} is a bucket type: name each of its buckets")

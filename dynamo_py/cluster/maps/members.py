@@ -1,9 +1,9 @@
-"""The member map: which nodes belong to the cluster, with their weight, zone and machine.
+"""The member map, which lists the cluster's nodes with their weight, zone and machine.
 
-Operators change it on any node (`dynamo_py.cluster.changes.staging`), and the nodes' maps are
-merged member by member. Whether a member is up is not part of it. The map also holds the rule by
-which the members' zones decide the placement
-(`dynamo_py.maintenance.ownership_transfer.zone_switch`).
+Operators can change the map on any node (see `dynamo_py.cluster.changes.staging`), and nodes merge
+their maps member by member. The map does not record whether a member is up. It does record which
+rule the cluster uses to place replicas in zones (see
+`dynamo_py.maintenance.ownership_transfer.zone_switch`).
 """
 
 from __future__ import annotations
@@ -24,31 +24,31 @@ MEMBER = "member"
 LEAVING = "leaving"
 REMOVED = "removed"
 _STATES = (JOINING, MEMBER, LEAVING, REMOVED)
-"""In the order in which a node goes through them.
+"""The membership states, in the order in which a node passes through them.
 
-The only step back is from `LEAVING` to `MEMBER`, which `MemberEntry.taken_back` counts.
+The only step back is from `LEAVING` to `MEMBER`. `MemberEntry.taken_back` counts these steps.
 """
 
 _encode = msgspec.msgpack.Encoder().encode
 
 
 class Named(Protocol):
-    """A member's id and name."""
+    """Any object that has a member's id and name."""
 
     @property
     def node(self) -> bytes:
-        """The id."""
+        """The member's node id."""
 
     @property
     def name(self) -> str:
-        """The name."""
+        """The member's name."""
 
 
 T = TypeVar("T", bound=Named)
 
 
 class MemberMap:
-    """An immutable map of node id to `MemberEntry`; a change makes another map."""
+    """An immutable map from node id to `MemberEntry`. Every change produces a new map."""
 
     __slots__ = ("_by_node", "digest", "spreads_over_zones")
 
@@ -59,52 +59,55 @@ class MemberMap:
             entry.node: entry for entry in sorted(entries)
         }
         self.spreads_over_zones = spreads_over_zones
-        # Under the old rule the digest must be the one that earlier releases compute.
+        # Under the old rule for zones, the digest must match the digest that earlier releases
+        # compute.
         encoded = _encode(stored_entries(self.entries)) + (b"\x01" if spreads_over_zones else b"")
         self.digest = mmh3.hash64(encoded, signed=False)[0]
 
     @property
     def entries(self) -> list[MemberEntry]:
-        """All entries by node id, those of removed nodes too."""
+        """All entries, including the entries of removed nodes, sorted by node id."""
         return list(self._by_node.values())
 
     @property
     def present(self) -> list[MemberEntry]:
-        """The entries of nodes that are not removed."""
+        """The entries of the nodes that have not been removed."""
         return [entry for entry in self._by_node.values() if entry.state != REMOVED]
 
     @property
     def machines(self) -> dict[bytes, str]:
-        """The machine of each node; empty while no member has named one.
+        """The machine name of each node. Empty if no member has configured a machine name.
 
-        The machine of a node that names none has the node's own name. So others can say that they
-        share it.
+        If a node has no machine name, its own name is used. Other nodes can then use that name to
+        declare that they share its machine.
         """
         if not any(entry.machine for entry in self._by_node.values()):
             return {}
         return {entry.node: entry.machine or entry.name for entry in self._by_node.values()}
 
     def ring(self, owners: Sequence[bytes], replicas: int) -> ring.Ring:
-        """The ring of these owners, with the members' zones and machines."""
+        """Return the ring for these token owners, with the members' zones and machines."""
         zones = {entry.node: entry.zone for entry in self._by_node.values() if entry.zone}
         return ring.Ring(tuple(owners), replicas, zones, self.machines, self.spreads_over_zones)
 
     def get(self, node: bytes) -> MemberEntry | None:
-        """The entry of ``node``, if it was ever a member."""
+        """Return the entry for ``node``, or None if it has never been a member."""
         return self._by_node.get(node)
 
     def is_removed(self, node: bytes) -> bool:
-        """Whether ``node`` was removed. A node that is not known may have just joined."""
+        """Return whether ``node`` was removed. False for an unknown node, which may be new."""
         entry = self._by_node.get(node)
         return entry is not None and entry.state == REMOVED
 
     def named(self, name: str) -> MemberEntry | None:
-        """The entry of the node that `one_called` finds, unless it is removed."""
-        return one_called(self.present, name)
+        """Return the member with this name or hex id, or None. Removed nodes are ignored."""
+        return find_by_name_or_id(self.present, name)
 
-    def namesakes(self) -> list[list[MemberEntry]]:
-        """The members that share a name, for each such name
-        (`dynamo_py.cluster.changes.namesakes`)."""
+    def duplicate_names(self) -> list[list[MemberEntry]]:
+        """Return the groups of members that share a name.
+
+        See `dynamo_py.cluster.changes.duplicate_names`.
+        """
         by_name = defaultdict(list)
         for entry in self.present:
             by_name[entry.name].append(entry)
@@ -113,9 +116,10 @@ class MemberMap:
     def merged(
         self, entries: Iterable[MemberEntry], *, spreads_over_zones: bool = False
     ) -> MemberMap:
-        """The map with every entry that takes precedence over its own; itself if nothing changes.
+        """Return the map merged with ``entries``, or this same object if nothing changes.
 
-        ``spreads_over_zones`` can be switched on, but never off.
+        For each member, the entry with the higher precedence wins. ``spreads_over_zones`` can be
+        switched on, but never off.
         """
         spreads_over_zones |= self.spreads_over_zones
         merged = dict(self._by_node)
@@ -129,12 +133,12 @@ class MemberMap:
 
 
 def is_called(member: Named, name: str) -> bool:
-    """Whether an operator means this member by ``name``: its name, or its id in hex."""
+    """Return whether ``name`` is the member's name or its node id in hex."""
     return name in (member.name, member.node.hex())
 
 
-def one_called(members: Iterable[T], name: str) -> T | None:
-    """The member that `is_called` so; raises `WrongState` if several are."""
+def find_by_name_or_id(members: Iterable[T], name: str) -> T | None:
+    """Return the member with this name or hex id, or None. Raises `WrongState` if several match."""
     found = [member for member in members if is_called(member, name)]
     if len(found) > 1:
         ids = " or ".join(member.node.hex() for member in found)
@@ -146,23 +150,25 @@ def one_called(members: Iterable[T], name: str) -> T | None:
 
 
 def zone_of(entry: MemberEntry) -> str:
-    """The member's zone. Without one it is its machine, and without that its own name."""
+    """Return the member's zone, which defaults to its machine name, and then to its own name."""
     return entry.zone or entry.machine or entry.name
 
 
 def stored_entries(entries: Iterable[MemberEntry]) -> list[MemberEntry]:
-    """The entries without an empty ``machine``, as release 0.1 encodes them.
+    """Return the entries as release 0.1 encodes them, with the ``machine`` field omitted if empty.
 
-    So both releases compute the same digests, and 0.1 can read what this one has stored.
+    Both releases then compute the same digests, and release 0.1 can read the stored entries.
     """
     return [entry if entry.machine else entry[:-1] for entry in entries]  # type: ignore[misc]
 
 
 def _precedence(entry: MemberEntry) -> tuple[bool, int, int, int, bytes]:
-    """Sort key: removal is final; then the count of steps back, the state, the version, the rest.
+    """Return the sort key that decides which of a member's entries wins a merge.
 
-    The state comes before the version, so that what was committed on one side of a network split
-    is not undone by whatever was only staged on the other.
+    A removal always wins. After that, the key compares the number of cancelled leaves, the state,
+    the version, and finally the content. The state comes before the version, so that a change
+    committed on one side of a network split is not undone by a change that was only staged on the
+    other side.
     """
     state = _STATES.index(entry.state) if entry.state in _STATES else 0
     is_removed = entry.state == REMOVED

@@ -1,10 +1,11 @@
-"""The ownership table: the owner of each token, and the version of that entry.
+"""The ownership table, which has a versioned entry with the owner of each token on the ring.
 
-Entries are compared by (term, version, owner), and tables are merged token by token: the greater
-entry wins. So merging is commutative, associative and idempotent, and needs no leader.
+Tables are merged token by token. Entries are compared by (term, version, owner), and the greater
+entry wins. Merging is therefore commutative, associative and idempotent, and needs no leader.
 
-Only a token's present owner writes its next version (`OwnershipTable.transferred`). A greater term
-takes the token from an owner that was removed from the cluster.
+Only a token's current owner writes the next version of its entry (see
+`OwnershipTable.transferred`). If the owner has been removed from the cluster, another node takes
+the token over with a higher term.
 """
 
 from __future__ import annotations
@@ -17,29 +18,29 @@ import mmh3
 from dynamo_py.wire.peer.membership import TableEntry
 
 _ENTRY = struct.Struct(">IQQ16s")
-_NOBODY = bytes(16)
+_NO_OWNER = bytes(16)
 
 
 class OwnershipTable:
-    """An immutable table; a change makes another table."""
+    """An immutable table of the owner of each token. Every change produces a new table."""
 
     __slots__ = ("digest", "entries", "version")
 
     def __init__(self, entries: Sequence[TableEntry]) -> None:
         self.entries = tuple(entries)
         self.digest = digest_of(self.entries)
-        """64 bits; equal tables have equal digests."""
+        """A 64-bit hash of the table. Equal tables have equal digests."""
         self.version = sum((e.term << 20) + e.version for e in self.entries)
-        """Grows with every merged change."""
+        """A number that increases with every change that is merged into the table."""
 
     @classmethod
     def unowned(cls, partitions: int) -> OwnershipTable:
-        """A table in which no token has an owner, older than any other table."""
-        return cls([TableEntry(token, 0, 0, _NOBODY) for token in range(partitions)])
+        """Return a table in which no token has an owner. Any other table wins a merge with it."""
+        return cls([TableEntry(token, 0, 0, _NO_OWNER) for token in range(partitions)])
 
     @classmethod
     def founded(cls, partitions: int, founder: bytes) -> OwnershipTable:
-        """The first table of a cluster, whose founder owns every token."""
+        """Return the first table of a cluster, in which the founder owns every token."""
         return cls([TableEntry(token, 0, 1, founder) for token in range(partitions)])
 
     @property
@@ -48,7 +49,7 @@ class OwnershipTable:
         return tuple(entry.owner for entry in self.entries)
 
     def merged(self, entries: Iterable[TableEntry]) -> OwnershipTable:
-        """The table with every entry that is newer than its own; itself if none is."""
+        """Return the table updated with any newer ``entries``, or this same object if none are."""
         table = list(self.entries)
         changed = False
         for entry in entries:
@@ -59,7 +60,7 @@ class OwnershipTable:
         return OwnershipTable(table) if changed else self
 
     def transferred(self, token: int, giver: bytes, receiver: bytes) -> TableEntry:
-        """The entry by which ``giver``, the token's owner, transfers it to ``receiver``."""
+        """Return the entry that transfers ``token`` from its owner ``giver`` to ``receiver``."""
         entry = self.entries[token]
         assert entry.owner == giver, "only its owner transfers a token"
         return TableEntry(token, entry.term, entry.version + 1, receiver)
@@ -69,7 +70,7 @@ class OwnershipTable:
 
 
 def digest_of(entries: Iterable[TableEntry], more: bytes = b"") -> int:
-    """64 bits that are equal for equal ``entries`` and ``more``."""
+    """Return a 64-bit hash of ``entries`` and the extra bytes in ``more``."""
     packed = b"".join(_ENTRY.pack(*entry) for entry in entries) + more
     return mmh3.hash64(packed, signed=False)[0]
 

@@ -1,16 +1,18 @@
-"""Maps of versioned entries, which nodes merge entry by entry, and which drop what is gone.
+"""Maps of versioned entries that nodes merge entry by entry, and that purge deleted entries.
 
-An entry that says that something is gone, such as a right that was withdrawn, has to be kept: an
-older entry that arrives late would give it back. Once all members have the same map, a *floor*
-takes the place of these entries. It is the highest version in that map, and each later change gets
-a higher one. So an entry up to the floor that a map lacks was known to it, and has gone.
+A deletion, such as a revoked right, has to be kept as an entry. Otherwise an older entry that
+arrived late would undo it. Once all members have the same map, these deleted entries are replaced
+by a single number, the *floor*. The floor is the highest version in the map at that time, and every
+later change gets a higher version. So if a map lacks an entry whose version is at or below the
+floor, that entry must have been deleted.
 
-A map is sent with its floor only as a whole. Of two maps the one with the later floor decides. A
-member that was away, or is back with an old directory, brings nothing back: what it has up to the
-floor, and the others have not, it loses.
+A floor is only ever sent together with its whole map. When two maps are merged, the more recently
+set floor applies. A member that was down, or that returns with an old data directory, therefore
+cannot bring deleted entries back. It drops each entry at or below the floor that the other members
+do not have.
 
-Nodes of earlier releases number the changes of each entry by themselves. While there are any the
-floor is 0, and everything is kept. (`Membership` decides on floors.)
+Nodes of earlier releases number the versions of each entry separately. While the cluster has such
+nodes, the floor is 0 and nothing is purged. `Membership` decides when to set a floor.
 """
 
 from __future__ import annotations
@@ -22,29 +24,33 @@ from dynamo_py.errors import WrongState
 from dynamo_py.wire.rights import EVERYTHING, Scopes
 
 GONE_MAX = 50
-"""So many entries of what is gone are kept until there is one more."""
+"""Maximum number of deleted entries that a map keeps before they are due to be purged."""
 
 
 class Entry(Protocol):
-    """An entry of a map. The higher version wins."""
+    """An entry of a `VersionedMap`. The entry with the higher version wins a merge."""
 
     @property
     def version(self) -> int: ...
 
 
 class Limit(NamedTuple):
-    """How many entries there can be.
+    """A limit on the number of entries in a map.
 
-    An admin of some buckets uses up no more than half of them. A fifth is left for admins of
-    everything: so they can always add a user, and withdraw what others have given.
+    An admin of only some buckets can use at most half of the limit. The last fifth is reserved for
+    admins of the whole cluster, so that they can always add a user, and revoke rights that other
+    admins have granted.
     """
 
     entries: int
     full: str
-    """What is said once there are so many."""
+    """The error message to use when the limit is reached."""
 
     def refuse_one_more(self, used: Sequence[bytes], within: Scopes) -> None:
-        """Raise `WrongState` if an admin ``within`` may not add to what is ``used``, by scope."""
+        """Raise `WrongState` if an admin of the key prefixes ``within`` may not add an entry.
+
+        ``used`` holds the key prefix of each existing entry.
+        """
         if len(used) >= self.entries:
             raise WrongState(self.full)
         own = sum(scope.startswith(within) for scope in used)
@@ -63,80 +69,86 @@ E = TypeVar("E", bound=Entry)
 
 
 class VersionedMap(Generic[Key, E]):
-    """An immutable map of entries by key; a change makes another map."""
+    """An immutable map of versioned entries. Every change produces a new map."""
 
     __slots__ = ("_by_key",)
 
     FLOOR: Any
-    """The key of the entry that holds the floor."""
+    """The reserved key of the entry that holds the version floor."""
 
     def __init__(self, entries: Iterable[E] = ()) -> None:
         self._by_key: Mapping[Key, E] = {self._key(entry): entry for entry in entries}
 
-    # What a kind of map decides:
+    # Subclasses implement the following methods.
 
     def _key(self, entry: E) -> Key:
         raise NotImplementedError
 
     def _precedence(self, entry: E) -> tuple[Any, ...]:
-        """Sort key of the entries with one key: the version, then whatever decides else."""
+        """Return the sort key for entries with the same key: the version, then a tie-breaker."""
         raise NotImplementedError
 
-    def _is_gone(self, entry: E) -> bool:
-        """Whether the entry only says that there is nothing any more."""
+    def _is_deleted(self, entry: E) -> bool:
+        """Return whether the entry only records a deletion."""
         raise NotImplementedError
 
     def _scope(self, entry: E) -> bytes:
-        """Whose admins the entry counts for: a beginning of routing keys."""
+        """Return the routing key prefix that decides which admins' quota the entry counts
+        towards."""
         raise NotImplementedError
 
     def _floor_of(self, entry: E) -> int:
-        """The floor that the entry at `FLOOR` holds."""
+        """Return the version floor that is stored in the entry with the key `FLOOR`."""
         raise NotImplementedError
 
     def _floor_entry(self, version: int, floor: int) -> E:
         raise NotImplementedError
 
-    # What is the same for all:
+    # The following methods are shared by all subclasses.
 
     @property
     def entries(self) -> list[E]:
-        """The entries, sorted, without the floor."""
+        """The entries in sorted order, excluding the entry that holds the floor."""
         return [entry for key, entry in self._by_key.items() if key != self.FLOOR]
 
     @property
     def whole(self) -> list[E]:
-        """All entries and the floor, for other nodes and the disk."""
+        """All entries including the floor, for storing the map or sending it to other nodes."""
         return list(self._by_key.values())
 
     @property
     def floor(self) -> int:
-        """The highest version among the entries that were there when some were dropped."""
+        """The highest version in the map when deleted entries were last purged, or 0."""
         return self._floor_of(self._by_key[self.FLOOR]) if self.FLOOR in self._by_key else 0
 
     @property
     def has_purged(self) -> bool:
-        """Whether entries were ever dropped. It stays true when the floor is reset to 0."""
+        """Whether entries have ever been purged. This stays true if the floor is reset to 0."""
         return self.FLOOR in self._by_key
 
     def merged(self, entries: Iterable[E]) -> Self:
-        """The map with every entry that is newer than its own; itself if none is.
+        """Return the map updated with any newer ``entries``, or this same object if none are.
 
-        ``entries`` are some of another map, or all of them and its floor.
+        ``entries`` is either a part of another map without its floor, or the whole map with its
+        floor.
         """
         mine, precedence = self._by_key, self._precedence
         theirs = {self._key(entry): entry for entry in sorted(entries, key=precedence)}
-        held, given = mine.get(self.FLOOR), theirs.get(self.FLOOR)
-        # The floors of both sides, as far as they decide.
-        here, there = 0, -1
-        if held is not None and (given is None or precedence(held) >= precedence(given)):
-            here = self._floor_of(held)
-        if given is not None and (held is None or precedence(given) >= precedence(held)):
-            there = self._floor_of(given)
-        found = {key: e for key, e in mine.items() if key in theirs or e.version > there}
+        my_floor_entry, their_floor_entry = mine.get(self.FLOOR), theirs.get(self.FLOOR)
+        # Each side's floor applies only if it is at least as recent as the other side's.
+        my_floor, their_floor = 0, -1
+        if my_floor_entry is not None and (
+            their_floor_entry is None or precedence(my_floor_entry) >= precedence(their_floor_entry)
+        ):
+            my_floor = self._floor_of(my_floor_entry)
+        if their_floor_entry is not None and (
+            my_floor_entry is None or precedence(their_floor_entry) >= precedence(my_floor_entry)
+        ):
+            their_floor = self._floor_of(their_floor_entry)
+        found = {key: e for key, e in mine.items() if key in theirs or e.version > their_floor}
         for key, entry in theirs.items():
             known = mine.get(key)
-            if entry.version > here if known is None else precedence(entry) > precedence(known):
+            if entry.version > my_floor if known is None else precedence(entry) > precedence(known):
                 found[key] = entry
         if found == mine:
             return self
@@ -144,11 +156,12 @@ class VersionedMap(Generic[Key, E]):
         return self if after._by_key == mine else after
 
     def with_floor(self, *, is_raised: bool) -> Self:
-        """The map without entries of what is gone; or one that drops nothing, with a floor of 0.
+        """Return the map with deleted entries purged and the floor raised.
 
-        Itself if that would change little or nothing.
+        If ``is_raised`` is False, keep all entries and reset the floor to 0 instead. Return this
+        same object if there are too few entries to purge, or if there is no floor to reset.
         """
-        kept = [entry for entry in self.entries if not (is_raised and self._is_gone(entry))]
+        kept = [entry for entry in self.entries if not (is_raised and self._is_deleted(entry))]
         if len(self.entries) - len(kept) <= GONE_MAX if is_raised else not self.floor:
             return self
         until = self._next_version() - 1 if is_raised else 0
@@ -156,15 +169,18 @@ class VersionedMap(Generic[Key, E]):
         return type(self)([*kept, self._floor_entry(version, until)])
 
     def _next_version(self) -> int:
-        """The version of the next change: higher than any that the map has, or has dropped."""
+        """Return a version that is higher than any current or purged entry's version."""
         return 1 + max(self.floor, *(entry.version for entry in self.entries), 0)
 
-    def _refuse_one_more(self, entry: E, within: Scopes, there: Limit, kept: Limit) -> None:
-        """Raise `WrongState` if there is no room for ``entry``, which an admin ``within`` adds.
+    def _check_limits(
+        self, entry: E, within: Scopes, live_limit: Limit, total_limit: Limit
+    ) -> None:
+        """Raise `WrongState` if an admin of the key prefixes ``within`` may not add ``entry``.
 
-        ``there`` is the limit of what there is, ``kept`` that of all entries.
+        ``live_limit`` applies to the entries that are not deleted, and ``total_limit`` to all
+        entries.
         """
-        found = [self._scope(each) for each in self.entries if not self._is_gone(each)]
-        there.refuse_one_more(found, within)
+        found = [self._scope(each) for each in self.entries if not self._is_deleted(each)]
+        live_limit.refuse_one_more(found, within)
         if self._key(entry) not in self._by_key:
-            kept.refuse_one_more([self._scope(each) for each in self.whole], within)
+            total_limit.refuse_one_more([self._scope(each) for each in self.whole], within)

@@ -8,7 +8,7 @@ The greater term makes the entry win over any that the removed owner wrote. Wher
 the same token, because their rings differed, the greater node id wins. The new copies have no vote
 until they were compared with the remaining ones (`Bootstrap`).
 
-Step 1 needs no operator where a member has joined again under another id (`namesakes.py`).
+Step 1 needs no operator where a member has joined again under another id (`duplicate_names.py`).
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from collections.abc import Callable
 
 import trio
 
-from dynamo_py.cluster.changes import namesakes
+from dynamo_py.cluster.changes import duplicate_names
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.maintenance.ownership_transfer.target_ring import (
     ORPHANED_S,
@@ -49,17 +49,17 @@ class Takeover:
         """Take tokens over at each change of the cluster, until cancelled."""
         while True:
             changed = self._membership.changed
-            await self._replace_namesakes()
+            await self._replace_former_ids()
             await self.take_over()
             # A token that nobody takes over for a while may get this node as its target owner.
             state = self._membership.state
-            is_done = has_only_members(state) and not state.members.namesakes()
+            is_done = has_only_members(state) and not state.members.duplicate_names()
             with trio.move_on_after(math.inf if is_done else ORPHANED_S):
                 await changed.wait()
 
-    async def _replace_namesakes(self) -> None:
+    async def _replace_former_ids(self) -> None:
         state = self._membership.state
-        found = namesakes.successors(self._membership.view, self._answering_at)
+        found = duplicate_names.successors(self._membership.view, self._answering_at)
         entries = [state.removal_of(old)._replace(successor=new) for old, new in found.items()]
         if entries:
             await state.decide(members=entries)

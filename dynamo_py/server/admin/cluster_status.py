@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 
-from dynamo_py.cluster.changes.namesakes import namesake_waits
+from dynamo_py.cluster.changes.duplicate_names import duplicate_name_waits
 from dynamo_py.cluster.changes.staging import staged_waits
 from dynamo_py.cluster.maps.members import LEAVING, MEMBER
 from dynamo_py.cluster.membership import Membership
@@ -110,7 +110,7 @@ def waiting_for(view: ClusterView, stats: Stats, ahead_ms: Mapping[bytes, int]) 
             for seen in sorted(view.nodes.values(), key=lambda seen: seen.name)
             for why in _node_waits(view, seen, stats[seen.node], ahead_ms.get(seen.node, 0))
         ),
-        *namesake_waits(view),
+        *duplicate_name_waits(view),
         *staged_waits(view.members),
         *_tombstone_waits(stats),
     ]

@@ -103,12 +103,12 @@ async def test_a_name_that_stands_for_several_nodes_makes_way_for_a_number(is_sh
     ports = await ports_at(listen="0.0.0.0:1", peer_listen="0.0.0.0:2")
     assert ports.reached_at("store:2")
     ports.reached_at("127.0.0.1:2")
-    assert ports.doubted_name == ""
+    assert ports.unverified_name == ""
     ports.reached_at("10.0.0.1:2")
-    assert ports.doubted_name == "store:2"
-    ports.judge_name(is_shared=is_shared)
+    assert ports.unverified_name == "store:2"
+    ports.verify_name(is_shared=is_shared)
     assert ports.advertised == {"client": f"{host}:1", "peer": f"{host}:2"}
-    assert ports.doubted_name == ""
+    assert ports.unverified_name == ""
 
 
 async def test_a_host_that_the_certificate_names_is_advertised_rather_than_another_one():
@@ -118,11 +118,11 @@ async def test_a_host_that_the_certificate_names_is_advertised_rather_than_anoth
     assert not ports.reached_at("127.0.0.1:2")
     assert not ports.reached_at("b.example:2")
     assert ports.reached_at("store:2")
-    assert ports.doubted_name == "store:2"
-    ports.judge_name(is_shared=True)
+    assert ports.unverified_name == "store:2"
+    ports.verify_name(is_shared=True)
     assert ports.advertised["peer"] == "10.0.0.1:2"
     assert not ports.reached_at("store:2")
     assert ports.reached_at("a.example:2")
-    ports.judge_name(is_shared=False)
+    ports.verify_name(is_shared=False)
     assert not ports.reached_at("10.0.0.1:2")
     assert ports.advertised["peer"] == "a.example:2"
