@@ -96,7 +96,7 @@ Every call with its signature and its docstring; [PYTHON](PYTHON.md) explains th
 
 [CONFIGURATION](CONFIGURATION.md#nodes) has the fields of `NodeConfig`,
 [PROTOCOL](PROTOCOL.md#messages) those of what `Admin` returns, and
-[TESTING](TESTING.md#what-a-test-can-do) the simulator.
+[TESTING](TESTING.md#simulation-api) the simulator.
 
 This page is written by `python tools/api_reference.py`: change the docstrings, then run it.
 """
