@@ -1,1 +1,1 @@
-"""A node: its parts, constructed and started; nodes as processes."""
+"""Assembles a node from its parts, and runs one or more nodes as processes."""

@@ -1,4 +1,4 @@
-"""Construction and lifetime of the handlers that answer clients and administrators."""
+"""Constructs and starts the handlers for requests from clients and administrators."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ class ClientService:
         )
 
     def listen(self, nursery: trio.Nursery) -> None:
-        """Accept clients in tasks of ``nursery``. `ClientRequests.run` must be running already."""
+        """Start accepting clients in ``nursery``. `ClientRequests.run` must already be running."""
         connections, control = self._connections, self._connections.access_control
         if control is not None:
             sharing = AuditSharing(connections.links, lambda: self._membership.view)

@@ -1,4 +1,4 @@
-"""A node's connections: its ports, its links to other nodes, and who may connect."""
+"""A node's connections: its ports, its links to other nodes, and the checks on who connects."""
 
 from __future__ import annotations
 
@@ -42,15 +42,15 @@ from dynamo_py.wire.peer.membership import AskProgress
 if TYPE_CHECKING:
     from dynamo_py.http.serving.server import HttpServer
 
-REFUSED_AFTER_S = 0.5
-"""After a change of `security.mode` or of a credential, connections that have become invalid end
-this much later. The connection that asked for the change gets its answer first."""
-WATCHED_S = 1.0
-"""How often the bytes that connections hold are compared with their bound."""
+CLOSE_DELAY_S = 0.5
+"""Delay before connections are closed that a change of `security.mode` or of a credential has made
+invalid. It lets the connection that requested the change receive its reply first."""
+BUFFER_CHECK_S = 1.0
+"""Interval between checks of the connections' buffered bytes against their limit."""
 
 
 class Connections:
-    """All connections of one node."""
+    """Manages all incoming and outgoing connections of one node."""
 
     def __init__(
         self,
@@ -68,7 +68,7 @@ class Connections:
         wall_ms = environment.clock.wall_ms
         self.security = NodeSecurity(config.security, wall_ms=wall_ms, hosts=self._hosts)
         self.environment = self.security.around(environment)
-        """With connections that are as secure as the configuration says."""
+        """The node's environment, with TLS added according to the security settings."""
         self.access_control = access_control_of(
             config,
             self.environment,
@@ -90,7 +90,7 @@ class Connections:
             on_lost=self.handshakes.on_link_lost,
             on_refused=self.removal.on_refused,
             node_at=self.handshakes.node_at,
-            # Answered from memory: an overloaded node must not get more work from probes.
+            # This probe is answered from memory, so it adds no work to an overloaded node.
             probe=AskProgress(storage.node_id),
             on_welcome=self.handshakes.on_welcome,
             shows_node=self.security.shows_node,
@@ -102,17 +102,18 @@ class Connections:
         self._view: ClusterView | None = None
 
     def join(self, membership: Membership, second_cluster: SecondCluster) -> None:
-        """Go on as a member of a cluster."""
+        """Start acting as a member of a cluster."""
         self.handshakes.join(membership, self.links, second_cluster)
         state, me = membership.state, membership.view.me
         self.removal.on_final_refusal.subscribe(lambda: state.merge([], [state.removal_of(me)]))
 
     async def run(self) -> None:
-        """Keep the links, and end connections that may not stay, until cancelled."""
+        """Maintain the links, and close connections that are no longer allowed, until cancelled."""
         self._bound_periodically()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.links.run)
-            # Before there is a cluster: a node may wait for certificates that fit.
+            # Start this before the node has a cluster, because it may need new certificates to
+            # join.
             nursery.start_soon(
                 self.security.run,
                 self.environment.offload,
@@ -129,7 +130,10 @@ class Connections:
         handle: Callable[[Link, Frame], None],
         refusal: Callable[[int], Refusal | None] = lambda held_up_ms: None,
     ) -> None:
-        """Accept connections at the port for ``role``, if there is one; ``handle`` gets frames."""
+        """Accept connections on the port for ``role``, if that port is configured.
+
+        ``handle`` is called for each frame that is received.
+        """
         handle = recorder().handler(handle)
         listening = self.ports.listening.get(role)
         if role in self._listeners:
@@ -156,7 +160,7 @@ class Connections:
             nursery.start_soon(self._listeners[role].run)
 
     async def serve(self, listening: Listening, handle: Callable[[Link, Frame], None]) -> None:
-        """Accept clients at ``listening`` without any check, until cancelled."""
+        """Accept clients at ``listening`` without any security checks, until cancelled."""
         listener = Listener(
             listening,
             role=CLIENT,
@@ -174,23 +178,27 @@ class Connections:
         await listener.run()
 
     def bound_http(self, server: HttpServer) -> None:
-        """Bound the connections of the HTTP server too."""
+        """Apply the memory limit and the certificate checks to the HTTP server's connections
+        too."""
         self.http_server = server
 
-    # --- which connections stay -----------------------------------------------------------------
+    # --- closing connections ----------------------------------------------------------------------
 
     def on_view(self, view: ClusterView) -> None:
-        """End the connections of nodes and users that were removed."""
+        """Close the connections of nodes and users that the new view shows as removed."""
         self._view = view
         self.removal.on_view(view)
         self._close_links_of_older_nodes(view)
         if self.access_control is not None and self.access_control.on_view(view):
-            # Rights end at once, connections later: users who change their own password get the
-            # answer first.
-            self._timers.set(REFUSED_AFTER_S, self._end_invalid_logins)
+            # Rights are revoked immediately, but connections are closed later, so that users who
+            # change their own password receive the reply first.
+            self._timers.set(CLOSE_DELAY_S, self._close_invalid_logins)
 
     def _close_links_of_older_nodes(self, view: ClusterView) -> None:
-        """Disconnect older nodes that connected just before replicas were spread over zones."""
+        """Disconnect nodes whose release is too old to spread replicas over zones.
+
+        Such nodes may have connected just before the cluster switched to that rule.
+        """
         if view.members.spreads_over_zones and view.level < LEVEL_WITH_ZONE_SPREAD:
             nodes = view.nodes.values()
             older = {seen.node for seen in nodes if 0 <= seen.level < LEVEL_WITH_ZONE_SPREAD}
@@ -198,52 +206,55 @@ class Connections:
             self.incoming_links.close_if(older.__contains__, reason)
 
     def configure(self, config: NodeConfig) -> None:
-        """Go on with other settings, and end the connections that they forbid."""
+        """Apply new settings, and close the connections that they no longer allow."""
         before, self._config = self._config, config
         if config.security != before.security:
             self.security.configure(config.security)
-            self._timers.set(REFUSED_AFTER_S, self._close_refused)
+            self._timers.set(CLOSE_DELAY_S, self._close_refused)
             if before.security.mode_in_force == "off":
                 self.links.close_refused(refuse_plain)
         if CLIENT in self._listeners:
             self._listeners[CLIENT].connections_max = config.server.client_connections_max
 
     def _close_refused(self) -> None:
-        """End the connections that `NodeSecurity` would refuse by now."""
+        """Close the open connections that `NodeSecurity` would now reject."""
         for listener in self._listeners.values():
             listener.close_refused()
         if self.http_server is not None:
             self.http_server.close_refused(self.security.why_refused)
-        self._end_invalid_logins()
+        self._close_invalid_logins()
         self.links.close_refused(self.security.check_link)
 
-    def _end_invalid_logins(self) -> None:
-        """End the connections of users who were removed, or whose credential was withdrawn."""
+    def _close_invalid_logins(self) -> None:
+        """Close the connections of users who were removed, or whose credential was revoked."""
         if self.access_control is not None and CLIENT in self._listeners:
             reason = NodeUnavailable("the user was removed, or the credential was withdrawn")
             self._listeners[CLIENT].close_unless(self.access_control.is_valid, reason)
 
     def _bound_periodically(self) -> None:
         self.bound_bytes()
-        self._timers.set(WATCHED_S, self._bound_periodically)
+        self._timers.set(BUFFER_CHECK_S, self._bound_periodically)
 
     def bound_bytes(self, *, is_short: bool = False) -> None:
-        """Close connections that hold too much memory; ``is_short`` says whether it is short."""
+        """Close connections that buffer too much data.
+
+        If ``is_short`` is set, the node is low on memory, and a lower limit applies.
+        """
         bytes_max = HELD_BYTES_MAX_SHORT if is_short else HELD_BYTES_MAX
         for listener in self._listeners.values():
             listener.bound_bytes(bytes_max)
         if self.http_server is not None:
             self.http_server.bound_bytes(bytes_max)
 
-    # --- what is known --------------------------------------------------------------------------
+    # --- reports ----------------------------------------------------------------------------------
 
     def _hosts(self) -> list[str]:
-        """The hosts of the cluster's nodes, as far as this one knows them."""
+        """Return the known hosts of the cluster's nodes."""
         members = () if self._view is None else self._view.nodes.values()
         return hosts_of_cluster(self._config, [each.peer_address for each in members])
 
     def metrics(self) -> dict[str, float]:
-        """The metrics by name."""
+        """Return the metrics for connections, certificates and authentication, by name."""
         control = self.access_control
         return {
             **{n: f for each in self._listeners.values() for n, f in each.metrics().items()},
@@ -253,5 +264,8 @@ class Connections:
 
 
 def _refuse_on_own_link(link: Link, frame: Frame) -> None:
-    """Refuse a request on a link that this node made: nodes ask on links of their own."""
+    """Reject a request that arrives on a link that this node opened.
+
+    A node sends requests only on links that it has opened itself.
+    """
     link.fail(frame, WrongState("this end of the link only asks"))

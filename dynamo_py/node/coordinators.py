@@ -1,4 +1,4 @@
-"""Construction of a node's two coordinators, for eventually consistent and for strong buckets."""
+"""Constructs a node's two coordinators, for eventually consistent and for strong buckets."""
 
 from __future__ import annotations
 
@@ -22,7 +22,10 @@ from dynamo_py.strong.terms import BallotTerms
 
 
 class Coordinators:
-    """The coordinators of one node. `main` gets every request, and passes some on to `strong`."""
+    """The two coordinators of a node.
+
+    `main` receives every request, and passes requests for strong buckets on to `strong`.
+    """
 
     def __init__(
         self,
@@ -75,5 +78,6 @@ class Coordinators:
         self.strong.config = config.coordinator
 
     async def settle(self) -> None:
-        """Complete the proposals of strong buckets that were left undecided, until cancelled."""
+        """Complete any Paxos proposals in strong buckets that were left undecided, until
+        cancelled."""
         await self.strong.settle(self.main.settle)

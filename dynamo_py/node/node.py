@@ -1,8 +1,9 @@
-"""One node: constructs its parts, starts them in order, and stops them in the opposite order.
+"""A node, which constructs its parts, starts them in order, and stops them in reverse order.
 
-The disk comes first, then the state of the cluster (from the disk, by founding or by joining),
-membership, maintenance, and at last the listeners. What a part decides is in that part: `Node`
-passes on what concerns several.
+Storage starts first. The node then obtains the cluster state, either from its disk or by founding
+or joining a cluster. After that it starts membership and background maintenance, and finally the
+listeners. Each part makes its own decisions. `Node` only forwards the events that concern several
+parts.
 """
 
 from __future__ import annotations
@@ -67,20 +68,21 @@ from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.membership import NodeFacts
 
 FINISH_S = 8.0
-"""How long a node that stops waits for the requests in flight. The rest takes up to 2 s more, and
-Docker kills after 10 s."""
+"""How long a stopping node waits for requests in flight. The rest of the shutdown takes up to 2 s,
+and Docker kills the process after 10 s."""
 SEEDS_WAIT_S = 2.0
-"""How long a slow name server may keep a node from starting that knows its cluster."""
+"""How long a slow DNS lookup of the seeds may delay the start of a node that already has a
+cluster."""
 
 log = get_logger(__name__)
 
 
 class Node:
-    """One node of a cluster."""
+    """One node of a cluster, which owns and connects storage, networking and request handling."""
 
     clock_type = HybridClock
 
-    # Constructed once the state of the cluster is known:
+    # These parts are constructed once the cluster state is known.
     membership: Membership
     proposals: Proposals
     voting_copies: VotingCopies
@@ -89,7 +91,7 @@ class Node:
     client_service: ClientService
     peer_service: PeerService
     nursery: trio.Nursery
-    """Runs tasks until the node stops. It is set just before the node accepts requests."""
+    """A nursery for tasks that run until the node stops. Set just before it accepts requests."""
 
     def __init__(self, config: NodeConfig, environment: Environment, storage: NodeStorage) -> None:
         self.config = config = config.checked()
@@ -121,24 +123,26 @@ class Node:
         self._seeds = Seeds(config.seeds, environment.look_up, expect=config.expect)
         self.supervisor = Supervisor(random.Random(environment.random.getrandbits(64)))
         self.writes = Writes(self._random_id, clock.monotonic)
-        """For the puts that start in this process: over HTTP, or from an embedded store."""
+        """Tracks the puts that originate in this process, from HTTP or from an embedded store."""
         self.has_cluster = False
-        """Whether this node knows its cluster. Without one it has neither a status nor metrics."""
+        """Whether this node has joined or founded a cluster. Until then it has no status or
+        metrics."""
         self._started = trio.Event()
-        self._waits_for = ""
+        self._why_waiting = ""
 
     # --- lifetime -------------------------------------------------------------------------------
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[Node]:
-        """Run the node while the body runs; then answer requests in flight, and store the rest.
+        """Run the node for the duration of the ``async with`` block.
 
-        Raises `WrongState` when an address is taken or the cluster refuses this node.
+        On exit, finish the requests in flight, and commit any pending writes. Raises `WrongState`
+        if an address is already in use, or if the cluster rejects this node.
         """
         async with background() as storing:
             storing.start_soon(self.committer.run)
             try:
-                # First: a port in use must stop everything else.
+                # Bind first, so that nothing else starts if a port is in use.
                 await self.ports.bind(self.config, self.environment.transport)
                 async with background() as nursery:
                     nursery.start_soon(self.timers.run)
@@ -170,7 +174,7 @@ class Node:
                     await self.committer.aclose()
 
     async def _cluster_state(self, nursery: trio.Nursery) -> ClusterState:
-        """The state of the cluster: from the disk, from a seed, or newly founded."""
+        """Return the cluster state from the disk, from a seed, or by founding a cluster."""
         before = self._storage.cluster_id
         voter = Voter(self.committer, self._storage.node_id, self.config.name)
         vote = partial(voter.handle, nursery)
@@ -187,13 +191,14 @@ class Node:
         )
         with trio.move_on_after(SEEDS_WAIT_S):
             await self._seeds.refresh()
-        if before is None:  # Nodes without a cluster may have joined another one since.
+        # Peers that had no cluster at the handshake may have joined a different cluster since then.
+        if before is None:
             clusters = self.connections.handshakes.clusters.items()
             self.links.keep(address for address, found in clusters if found == state.cluster_id)
         return state
 
     def _join(self, state: ClusterState) -> None:
-        """Construct the parts that need the state of the cluster, and connect them."""
+        """Construct the parts that need the cluster state, and connect them to each other."""
         config, connections, me = self.config, self.connections, self._storage.node_id
         warnings = ignored_settings(config, state, me)
         for warning in warnings:
@@ -247,7 +252,8 @@ class Node:
 
     def _subscribe_and_join(self) -> None:
         """Subscribe the parts to each other's events, and start acting as a member."""
-        # Repair may fill a damaged copy with what the others have as copies, which may be older.
+        # Damage ends the Paxos term, because repair may refill the replica from the other nodes'
+        # replicas, which may be older.
         self.copies.on_damage.subscribe(self.coordinators.strong.terms.end)
         self.writes.lanes.observe_time(self.clock.wall_ms())
         self.has_cluster = True
@@ -350,7 +356,7 @@ class Node:
         )
 
     def _is_serving(self) -> bool:
-        """Return whether the data directory is known to be current, and not an old copy."""
+        """Return whether the data directory is known to be current, rather than rolled back."""
         return not self.voting_copies.is_suspended
 
     def _open_proposals(self, partitions: int) -> Proposals:
@@ -362,33 +368,35 @@ class Node:
             before_fields=self._storage.allow_fields,
             on_accepted=copies.inspections.note,
         )
-        # A crash may have left locks as proposals, which become copies only later.
+        # After a crash, some locks may exist only as Paxos proposals, which are applied to the
+        # replica later.
         for key, proposal in proposals.among(with_prefix(LOCK_PREFIX), None):
             copies.lease_ages.observe(key, None, proposal.record)
         return proposals
 
     async def _finish(self) -> None:
-        """Answer the requests in flight, refuse new ones, and announce that this node stops."""
+        """Finish the requests in flight, reject new requests, and announce that this node stops."""
         with trio.move_on_after(FINISH_S):
             await self.requests.finish()
         self.background.rollback_detection.report()
         await self.membership.announce_stop()
         log.info("node stopped", node=self.config.name)
 
-    # --- what concerns several parts ------------------------------------------------------------
+    # --- events that concern several parts --------------------------------------------------------
 
     def _on_view(self, view: ClusterView) -> None:
         self.copies.on_cluster(view.nodes.keys(), view.buckets)
         self.connections.on_view(view)
         if not view.names_below(LEVEL_WITH_LARGE_TABLE):
-            # Before that, this node too may still have to go back to the older release.
+            # Not before all members are upgraded, because this node might still be downgraded.
             self._storage.allow_large_table()
         self._discovery.on_view(view)
         self.background.on_view(view)
 
     def configure(self, config: NodeConfig) -> None:
-        """Go on with other values of the settings that change at once."""
-        self.connections.configure(config)  # First, since it may refuse names.
+        """Apply new values of the settings that can be changed without a restart."""
+        # This comes first, because it may reject the new `security.node_names`.
+        self.connections.configure(config)
         logging = (config.log_level, config.log_format)
         if logging != (self.config.log_level, self.config.log_format):
             set_logging(*logging)
@@ -406,7 +414,7 @@ class Node:
         self._recover()
 
     def _recover(self) -> bool:
-        """Rebuild from the store what is derived from it; returns whether the node may go on."""
+        """Rebuild the in-memory state from the store. Return whether the node can keep running."""
         self.copies.rebuild()
         if self.has_cluster:
             self.proposals.load()
@@ -415,18 +423,21 @@ class Node:
         return not (self.has_cluster and self.membership.is_placing)
 
     def _on_wait(self, reason: str) -> None:
-        self._waits_for = f"this node waits for a seed: {reason}"
+        self._why_waiting = f"this node waits for a seed: {reason}"
 
     def note_shortage(self, reason: str) -> None:
-        """Save memory, and refuse new requests for this ``reason``; empty: accept them again."""
+        """Enter or leave low-memory mode, in which the node saves memory and rejects new requests.
+
+        ``reason`` describes the shortage. An empty string means that the shortage is over.
+        """
         self.committer.save_memory(is_short=bool(reason))
         if self.has_cluster:
             self.requests.note_shortage(reason)
 
-    # --- what others ask of a node --------------------------------------------------------------
+    # --- interface for the HTTP server, the process and embedded stores ---------------------------
 
     async def serve(self, listening: Listening) -> None:
-        """Answer clients that connect at ``listening`` until cancelled, as at the client port."""
+        """Serve clients that connect at ``listening``, as on the client port, until cancelled."""
         handle = partial(self.requests.handle, is_owners=True)
         await self.connections.serve(listening, handle)
 
@@ -438,14 +449,17 @@ class Node:
 
     @property
     def is_ready(self) -> bool:
-        """Whether this node serves, awaits no first token, and votes in all its partitions."""
+        """Whether this node is fully operational.
+
+        It serves requests, is not waiting for its first token, and all its replicas are in sync.
+        """
         if not self.has_cluster:
             return False
         is_voting = self._is_serving() and not self.voting_copies.non_voting()
         return is_voting and not self._why_without_tokens()
 
     def _why_without_tokens(self) -> str:
-        """Why this node owns no token; empty if it owns some, or is a member that gets none."""
+        """Return why this node owns no tokens, or "" if it owns some or is not meant to."""
         view = self.view
         member = view.members.get(view.me)
         if view.me in view.ring.owners or member is None or not member.weight:
@@ -457,9 +471,9 @@ class Node:
         return "" if self.background.target_ring.is_spare else "this node owns no token yet"
 
     def why_not_serving(self) -> str:
-        """Why this node does not serve requests, in one line; empty if it does."""
+        """Return a one-line reason why this node is not serving requests, or "" if it is."""
         if not self.has_cluster:
-            return self._waits_for or "this node is starting"
+            return self._why_waiting or "this node is starting"
         if self.requests.why_closed:
             return self.requests.why_closed
         if self.access_control is not None and (reason := self.access_control.why_closed):
@@ -475,22 +489,22 @@ class Node:
 
     @property
     def is_disk_full(self) -> bool:
-        """Whether this node refuses all writes but deletes."""
+        """Whether the disk is full, so that this node rejects all writes except deletes."""
         return self.committer.disk.is_full
 
     @property
     def is_drained(self) -> bool:
-        """Whether this node refuses clients until it is restarted, so that it can be stopped."""
+        """Whether this node is drained: it rejects clients until restarted, and can be stopped."""
         return self.has_cluster and self.client_service.administration.draining.is_drained
 
     async def status(self) -> Status:
-        """The cluster as this node sees it, with the stats that each member reports."""
+        """Return the cluster's status as this node sees it, with the stats of each member."""
         return await self.client_service.administration.status()
 
     def take_request(
         self, message: Message, *, timeout_s: float, user: str | None, on_reply: OnReply
     ) -> None:
-        """Carry out a request of ``user`` that came in over HTTP, like one of a native client."""
+        """Execute a request that ``user`` sent over HTTP, in the same way as a native request."""
         if not self.has_cluster:
             on_reply(NodeUnavailable(self.why_not_serving(), outcome="not_applied"))
         elif self.writes.unsettled and self.writes.must_settle_before(message):
@@ -513,25 +527,25 @@ class Node:
 
     @property
     def view(self) -> ClusterView:
-        """The cluster as this node sees it now."""
+        """This node's current view of the cluster."""
         return self.membership.view
 
     @property
     def addresses(self) -> dict[str, str]:
-        """The addresses that are bound, by role: ``client``, ``peer``, ``http``."""
+        """The bound address for each configured role: ``client``, ``peer`` and ``http``."""
         return self.ports.addresses
 
     @property
     def exposure(self) -> str:
-        """That anybody may use this node, and what to do about it; empty if that is not so."""
+        """A warning with advice if anyone on the network can use this node, otherwise empty."""
         return self.connections.security.exposure(self.addresses.values())
 
     def stats(self) -> NodeFacts:
-        """This node's own stats."""
+        """Return this node's own stats."""
         return self._reports.stats()
 
     def metrics(self) -> dict[str, float]:
-        """This node's metrics, by name."""
+        """Return this node's metrics, by name."""
         metrics = {
             **self._reports.metrics(),
             **self.client_service.metrics(),
@@ -545,7 +559,10 @@ class Node:
         return with_earlier_names(metrics)
 
     def histograms(self) -> dict[str, dict[str, Histogram]]:
-        """Durations since the start: by metric name, then by operation, which may be empty."""
+        """Return the latency histograms since the node started, by metric name and operation.
+
+        The operation is an empty string for a metric that has only one histogram.
+        """
         return {
             "request_duration_seconds": self.client_service.latencies(),
             "commit_duration_seconds": {"": self.committer.durations},

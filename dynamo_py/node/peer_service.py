@@ -1,4 +1,4 @@
-"""Construction and lifetime of the handlers that answer other nodes."""
+"""Constructs and starts the handlers for requests from other nodes."""
 
 from __future__ import annotations
 
@@ -134,9 +134,10 @@ class PeerService:
         )
 
     def listen(self, nursery: trio.Nursery) -> None:
-        """Accept other nodes in tasks of ``nursery``."""
+        """Start accepting connections from other nodes in ``nursery``."""
         self._nursery = nursery
-        # Nodes that had no cluster when they made these links may have joined another one since.
+        # Close the links that were opened before this node had a cluster. Their nodes may have had
+        # no cluster either, and may have joined a different cluster since then.
         reason = NodeUnavailable("this node had no cluster when the link was made")
         self._connections.incoming_links.close_if(lambda node: True, reason)
         self._connections.listen(nursery, PEER, self.requests.handle)

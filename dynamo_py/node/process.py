@@ -1,6 +1,6 @@
-"""Runs a node as a process of its own: signals, scheduling, and how the interpreter is set.
+"""Runs a node as a dedicated process, handling signals, scheduling and interpreter settings.
 
-Whoever starts the process reads its configuration and sets up logging.
+The caller is responsible for reading the configuration and setting up logging.
 """
 
 from __future__ import annotations
@@ -42,43 +42,45 @@ if TYPE_CHECKING:
 
 log = get_logger(__name__)
 
-GC_WHOLE_S = 3600.0
-"""How often the garbage collector looks at all objects."""
-MEMORY_BACK_S = 60.0
-"""How often free memory goes back to the system. Memory that is needed again costs page faults."""
+FULL_GC_INTERVAL_S = 3600.0
+"""Interval between full garbage collections."""
+MEMORY_RELEASE_S = 60.0
+"""Interval at which free memory is returned to the system. Doing so more often would cause page
+faults when the memory is needed again."""
 SWITCH_INTERVAL_S = 0.0005
-"""How long the committing thread may keep the interpreter from the event loop. Python's default of
-5 ms is longer than a whole request."""
+"""Maximum time for which the commit thread can hold the GIL while the event loop waits. Python's
+default of 5 ms is longer than a whole request."""
 STOP_S_MAX = 20.0
-"""A node that still runs this long after the signal, on a disk that hangs for instance, shows on
-stderr what its threads are doing, and exits with status 1."""
+"""Maximum time for a shutdown. A node that is still running this long after a stop signal, for
+example because its disk hangs, prints its threads' tracebacks to stderr and exits with status 1."""
 REPEATED_LINES_S = 2.0
-"""How often the log is looked through for lines that were held back long enough."""
-MEMORY_WATCHED_S = 0.05
-"""How often the memory in use is compared with its limit, if there is one."""
-MEMORY_LIMITS_S = 10.0
-"""How often that limit is read again, and looked for."""
-MEMORY_SAVED_S = 1.0
-"""How often memory is given back while it is short."""
-LAG_NOTED_S = 1.0
-"""How often the event loop's lag is measured at least. Each timer measures it."""
+"""Interval between checks for suppressed log lines whose repeat count is due."""
+MEMORY_CHECK_S = 0.05
+"""Interval between checks of the memory usage against the memory limit, if there is a limit."""
+LIMITS_REFRESH_S = 10.0
+"""Interval at which the process checks for a new or changed memory limit."""
+SHORTAGE_RELEASE_S = 1.0
+"""Interval at which memory is released while the process is low on memory."""
+LAG_SAMPLE_S = 1.0
+"""Maximum interval between measurements of the event loop's lag. Every timer measures the lag."""
 
 
 def run(config: NodeConfig) -> None:
-    """Run a node until SIGTERM, SIGINT or SIGHUP, or until it has left its cluster.
+    """Run a node until it receives SIGTERM, SIGINT or SIGHUP, or has left its cluster.
 
-    Returns when it has drained. Raises a `DynamoError` if it cannot start or go on, such as
-    `NodeRemoved`.
+    Returns after the requests in flight have finished. Raises a `DynamoError`, such as
+    `NodeRemoved`, if the node cannot start or keep running.
     """
     with StopSignals() as signals:
         allow_all_files()
         give_back_large_blocks()
         sys.setswitchinterval(SWITCH_INTERVAL_S)
-        collect_young_objects_only()  # Before the log is read, which makes very many objects.
+        # Do this before the commit log is read, which creates very many objects.
+        collect_young_objects_only()
         environment = real_environment()
-        # While the storage is opened, which is mostly to wait for the disk.
+        # Import in the background while the storage is opened, which mostly waits for the disk.
         loading = Thread(target=import_module, args=("dynamo_py.node.node",))
-        with suppress(RuntimeError):  # There may be no thread left: then it is imported below.
+        with suppress(RuntimeError):  # If no thread can be started, the import below does the work.
             loading.start()
         try:
             with open_storage(config.checked(), environment) as storage:
@@ -92,21 +94,23 @@ def run(config: NodeConfig) -> None:
             raise WrongState(f"the node had to stop: {reason}; then start it again") from error
         finally:
             write_repeated_lines(is_end=True)
-            if loading.is_alive():  # An import that the end of the process interrupts fails.
+            # The import would fail if the process exited in the middle of it.
+            if loading.is_alive():
                 loading.join()
 
 
 class StopSignals:
-    """What SIGTERM, SIGINT (Ctrl-C) and SIGHUP (a closed terminal) do while the body runs.
+    """A context manager that handles SIGTERM, SIGINT (Ctrl-C) and SIGHUP (a closed terminal).
 
-    The first one stops the node. Before `stop` is set there is nothing to finish, and the process
-    ends at once. While the node stops, further ones change nothing, but for SIGINT: it ends the
-    process at once. SIGHUP stays ignored under nohup.
+    The first signal stops the node. If `stop` has not been set yet, there is nothing to finish, and
+    the process exits immediately. During the shutdown, further signals are ignored, except that
+    SIGINT kills the process immediately. Under nohup, SIGHUP stays ignored.
     """
 
     def __init__(self) -> None:
         self.stop: Callable[[], None] | None = None
-        """Called by a signal handler: at any moment, in the main thread."""
+        """Stops the node. A signal handler calls it, so it can run at any time in the main
+        thread."""
         self._is_received = False
         self._before = ExitStack()
 
@@ -133,11 +137,11 @@ class StopSignals:
                 finish_output()
             finally:
                 os._exit(0)
-        # Not a handler in Python, which would wait for a call into C that hangs.
+        # Use the default action, because a Python handler would not run while a C call hangs.
         signal.signal(signal.SIGINT, signal.SIG_DFL)
-        with suppress(RuntimeError):  # It takes a thread, and there may be none left.
+        with suppress(RuntimeError):  # This needs a thread, and the system may have none left.
             faulthandler.dump_traceback_later(STOP_S_MAX, exit=True)
-        # That waits for who reads stderr. If nobody does, the system ends the process.
+        # The traceback dump blocks if stderr is not being read. The alarm then kills the process.
         signal.signal(signal.SIGALRM, signal.SIG_DFL)
         signal.alarm(int(STOP_S_MAX) + 2)
         log.info("stopping", signal=name)
@@ -145,14 +149,15 @@ class StopSignals:
 
 
 def _use_batch_scheduling() -> None:
-    """Do not interrupt other processes when this one is woken (``SCHED_BATCH``).
+    """Switch to ``SCHED_BATCH``, so that this process does not preempt others when it wakes up.
 
-    By default Linux wakes a node at once for each request. When all cores are busy it is better
-    to wait for one: more requests arrive meanwhile, and together they cost less
-    (docs/design/hot-path.md). A policy that the operator has chosen is left alone.
+    By default, Linux runs a node immediately for each request. If all cores are busy, it is better
+    to wait for a free core. More requests arrive in the meantime, and handling them together costs
+    less (see docs/design/hot-path.md). A scheduling policy that the operator has chosen is left
+    unchanged.
     """
     if sys.platform == "linux" and os.sched_getscheduler(0) == os.SCHED_OTHER:
-        with suppress(PermissionError):  # Some containers forbid it.
+        with suppress(PermissionError):  # Some containers do not allow this.
             os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 
 
@@ -163,24 +168,27 @@ async def _run_until_signal(node: Node, signals: StopSignals) -> None:
         waiting.start_soon(_collect_all_periodically)
         waiting.start_soon(_give_back_memory_periodically)
         waiting.start_soon(_write_repeated_lines_periodically)
-        waiting.start_soon(_stay_within_memory, node, MemoryLimits())
+        waiting.start_soon(_enforce_memory_limit, node, MemoryLimits())
         with trio.CancelScope() as starting:
             waiting.start_soon(_cancel_start, starting, started, stopped)
             async with node.running():
                 started.set()
-                # Not before: the kernel's thread that syncs files has begun as this one was, and is
-                # not to wait for a core.
+                # Switch only now. The kernel thread that syncs files inherits this thread's policy
+                # when it starts, and it should not have to wait for a core.
                 _use_batch_scheduling()
                 event_loop().delay_idle_trio(NODE_TRIO_DELAY_S)
                 waiting.start_soon(_set_once_left, node, stopped)
                 waiting.start_soon(_log_once_ready, node)
-                _note_lag_periodically(node.timers)
+                _sample_lag_periodically(node.timers)
                 await stopped.wait()
                 write_repeated_lines(is_end=True)
 
 
 def _call_in_loop(call: Callable[[], object]) -> Callable[[], None]:
-    """A function for signal handlers: has ``call`` called by this event loop while it runs."""
+    """Return a function that signal handlers can use to run ``call`` in this event loop.
+
+    The function does nothing once the loop has finished.
+    """
     token = trio.lowlevel.current_trio_token()
 
     def call_soon() -> None:
@@ -193,7 +201,7 @@ def _call_in_loop(call: Callable[[], object]) -> Callable[[], None]:
 async def _cancel_start(
     starting: trio.CancelScope, started: trio.Event, stopped: trio.Event
 ) -> None:
-    """End a node that is stopped while it still starts: it may wait for a seed for ever."""
+    """Cancel the startup if a stop is requested, because it could wait for a seed forever."""
     await stopped.wait()
     if not started.is_set():
         log.info("stopped before it had started")
@@ -201,7 +209,7 @@ async def _cancel_start(
 
 
 async def _log_once_ready(node: Node) -> None:
-    """A node that has started may still wait for the others, or for copies of its records."""
+    """Log when the node is ready. After starting, it may still wait for peers or bootstrap."""
     await node.wait_ready()
     log.info("node ready", node=node.config.name)
 
@@ -211,33 +219,33 @@ async def _set_once_left(node: Node, stopped: trio.Event) -> None:
     stopped.set()
 
 
-def _note_lag_periodically(timers: Timers) -> None:
-    """Set one timer after the other: `Timers` measures the lag with each of them."""
-    timers.set(LAG_NOTED_S, partial(_note_lag_periodically, timers))
+def _sample_lag_periodically(timers: Timers) -> None:
+    """Keep a timer running at all times, because `Timers` measures the lag when a timer fires."""
+    timers.set(LAG_SAMPLE_S, partial(_sample_lag_periodically, timers))
 
 
 async def _collect_all_periodically() -> None:
-    """Free what became garbage after it was new, such as objects of lost connections."""
+    """Collect older garbage, such as objects of lost connections, which young collections miss."""
     while True:
-        await trio.sleep(GC_WHOLE_S)
+        await trio.sleep(FULL_GC_INTERVAL_S)
         collect_all()
 
 
 async def _give_back_memory_periodically() -> None:
     while True:
-        await trio.sleep(MEMORY_BACK_S)
-        # In a thread: it takes 0.2 ms for each MB, which requests would wait for.
+        await trio.sleep(MEMORY_RELEASE_S)
+        # Use a thread, because this takes 0.2 ms per MB and would otherwise delay requests.
         await trio.to_thread.run_sync(give_back_free_memory)
 
 
-async def _stay_within_memory(node: Node, limits: MemoryLimits) -> None:
-    """Have the node refuse new requests while memory is short."""
-    saved_s = -MEMORY_SAVED_S
+async def _enforce_memory_limit(node: Node, limits: MemoryLimits) -> None:
+    """Watch the memory usage, and make the node reject new requests while memory is low."""
+    saved_s = -SHORTAGE_RELEASE_S
     is_short = False
     read_s = trio.current_time()
     while True:
-        await trio.sleep(MEMORY_WATCHED_S if limits else MEMORY_LIMITS_S)
-        if trio.current_time() >= read_s + MEMORY_LIMITS_S:
+        await trio.sleep(MEMORY_CHECK_S if limits else LIMITS_REFRESH_S)
+        if trio.current_time() >= read_s + LIMITS_REFRESH_S:
             read_s = trio.current_time()
             limits.refresh()
         reason = limits.shortage()
@@ -247,7 +255,7 @@ async def _stay_within_memory(node: Node, limits: MemoryLimits) -> None:
             log.info("new requests are taken again")
             node.note_shortage("")
         is_short = bool(reason)
-        if is_short and trio.current_time() >= saved_s + MEMORY_SAVED_S:
+        if is_short and trio.current_time() >= saved_s + SHORTAGE_RELEASE_S:
             saved_s = trio.current_time()
             node.note_shortage(reason)
             node.connections.bound_bytes(is_short=True)

@@ -1,12 +1,12 @@
-"""The configurations of several nodes on one machine, made from that of the first.
+"""Derives the configurations of several nodes on one machine from the first node's.
 
     name        n1                n1-2              n1-3
     data_dir    data              data-2            data-3
     ports       7700 7701 7702    7710 7711 7712    7720 7721 7722
 
-The first node has the given configuration unchanged, so the number of nodes may differ at each
-start. The ``machine`` of the others is the first node's name, which is also the name of its own
-machine as long as it gives none.
+The first node uses the given configuration unchanged, so you can change the number of nodes from
+one start to the next. If ``machine`` is not set, the other nodes use the first node's name for it.
+That is also the first node's default machine name.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from dynamo_py.errors import InvalidRequest
 from dynamo_py.storage.directory import NODE_FILE
 
 PORT_STEP = 10
-"""From a port of one node to the same port of the next one."""
+"""The difference between the corresponding ports of consecutive nodes."""
 _ADDRESSES = (
     "listen",
     "peer_listen",
@@ -34,19 +34,19 @@ _ADDRESSES = (
 
 
 def configs_of(config: NodeConfig) -> list[NodeConfig]:
-    """The configuration of each of the ``config.processes`` nodes.
+    """Return the configuration of each of the ``config.processes`` nodes.
 
-    Raises `InvalidRequest` where ports collide, are missing, or would be above 65535.
+    Raises `InvalidRequest` if ports collide, are missing, or would exceed 65535.
     """
     if config.processes == 1:
         return [config]
-    configs = [config, *(_counted(config, number) for number in range(2, config.processes + 1))]
+    configs = [config, *(_nth_config(config, number) for number in range(2, config.processes + 1))]
     _refuse_collisions(configs)
     return configs
 
 
 def missing_nodes(config: NodeConfig) -> Iterator[tuple[str, str]]:
-    """The names and directories of nodes that an earlier start with more processes has made."""
+    """Yield the name and directory of each node left over from a start with more processes."""
     for number in count(config.processes + 1):
         directory = _directory(config, number)
         if not (Path(directory) / NODE_FILE).exists():
@@ -54,17 +54,17 @@ def missing_nodes(config: NodeConfig) -> Iterator[tuple[str, str]]:
         yield _numbered(config.name, number), directory
 
 
-def _counted(first: NodeConfig, number: int) -> NodeConfig:
-    """The configuration of node ``number``, which is at least 2."""
-    addresses = {name: _counted_address(first, name, number) for name in _ADDRESSES}
+def _nth_config(first: NodeConfig, number: int) -> NodeConfig:
+    """Return the configuration of node ``number``, which must be at least 2."""
+    addresses = {name: _nth_address(first, name, number) for name in _ADDRESSES}
     counted = msgspec.structs.replace(
         first,
         name=_numbered(first.name, number),
         data_dir=_directory(first, number),
         machine=first.machine or first.name,
-        seeds=first.seeds or (_address_here(first),),
-        # The first nodes of all machines found the cluster. The others still have to know whether a
-        # seed stands for several nodes.
+        seeds=first.seeds or (_local_peer_address(first),),
+        # Only the first node on each machine takes part in founding the cluster. The others need
+        # `expect` only to know that a seed stands for several nodes.
         expect=first.expect if first.expect > len(first.seeds) else 0,
         **addresses,
     )
@@ -76,16 +76,18 @@ def _numbered(name: str, number: int) -> str:
 
 
 def _directory(first: NodeConfig, number: int) -> str:
-    return _numbered(str(Path(first.data_dir).absolute()), number)  # Not ".-2".
+    # The absolute path avoids a name such as ".-2".
+    return _numbered(str(Path(first.data_dir).absolute()), number)
 
 
-def _counted_address(first: NodeConfig, setting: str, number: int) -> str | None:
+def _nth_address(first: NodeConfig, setting: str, number: int) -> str | None:
     address: str | None = getattr(first, setting)
     if address is None:
         return None
     host, _, port = address.rpartition(":")
     if not port.isascii() or not port.isdigit() or int(port) == 0:
-        return address  # Any free port; or no address, which is refused when it is bound.
+        # Port 0 means any free port. An invalid address is rejected when it is bound.
+        return address
     counted = int(port) + PORT_STEP * (number - 1)
     if counted > 65535:
         raise InvalidRequest(
@@ -95,8 +97,8 @@ def _counted_address(first: NodeConfig, setting: str, number: int) -> str | None
     return f"{host}:{counted}"
 
 
-def _address_here(first: NodeConfig) -> str:
-    """The address at which the nodes of this machine reach the first one."""
+def _local_peer_address(first: NodeConfig) -> str:
+    """Return the address at which the other nodes on this machine reach the first node."""
     host, _, port = (first.peer_listen or "").rpartition(":")
     if not port.isdigit() or int(port) == 0:
         raise InvalidRequest(

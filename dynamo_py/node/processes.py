@@ -1,15 +1,15 @@
-"""Runs several nodes of one machine: a process for each, and this one, which watches them.
+"""Runs several nodes on one machine, each in a child process that this process supervises.
 
-- A node that ends by itself is started again, after a pause that grows with each such end. The
-  others go on meanwhile.
-- If none runs any more, this process ends as well, with the status of the last one: its own
-  supervisor (systemd, a container engine) sees that, and decides.
-- A node that has left its cluster is not started again.
-- SIGTERM, SIGINT and SIGHUP go to all nodes. This process ends when the last of them has.
-- If this process is killed, the system sends SIGTERM to the nodes: none is left behind.
+- If a node exits unexpectedly, it is restarted with exponential backoff. The other nodes keep
+  running.
+- If no node is running any more, this process exits too, with the status of a node that failed. Its
+  own supervisor, such as systemd or a container engine, then decides what to do.
+- A node that has left its cluster is not restarted.
+- SIGTERM, SIGINT and SIGHUP are forwarded to all nodes. This process exits after the last node.
+- If this process is killed, the kernel sends SIGTERM to the nodes, so none is left behind.
 
-The processes are forked, so that the program is loaded once, and a node that is started again has
-the release of the others even while another one is being installed.
+The children are forked. The program is therefore loaded only once, and a restarted node runs the
+same release as the others, even while a new release is being installed.
 """
 
 from __future__ import annotations
@@ -23,47 +23,48 @@ from dataclasses import dataclass
 
 import dynamo_py.http.application
 import dynamo_py.http.metrics
-import dynamo_py.node.node  # noqa: F401  # Before the forks, as said above.
+import dynamo_py.node.node  # noqa: F401  # Load the program before forking; see above.
 from dynamo_py.config import NodeConfig
 from dynamo_py.observability.log import get_logger, write_repeated_lines
 
 PAUSE_S_MIN = 1.0
-"""The pause before a node is started again. Each further end doubles it, up to `PAUSE_S_MAX`."""
+"""The initial delay before a node is restarted. It doubles with each exit, up to `PAUSE_S_MAX`."""
 PAUSE_S_MAX = 60.0
 STEADY_S = 300.0
-"""After a node has run for this long, its next pause is the shortest again."""
+"""After a node has run for this long, its restart delay is reset to `PAUSE_S_MIN`."""
 _STOP = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 _PR_SET_PDEATHSIG = 1
-"""Of Linux, for prctl(2)."""
+"""Linux's prctl(2) option that sends a process a signal when its parent dies."""
 
 log = get_logger(__name__)
 
 
 @dataclass(slots=True)
 class _Process:
-    """A node, and its process while it runs."""
+    """One supervised node, with its process id while it is running."""
 
     config: NodeConfig
     pid: int | None = None
     started_s: float = 0.0
     due_s: float = 0.0
-    """The time of the next start, while it does not run."""
+    """The time at which to start the node, if it is not running."""
     pause_s: float = PAUSE_S_MIN
-    """How long to wait before the next start."""
+    """The delay before the next restart."""
     status: int = 0
-    """The exit status of the last process."""
+    """The exit status of the node's most recent process."""
 
 
 def run_each(configs: Sequence[NodeConfig], monotonic: Callable[[], float]) -> NodeConfig | int:
     """Fork a process for each node, and keep them running until a signal stops them.
 
-    In each new process this returns at once, with the configuration of its node. In this one it
-    returns once no node runs, with the exit status: 0 if all were stopped or have left.
+    In each child process, this returns immediately with that node's configuration. In the parent,
+    it returns an exit status once no node is running. The status is 0 if all nodes were stopped or
+    have left the cluster.
     """
     awaited = {signal.SIGCHLD, *_STOP}
-    if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN:  # Under nohup.
+    if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN:  # nohup ignores SIGHUP.
         awaited.remove(signal.SIGHUP)
-    # While they are blocked, only `sigtimedwait` receives them, and nothing is interrupted.
+    # Blocked signals are received only by `sigtimedwait`, so they interrupt nothing.
     before = signal.pthread_sigmask(signal.SIG_BLOCK, awaited)
     processes = _Processes(configs, monotonic)
     while True:
@@ -81,7 +82,7 @@ def run_each(configs: Sequence[NodeConfig], monotonic: Callable[[], float]) -> N
 
 
 class _Processes:
-    """The processes of all nodes."""
+    """Starts, stops and restarts the processes of all nodes."""
 
     def __init__(self, configs: Sequence[NodeConfig], monotonic: Callable[[], float]) -> None:
         self._all = [_Process(config) for config in configs]
@@ -90,38 +91,39 @@ class _Processes:
 
     @property
     def are_running(self) -> bool:
-        """Whether any of them runs."""
+        """Whether at least one node is running."""
         return any(each.pid is not None for each in self._all)
 
     @property
     def status(self) -> int:
-        """The exit status of a node that did not end as it should; 0 if all did."""
+        """The exit status of a node that failed, or 0 if none did."""
         return next((each.status for each in self._all if each.status), 0)
 
     @property
     def idle_s(self) -> float:
-        """How long there is nothing to do, unless a signal arrives."""
+        """How long the supervisor can sleep unless a signal arrives."""
         due = min((each.due_s for each in self._all if each.pid is None), default=math.inf)
         return max(0.0, min(due - self._monotonic(), PAUSE_S_MAX))
 
     def start_due(self) -> NodeConfig | None:
-        """Start the nodes that are due.
+        """Fork a process for each node that is due to start.
 
-        Returns a node's configuration in its new process, and None in this one.
+        Returns the node's configuration in the child process, and None in the parent.
         """
         parent = os.getpid()
         for each in self._all:
             if each.pid is None and each.due_s <= self._monotonic():
-                write_repeated_lines(is_end=True)  # Else the new process would write them too.
+                # Flush these now, because the child would otherwise write them too.
+                write_repeated_lines(is_end=True)
                 each.pid = os.fork()
                 if not each.pid:
-                    _end_with(parent)
+                    _exit_with_parent(parent)
                     return each.config
                 each.started_s, each.status = self._monotonic(), 0
         return None
 
     def stop(self, number: signal.Signals) -> None:
-        """Pass a signal on to all nodes, and start none of them again."""
+        """Forward a signal to all nodes, and stop restarting them."""
         self._is_stopping = True
         for each in self._all:
             if each.pid is None:
@@ -130,20 +132,22 @@ class _Processes:
                 os.kill(each.pid, number)
 
     def collect(self) -> None:
-        """Note which nodes have ended, and when to start them again."""
+        """Reap the processes that have exited, and schedule their restarts."""
         for each in self._all:
             if each.pid is not None:
                 ended, how = os.waitpid(each.pid, os.WNOHANG)
                 if ended:
                     each.pid = None
-                    self._on_end(each, os.waitstatus_to_exitcode(how))
+                    self._on_exit(each, os.waitstatus_to_exitcode(how))
 
-    def _on_end(self, ended: _Process, code: int) -> None:
-        """``code`` is the exit status, or a signal's number below 0."""
+    def _on_exit(self, ended: _Process, code: int) -> None:
+        """Handle a node's exit. ``code`` is its exit status, or the negated number of a signal."""
         ended.due_s = math.inf
-        if code == 0 or (self._is_stopping and -code in _STOP):  # It had no handler yet.
+        # A stop signal kills a node that has not installed its handlers yet, which is no failure.
+        if code == 0 or (self._is_stopping and -code in _STOP):
             return
-        ended.status = code if code > 0 else 128 - code  # As shells show it.
+        # Shells report a signal as 128 plus its number.
+        ended.status = code if code > 0 else 128 - code
         node, how = ended.config.name, code if code > 0 else signal.Signals(-code).name
         if self._is_stopping:
             log.error("node has not stopped as it should", node=node, status=how)
@@ -156,10 +160,11 @@ class _Processes:
         ended.pause_s = min(2 * ended.pause_s, PAUSE_S_MAX)
 
 
-def _end_with(parent: int) -> None:
-    """Have the system stop this process when ``parent`` ends, however that happens."""
-    # Ctrl-C goes to the whole group of processes, and a second one would end this node at once.
+def _exit_with_parent(parent: int) -> None:
+    """Ask the kernel to stop this process when ``parent`` exits, for whatever reason."""
+    # Leave the parent's process group. Otherwise the node would receive Ctrl-C both directly and
+    # from the parent, and the second SIGINT would kill it immediately.
     os.setpgid(0, 0)
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGTERM)
-    if os.getppid() != parent:  # It has ended before the call.
+    if os.getppid() != parent:  # The parent exited before the prctl call.
         os._exit(0)

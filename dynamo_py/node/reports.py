@@ -44,7 +44,7 @@ class NodeReports:
         self._is_draining = is_draining
 
     def effective_settings(self) -> dict[str, Any]:
-        """Return the settings whose values the cluster or the system decides, by name."""
+        """Return, by name, the settings whose actual values come from the cluster or the system."""
         bound = self._connections.ports.addresses
         return {
             "data_dir": str(Path(self._data_dir).absolute()),

@@ -70,7 +70,7 @@ async def test_garbage_is_refused_at_once_and_reads_and_writes_nothing(node):
 
 
 async def test_a_connection_that_holds_too_many_bytes_is_closed(tmp_path, monkeypatch):
-    monkeypatch.setattr(connections, "WATCHED_S", 0.01)
+    monkeypatch.setattr(connections, "BUFFER_CHECK_S", 0.01)
     monkeypatch.setattr(connections, "HELD_BYTES_MAX", 1000)
     async with (
         dynamo_py.open_node(

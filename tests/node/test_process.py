@@ -28,7 +28,7 @@ async def test_the_lag_of_an_idle_node_is_measured_once_a_second(autojump_clock,
 
     monkeypatch.setattr(timers.lag, "note", note)
     with trio.move_on_after(3.5):
-        process._note_lag_periodically(timers)
+        process._sample_lag_periodically(timers)
         await timers.run()
     assert noted_s == pytest.approx([1.0, 2.0, 3.0], abs=0.05)
 
