@@ -98,22 +98,22 @@ def _section(kind: type, node: ast.ClassDef) -> str:
 def _facts(kind: type, declared: Declaration) -> Iterator[str]:
     """What the decorator says."""
     if declared.since and kind not in ANSWERS:
-        yield f"Since level {declared.since}."
+        yield f"Added in level {declared.since}."
     if declared.needs is not None:
         yield _need(declared.needs)
     if declared.answer is not None:
         has_placement = "placement_digest" in kind.__annotations__
-        yield f"Answered with `{declared.answer.__name__}`{' or `OtherPlacement`' * has_placement}."
+        yield f"The reply is `{declared.answer.__name__}`{' or `OtherPlacement`' * has_placement}."
     if declared.needs is not None and declared.nodes_ask:
-        yield "Nodes send it to one another, too."
+        yield "Nodes also send this request to each other."
 
 
 def _need(need: Need) -> str:
     if not need.right:
-        return "Any user may send it."
+        return "Any user may send this request."
     where = f"the {need.field.replace('_', ' ')}" if need.field else "everything"
-    more = f", with `{need.write_if}` `write`" if need.write_if else ""
-    return f"Needs `{need.right}` on {where}{more}."
+    more = f", or `write` if `{need.write_if}` is set" if need.write_if else ""
+    return f"Requires the `{need.right}` right on {where}{more}."
 
 
 def _rows(kind: type, node: ast.ClassDef, since: int) -> Iterator[str]:

@@ -1,1 +1,1 @@
-"""What travels between processes, sans-IO: frames, messages, the codec table, the handshake."""
+"""The wire protocol, without any I/O: frames, messages, their encoding and the handshake."""

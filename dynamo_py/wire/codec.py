@@ -1,11 +1,11 @@
-"""The numbers of the messages, and their bodies as bytes.
+"""Encoding and decoding of message bodies, and the table of message numbers.
 
-A body is the message's fields as one MessagePack array, in their order and without names. The
-decoder of a number accepts exactly that message: the type and range of every field are checked,
-extension types and trailing bytes are refused, and the types bound the depth. (Why not CBOR:
-docs/design/wire-format.md.)
+A body is a MessagePack array of the message's fields, in declaration order and without names. Each
+message number has a decoder that accepts only that message. The decoder checks the type and range
+of every field, and rejects extension types and trailing bytes. The declared types also limit the
+nesting depth. docs/design/wire-format.md explains why the format is not CBOR.
 
-The messages declare their numbers (`dynamo_py.wire.messages`).
+Each message declares its own number (see `dynamo_py.wire.messages`).
 """
 
 from __future__ import annotations
@@ -69,24 +69,27 @@ TOPICS = (
     *(values, finding, buckets, cluster, members, settings, activity, users, backups, fencing),
     *(replicas, index, ballots, membership, anti_entropy, tombstones, transfers),
 )
-"""The modules that declare messages, in the order of the manual."""
+"""The modules that declare messages, in the order in which the manual lists them."""
 
 NUMBERS: dict[type[Message], int] = {kind: each.number for kind, each in DECLARED.items()}
 TABLE = {number: kind for kind, number in sorted(NUMBERS.items(), key=itemgetter(1))}
 
 WITH_VALUE = frozenset((Put, ReplicaPuts))
-"""The messages that bring a large value to a node. `frames.LARGE_ITEMS` says where it is."""
+"""The messages that can carry a large value to a node. `frames.LARGE_ITEMS` gives the position of
+the value in each body."""
 
-_FREQUENT_ANSWERS = frozenset((Stored, Fetched, Copy))
-"""Answers that older clients get for each request, and that they know if they have asked."""
+_FREQUENT_REPLIES = frozenset((Stored, Fetched, Copy))
+"""The replies to gets and puts, which have a fast path for older clients. They need no level check,
+because a client that sent the request also knows its reply."""
 
 _encode = msgpack_encode()
 _decoders: dict[int, msgspec.msgpack.Decoder[Any]] = {}
-"""Made when their message first arrives: a client needs few of them."""
+"""The decoders by message number. Each is created on first use, because a client needs only a few
+of them."""
 
 
 def encode_request(message: Message, level: int = LEVEL) -> tuple[int, bytes | Segments]:
-    """As `encode_body`, but a large value that goes to a node is not copied."""
+    """Encode a message like `encode_body`, but avoid copying a large value that it carries."""
     if type(message) in WITH_VALUE:
         value = _value_of(message)
         if value is not None and len(value) >= LARGE_VALUE_BYTES and level == LEVEL:
@@ -96,13 +99,14 @@ def encode_request(message: Message, level: int = LEVEL) -> tuple[int, bytes | S
 
 
 def encode_body(message: Message, level: int = LEVEL) -> tuple[int, bytes]:
-    """The number and the encoded body of ``message``, as a side of ``level`` knows it.
+    """Return the number and the encoded body of ``message``, for a receiver of ``level``.
 
-    Raises `ProtocolError` if that side does not know the message.
+    Fields that were added after that level are omitted. Raises `ProtocolError` if the receiver is
+    too old to handle the message.
     """
     kind = type(message)
     if level < LEVEL:
-        if kind in _FREQUENT_ANSWERS and (count := flat_fields_at(kind, level)):
+        if kind in _FREQUENT_REPLIES and (count := flat_fields_at(kind, level)):
             return NUMBERS[kind], _encode(msgspec.structs.astuple(message)[:count])
         if isinstance(message, Traced):
             number, body = encode_body(decode_body(message.number, message.body), level)
@@ -114,7 +118,7 @@ def encode_body(message: Message, level: int = LEVEL) -> tuple[int, bytes]:
                 f"the other side is of release {RELEASES[level]}, which has no {kind.__name__}:"
                 " upgrade it first"
             )
-        if missing := _missing_at(level, message):
+        if missing := _missing_feature(level, message):
             raise ProtocolError(
                 f"the other side is of release {RELEASES[level]}, which has no {missing}: upgrade"
                 " it first"
@@ -123,8 +127,8 @@ def encode_body(message: Message, level: int = LEVEL) -> tuple[int, bytes]:
     return NUMBERS[kind], _encode(message)
 
 
-def _missing_at(level: int, message: Message) -> str:
-    """What a side of ``level`` lacks to carry out a client's request; empty if nothing."""
+def _missing_feature(level: int, message: Message) -> str:
+    """Return the feature that this request needs and ``level`` lacks, or "" if there is none."""
     match message:
         case Get() | Put() if level < LEVEL_WITH_STRONG and is_strong(message.key):
             return "strong buckets"
@@ -143,14 +147,14 @@ def _missing_at(level: int, message: Message) -> str:
 
 
 def decode_body(number: int, body: bytes | Segments) -> Message:
-    """The message in ``body``; raises `ProtocolError` if that is not exactly one message."""
+    """Decode a message. Raise `ProtocolError` unless ``body`` is exactly one valid message."""
     decoder = _decoders.get(number) or _add_decoder(number)
     try:
         if isinstance(body, Segments):
             envelope = decode_around(decoder.decode, body)
             if _value_of(envelope) is not None:
                 return _with_value(envelope, body.value)
-            body = body.joined()  # A batch that has more than the one record.
+            body = body.joined()  # The batch has more than one record.
         message: Message = decoder.decode(body)
     except UNREADABLE as error:
         raise ProtocolError(f"a wrong {TABLE[number].__name__} message: {error}") from None
@@ -158,7 +162,7 @@ def decode_body(number: int, body: bytes | Segments) -> Message:
 
 
 def _value_of(message: Message) -> bytes | None:
-    """The only value of a message of `WITH_VALUE`; None if it has none, or several."""
+    """Return the value in a `WITH_VALUE` message, or None unless it has exactly one value."""
     if isinstance(message, Put):
         return message.value
     assert isinstance(message, ReplicaPuts)
@@ -166,7 +170,7 @@ def _value_of(message: Message) -> bytes | None:
 
 
 def _with_value(message: Message, value: Any) -> Message:
-    """``message`` with another value."""
+    """Return a copy of ``message`` with its value replaced."""
     if isinstance(message, Put):
         return msgspec.structs.replace(message, value=value)
     assert isinstance(message, ReplicaPuts)

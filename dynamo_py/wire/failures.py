@@ -1,8 +1,9 @@
-"""Errors as messages: how `dynamo_py.errors` are sent to the other side of a connection.
+"""Conversion between exceptions and `Failure` messages.
 
-An error keeps its class, its message, its outcome and its facts. One that only a module knows is
-sent as the nearest class of `dynamo_py.errors`. A class that this side does not know, of a newer
-node, becomes a plain `DynamoError`.
+An error keeps its class, message, outcome and facts (machine-readable details) on the way to the
+other side. An error class that is defined outside `dynamo_py.errors` is sent as its nearest base
+class in that module. If a newer node sends a class that this release does not know, the error
+becomes a plain `DynamoError`.
 """
 
 from __future__ import annotations
@@ -34,11 +35,12 @@ _FACTS: dict[type[DynamoError], dict[str, tuple[Any, Any]]] = {
     errors.WriteExpired: {"now_ms": (int, 0)},
     errors.NodeRemoved: {"standing": (str, "")},
 }
-"""The facts of errors that have any: the type of each, and what stands for a missing one."""
+"""The facts that each error class carries, with the type of each fact and the default to use if it
+is missing."""
 SETTLED = "settled"
-"""The fact which says that no attempt of the write was applied, or ever will be."""
+"""The name of the fact which says that no attempt of the write was applied, or ever will be."""
 OF_CLIENTS = (errors.SomeFailed, errors.Locked, errors.LockLost)
-"""What clients alone raise."""
+"""The errors that are raised only by the client library, and are never sent by a node."""
 _BY_NAME: dict[str, type[DynamoError]] = {
     name: kind
     for name, kind in vars(errors).items()
@@ -47,7 +49,7 @@ _BY_NAME: dict[str, type[DynamoError]] = {
 
 
 def to_message(error: DynamoError) -> Failure:
-    """``error`` as the answer to a request."""
+    """Convert ``error`` to the `Failure` message that is sent as a reply."""
     facts = cast(dict[str, Any], error.facts())
     if errors.is_settled(error):
         facts = facts | {SETTLED: 1}
@@ -59,9 +61,9 @@ def _public_name(kind: type[DynamoError]) -> str:
 
 
 def to_error(failure: Failure) -> DynamoError:
-    """The error that ``failure`` stands for, to be raised.
+    """Convert a `Failure` message to the exception that the caller should raise.
 
-    Raises `ProtocolError` if a fact has another type than in an error of that class.
+    Raises `ProtocolError` if one of the failure's facts has the wrong type for its error class.
     """
     kind = _BY_NAME.get(failure.kind, DynamoError)
     try:

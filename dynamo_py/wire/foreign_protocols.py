@@ -1,7 +1,8 @@
-"""Other protocols, recognized by the first four bytes where a frame should begin.
+"""Detection of other protocols, such as HTTP, TLS and Redis, from the first four bytes of a frame.
 
-Somebody has used the wrong port, such as a browser the port for clients. Both sides get an error
-that names the right port: the other side in its own protocol, where that is easy.
+Such bytes mean that a program has connected to the wrong port, for example a browser to the client
+port. The resulting error names the right port. If it is easy to do, the other side also gets an
+error in its own protocol.
 """
 
 from __future__ import annotations
@@ -21,7 +22,10 @@ _HTTP_METHODS = ("GET ", "HEAD", "POST", "PUT ", "DELE", "OPTI", "PATC", "CONN",
 
 
 class ForeignProtocol(ProtocolError):
-    """The other side speaks another protocol. ``answer``, if any, tells it so in that protocol."""
+    """The other side speaks a different protocol.
+
+    If ``answer`` is not empty, it is an error message in that protocol, which can be sent back.
+    """
 
     def __init__(self, message: str, answer: bytes = b"") -> None:
         super().__init__(message)
@@ -29,7 +33,8 @@ class ForeignProtocol(ProtocolError):
 
 
 def foreign_protocol(start: bytes) -> ForeignProtocol | None:
-    """The error for a stream that begins with these bytes; None if they show no other protocol."""
+    """Return the error for a stream that starts with these bytes, or None if they are not
+    recognized as another protocol."""
     text = start.decode("latin-1")
     if text in _HTTP_METHODS:
         return ForeignProtocol(

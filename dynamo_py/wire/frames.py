@@ -1,33 +1,33 @@
-"""Frames: how messages are cut out of a stream of bytes, and what travels with each.
+"""Framing: splitting a byte stream into messages, each with a fixed header.
 
-Bytes in, frames out, without any I/O. A frame is a head of 30 bytes, big-endian, and a body
-(docs/PROTOCOL.md):
+This module does no I/O. A frame consists of a 30-byte big-endian header and a body (see
+docs/PROTOCOL.md):
 
 ====== ======= ===========================================================================
 offset type    meaning
 ====== ======= ===========================================================================
-0      uint32  how many bytes follow this field
-4      uint8   the message's number in the codec table
+0      uint32  number of bytes that follow this field
+4      uint8   message number
 5      uint8   flags, see below
-6      uint32  request id, chosen by the asking side and copied into the reply; 0: no reply
-10     uint32  how many milliseconds the asking side will still wait; 0 in replies
+6      uint32  request id, chosen by the sender and copied into the reply; 0 for no reply
+10     uint32  remaining timeout of the request in milliseconds; 0 in replies
 14     uint64  unused: sent as 0 and ignored
-22     uint64  the sender's hybrid timestamp, 0: none
+22     uint64  the sender's hybrid timestamp, or 0
 ====== ======= ===========================================================================
 
 ==== ======================================================================================
 flag meaning
 ==== ======================================================================================
-1    this is a reply
-2    the answering node has another ring than the one the request was routed by
-4    the body is followed by the moment of sending (uint32)
-8    the body is followed by the ids of further requests that this reply answers (uint32
-     each), and by their number (uint16)
+1    the frame is a reply
+2    the request was routed with a ring that differs from the replying node's ring
+4    the body is followed by the send time (uint32)
+8    the reply also answers other requests: the body is followed by their ids (uint32
+     each) and then by the number of ids (uint16)
 ==== ======================================================================================
 
-The time to wait is a span, since the clocks of two machines differ. The moment of sending is in
-milliseconds of the sender's steady clock, modulo 2^32: `dynamo_py.net.links.transit_delay` finds
-out from it how long a frame was delayed on its way.
+The timeout is a duration and not a deadline, because the clocks of two machines differ. The send
+time is in milliseconds on the sender's monotonic clock, modulo 2^32.
+`dynamo_py.net.links.transit_delay` uses it to measure how long a frame was delayed in transit.
 """
 
 from __future__ import annotations
@@ -46,38 +46,40 @@ from dynamo_py.runtime.large_values import Segments, find_large
 from dynamo_py.wire.foreign_protocols import foreign_protocol
 
 HEAD = struct.Struct(">IBBII8xQ")
-"""The head of a frame, in the order of the table above."""
+"""The layout of the frame header, as in the table above."""
 HEAD_BYTES = HEAD.size
 _LENGTH = struct.Struct(">I")
 _LENGTH_BYTES = _LENGTH.size
 _HEAD_AFTER_LENGTH = HEAD_BYTES - _LENGTH_BYTES
 
 FRAME_BYTES_MAX = 64 * 1024 * 1024
-"""How many bytes may follow the length field. Room for a record with several large siblings."""
+"""Maximum size of a frame, excluding its length field. It is large enough for a record with several
+large siblings."""
 HANDSHAKE_BYTES_MAX = 16 * 1024
-"""The same until the handshake is done: until then the other side may be anybody."""
+"""Maximum size of a frame during the handshake. It is small because the other side has not been
+identified yet."""
 
 LARGE_ITEMS = {10: 2, 86: 6}
-"""By the number of a message: which item of its body may be a large value (`find_large`). `Put` and
-`ReplicaPuts` bring such a value to a node."""
+"""For each message number that can carry a large value, the index of that value among the
+MessagePack items of the body (see `find_large`). The two messages are `Put` and `ReplicaPuts`."""
 
 Body = TypeVar("Body", bytes, bytes | Segments)
-"""What arrives in parts is sent in parts."""
+"""The type of a frame's body. If the body is in segments, the encoded frame is in segments too."""
 
 REPLY = 1
 STALE_RING = 2
-_HAS_MOMENT = 4
+_HAS_SEND_TIME = 4
 _HAS_OTHER_IDS = 8
-_MOMENT = struct.Struct(">I")
+_SEND_TIME = struct.Struct(">I")
 _COUNT = struct.Struct(">H")
 _ID_BYTES = 4
 OTHER_IDS_MAX = 4096
-"""How many requests one reply may answer beside the first."""
+"""Maximum number of additional requests that a single reply can answer."""
 _NO_IDS: tuple[int, ...] = ()
 
 
 class Frame(msgspec.Struct, frozen=True, gc=False):
-    """One frame, its body still encoded."""
+    """One received frame. Its header has been parsed, but its body is still encoded."""
 
     number: int
     flags: int
@@ -86,24 +88,27 @@ class Frame(msgspec.Struct, frozen=True, gc=False):
     timestamp: int
     body: bytes | Segments
     sent_ms: int = 0
-    """The moment of sending; 0: unknown."""
+    """The send time on the sender's monotonic clock, or 0 if the frame has none."""
     other_ids: tuple[int, ...] = _NO_IDS
-    """In a reply: the ids of further requests that it answers."""
+    """For a reply, the ids of the additional requests that it answers."""
     delay_ms: int = 0
-    """How long it was delayed on its way. Measured by the receiver; not part of the frame."""
+    """How long the frame was delayed in transit. The receiver measures this; it is not sent."""
 
 
 class Skipped(NamedTuple):
-    """Requests of which a `FrameDecoder` reads only the head, since they are to be refused."""
+    """A filter for requests that will be rejected, so that `FrameDecoder` reads only their header.
+
+    A request is skipped if it meets all three conditions. The decoder appends its id to ``ids``.
+    """
 
     numbers: frozenset[int]
-    """Those of the messages to be skipped."""
+    """The numbers of the messages that can be skipped."""
     wait_ms: int
-    """Skipped are requests for whose answer the asking side waits less than this."""
+    """Only requests whose timeout is shorter than this are skipped."""
     length_max: int
-    """Longer frames are not skipped."""
+    """Only frames of at most this length are skipped."""
     ids: list[int]
-    """The ids of the requests that were skipped."""
+    """The ids of the requests that have been skipped."""
 
 
 def encode_frame(
@@ -117,14 +122,15 @@ def encode_frame(
     sent_ms: int = 0,
     other_ids: Sequence[int] = (),
 ) -> Body:
-    """The bytes of one frame; raises `ProtocolError` if the other side would refuse its size.
+    """Encode one frame. Raise `ProtocolError` if it exceeds `FRAME_BYTES_MAX`.
 
-    A frame has a moment of sending, or up to `OTHER_IDS_MAX` ``other_ids``, or neither.
+    A frame can carry either a send time (``sent_ms``) or up to `OTHER_IDS_MAX` ``other_ids``, but
+    not both.
     """
     tail = b""
     if sent_ms:
-        flags |= _HAS_MOMENT
-        tail = _MOMENT.pack(sent_ms)
+        flags |= _HAS_SEND_TIME
+        tail = _SEND_TIME.pack(sent_ms)
     elif other_ids:
         flags |= _HAS_OTHER_IDS
         tail = struct.pack(f">{len(other_ids)}I", *other_ids) + _COUNT.pack(len(other_ids))
@@ -134,104 +140,111 @@ def encode_frame(
     head = HEAD.pack(length, number, flags, request_id, wait_ms, timestamp)
     if isinstance(body, Segments):
         return Segments(head + body.before, body.value, body.after + tail)
-    # Joined in one step, since the body may be large.
+    # A single join copies the body only once, which matters if it is large.
     return b"".join((head, body, tail))
 
 
 class FrameDecoder:
-    """Cuts frames out of a stream. Holds the bytes of at most one incomplete frame.
+    """An incremental parser that splits a byte stream into frames.
 
-    A large value that arrives in several pieces is put together once, and never copied again.
+    It buffers at most one incomplete frame. A large value that arrives in several pieces is
+    assembled once in its own buffer, and is not copied again.
     """
 
     def __init__(self, *, frame_bytes_max: int) -> None:
         self.frame_bytes_max = frame_bytes_max
-        self._begun = bytearray()
-        """The beginning of a frame whose end has not arrived yet, without `_value`."""
+        self._partial = bytearray()
+        """The bytes received so far of the incomplete frame, excluding `_value`."""
         self._value: BytesIO | None = None
-        """The large value of that frame, as far as it has arrived."""
-        self._value_begin = self._value_bytes = 0
-        """Where in the frame it begins, and its size."""
-        self._refusal = ""
-        """Why no more frames can be cut out."""
+        """The bytes received so far of that frame's large value."""
+        self._value_offset = self._value_bytes = 0
+        """The offset of the large value within the frame, and its full size."""
+        self._error_message = ""
+        """The message of the protocol error that ended the stream, or empty if there was none."""
 
     def feed(self, data: bytes | memoryview, skipped: Skipped | None = None) -> list[Frame]:
-        """The frames that ``data`` completes, in order, without those to be ``skipped``.
+        """Add ``data`` to the stream, and return the frames that are now complete, in order.
 
-        Nothing refers to ``data`` afterwards: it may be a buffer that is used again. Raises
-        `ProtocolError` at a length that no frame may have, and at every further call: nothing says
-        where the next frame begins.
+        Requests that match ``skipped`` are left out. The decoder keeps no reference to ``data``, so
+        the caller can reuse the buffer.
+
+        Raises `ProtocolError` if a frame has an invalid length. All later calls raise it too,
+        because the start of the next frame is unknown.
         """
-        if self._refusal:
-            raise ProtocolError(self._refusal)
+        if self._error_message:
+            raise ProtocolError(self._error_message)
         view = memoryview(data)
-        begun: list[Frame] = []
+        completed: list[Frame] = []
         try:
-            while self._begun and view:
-                # Only this one frame: all others are cut out of where they have arrived.
-                lacking = self.lacking_bytes
-                if lacking >= LARGE_VALUE_BYTES and self._value is None:
-                    self._set_value_apart()
-                self._add(view[:lacking])
+            while self._partial and view:
+                # Buffer only the rest of this frame. Later frames are parsed directly from `data`.
+                missing = self.lacking_bytes
+                if missing >= LARGE_VALUE_BYTES and self._value is None:
+                    self._split_off_value()
+                self._append(view[:missing])
                 if self._value is None:
-                    begun, cut = self._cut(memoryview(self._begun), skipped)
-                    if cut:
-                        self._begun = bytearray()
-                elif len(view) >= lacking:
-                    begun = [self._take_with_value()]
-                view = view[lacking:]
-            frames, cut = self._cut(view, skipped)
+                    completed, parsed_bytes = self._parse(memoryview(self._partial), skipped)
+                    if parsed_bytes:
+                        self._partial = bytearray()
+                elif len(view) >= missing:
+                    completed = [self._take_with_value()]
+                view = view[missing:]
+            frames, parsed_bytes = self._parse(view, skipped)
         except ProtocolError as error:
-            self._refusal = error.message
+            self._error_message = error.message
             raise
-        if cut < len(view):
-            self._begun += view[cut:]
-        return begun + frames if begun else frames
+        if parsed_bytes < len(view):
+            self._partial += view[parsed_bytes:]
+        return completed + frames if completed else frames
 
-    def _set_value_apart(self) -> None:
-        """Receive the rest of the begun frame's large value, if it has one, into `_value`."""
-        begun = self._begun
-        item = LARGE_ITEMS.get(begun[_LENGTH_BYTES]) if len(begun) > HEAD_BYTES else None
-        found = None if item is None else find_large(begun, HEAD_BYTES, item)
+    def _split_off_value(self) -> None:
+        """If the incomplete frame has a large value, start collecting that value in `_value`."""
+        partial = self._partial
+        item = LARGE_ITEMS.get(partial[_LENGTH_BYTES]) if len(partial) > HEAD_BYTES else None
+        found = None if item is None else find_large(partial, HEAD_BYTES, item)
         if found is not None and sum(found) <= self.pending_bytes + self.lacking_bytes:
-            self._value, (self._value_begin, self._value_bytes) = BytesIO(), found
-            arrived = begun[self._value_begin :]
-            del begun[self._value_begin :]
-            self._add(memoryview(arrived))
+            self._value, (self._value_offset, self._value_bytes) = BytesIO(), found
+            arrived = partial[self._value_offset :]
+            del partial[self._value_offset :]
+            self._append(memoryview(arrived))
 
-    def _add(self, data: memoryview) -> None:
-        """Add what has arrived of the begun frame."""
+    def _append(self, data: memoryview) -> None:
+        """Append newly received bytes to the incomplete frame."""
         if self._value is not None:
-            lacking = self._value_bytes - self._value.tell()
-            self._value.write(data[:lacking])
-            data = data[lacking:]
-        self._begun += data
+            missing = self._value_bytes - self._value.tell()
+            self._value.write(data[:missing])
+            data = data[missing:]
+        self._partial += data
 
     def _take_with_value(self) -> Frame:
-        """The begun frame, which is whole, and has a large value."""
+        """Return the buffered frame, which is now complete and has a large value, and reset."""
         assert self._value is not None
-        envelope, value, begin = self._begun, self._value, self._value_begin - HEAD_BYTES
-        self._begun, self._value = bytearray(), None
+        envelope, value, offset = self._partial, self._value, self._value_offset - HEAD_BYTES
+        self._partial, self._value = bytearray(), None
         _LENGTH.pack_into(envelope, 0, len(envelope) - _LENGTH_BYTES)
-        (frame,), _ = self._cut(memoryview(envelope), None)
+        (frame,), _ = self._parse(memoryview(envelope), None)
         assert isinstance(frame.body, bytes)
-        if len(frame.body) < begin:
+        if len(frame.body) < offset:
             raise ProtocolError("a frame is too short for its moment of sending")
-        # `BytesIO` gives away its bytes without a copy.
-        segments = Segments(frame.body[:begin], value.getvalue(), frame.body[begin:])
+        # `BytesIO.getvalue` returns its buffer without copying it.
+        segments = Segments(frame.body[:offset], value.getvalue(), frame.body[offset:])
         return replace(frame, body=segments)
 
     @property
     def lacking_bytes(self) -> int:
-        """How many bytes the begun frame lacks, or its length field while that is not whole."""
+        """The number of bytes needed to complete the current frame.
+
+        While the length field itself is incomplete, this is the number of bytes that it still
+        needs.
+        """
         size_bytes = self.pending_bytes
         if size_bytes < _LENGTH_BYTES:
             return _LENGTH_BYTES - size_bytes
-        (length,) = _LENGTH.unpack_from(self._begun)
+        (length,) = _LENGTH.unpack_from(self._partial)
         return _LENGTH_BYTES + int(length) - size_bytes
 
-    def _cut(self, data: memoryview, skipped: Skipped | None) -> tuple[list[Frame], int]:
-        """The whole frames at the beginning of ``data``, and where they end."""
+    def _parse(self, data: memoryview, skipped: Skipped | None) -> tuple[list[Frame], int]:
+        """Return the complete frames at the start of ``data``, and the offset at which they end."""
         frames: list[Frame] = []
         start, end = 0, len(data)
         while end - start >= HEAD_BYTES:
@@ -249,21 +262,22 @@ class FrameDecoder:
                 start = stop
                 continue
             sent_ms, other_ids, end_of_body = 0, _NO_IDS, stop
-            if flags & _HAS_MOMENT:
-                end_of_body -= _MOMENT.size
+            if flags & _HAS_SEND_TIME:
+                end_of_body -= _SEND_TIME.size
                 if end_of_body < start + HEAD_BYTES:
                     raise ProtocolError("a frame is too short for its moment of sending")
-                (sent_ms,) = _MOMENT.unpack_from(data, end_of_body)
-                flags -= _HAS_MOMENT
+                (sent_ms,) = _SEND_TIME.unpack_from(data, end_of_body)
+                flags -= _HAS_SEND_TIME
             elif flags & _HAS_OTHER_IDS:
-                other_ids, end_of_body = _other_ids(data, start + HEAD_BYTES, stop)
+                other_ids, end_of_body = _parse_other_ids(data, start + HEAD_BYTES, stop)
                 flags -= _HAS_OTHER_IDS
             body = bytes(data[start + HEAD_BYTES : end_of_body])
             frames.append(
                 Frame(number, flags, request_id, wait_ms, timestamp, body, sent_ms, other_ids)
             )
             start = stop
-        # At once, not when the head is whole: what another protocol sends first may be shorter.
+        # Check the length without waiting for the full header, because the first message of another
+        # protocol may be shorter than a header.
         if end - start >= _LENGTH_BYTES:
             self._check_length(*_LENGTH.unpack_from(data, start))
         return frames, start
@@ -276,16 +290,16 @@ class FrameDecoder:
 
     @property
     def pending_bytes(self) -> int:
-        """How many bytes of an incomplete frame it holds."""
-        return len(self._begun) + (0 if self._value is None else self._value.tell())
+        """The number of bytes that are buffered for an incomplete frame."""
+        return len(self._partial) + (0 if self._value is None else self._value.tell())
 
 
-def _other_ids(data: memoryview, begin: int, stop: int) -> tuple[tuple[int, ...], int]:
-    """The ids that end at ``stop``, and where the body before them ends."""
+def _parse_other_ids(data: memoryview, offset: int, stop: int) -> tuple[tuple[int, ...], int]:
+    """Return the extra request ids that end at ``stop``, and the offset at which the body ends."""
     end = stop - _COUNT.size
-    if end >= begin:
+    if end >= offset:
         (count,) = _COUNT.unpack_from(data, end)
         first = end - count * _ID_BYTES
-        if first >= begin:
+        if first >= offset:
             return struct.unpack_from(f">{count}I", data, first), first
     raise ProtocolError("a frame is too short for the ids of the requests that it answers")

@@ -1,11 +1,12 @@
-"""The handshake: a `Hello`, and the `Welcome` or the error that answers it.
+"""The rules of the handshake, in which a `Hello` is answered with a `Welcome` or an error.
 
-Decides which connections are accepted; `dynamo_py.net.links.handshake` does the sending and
-waiting. Both sides must speak the same version of the protocol and mean the same cluster. They use
-the lower one of their levels (`dynamo_py.wire.levels`). The cluster's name is compared,
-and its id where both sides know one, since two clusters may have the same name. A node that has no
-cluster yet sends no id, and is let in so that it can join. A node that was removed from the
-cluster is refused.
+This module decides which connections to accept. `dynamo_py.net.links.handshake` does the I/O.
+
+Both sides must speak the same protocol version and belong to the same cluster. They compare the
+cluster's name, and also its id if both know it, because two clusters can have the same name. A node
+that has no cluster yet sends no id, and is accepted so that it can join. A node that has been
+removed from the cluster is rejected. After the handshake, both sides use the lower of their
+protocol levels (see `dynamo_py.wire.levels`).
 """
 
 from __future__ import annotations
@@ -22,55 +23,65 @@ from dynamo_py.wire.messages import Hello, Welcome
 from dynamo_py.wire.peer.membership import AccessEntry
 
 HANDSHAKE_S = 10.0
-"""How long either side waits for the other."""
+"""How long each side waits for the handshake to complete."""
 
 CLIENT = "client"
 PEER = "peer"
 
 
 class Identity(msgspec.Struct, frozen=True):
-    """Who a node is. ``cluster_id`` is None until it has founded or joined a cluster."""
+    """The information that a node presents about itself in a handshake.
+
+    ``cluster_id`` is None until the node has founded or joined a cluster.
+    """
 
     node: bytes
     name: str
     cluster: str
     cluster_id: bytes | None
     peer_level_min: int = 0
-    """The level below which other nodes are refused: they could not read what this node holds."""
+    """The lowest protocol level that other nodes must have. Older nodes are rejected, because they
+    could not read this node's data."""
     peer_address: str = ""
-    """Where other nodes reach this one."""
+    """The address at which other nodes can reach this node."""
     process: str = ""
-    """Differs for each start of the node."""
+    """An identifier that changes each time the node starts."""
     standing: str = ""
-    """Stated to nodes that it refuses as removed, see `dynamo_py.cluster.joining.removal`."""
+    """The node's rank, which decides who shuts down if two nodes have removed each other. It is
+    sent when this node rejects a removed node. See `dynamo_py.cluster.joining.removal`."""
 
 
 class Login(NamedTuple):
-    """The user of a connection, and how the user has logged in."""
+    """The authenticated user of a connection, and the credential with which the user logged in."""
 
     user: str
     proof: AccessEntry | None
-    """The password or the token, or the user's own entry after a login by certificate. Once this is
-    withdrawn the connection ends. None: it may last as long as the node runs."""
+    """The entry of the password or access token, or the user's own entry after a login by
+    certificate. The connection is closed when this entry is revoked. If it is None, the login stays
+    valid for as long as the node runs."""
 
 
 class Caller(msgspec.Struct, frozen=True):
-    """Who has connected. ``node`` is the id of a peer, None for a client."""
+    """The identity of the client or node that opened a connection.
+
+    ``node`` is the id of the connecting node, or None for a client.
+    """
 
     role: str
     node: bytes | None
     name: str
     login: Login | None = None
-    """The user of a client that has shown who it is."""
+    """The client's login, or None if it has not authenticated."""
 
 
 def hello_from_peer(
     identity: Identity, address: str = "", member: str = "", standing: str = ""
 ) -> Hello:
-    """What a node sends that connects to the one at ``address``.
+    """Return the `Hello` that this node sends when it connects to the node at ``address``.
 
-    ``member`` is the name of the member that it knows there; empty if it knows none. ``standing``
-    is its own, if the other node has refused it as removed and has to end instead.
+    ``member`` is the name of the member that this node expects at that address, or empty if it
+    knows none. ``standing`` is this node's rank. Pass it only if the two nodes have removed each
+    other, and the other node must shut down because its rank is lower.
     """
     return Hello(
         PROTOCOL_VERSION,
@@ -92,10 +103,10 @@ def hello_from_peer(
 def hello_from_client(
     cluster: str | None, name: str, cluster_id: bytes | None = None, credential: str = ""
 ) -> Hello:
-    """What a client sends that connects.
+    """Return the `Hello` that a client sends when it connects.
 
-    ``cluster`` is the name that it expects, and ``cluster_id`` the id; None for any. A
-    ``credential`` may be sent over TLS alone.
+    ``cluster`` and ``cluster_id`` identify the cluster that the client expects, and None accepts
+    any cluster. Pass a ``credential`` only if the connection uses TLS.
     """
     terms = encode_terms(credential=credential)
     return Hello(PROTOCOL_VERSION, CLIENT, cluster, cluster_id, None, name, terms)
@@ -109,10 +120,12 @@ def answer(
     remote: str = "",
     is_removed: Callable[[bytes], bool] = lambda node: False,
 ) -> tuple[Caller, Welcome]:
-    """Accept ``hello``, or raise the reason why not: `ProtocolError` or `WrongState`.
+    """Check ``hello``, and return the caller's identity and the `Welcome` to send back.
 
-    ``remote`` is the address from which it came, which nodes are told.
-    ``is_removed`` says of a node's id whether that node was removed from the cluster.
+    ``remote`` is the address that the connection came from, which is reported back to a connecting
+    node. ``is_removed`` returns whether a node id has been removed from the cluster.
+
+    Raises `ProtocolError` or `WrongState` if the connection must be rejected.
     """
     _check(hello, identity, expected_role)
     if hello.node is not None and is_removed(hello.node):
@@ -136,7 +149,7 @@ def _check(hello: Hello, identity: Identity, expected_role: str) -> None:
             f"node {identity.name} speaks protocol {PROTOCOL_VERSION}, not {hello.protocol}"
         )
     if hello.role != expected_role:
-        raise ProtocolError(_other_port(identity, expected_role))
+        raise ProtocolError(_wrong_port_text(identity, expected_role))
     if hello.cluster is not None and hello.cluster != identity.cluster:
         raise WrongState(
             f"node {identity.name} belongs to cluster {identity.cluster!r}, not {hello.cluster!r}:"
@@ -165,8 +178,8 @@ def _check(hello: Hello, identity: Identity, expected_role: str) -> None:
         raise WrongState(f"node {identity.name} was given its own address as a peer")
 
 
-def _other_port(identity: Identity, expected_role: str) -> str:
-    """Which port to use in place of that for ``expected_role``."""
+def _wrong_port_text(identity: Identity, expected_role: str) -> str:
+    """Return the error text for a caller that used the port for ``expected_role`` by mistake."""
     if expected_role == PEER:
         return (
             f"this port of node {identity.name} is for other nodes: clients use that of --listen"
@@ -177,9 +190,9 @@ def _other_port(identity: Identity, expected_role: str) -> str:
 
 
 def removed_error(cluster: str, name: str, standing: str = "") -> NodeRemoved:
-    """The error for a node that was removed: why it is refused, and what to do.
+    """Return the error that tells a removed node why it is rejected, and how to join again.
 
-    ``standing`` is that of the node that refuses it.
+    ``standing`` is the rank of the rejecting node (see `Identity.standing`).
     """
     return NodeRemoved(
         f"node {name} is removed from cluster {cluster!r}, which is final:"
@@ -189,10 +202,10 @@ def removed_error(cluster: str, name: str, standing: str = "") -> NodeRemoved:
 
 
 def accept_welcome(welcome: Welcome, hello: Hello, *, expected_node: bytes | None) -> None:
-    """Check a node's answer to our ``hello``; raises `ProtocolError` or `WrongState`.
+    """Check a node's reply to ``hello``. Raise `ProtocolError` or `WrongState` if it is wrong.
 
-    ``expected_node`` is the id of the node that must answer, if the caller knows it: the address
-    may have been given to another node since.
+    ``expected_node`` is the id of the node that should be at this address, if the caller knows it.
+    The check is needed because the address may have been reassigned to another node.
     """
     if welcome.protocol != PROTOCOL_VERSION:
         raise ProtocolError(f"node {welcome.name} speaks protocol {welcome.protocol}")

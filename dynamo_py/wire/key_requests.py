@@ -1,6 +1,7 @@
-"""The groups of client requests about keys, derived from each message's `AboutKeys` declaration.
+"""Groups of the client requests that read or write keys, such as all writes or all bulk requests.
 
-The groups are tuples that are built once, so testing a message costs one `isinstance`.
+The groups are derived from each message's `AboutKeys` declaration. They are tuples that are built
+once, so checking whether a message is in a group takes a single `isinstance` call.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from dynamo_py.wire.messages import DECLARED, AboutKeys, Message
 
 
 class OfOneKey(Protocol):
-    """A request that is declared with the scope ``key``."""
+    """A request about a single key, which is declared with the scope ``key``."""
 
     @property
     def key(self) -> bytes:
@@ -21,11 +22,11 @@ class OfOneKey(Protocol):
 
 
 class Bulk(Protocol):
-    """A request that is declared with the scope ``bulk``."""
+    """A request that lists several keys, which is declared with the scope ``bulk``."""
 
     @property
     def first_key(self) -> bytes | None:
-        """The key by which the client chooses a node, or None if the request is empty."""
+        """The key that the client uses to choose a node, or None if the request is empty."""
 
     @property
     def upload_bytes(self) -> int:
@@ -33,7 +34,7 @@ class Bulk(Protocol):
 
 
 class Aged(Protocol):
-    """A request that is declared with ``is_aged``."""
+    """A request that counts its retries, which is declared with ``is_aged``."""
 
     @property
     def attempt(self) -> int:
@@ -41,11 +42,11 @@ class Aged(Protocol):
 
 
 class Routed(Protocol):
-    """A request that is declared with ``is_routed``."""
+    """A request that carries the client's ring digest, which is declared with ``is_routed``."""
 
     @property
     def ring(self) -> int:
-        """The digest of the ring by which the client chose the node."""
+        """The digest of the ring that the client used to choose the node."""
 
 
 def _declared(has_trait: Callable[[AboutKeys], bool]) -> tuple[type[Any], ...]:

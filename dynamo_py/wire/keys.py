@@ -1,6 +1,6 @@
-"""Routing keys: the bucket's name, a NUL byte and the key.
+"""Routing keys, which consist of the bucket name, a NUL byte and the key.
 
-Nodes hash them to find the partition, and store records under them.
+Nodes hash the routing key to find its partition, and store the key's record under it.
 """
 
 from __future__ import annotations
@@ -12,12 +12,16 @@ SEPARATOR = b"\0"
 
 
 def routing_key(bucket: str, key: str | bytes) -> bytes:
-    """The routing key of ``key`` in ``bucket``; raises `InvalidRequest`."""
+    """Return the routing key of ``key`` in ``bucket``. Raise `InvalidRequest` if either is
+    invalid."""
     return prefixed_key(bucket_prefix(bucket), key)
 
 
 def bucket_prefix(bucket: str) -> bytes:
-    """The start of all routing keys of ``bucket``; raises `InvalidRequest`."""
+    """Return the prefix of all routing keys in ``bucket``.
+
+    Raises `InvalidRequest` if the bucket name is invalid.
+    """
     if not isinstance(bucket, str | bytes):
         raise InvalidRequest(f"a bucket's name is a text, not {bucket!r}")
     name = key_bytes(bucket)
@@ -27,7 +31,10 @@ def bucket_prefix(bucket: str) -> bytes:
 
 
 def prefixed_key(prefix: bytes, key: str | bytes) -> bytes:
-    """The routing key of ``key`` behind a `bucket_prefix`; raises `InvalidRequest`."""
+    """Return the routing key for ``key``, given the result of `bucket_prefix`.
+
+    Raises `InvalidRequest` if the key is invalid.
+    """
     raw = key_bytes(key)
     if not 0 < len(raw) <= KEY_BYTES_MAX:
         raise InvalidRequest(f"a key has 1 to {KEY_BYTES_MAX} bytes; this one has {len(raw)}")
@@ -35,7 +42,10 @@ def prefixed_key(prefix: bytes, key: str | bytes) -> bytes:
 
 
 def key_bytes(key: str | bytes) -> bytes:
-    """A key or a part of one as bytes; text as UTF-8. Raises `InvalidRequest`."""
+    """Convert a key, or part of a key, to bytes. A string is encoded as UTF-8.
+
+    Raises `InvalidRequest` for other types, and for a string that is not valid Unicode.
+    """
     if isinstance(key, bytes):
         return key
     if not isinstance(key, str):
@@ -47,7 +57,7 @@ def key_bytes(key: str | bytes) -> bytes:
 
 
 def text_or_bytes(key: bytes) -> str | bytes:
-    """A key as users get it: a str if it is UTF-8."""
+    """Return a key as users see it: a string if it is valid UTF-8, and otherwise bytes."""
     try:
         return key.decode()
     except UnicodeDecodeError:
@@ -55,7 +65,8 @@ def text_or_bytes(key: bytes) -> str | bytes:
 
 
 def split_routing_key(routing: bytes) -> tuple[str, bytes]:
-    """Split a routing key into the bucket and the key; raises `InvalidRequest`."""
+    """Split a routing key into the bucket name and the key. Raise `InvalidRequest` if it is
+    invalid."""
     bucket, separator, key = routing.partition(SEPARATOR)
     try:
         name = bucket.decode()

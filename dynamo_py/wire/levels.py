@@ -1,12 +1,14 @@
-"""Levels: how sides of different releases talk to each other.
+"""Protocol levels, which let nodes and clients of different releases work together.
 
-A *level* numbers what was added to messages and formats since release 0.1, which is level 0. Each
-side states its level in the handshake, and both use the lower one, so that neither is sent what it
-does not know. Messages declare at which level they, and their fields, were added
-(`dynamo_py.wire.messages`).
+A *level* identifies a set of messages, fields and data formats. Release 0.1 is level 0, and each
+later level adds to the previous one. Both sides of a connection announce their level in the
+handshake and then use the lower level, so neither receives anything that it does not understand.
+Each message declares the levels at which it and its fields were added (see
+`dynamo_py.wire.messages`).
 
-Records with named fields (format 3, `dynamo_py.causality.codec`) are stored only once every member
-has level 1; a node that holds some refuses older nodes.
+Nodes store records with named fields (format 3 in `dynamo_py.causality.codec`) only after every
+member has reached level 1. A node that has stored such a record rejects connections from older
+nodes.
 """
 
 from __future__ import annotations
@@ -24,60 +26,65 @@ from dynamo_py.wire.client.values import (
 from dynamo_py.wire.messages import FIELDS_BEFORE
 
 LEVEL = 3
-"""The level of this release."""
+"""The protocol level of this release."""
 RELEASES = ("0.1", "0.2", "0.3", "0.4")
-"""The first release of each level."""
+"""The release that introduced each level, indexed by level."""
 LEVEL_WITH_FIELDS = 1
-"""The level since which nodes and clients read records with named fields."""
+"""The first level at which nodes and clients can read records with named fields."""
 LEVEL_WITH_LARGE_TABLE = 1
-"""The level since which nodes read stores with a table for large values."""
+"""The first level at which nodes can read a store that has a separate table for large values."""
 LEVEL_WITH_MACHINES = 1
-"""The level since which members place replicas by machines."""
+"""The first level at which members take machine names into account when they place replicas."""
 LEVEL_WITH_ACCESS = 1
-"""The level since which members know users and rights."""
+"""The first level at which members support users and rights."""
 LEVEL_WITH_FORGETTING = 2
-"""The level since which members forget properties and rights that are gone."""
+"""The first level at which members purge unset bucket properties and revoked rights."""
 LEVEL_WITH_AUDITED = 2
-"""The level since which members take lines for the audit log."""
+"""The first level at which members accept audit log lines from other members."""
 LEVEL_WITH_STRONG = 2
-"""The level since which members promise ballots, and accept proposals in strong buckets."""
+"""The first level at which members take part in Paxos for strong buckets."""
 LEVEL_WITH_SORTED = 2
-"""The level since which members place the keys of sorted buckets by their group."""
+"""The first level at which members store each group of a sorted bucket in a single partition."""
 LEVEL_WITH_INDEX = 2
-"""The level since which members keep indexes, and buckets have properties for them."""
+"""The first level at which members maintain secondary indexes, and buckets can configure them."""
 LEVEL_WITH_RANGE_SUMS = 2
-"""The level since which nodes compare large copies by ranges of keys."""
+"""The first level at which anti-entropy compares large replicas by key ranges."""
 LEVEL_WITH_ZONE_SPREAD = 3
-"""The level since which members can spread replicas over fewer zones than replicas."""
+"""The first level at which members can spread replicas over zones even if there are fewer zones
+than replicas."""
 LEVEL_WITH_LANES = 3
-"""The level since which records remember the last write of each lane."""
+"""The first level at which records remember the last write of each lane (a series of writes by one
+client), in order to recognize retries."""
 LEVEL_WITH_ORIGINAL_TIMES = 3
-"""The level since which restored values keep their original time, and their exact expiry."""
+"""The first level at which restored values keep their original timestamp and exact expiry time."""
 UNKNOWN_LEVEL = -1
-"""The level of a member that has not been up since this node started."""
+"""The placeholder level for a member that has not been up since this node started."""
 
 
 class Terms(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What a side states about itself in the handshake, as a map: unknown names are ignored."""
+    """The parameters that each side announces in the handshake, such as its protocol level.
+
+    They are encoded as a map, and the receiver ignores keys that it does not know.
+    """
 
     level: int = 0
     address: str = ""
-    """The address at which the sender sees the other side: of the node that it has connected to, or
-    the one from which that has come."""
+    """The receiver's address as seen by the sender. In a `Hello`, this is the address that the
+    sender connected to. In a `Welcome`, it is the address that the connection came from."""
     member: str = ""
-    """The name of the member that the sender knows at that address; empty if it knows none."""
+    """The name of the member that the sender expects at ``address``, or empty if it knows none."""
     process: str = ""
-    """Differs for each start of a node."""
+    """An identifier that changes each time the sending node starts."""
     peer_address: str = ""
-    """Where other nodes reach the side that sends this."""
+    """The address at which other nodes can reach the sender."""
     standing: str = ""
-    """The standing of a node that has removed the other side and was removed by it, see
-    `dynamo_py.cluster.joining.removal`."""
+    """The sender's rank, which is sent only if the two nodes have removed each other from the
+    cluster. The node with the lower rank shuts down. See `dynamo_py.cluster.joining.removal`."""
     credential: str = ""
-    """The credential of a client's user: ``user:password`` or ``token:…``. Only sent over TLS."""
+    """A client's credential: ``user:password`` or ``token:…``. It is sent only over TLS."""
 
     def __repr__(self) -> str:
-        """Without the credential."""
+        """Omit the credential."""
         return f"Terms(level={self.level})"
 
 
@@ -85,12 +92,15 @@ _decoder = msgspec.msgpack.Decoder(Terms)
 
 
 def encode_terms(**stated: str) -> bytes:
-    """This side's terms, for `Hello.proof` or `Welcome.challenge`, which level 0 ignores."""
+    """Encode this side's handshake terms for `Hello.proof` or `Welcome.challenge`.
+
+    A receiver of level 0 ignores those fields.
+    """
     return msgspec.msgpack.encode(Terms(LEVEL, **stated))
 
 
 def decode_terms(terms: bytes) -> Terms:
-    """The terms that the other side sent; those of level 0 if it sent none that can be read."""
+    """Decode the other side's handshake terms. Missing or unreadable terms mean level 0."""
     try:
         return _decoder.decode(terms) if terms else Terms()
     except UNREADABLE:
@@ -98,7 +108,10 @@ def decode_terms(terms: bytes) -> Terms:
 
 
 def terms_at(terms: bytes, level: int) -> bytes:
-    """``terms`` as a side of no more than ``level`` states them. Level 0 states none."""
+    """Return ``terms`` with the announced level capped at ``level``.
+
+    The result is empty for level 0, which sends no terms.
+    """
     if not level:
         return b""
     stated = decode_terms(terms)
@@ -106,19 +119,25 @@ def terms_at(terms: bytes, level: int) -> bytes:
 
 
 def common_level(terms: bytes) -> int:
-    """The level to use with a side that sent ``terms``. One that sent none has level 0."""
+    """Return the lower of this release's level and the level announced in ``terms``.
+
+    A side that sent no terms has level 0.
+    """
     return max(0, min(LEVEL, decode_terms(terms).level))
 
 
 def release_of(level: int) -> str:
-    """The first release of ``level``; empty if it is unknown. Nodes may be newer than this one."""
+    """Return the name of the release that introduced ``level``, or "" for `UNKNOWN_LEVEL`.
+
+    If the level is newer than this release, the result has the form "after 0.4".
+    """
     if level < 0:
         return ""
     return RELEASES[level] if level <= LEVEL else f"after {RELEASES[LEVEL]}"
 
 
 def fields_at(message: object, level: int) -> Any:
-    """``message`` as plain data, without the fields that ``level`` does not know."""
+    """Convert ``message`` to nested lists, omitting the fields that were added after ``level``."""
     if isinstance(message, Fetched) and message.record and level < LEVEL_WITH_FIELDS:
         message = msgspec.structs.replace(message, record=without_fields(message.record))
     if isinstance(message, msgspec.Struct):
@@ -135,7 +154,11 @@ def fields_at(message: object, level: int) -> Any:
 
 @cache
 def flat_fields_at(kind: type[msgspec.Struct], level: int) -> int | None:
-    """Return how many fields of ``kind`` to send, if leaving out the rest is all that it needs."""
+    """Return the number of leading fields of ``kind`` to send to a receiver of ``level``.
+
+    Return None if dropping the trailing fields is not enough, because nested data must be converted
+    too.
+    """
     if _has_later_parts(kind, level) or (kind is Fetched and level < LEVEL_WITH_FIELDS):
         return None
     counts = FIELDS_BEFORE.get(kind, ())
@@ -143,7 +166,7 @@ def flat_fields_at(kind: type[msgspec.Struct], level: int) -> int | None:
 
 
 def _has_later_parts(kind: type, level: int) -> bool:
-    """Return whether a field of ``kind`` can contain a part that ``level`` knows differently."""
+    """Return whether ``kind`` can contain nested data that has a different form at ``level``."""
     hints = list(get_type_hints(kind).values())
     while hints:
         hint = hints.pop()

@@ -1,4 +1,4 @@
-"""Locks as they are stored: a key of the bucket `LOCKS` whose value is a `Claim` in JSON."""
+"""The storage format of locks. A lock is a key in the `LOCKS` bucket, holding a JSON `Claim`."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from dynamo_py.wire.client.buckets import STRONG
 from dynamo_py.wire.keys import SEPARATOR
 
 LOCKS = f"{STRONG}locks"
-"""The bucket in which each lock is the key of its name."""
+"""The strong bucket that stores all locks. A lock's name is its key."""
 LOCK_PREFIX = LOCKS.encode() + SEPARATOR
-"""The start of the routing key of every lock."""
+"""The prefix of the routing key of every lock."""
 CLAIM_BYTES_MAX = 1024
-"""Maximum size of a value that nodes try to read as a claim."""
+"""Maximum size of a value that nodes try to parse as a claim."""
 
 
 class Claim(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -23,18 +23,18 @@ class Claim(msgspec.Struct, frozen=True, omit_defaults=True):
     """
 
     id: str
-    """Random, and different each time that the lock is taken."""
+    """A random id, which is different each time the lock is acquired."""
     ttl_s: float
     name: str = ""
     """The host name and process id of the client."""
     waited_s: float | None = None
-    """How long the client has been waiting for the lock; None if it holds the lock already."""
+    """How long the client has been waiting for the lock, or None if it already holds the lock."""
     will_retry: bool = False
-    """Whether the client asks again if this claim is rejected."""
+    """Whether the client will retry if this claim is rejected."""
 
     @property
     def holder(self) -> str:
-        """The client's name, or the id if the client gave no name."""
+        """The client's name, or the claim's id if the client sent no name."""
         return self.name or self.id
 
 
@@ -42,12 +42,12 @@ _decode = msgspec.json.Decoder(Claim).decode
 
 
 def encode_claim(claim: Claim) -> bytes:
-    """Return ``claim`` as the value of a lock's key."""
+    """Encode ``claim`` as the value of a lock's key."""
     return msgspec.json.encode(claim)
 
 
 def decode_claim(value: bytes | None) -> Claim | None:
-    """Return the claim in a value, or None if the value is something else."""
+    """Decode the value of a lock's key. Return None if it is not a valid claim."""
     if value is None or len(value) > CLAIM_BYTES_MAX:
         return None
     try:

@@ -1,18 +1,21 @@
-"""The base of all messages, and those about connections and failures.
+"""The base classes and decorators for messages, and the messages for handshakes and failures.
 
-`dynamo_py.wire.client` has what clients ask, `dynamo_py.wire.peer` what nodes ask one another. A
-message is the array of its fields in this order. A request names its answer as ``Request[Answer]``.
-The decorator declares all else: the message's number, which is never given to another one, who
-sends it, and the right that it needs.
+`dynamo_py.wire.client` defines the requests of clients, and `dynamo_py.wire.peer` defines the
+requests between nodes. A message is encoded as an array of its fields, in declaration order. A
+request names the type of its reply by inheriting from ``Request[Reply]``. A decorator declares
+everything else: the message's number, which is never reused, whether clients or nodes send it, and
+the right that it requires.
 
-A new field comes last, with a default. Decoders refuse what they do not know, so a new field, or a
-new message, belongs to a new level (`dynamo_py.wire.levels`): ``since`` is that of the message, and
-``fields_before`` has the number of fields at level 0, 1 and so on.
+To add a field, put it last and give it a default. Decoders reject anything that they do not know,
+so a new field or message needs a new protocol level (see `dynamo_py.wire.levels`). In the
+decorator, ``since`` is the level that introduced the message, and ``fields_before`` lists its
+number of fields at level 0, level 1 and so on.
 
-`tools/message_tables.py` writes the manual's tables from the classes and the texts below fields.
+`tools/message_tables.py` generates the manual's message tables from the docstrings of these classes
+and their fields, so write them for the author of a client in another language.
 
-A ``key`` is a routing key (bucket, NUL, key); ``record`` and ``context`` are encoded by
-`dynamo_py.causality.codec`; a ``node`` is a node's id, 16 bytes.
+In all messages, a ``key`` is a routing key (bucket name, NUL byte, key). A ``record`` or
+``context`` is encoded by `dynamo_py.causality.codec`. A node id has 16 bytes.
 """
 
 from __future__ import annotations
@@ -28,48 +31,54 @@ from dynamo_py.wire.rights import ANY_USER, Need, Rights
 
 NodeId = Annotated[bytes, Meta(min_length=16, max_length=16)]
 RoutingKey = Annotated[bytes, Meta(min_length=3, max_length=BUCKET_BYTES_MAX + 1 + KEY_BYTES_MAX)]
-"""For messages whose key is stored as it is."""
+"""A routing key whose length is checked on decoding, for messages whose key is stored without
+further validation."""
 Name = Annotated[str, Meta(min_length=1, max_length=64)]
 Address = Annotated[str, Meta(max_length=256)]
 Counter = Annotated[int, Meta(ge=0)]
 Span = Annotated[int, Meta(ge=0, le=2**53)]
-"""Milliseconds, few enough to be added to the present time within 64 bits."""
+"""A duration in milliseconds. The upper limit ensures that adding it to the current time fits into
+64 bits."""
 
 
 class Message(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """The base of all messages: immutable, encoded by position, strictly decoded."""
+    """The base class of all messages. They are immutable, encoded as arrays and strictly
+    decoded."""
 
 
 A = TypeVar("A", bound=Message)
 
 
 class Request(Message, Generic[A], frozen=True):
-    """The base of messages that are answered: with an ``A``, or with a `Failure`."""
+    """The base class of requests. The reply is a message of type ``A``, or a `Failure`."""
 
 
 Shows = Callable[[str, Rights, Any, Any], Message]
-"""Given a user, the user's rights, a request and its answer: the answer as the user may know it."""
+"""A function that removes from a reply everything that the user may not see. Its arguments are the
+user's name, the user's rights, the request and the reply."""
 
 
 class AboutKeys(NamedTuple):
     """The traits of a client request that reads or writes keys.
 
-    Clients and nodes decide from these traits how to route, retry, admit and audit the request.
+    Clients and nodes use these traits to decide how to route, retry, admit and audit the request.
     `dynamo_py.wire.key_requests` groups the messages by trait.
     """
 
     scope: Literal["key", "bulk", "range", "upload"]
-    """The request names one ``key``, lists several keys (``bulk``), searches a ``range`` of keys,
-    or asks for permission to ``upload`` a large value."""
+    """``key`` if the request names one key, ``bulk`` if it lists several keys, ``range`` if it
+    searches a range of keys, or ``upload`` if it asks for permission to send a large value."""
     writes: bool = False
-    """Whether it carries values. It may then be large, and may be applied without a reply."""
+    """Whether the request carries values. Such a request may be large, and may have been applied
+    even if no reply arrives."""
     is_coordinated: bool = True
-    """Whether the node coordinates it among replicas. A node rejects such a request until it knows
-    that its data directory is not an old copy."""
+    """Whether the node coordinates the request among replicas. A starting node rejects such
+    requests until it has confirmed that its data directory is not an old copy."""
     is_routed: bool = True
-    """Whether it carries the digest of the client's ring, which the node compares with its own."""
+    """Whether the request carries the digest of the client's ring, which the node compares with its
+    own."""
     is_aged: bool = False
-    """Whether a retry states its attempt number and the time since the first attempt."""
+    """Whether a retry carries its attempt number and the time since the first attempt."""
 
     def attributes(self) -> list[str]:
         """Return the names of the fields and properties that a message with these traits needs."""
@@ -82,16 +91,16 @@ class AboutKeys(NamedTuple):
 
 
 class Declaration(NamedTuple):
-    """What a message is, beside its fields."""
+    """The metadata of a message type, as declared by its decorator."""
 
     number: int
     since: int = 0
-    """The level at which it was added."""
+    """The protocol level that introduced the message."""
     needs: Need | None = None
-    """The right that a client needs for it; None: clients do not send it."""
+    """The right that a client needs to send the message, or None if clients never send it."""
     shows: Shows | None = None
     nodes_ask: bool = False
-    """Whether nodes send it to one another."""
+    """Whether nodes send the message to each other."""
     about_keys: AboutKeys | None = None
     """The traits of a client request about keys, or None for any other message."""
     answer: type[Message] | None = None
@@ -99,16 +108,18 @@ class Declaration(NamedTuple):
 
 DECLARED: dict[type[Message], Declaration] = {}
 FIELDS_BEFORE: dict[type, tuple[int, ...]] = {}
-"""The number of fields that a message, or a part of one, had at level 0, 1 and so on."""
+"""For each message or nested type, the number of fields that it had at level 0, level 1 and
+so on."""
 RETIRED = (50, 51)
-"""The numbers of ``AskEmpty`` and ``Emptiness``, which no longer exist. They are not used again."""
+"""The numbers of the removed messages ``AskEmpty`` and ``Emptiness``, which must not be reused."""
 
 K = TypeVar("K", bound=type)
 M = TypeVar("M", bound=type[Message])
 
 
 def part(*, fields_before: tuple[int, ...]) -> Callable[[K], K]:
-    """Decorator: a part of messages that has gained fields."""
+    """Return a decorator for a type that is nested in messages and has gained fields since
+    level 0."""
 
     def declare(kind: K) -> K:
         FIELDS_BEFORE[kind] = fields_before
@@ -120,14 +131,14 @@ def part(*, fields_before: tuple[int, ...]) -> Callable[[K], K]:
 def message(
     number: int, *, since: int = 0, fields_before: tuple[int, ...] = ()
 ) -> Callable[[M], M]:
-    """Decorator: a message that is no request."""
+    """Return a decorator that declares a message other than a request, such as a reply."""
     return _declared(Declaration(number, since), fields_before)
 
 
 def node_request(
     number: int, *, since: int = 0, fields_before: tuple[int, ...] = ()
 ) -> Callable[[M], M]:
-    """Decorator: a request between nodes."""
+    """Return a decorator that declares a request that only nodes send."""
     return _declared(Declaration(number, since, nodes_ask=True), fields_before)
 
 
@@ -141,10 +152,10 @@ def request(
     since: int = 0,
     fields_before: tuple[int, ...] = (),
 ) -> Callable[[M], M]:
-    """Decorator: a request of clients.
+    """Return a decorator that declares a request that clients send.
 
-    ``shows`` leaves out of the answer what the user may not know. ``nodes_ask`` says whether nodes
-    send the request to one another as well.
+    ``needs`` is the right that the client must have. ``shows`` removes from the reply everything
+    that the user may not see. ``nodes_ask`` says whether nodes also send the request to each other.
     ``about_keys`` is required for a request that reads or writes keys.
     """
     declaration = Declaration(number, since, needs, shows, nodes_ask, about_keys)
@@ -174,70 +185,80 @@ def _declared(declaration: Declaration, fields_before: tuple[int, ...]) -> Calla
 
 @message(1)
 class Hello(Message, frozen=True):
-    """The first frame on a connection, at either port."""
+    """The first message on every connection, sent by the client or node that connects."""
 
     protocol: int
-    """The version of the protocol: 1."""
+    """The protocol version, which must be 1."""
     role: Name
-    """``client`` or ``peer``."""
+    """``client`` on the client port, or ``peer`` on the port for other nodes."""
     cluster: Name | None
-    """The name of the cluster that is meant; None: any."""
+    """The name of the cluster that the sender expects, or None to accept any cluster."""
     cluster_id: NodeId | None
-    """Its id, once the side that connects knows it; clients of level 0 always send None."""
+    """The id of the expected cluster, or None if the sender does not know it yet. Clients of level
+    0 always send None."""
     node: NodeId | None
-    """The id of the node that connects; clients send None."""
+    """The id of the connecting node. Clients send None."""
     name: Name
-    """A node's name; a client's is free, and for log lines."""
+    """The name of the connecting node. A client can send any name, which is used only in logs."""
     proof: bytes = b""
-    """This side's terms, which state its level."""
+    """The sender's handshake terms: a MessagePack map with its protocol level and, optionally, a
+    credential."""
 
     def __repr__(self) -> str:
-        """Without the proof, which may hold a credential."""
+        """Omit ``proof``, which may contain a credential."""
         return f"Hello({self.role!r}, {self.name!r})"
 
 
 @message(2)
 class Welcome(Message, frozen=True):
-    """The answer to a `Hello` that is accepted. ``challenge`` states the node's level."""
+    """The reply to a `Hello` that the node has accepted."""
 
     protocol: int
+    """The protocol version, which is 1."""
     cluster: str
+    """The name of the node's cluster."""
     cluster_id: NodeId | None
-    """The cluster's id; None: the node has not joined one yet."""
+    """The id of the cluster, or None if the node has not joined a cluster yet."""
     node: NodeId
+    """The id of the node."""
     name: str
+    """The name of the node."""
     challenge: bytes = b""
-    """The node's terms, which state its level."""
+    """The node's handshake terms: a MessagePack map with its protocol level."""
 
 
 @message(3)
 class Failure(Message, frozen=True):
-    """The answer to a failed request."""
+    """The reply to a request that failed."""
 
     kind: str
-    """The kind of the error."""
+    """The name of the error, such as ``QuorumNotMet``."""
     message: str
-    """One line for people."""
+    """A one-line, human-readable description of the error."""
     outcome: str
-    """``not_applied`` or ``unknown``."""
+    """``not_applied`` if the request has had no effect and never will, or ``unknown`` if it may
+    have been applied or may be applied later."""
     facts: dict[str, int | float | str | list[str] | dict[str, str]]
+    """Machine-readable details. The keys depend on ``kind``."""
 
 
 @message(4)
 class Done(Message, frozen=True):
-    """The answer to a request that was carried out and returns nothing."""
+    """The reply to a request that succeeded and has no result."""
 
 
 @message(116, since=1)
 class Traced(Message, frozen=True):
-    """A request that belongs to a trace. It is answered as if it had come alone.
+    """A wrapper that attaches a distributed tracing context to a request.
 
-    It cannot hold another `Traced`. A node that records traces continues this one.
+    The node replies as if it had received the inner request directly. If the node records traces,
+    it adds its spans to this trace. The inner request cannot be another `Traced`.
     """
 
     traceparent: str
-    """The trace and the span, as in the HTTP header of this name (W3C Trace Context)."""
+    """The trace id and the parent span, in the format of the W3C Trace Context ``traceparent``
+    header."""
     number: Counter
-    """The number of the request's message."""
+    """The message number of the inner request."""
     body: bytes
-    """The body of that message."""
+    """The encoded body of the inner request."""

@@ -1,4 +1,4 @@
-"""Rights: which ones there are, what a user has, and what a request needs."""
+"""Access rights: the rights that a user has, and the right that a request requires."""
 
 from __future__ import annotations
 
@@ -8,21 +8,23 @@ READ = "read"
 WRITE = "write"
 ADMIN = "admin"
 RIGHTS = (READ, WRITE, ADMIN)
-"""Each includes those before it."""
+"""All rights, from weakest to strongest. Each right includes the weaker ones."""
 ROLE = "role"
-"""In place of a right: all that another user, the role, may do."""
+"""A grant that is used in place of a right. It gives a user all rights of another user, the
+role."""
 
 Scopes = tuple[bytes, ...]
-"""Where somebody has a right: for routing keys that begin with any of these."""
+"""Routing key prefixes. A right applies to every key that starts with one of them."""
 EVERYTHING = b""
-"""The scope of a right on all buckets, and on the cluster itself."""
+"""The scope of a right that applies to all buckets, and to the cluster itself."""
 ADMIN_OF_ALL: Scopes = (EVERYTHING,)
 
 
 class Rights(NamedTuple):
-    """What one user may do: the scopes in which it has each right, by itself or by a wider one.
+    """The effective rights of one user, as the key prefixes to which each right applies.
 
-    ``key.startswith(rights.read)`` says whether the user may read a routing key.
+    Each field includes the prefixes of the stronger rights. For example,
+    ``key.startswith(rights.read)`` checks whether the user may read a routing key.
     """
 
     read: Scopes = ()
@@ -34,16 +36,18 @@ ALL_RIGHTS = Rights((EVERYTHING,), (EVERYTHING,), (EVERYTHING,))
 
 
 class Need(NamedTuple):
-    """The right that a request needs, and where."""
+    """The right that a type of request requires, and the keys on which the user must have it."""
 
     right: str
     field: str = ""
-    """Which field, or property, of the request has the scope or scopes; empty: everything."""
+    """The name of the request's field or property that holds the key prefix, or several prefixes.
+    If it is empty, the user needs the right on everything."""
     write_if: str = ""
-    """A field that says whether the request needs ``write`` instead."""
+    """The name of a boolean field. If that field is true, the request requires ``write`` instead of
+    ``right``."""
 
     def of(self, message: Any) -> tuple[str, Scopes]:
-        """The right that ``message`` needs, and the scopes."""
+        """Return the right that ``message`` requires, and the key prefixes that it must cover."""
         if not self.right:
             return "", ()
         right = WRITE if self.write_if and getattr(message, self.write_if) else self.right
@@ -54,19 +58,20 @@ class Need(NamedTuple):
 READ_ALL = Need(READ)
 ADMIN_ALL = Need(ADMIN)
 ANY_USER = Need("")
-"""No right is needed: the answer has what the user may know."""
+"""The requirement of a request that needs no right. Its reply is filtered instead, so that it has
+only data that the user may see."""
 
 
 def read_of(field: str, *, write_if: str = "") -> Need:
-    """The need to read what ``field`` names."""
+    """Return a requirement for the ``read`` right on the keys in the request's ``field``."""
     return Need(READ, field, write_if)
 
 
 def write_of(field: str) -> Need:
-    """The need to write to what ``field`` names."""
+    """Return a requirement for the ``write`` right on the keys in the request's ``field``."""
     return Need(WRITE, field)
 
 
 def admin_of(field: str) -> Need:
-    """The need to administer what ``field`` names."""
+    """Return a requirement for the ``admin`` right on the keys in the request's ``field``."""
     return Need(ADMIN, field)

@@ -1,13 +1,14 @@
-"""Terms: what an index holds of a field's value, as bytes in the order of the values.
+"""Index terms: an encoding of field values whose bytes sort in the same order as the values.
 
-Numbers come first, whole or not, then texts by their code points, then times, booleans and bytes.
-Other values have no term.
+A secondary index stores one term for each value of a field. The first byte gives the type, so
+numbers sort first (integers and floats together), then strings by code point, then times, booleans
+and bytes. Values of other types have no term, and are not indexed.
 
-    number   n, the length of the whole part, the whole part, its fraction
-    text     t, UTF-8
-    time     u, as a number: the seconds since 1970
-    boolean  v, 0 or 1
-    bytes    x, the bytes
+    number   "n", a sign byte, the length of the integer part, the integer part, the fraction
+    text     "t", UTF-8
+    time     "u", the seconds since 1970, encoded like a number
+    boolean  "v", 0 or 1
+    bytes    "x", the bytes
 """
 
 from __future__ import annotations
@@ -19,19 +20,20 @@ from datetime import UTC, date, datetime
 from typing import Any
 
 HEADER_INDEX = "i:"
-"""How the named fields of a value begin that HTTP clients want indexed: ``i:age_int``."""
+"""The prefix of the named fields that hold the index values of HTTP clients, as in
+``i:age_int``."""
 
 _pack_fraction = struct.Struct(">d").pack
 _INVERTED = bytes(255 - byte for byte in range(256))
-_LONG = 0xFD
-"""The greatest length of a whole part that one byte can say."""
-_WITH_TERMS = (str, int, float, date, bytes)
+_SHORT_LENGTH_MAX = 0xFD
+"""Maximum length of an integer part that is encoded in a single length byte."""
+_INDEXABLE_TYPES = (str, int, float, date, bytes)
 _SORTED_AS_TERMS = (str, int, float, bool, bytes)
-"""Python sorts the values of each of these types in the order of their terms."""
+"""The types for which Python's own sort order equals the order of their terms."""
 
 
 def term_of(value: object) -> bytes | None:
-    """The term of one value; None if it has none."""
+    """Return the index term of a value, or None if the value cannot be indexed."""
     if isinstance(value, str):
         return b"t" + value.encode(errors="surrogatepass")
     if isinstance(value, bool):
@@ -46,20 +48,23 @@ def term_of(value: object) -> bytes | None:
 
 
 def elements_of(value: object) -> Collection[object]:
-    """Return the elements of a field that is a list, and otherwise the field's value alone."""
+    """Return the elements of ``value`` if it is a list, tuple or set, and otherwise
+    ``(value,)``."""
     return value if isinstance(value, list | tuple | set | frozenset) else (value,)
 
 
 def terms_of(value: object) -> Iterator[bytes]:
-    """The terms of a field: one, or one for each element of a list."""
+    """Yield the index terms of a field: one term for a single value, or one per element of a
+    list."""
     for each in elements_of(value):
-        # Checked here as well, because that skips a long list of objects several times faster.
-        if isinstance(each, _WITH_TERMS) and (term := term_of(each)) is not None:
+        # `term_of` checks the type too, but this check skips a long list of objects several times
+        # faster.
+        if isinstance(each, _INDEXABLE_TYPES) and (term := term_of(each)) is not None:
             yield term
 
 
 def sorted_by_term(values: Collection[Any]) -> Iterator[list[Any]]:
-    """Yield a list for each type of ``values`` that has terms, sorted by term and without repeats.
+    """Group the indexable ``values`` by type, and yield each group deduplicated and in term order.
 
     Computing a term takes much longer than sorting a value. With these lists, a binary search has
     to compute only a few terms.
@@ -73,12 +78,12 @@ def sorted_by_term(values: Collection[Any]) -> Iterator[list[Any]]:
             yield sorted({each for each in group if not math.isnan(each)})
         elif kind in _SORTED_AS_TERMS:
             yield sorted(set(group))
-        elif issubclass(kind, _WITH_TERMS):
+        elif issubclass(kind, _INDEXABLE_TYPES):
             yield sorted(set(group), key=lambda each: term_of(each) or b"")
 
 
 def _number(value: float) -> bytes:
-    """Bytes that sort as the numbers do. Whole ones of any size are exact."""
+    """Encode a number as bytes that sort in numeric order. Integers of any size are exact."""
     size = abs(value)
     if size == math.inf:
         encoded = b"\xff\xff"
@@ -90,4 +95,4 @@ def _number(value: float) -> bytes:
 
 
 def _length(count: int) -> bytes:
-    return bytes([count]) if count <= _LONG else b"\xfe" + count.to_bytes(4, "big")
+    return bytes([count]) if count <= _SHORT_LENGTH_MAX else b"\xfe" + count.to_bytes(4, "big")

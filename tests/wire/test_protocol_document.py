@@ -102,36 +102,25 @@ def test_the_head_of_a_frame_is_listed_with_its_offsets():
 @pytest.mark.parametrize(
     ("what", "bound"),
     [
-        ("a frame, after its length field", frames.FRAME_BYTES_MAX),
-        ("a frame before the handshake is done", frames.HANDSHAKE_BYTES_MAX),
-        ("the handshake", int(handshake.HANDSHAKE_S)),
-        ("a bucket's name", config.BUCKET_BYTES_MAX),
-        ("a key", config.KEY_BYTES_MAX),
-        ("a value", config.VALUE_BYTES_MAX),
-        ("siblings that a put may leave", config.SIBLINGS_MAX),
-        ("their values together, where there are several", config.SIBLINGS_BYTES_MAX),
-        ("requests open on one connection", link.REQUESTS_PER_LINK_MAX),
+        ("size of a frame, excluding its length field", frames.FRAME_BYTES_MAX),
+        ("size of a frame during the handshake", frames.HANDSHAKE_BYTES_MAX),
+        ("duration of the handshake", int(handshake.HANDSHAKE_S)),
+        ("length of a bucket name", config.BUCKET_BYTES_MAX),
+        ("length of a key", config.KEY_BYTES_MAX),
+        ("size of a value", config.VALUE_BYTES_MAX),
+        ("siblings of a key after a put", config.SIBLINGS_MAX),
+        ("total size of a key's values, if it has several", config.SIBLINGS_BYTES_MAX),
+        ("pending requests on one connection", link.REQUESTS_PER_LINK_MAX),
+        ("connections to one port", listener.CONNECTIONS_MAX),
+        ("unfinished handshakes on one port", listener.HANDSHAKES_MAX),
         (
-            "connections to one port; the setting `server.client_connections_max` changes it for"
-            " clients",
-            listener.CONNECTIONS_MAX,
-        ),
-        (
-            "connections to one port whose handshake is not done; of more, the one that has waited"
-            " longest is closed",
-            listener.HANDSHAKES_MAX,
-        ),
-        (
-            "bytes of unfinished requests and unread replies of all connections to one port; of"
-            " more, those that hold most are closed",
+            "incomplete requests and unread replies on all connections to one port",
             listener.HELD_BYTES_MAX,
         ),
+        ("unread replies on one connection, before the node closes it", link.OUTBOUND_BYTES_MAX),
         (
-            "bytes of replies that a side leaves unread before it is cut off",
-            link.OUTBOUND_BYTES_MAX,
-        ),
-        (
-            "the same before it is refused further replies of more than 4 KiB",
+            "unread replies on one connection, before the node rejects further replies of more"
+            " than 4 KiB",
             link.OUTBOUND_BYTES_MAX // 2,
         ),
     ],

@@ -1,1 +1,1 @@
-"""What clients ask of nodes, by topic."""
+"""The requests that clients send to nodes, and their replies, with one module per topic."""

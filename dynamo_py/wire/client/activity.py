@@ -1,4 +1,4 @@
-"""Activity: the latencies and errors of clients' requests, and the most used keys."""
+"""Activity: request latencies, errors and the busiest keys."""
 
 from __future__ import annotations
 
@@ -11,101 +11,124 @@ from dynamo_py.wire.rights import ANY_USER, EVERYTHING, Rights
 
 PAST_STEP_S = 5
 PAST_STEPS_MAX = 120
-"""`NodeActivity.past` goes back so many steps of `PAST_STEP_S` seconds: ten minutes."""
+"""Maximum number of intervals in `NodeActivity.past`. Together they cover ten minutes."""
 
 
 class KeyFigure(NamedTuple):
-    """A routing key, and a number or size that belongs to it."""
+    """A key together with a count or a size. The field that lists it says what the number means."""
 
     key: bytes
+    """The routing key: the bucket name, a NUL byte and the key."""
     figure: Counter
+    """The count, or the size in bytes."""
 
 
 class ErrorCount(NamedTuple):
-    """What went wrong with clients' requests since the node's start, of one kind."""
+    """Stats for one kind of error that client requests have failed with since the node started."""
 
     kind: str
-    """As in `Failure`."""
+    """The name of the error, as in `Failure.kind`."""
     errors: Counter
+    """The number of errors of this kind."""
     last: str
+    """The message of the most recent error. Empty unless the user may read all keys."""
     age_ms: Counter
+    """The time since the most recent error."""
 
 
 class SlowRequest(NamedTuple):
     """A get or put that took more than 50 ms."""
 
     what: str
-    """``get`` or ``put``."""
+    """The operation: ``get`` or ``put``."""
     key: bytes
+    """The routing key: the bucket name, a NUL byte and the key."""
     age_ms: Counter
+    """The time since the request finished."""
     stages: list[tuple[str, Counter]]
-    """Each step, and how many microseconds after the one before it."""
+    """The steps of the request. Each has a description and the microseconds since the previous
+    step."""
 
 
 @part(fields_before=(10, 10))
 class NodeActivity(NamedTuple):
-    """The requests of clients that one node coordinates. Latencies are in steps of a fifth."""
+    """Stats about the client requests that one node coordinates."""
 
     node: str
+    """The name of the node."""
     window_ms: Counter
-    """How long ``gets``, ``puts`` and ``hot`` were counted."""
+    """The length of the period over which ``gets``, ``puts`` and ``hot`` were measured."""
     gets: list[tuple[Counter, Counter]]
-    """A latency in microseconds, and how many gets took about as long."""
+    """A histogram of get latencies, as pairs of a latency in microseconds and the number of gets
+    that took about that long. The latencies are rounded to steps that are about 20% apart."""
     puts: list[tuple[Counter, Counter]]
+    """A histogram of put latencies, in the same format as ``gets``."""
     in_flight: Counter
+    """The number of client requests that the node is currently processing."""
     errors: list[ErrorCount]
+    """The errors since the node started, with one entry per kind."""
     hot: list[KeyFigure]
-    """The keys with the most gets and puts, and how many they had."""
+    """The keys with the most gets and puts, each with its number of requests."""
     large: list[KeyFigure]
-    """The keys with the largest values that went through this node, and their bytes."""
+    """The keys with the largest values that have passed through this node, each with the size of
+    the value in bytes."""
     siblings: list[KeyFigure]
-    """Keys of which this node holds several values, and how many."""
+    """Keys for which this node stores several conflicting values (siblings), each with the number
+    of values."""
     slow: list[SlowRequest]
-    """The last ones, the latest first."""
+    """The most recent slow requests, newest first."""
     past: list[tuple[Counter, Counter]] = []
-    """The gets and the puts that were answered in each 5 s of the last ten minutes, the oldest
-    first. They are counted always."""
+    """The number of gets and the number of puts that completed in each 5-second interval of the
+    last ten minutes, oldest first. The node counts these even when no client is watching."""
     hot_groups: list[KeyFigure] = []
-    """The groups of sorted buckets with the most gets and puts: bucket, NUL and name of each."""
+    """The groups in sorted buckets with the most gets and puts. Each ``key`` consists of the bucket
+    name, a NUL byte and the group name."""
     large_groups: list[KeyFigure] = []
-    """The groups with the most keys of those that this node holds, and about how many."""
+    """The largest groups of sorted buckets on this node, each with its approximate number of
+    keys."""
 
 
 @message(103, since=1)
 class Activity(Message, frozen=True):
-    """The answer to `GetActivity`."""
+    """The reply to `GetActivity`."""
 
     nodes: list[NodeActivity]
+    """The stats of each node that replied."""
     silent: list[str]
+    """The names of the members that did not reply."""
 
 
-def _own_activity(user: str, rights: Rights, asked: Message, answer: Activity) -> Activity:
+def _visible_activity(user: str, rights: Rights, asked: Message, answer: Activity) -> Activity:
     if EVERYTHING in rights.read:
         return answer
-    return replace(answer, nodes=[_own_keys(node, rights) for node in answer.nodes])
+    return replace(answer, nodes=[_with_readable_keys(node, rights) for node in answer.nodes])
 
 
-def _own_keys(node: NodeActivity, rights: Rights) -> NodeActivity:
-    """``node`` with the keys that may be read. The text of an error may name any other."""
+def _with_readable_keys(node: NodeActivity, rights: Rights) -> NodeActivity:
+    """Return ``node`` without the keys that the user may not read.
 
-    def seen(keys: list[KeyFigure]) -> list[KeyFigure]:
+    Error messages are removed too, because they can mention any key.
+    """
+
+    def readable(keys: list[KeyFigure]) -> list[KeyFigure]:
         return [each for each in keys if each.key.startswith(rights.read)]
 
     return node._replace(
         errors=[each._replace(last="") for each in node.errors],
-        hot=seen(node.hot),
-        large=seen(node.large),
-        siblings=seen(node.siblings),
-        hot_groups=seen(node.hot_groups),
-        large_groups=seen(node.large_groups),
+        hot=readable(node.hot),
+        large=readable(node.large),
+        siblings=readable(node.siblings),
+        hot_groups=readable(node.hot_groups),
+        large_groups=readable(node.large_groups),
         slow=[each for each in node.slow if each.key.startswith(rights.read)],
     )
 
 
-@request(102, needs=ANY_USER, shows=_own_activity, nodes_ask=True, since=1)
+@request(102, needs=ANY_USER, shows=_visible_activity, nodes_ask=True, since=1)
 class GetActivity(Request[Activity], frozen=True):
-    """Ask what clients' requests do: on all nodes, and between nodes on the asked one.
+    """Request the latencies, errors and busiest keys of client requests on all nodes.
 
-    A node measures latencies and counts keys only while it is asked, and for half a minute after:
-    the first answer has none.
+    A node measures latencies and counts keys for 30 seconds after each such request, so the first
+    reply has no such data. Send the request repeatedly to keep the measurement running. If the
+    sender is another node, the reply covers only the receiving node.
     """

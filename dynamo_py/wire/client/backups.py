@@ -1,4 +1,8 @@
-"""What backups need beside `Scan`: users with the hashes of their credentials, and whole keys."""
+"""Backing up and restoring users and keys.
+
+A backup reads keys with `Scan`. The messages here export users with the hashes of their
+credentials, and restore users and keys.
+"""
 
 from __future__ import annotations
 
@@ -22,119 +26,128 @@ from dynamo_py.wire.rights import ADMIN_ALL, Scopes, write_of
 
 
 class AccessOutcome(NamedTuple):
-    """The outcome of restoring a user, credential or right that the cluster does not have."""
+    """The result of restoring one user, credential or right that the cluster did not have."""
 
     user: str
+    """The name of the user."""
     kind: str
-    """As in `AccessEntry`."""
+    """The kind of the restored entry, as in `AccessEntry.kind`."""
     scope: bytes
-    """As in `AccessEntry`."""
+    """The scope of the restored entry, as in `AccessEntry.scope`."""
     reason: str = ""
-    """Why it is left out; empty if it is added."""
+    """The reason why the entry was skipped, or empty if it was added."""
     is_failure: bool = False
-    """Whether it is left out because it is invalid or exceeds a limit, and not on purpose."""
+    """True if the entry was skipped because it is invalid or exceeds a limit. False if it was
+    added, or skipped on purpose."""
 
 
 @message(37, since=2, fields_before=(1, 1, 1))
 class Access(Message, frozen=True):
-    """The answer to `GetAccess`, `RestoreAccess` and `RestoreUsers`."""
+    """The reply to `GetAccess`, `RestoreAccess` and `RestoreUsers`."""
 
     entries: list[AccessEntry]
-    """Users, credentials and rights that are given now."""
+    """The users, credentials and rights that are currently in effect. docs/NODE_PROTOCOL.md
+    describes `AccessEntry`."""
     outcomes: list[AccessOutcome] = []
-    """The result of a restore. The outcome of a user who is left out also covers the user's
-    credentials and rights."""
+    """The results of a restore. If a user was skipped, the user's credentials and rights were
+    skipped too, and are not listed separately."""
 
 
 @request(36, needs=ADMIN_ALL, since=2)
 class GetAccess(Request[Access], frozen=True):
-    """Ask for all users, rights, and hashes of credentials."""
+    """Request all users, their rights and the hashes of their credentials."""
 
 
 @request(38, needs=ADMIN_ALL, since=2)
 class RestoreAccess(Request[Access], frozen=True):
-    """Like `RestoreUsers`, for a backup of unknown origin.
+    """Restore users like `RestoreUsers`, but without saying which backup they come from.
 
-    Do not send it: nodes below level 3 also add the entries that were withdrawn.
+    Send `RestoreUsers` instead. When a node below level 3 handles this message, it also restores
+    users and rights that have been removed from the cluster.
     """
 
     entries: list[AccessEntry]
+    """The users, credentials and rights to restore, as returned by `GetAccess`."""
 
 
 @request(143, needs=ADMIN_ALL, since=3)
 class RestoreUsers(Request[Access], frozen=True):
-    """Add the users, credentials and rights of a backup that this cluster has never withdrawn.
+    """Restore users, credentials and rights from a backup.
 
-    Existing entries are not changed. The request is atomic, and may be repeated.
+    Entries that this cluster has ever removed are skipped, and existing entries are not changed.
+    The request is atomic, and is safe to retry.
     """
 
     entries: list[AccessEntry]
+    """The users, credentials and rights to restore, as returned by `GetAccess`."""
     cluster_id: Name | None
-    """The id of the cluster that was backed up, in hexadecimal; None if it is unknown."""
+    """The id of the cluster that was backed up, in hexadecimal, or None if it is unknown."""
     began_ms: Span
-    """When the backup was started, in milliseconds since 1970."""
+    """The time when the backup started, in milliseconds since 1970."""
     ended_ms: Span
-    """When it was finished. Its users were read at some time in between."""
+    """The time when the backup finished. The users were read between ``began_ms`` and this time."""
     is_trial: bool = False
-    """Whether to return the outcomes without changing anything."""
+    """Whether this is a dry run, which returns the results without changing anything."""
 
 
 class SavedValue(NamedTuple):
-    """A value as it was."""
+    """One value of a key in a backup."""
 
     value: bytes
+    """The value itself."""
     expires_ms: Counter
-    """When it expires, in milliseconds since 1970; 0: never."""
+    """The expiry time in milliseconds since 1970, or 0 if the value never expires."""
     fields: dict[str, bytes]
-    """Its named fields."""
+    """The named fields that are stored with the value, such as its content type."""
 
 
 def saved_value(sibling: Sibling) -> SavedValue:
-    """Return the value of a sibling, without the details of its write."""
+    """Return a sibling's value, expiry time and fields, without the metadata of its write."""
     fields = dict(sibling.fields) if isinstance(sibling, SiblingWithFields) else {}
     return SavedValue(sibling.value or b"", sibling.expires_ms, fields)
 
 
 class SavedKey(NamedTuple):
-    """A key as it was."""
+    """A key in a backup, with all of its values."""
 
     key: bytes
+    """The routing key: the bucket name, a NUL byte and the key."""
     timestamp: Counter
-    """The hybrid timestamp of its youngest value. The restored values remember it, and later
-    restores compare with it."""
+    """The hybrid timestamp of the key's newest value. It is stored with the restored values, so
+    that a later restore can determine which data is newer."""
     write_id: NodeId
-    """As in `Put`: the same in each attempt to restore the key, and another one in each restoration
-    that is wanted."""
+    """A 16-byte id for the write, as in `Put`. Keep the id when you retry, and use a new id if you
+    want to restore the key again."""
     values: list[SavedValue]
-    """Its siblings, oldest first."""
+    """The key's values (siblings), oldest first."""
 
 
 RESTORED = 0
-"""The key is as it was saved, since it has been written now."""
+"""The saved values have been written to the key."""
 SAME = 1
-"""It was so already."""
+"""The key already had the saved values."""
 YOUNGER = 2
-"""What the key has now was written later, and stays."""
+"""The key has newer data than the backup, and was left unchanged."""
 EXPIRED = 3
-"""All its values have expired since they were saved."""
+"""All of the saved values have expired since the backup was taken."""
 OLDER = 4
-"""In a trial: the key has something older, which would be replaced."""
+"""In a dry run: the key has older data than the backup, which a restore would replace."""
 ABSENT = 5
-"""In a trial: the key has no value, and would get some."""
+"""In a dry run: the key has no value, so a restore would create it."""
 
 
 @message(118, since=2)
 class RestoredMany(Message, frozen=True):
-    """The answer to `RestoreMany`. Some keys may be restored, and others not."""
+    """The reply to `RestoreMany`. Each key succeeds or fails independently of the others."""
 
     outcomes: list[Counter | None]
-    """For each key 0: it was written; 1: it was as saved already; 2: it has something younger,
-    which stays; 3: what was saved has expired. In a trial 4: it has something older; 5: it has
-    nothing. None for a failure."""
+    """One result per key, in request order, or None if the key failed. 0: restored. 1: it already
+    had the saved values. 2: it has newer data, and was left unchanged. 3: the saved values have
+    expired. A dry run can also return 4 (the key has older data) and 5 (the key has no value)."""
     failures: list[Failure]
-    """The failures, in the same order."""
+    """One error for each None in ``outcomes``, in the same order."""
     now: Counter
-    """The node's hybrid timestamp."""
+    """The node's current time, as a hybrid timestamp."""
 
 
 @request(
@@ -145,32 +158,35 @@ class RestoredMany(Message, frozen=True):
     fields_before=(4, 4, 4),
 )
 class RestoreMany(Request[RestoredMany], frozen=True):
-    """Make keys what they were: each with all its siblings, or not at all.
+    """Restore up to 128 keys from a backup.
 
-    The node must be a primary of each of them. A restored value is a new write: no earlier delete
-    hides it.
+    Each key is restored atomically, with all of its siblings. The receiving node must be a primary
+    of every key. A restored value counts as a new write, so an earlier delete does not hide it.
     """
 
     saved: list[SavedKey]
+    """The keys to restore, with their values."""
     ring: int
-    """As in `Put`."""
+    """The `Ring.digest` that the client used to choose this node, or 0 if it used no ring."""
     since: Counter = 0
-    """Where it is given, what was written later than the values were is replaced as well, unless it
-    is younger than this hybrid timestamp. Then every key is written, at a later time."""
+    """If this is 0, a key that has newer data than the backup is left unchanged. Otherwise it is a
+    hybrid timestamp, and only keys that were written after that time are left unchanged. All other
+    keys are overwritten, even if they already have the saved values, and get a timestamp later than
+    ``since``."""
     is_trial: bool = False
-    """Whether only to say what would become of each key."""
+    """Whether this is a dry run, which returns the result for each key without writing it."""
     is_once: bool = False
-    """Whether the client uses each write id for one write only. A key that knows the id is then not
-    written again, so a delayed attempt cannot undo a later delete."""
+    """Whether the client guarantees that it uses each write id for only one write. If so, a key
+    that remembers the id is not written again, so a delayed attempt cannot undo a later delete."""
 
     @property
     def keys(self) -> Scopes:
-        """The keys that it writes to."""
+        """The routing keys that this request writes."""
         return tuple(each.key for each in self.saved)
 
     @property
     def first_key(self) -> bytes | None:
-        """The key by which the client chooses a node, or None if there are no keys."""
+        """The key that the client uses to choose a node, or None if there are no keys."""
         return self.saved[0].key if self.saved else None
 
     @property

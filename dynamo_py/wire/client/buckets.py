@@ -1,4 +1,4 @@
-"""Buckets: their properties, and how many keys each has."""
+"""Bucket properties and key counts."""
 
 from __future__ import annotations
 
@@ -16,43 +16,53 @@ from dynamo_py.wire.rights import ANY_USER, EVERYTHING, Rights, admin_of
 
 @part(fields_before=(8,))
 class BucketProperties(NamedTuple):
-    """What applies to requests that do not say otherwise.
+    """The settings of a bucket. They apply to every request that does not override them.
 
-    Nodes carry out quorums and expiry; clients carry out resolver and codec, except that in a
-    bucket with ``last_write_wins`` a put supersedes all that its coordinator holds, and `Scan`
-    leaves out keys whose youngest write is a tombstone.
+    Nodes apply the quorums and the TTL, and clients apply the resolver and the codec. Nodes also
+    act on the resolver ``last_write_wins`` in two ways: a put replaces all values that its
+    coordinator has, and `Scan` skips keys whose newest write is a delete.
 
-    A bucket whose name has a ``/`` is of a *bucket type*: what the properties of ``maps/users``
-    leave open, those of the name ``maps/`` decide, but for ``http``.
+    If a bucket's name contains a ``/``, the part up to and including the first ``/`` is its *bucket
+    type*. The bucket inherits every unset property except ``http`` from its type. For example,
+    ``maps/users`` inherits from ``maps/``.
     """
 
     r: int = 0
-    """R, as in `Quorum`; 0: not set."""
+    """The number of replicas that must reply to a read (R). In all five quorums, 0 means unset, -1
+    means all replicas and -2 means a majority."""
     w: int = 0
+    """The number of replicas that must acknowledge a write (W)."""
     dw: int = 0
+    """The number of replicas that must fsync a write before it succeeds (DW)."""
     pr: int = 0
+    """The number of primaries that must reply to a read (PR)."""
     pw: int = 0
+    """The number of primaries that must acknowledge a write (PW)."""
     resolver: str = ""
-    """``last_write_wins``, ``union`` or ``cart``: how clients make one value of several."""
+    """The method that clients use to merge conflicting values: ``last_write_wins``, ``union`` or
+    ``cart``. Empty if unset."""
     codec: str = ""
-    """``json`` or ``cbor``: how clients make bytes of values; empty: values are bytes."""
+    """The format in which clients encode values: ``json`` or ``cbor``. If it is empty, values are
+    plain bytes."""
     ttl_ms: Annotated[int, Meta(ge=0, le=2**53)] = 0
-    """After how long a value expires."""
+    """The time after which a written value expires, or 0 if unset."""
     http: str = ""
-    """What only HTTP clients use: a JSON object as text. That of a bucket type does not apply to
-    its buckets. Left out of digests and of stored entries where it is empty."""
+    """A JSON object with the properties that only HTTP clients use. Its member ``index`` holds the
+    names of the indexed fields. A bucket does not inherit this property from its type. If it is
+    empty, nodes omit it from digests and from stored entries."""
 
     @property
     def indexed(self) -> str:
-        """The names of the fields that are indexed, with commas between them.
+        """The comma-separated names of the fields that have a secondary index.
 
-        Among the properties of HTTP clients, ``index``: release 0.2 keeps it there unread.
+        They are stored under ``index`` in the ``http`` property, because release 0.2 preserves that
+        property without interpreting it.
         """
-        return str(_kept_in(self.http).get(INDEX, "")) if self.http else ""
+        return str(_decode_http(self.http).get(INDEX, "")) if self.http else ""
 
     def with_indexed(self, names: str) -> BucketProperties:
-        """These properties with other indexed fields."""
-        kept = {name: value for name, value in _kept_in(self.http).items() if name != INDEX}
+        """Return a copy of these properties in which the indexed fields are ``names``."""
+        kept = {name: value for name, value in _decode_http(self.http).items() if name != INDEX}
         if names:
             kept[INDEX] = names
         return self._replace(http=json.encode(kept).decode() if kept else "")
@@ -62,7 +72,7 @@ INDEX = "index"
 
 
 @lru_cache(maxsize=1024)
-def _kept_in(http: str) -> dict[str, Any]:
+def _decode_http(http: str) -> dict[str, Any]:
     return json.decode(http, type=dict[str, Any]) if http else {}
 
 
@@ -70,60 +80,73 @@ NO_PROPERTIES = BucketProperties()
 
 
 class BucketEntry(NamedTuple):
-    """A bucket's properties as committed. Of two entries the higher version wins.
+    """The committed properties of one bucket, with a version number.
 
-    The name NUL stands for no bucket: its ``ttl_ms`` is the *floor*. Members that all have the same
-    entries leave out those without properties, and add the floor: the highest version so far.
-    Entries go with a floor only as a whole. What one side has up to the later floor, and the other
-    side has not, has gone. While a member has a level below 2 the floor is 0.
+    If two nodes have different entries for a bucket, the higher version wins.
+
+    Between nodes, a list of entries can also contain a *floor*, which lets them purge the entries
+    of buckets that no longer have properties. Once all members have the same entries, they drop
+    those empty entries and set the floor to the highest version so far. The floor is sent as the
+    ``ttl_ms`` of a special entry whose bucket name is a single NUL, and only as part of a complete
+    list. When a node merges two lists, it uses the more recent floor. An entry whose version is at
+    or below that floor, and which is missing from the list that the floor came with, has been
+    purged and is dropped. The floor stays at 0 while any member is below level 2.
     """
 
     bucket: str
+    """The name of the bucket or bucket type."""
     version: Annotated[int, Meta(ge=0)]
+    """The version of the entry, which increases with each change."""
     properties: BucketProperties
+    """The bucket's own properties, without the ones that it inherits from its type."""
 
 
 TYPE_END = "/"
-"""Ends the name of a bucket type."""
+"""The character that ends the name of a bucket type, as in ``maps/``."""
 LAST_ALONE = "no_siblings/"
-"""A bucket type that exists from the start, since Riak's clients expect it: the last write wins."""
+"""The built-in bucket type in which the last write wins. Riak clients expect it to exist."""
 STRONG = "strong/"
-"""A bucket type that exists from the start: a majority of a key's replicas decides each change, and
-refuses what would leave siblings."""
+"""The built-in type of linearizable buckets. A majority of a key's replicas must agree on each
+write, and a write that would create siblings is rejected."""
 SORTED = "sorted/"
-"""A bucket type that exists from the start: a group, the keys with the same text before their first
-``/``, lies in one partition, in order. So it does in buckets ``strong/sorted/…``."""
+"""The built-in bucket type for ordered scans. Keys with the same text before their first ``/`` form
+a *group*, which is stored in key order in a single partition. ``strong/sorted/…`` buckets have
+groups too."""
 FIRST_PROPERTIES = {LAST_ALONE: BucketProperties(resolver=LAST_WRITE_WINS)}
-"""The properties of bucket types until somebody changes them."""
+"""The initial properties of the built-in bucket types, which apply until they are changed."""
 
 
 def properties_by_bucket(entries: Iterable[BucketEntry]) -> dict[str, BucketProperties]:
-    """The properties of each bucket and type in ``entries``, with what the buckets' types add."""
+    """Return the properties of each bucket and type in ``entries``, including inherited ones."""
     own = FIRST_PROPERTIES | {entry.bucket: entry.properties for entry in entries}
-    return {name: _with_type(held, own.get(type_of(name))) for name, held in own.items()}
+    return {name: _inherit(held, own.get(type_of(name))) for name, held in own.items()}
 
 
 def properties_in(known: Mapping[str, BucketProperties], bucket: str) -> BucketProperties:
-    """The properties of any ``bucket``; ``known`` comes from `properties_by_bucket`."""
+    """Return the properties of ``bucket``, or of its type if the bucket has no entry.
+
+    ``known`` is the result of `properties_by_bucket`.
+    """
     found = known.get(bucket)
     return known.get(type_of(bucket), NO_PROPERTIES) if found is None else found
 
 
 def type_of(bucket: str) -> str:
-    """The start of a bucket's name that is the type, such as ``maps/``; empty if there is none."""
+    """Return the type prefix of a bucket name, such as ``maps/``, or "" if it has no type."""
     return bucket[: bucket.find(TYPE_END) + 1]
 
 
 def is_strong(key: bytes) -> bool:
-    """Whether a routing key, or the start of one, lies in a strong bucket."""
+    """Return whether a routing key, or a prefix of one, belongs to a strong bucket."""
     return key.startswith(STRONG_KEYS)
 
 
 STRONG_KEYS = STRONG.encode()
-"""The prefix of strong routing keys. Code that runs for every request tests it without a call."""
+"""The prefix of routing keys in strong buckets. Hot paths test it directly, which saves a call to
+`is_strong`."""
 
 
-def _with_type(own: BucketProperties, of_type: BucketProperties | None) -> BucketProperties:
+def _inherit(own: BucketProperties, of_type: BucketProperties | None) -> BucketProperties:
     if of_type is None or of_type == own:
         return own
     given = {name: value for name, value in own._asdict().items() if value}
@@ -131,16 +154,17 @@ def _with_type(own: BucketProperties, of_type: BucketProperties | None) -> Bucke
 
 
 def reads_some(rights: Rights, bucket: str) -> bool:
-    """Whether the user may read keys of the bucket, or of the bucket type.
+    """Return whether ``rights`` allow reading any key in this bucket or bucket type.
 
-    The user needs the bucket's codec and resolver then.
+    Such a user must be able to see the bucket's properties, because clients need the codec and the
+    resolver.
     """
     prefix = bucket.encode() if bucket.endswith(TYPE_END) else _prefix(bucket)
     return prefix.startswith(rights.read) or any(s.startswith(prefix) for s in rights.read)
 
 
 def entries_for(rights: Rights, entries: list[BucketEntry]) -> list[BucketEntry]:
-    """The properties of buckets in which the user may read some key."""
+    """Return the entries of the buckets in which the user may read at least one key."""
     return [each for each in entries if reads_some(rights, each.bucket)]
 
 
@@ -148,15 +172,16 @@ def _prefix(bucket: str) -> bytes:
     return bucket.encode() + SEPARATOR
 
 
-def _own_buckets(user: str, rights: Rights, asked: Message, answer: Buckets) -> Buckets:
+def _visible_buckets(user: str, rights: Rights, asked: Message, answer: Buckets) -> Buckets:
     return Buckets(entries_for(rights, answer.entries))
 
 
-def _own_counts(user: str, rights: Rights, asked: CountKeys, answer: KeyCounts) -> KeyCounts:
-    """The counts of the buckets that may be read as a whole, one scope of ``rights`` at a time.
+def _visible_counts(user: str, rights: Rights, asked: CountKeys, answer: KeyCounts) -> KeyCounts:
+    """Filter a page of counts down to the buckets that the user may read completely.
 
-    The next page begins at a key in that scope, or with the next scope: never at another key, and
-    whatever lies between the scopes.
+    Each page covers one scope (key prefix) of the user's read rights. The returned ``next_start``
+    is either a key within that scope or the start of the next scope. It therefore reveals neither
+    other keys nor whether any keys lie between the scopes.
     """
     if EVERYTHING in rights.read or not answer.complete:
         return answer
@@ -174,75 +199,100 @@ def _own_counts(user: str, rights: Rights, asked: CountKeys, answer: KeyCounts) 
 
 @message(30)
 class Buckets(Message, frozen=True):
-    """The answer to `GetBuckets`, with all that ever had properties, and to `SetBucket`."""
+    """The reply to `GetBuckets` and `SetBucket`."""
 
     entries: list[BucketEntry]
+    """For `GetBuckets`, all buckets that have properties, and possibly buckets whose properties
+    have since been unset. For `SetBucket`, only the changed bucket."""
 
 
-@request(28, needs=ANY_USER, shows=_own_buckets)
+@request(28, needs=ANY_USER, shows=_visible_buckets)
 class GetBuckets(Request[Buckets], frozen=True):
-    """Ask for the properties of all buckets that have any."""
+    """Request the properties of all buckets that have any.
+
+    The reply lists only the buckets in which the user may read at least one key.
+    """
 
 
 @request(29, needs=admin_of("whole_bucket"), fields_before=(9, 10))
 class SetBucket(Request[Buckets], frozen=True):
-    """Change properties of a bucket, on all nodes.
+    """Change the properties of a bucket on all nodes.
 
-    None leaves one as it is, 0 or an empty text unsets it. It is on disk at the asked node when it
-    is answered, and may be repeated.
+    A field that is None leaves its property unchanged, and 0 or an empty string unsets it.
+    `BucketProperties` lists the allowed values. The receiving node replies once the change is on
+    its own disk. The request is safe to retry.
     """
 
     bucket: str
+    """The name of the bucket or bucket type."""
     r: int | None = None
-    """As in `BucketProperties`, like all that follow."""
+    """The number of replicas that must reply to a read (R)."""
     w: int | None = None
+    """The number of replicas that must acknowledge a write (W)."""
     dw: int | None = None
+    """The number of replicas that must fsync a write before it succeeds (DW)."""
     pr: int | None = None
+    """The number of primaries that must reply to a read (PR)."""
     pw: int | None = None
+    """The number of primaries that must acknowledge a write (PW)."""
     resolver: str | None = None
+    """The method that clients use to merge conflicting values."""
     codec: str | None = None
+    """The format in which clients encode values."""
     ttl_ms: Span | None = None
+    """The time after which a written value expires."""
     http: str | None = None
+    """A JSON object with the properties that only HTTP clients use."""
     indexed: str | None = None
-    """The names of the fields to index, with commas between them."""
+    """The comma-separated names of the fields that should have a secondary index."""
 
     @property
     def whole_bucket(self) -> bytes:
-        """The beginning of its routing keys."""
+        """The prefix that all routing keys of the bucket share."""
         return _prefix(self.bucket)
 
 
 class BucketKeys(NamedTuple):
-    """The keys of one bucket that have a value."""
+    """The number and total size of one bucket's keys within a page. Only keys with a value
+    count."""
 
     bucket: str
+    """The name of the bucket."""
     keys: Counter
+    """The number of keys."""
     bytes: Counter
-    """The size of these keys, without the bucket's name, and of their values."""
+    """The total size of these keys and their values. The bucket name is not included."""
 
 
 @message(99, since=1)
 class KeyCounts(Message, frozen=True):
-    """The answer to `CountKeys`. It may be empty and yet not the last."""
+    """The reply to `CountKeys`. More pages can follow even if this page is empty."""
 
     counts: list[BucketKeys]
+    """The counts of each bucket that has keys in this page."""
     next_start: bytes | None
+    """The ``start`` to send for the next page, or None if this is the last page."""
     complete: bool = True
-    """Whether it comes from a copy that may vote. To a client, false means that none could be
-    asked, so that nothing was counted."""
+    """Whether the counts come from a replica that is in sync. If a client receives false, no such
+    replica was available and nothing was counted."""
 
 
-@request(98, needs=ANY_USER, shows=_own_counts, nodes_ask=True, since=1)
+@request(98, needs=ANY_USER, shows=_visible_counts, nodes_ask=True, since=1)
 class CountKeys(Request[KeyCounts], frozen=True):
-    """Count the keys of each bucket on a page of one partition.
+    """Count the keys of each bucket in one page of a partition.
 
-    The node passes it to a primary, which answers for its own copy.
+    To get totals, add up all pages of all partitions. The receiving node forwards the request to
+    one primary, which counts the keys in its own replica. The reply lists only the buckets that the
+    user may read completely.
     """
 
     partition: Counter
+    """The partition number."""
     start: bytes
+    """The routing key after which the page starts. Empty for the first page."""
     names_only: bool = False
-    """Whether only the names of the buckets matter. The counts are too low then: most keys are not
-    even read."""
+    """Whether the client needs only the bucket names. The node then skips most keys, so the counts
+    are too low."""
     now_ms: Span = 0
-    """The time by which values are expired; clients leave it to the node."""
+    """The time for deciding which values have expired. Clients send 0, because the receiving node
+    fills it in."""

@@ -1,4 +1,4 @@
-"""The cluster: its ring, its nodes, hints, copies and transfers."""
+"""Cluster state: the ring, nodes, hints, replicas and transfers."""
 
 from __future__ import annotations
 
@@ -13,46 +13,59 @@ from dynamo_py.wire.rights import ANY_USER, READ_ALL, Rights, read_of
 
 @part(fields_before=(5,))
 class RingNode(NamedTuple):
-    """A node as clients see it."""
+    """The information about one node that a client needs to route requests."""
 
     node: NodeId
+    """The id of the node."""
     name: str
+    """The name of the node."""
     client_address: str
-    """Where clients reach it; empty: they do not."""
+    """The ``host:port`` address for clients, or empty if clients cannot reach the node."""
     zone: str
+    """The node's zone. If it is empty, the node counts as a zone of its own."""
     state: str
-    """``up``, ``suspect``, ``drained`` (level 1: it refuses clients until it is restarted) or
-    ``down``, as the asked node believes."""
+    """The node's state as seen by the replying node: ``up``, ``suspect``, ``down`` or, from level
+    1, ``drained``. A drained node rejects clients until it is restarted."""
     machine: str = ""
-    """Its machine; empty for all nodes if no member has named one."""
+    """The name of the machine that the node runs on. It is empty for all nodes if no member has
+    been configured with a machine name."""
 
 
 @message(17, fields_before=(7, 7, 7))
 class Ring(Message, frozen=True):
-    """The answer to `GetRing`."""
+    """The reply to `GetRing`. It has everything that a client needs to find the nodes of a key."""
 
     cluster: str
+    """The name of the cluster."""
     cluster_id: NodeId
+    """The id of the cluster."""
     replicas: Counter
+    """The configured number of replicas per key (N)."""
     digest: int
-    """64 bits that name this state of the ring and of the buckets; sent with requests."""
+    """A 64-bit hash of the ring and the bucket properties. Clients send it in the ``ring`` field of
+    requests, so that a node can tell them when their ring is out of date."""
     nodes: list[RingNode]
+    """The nodes of the cluster."""
     owners: list[int]
-    """For each token, from 0, the index into ``nodes`` of its owner; -1: none that is listed."""
+    """The owner of each token, in token order, as an index into ``nodes``. It is -1 if the owner is
+    not listed there. The length of this list is the number of partitions (Q)."""
     buckets: list[BucketEntry] = []
+    """The properties of the buckets in which the user may read at least one key."""
     spreads_over_zones: bool = False
-    """Whether primaries are spread over the zones even if there are fewer zones than primaries."""
+    """Whether the primaries of a partition are spread over the zones even if there are fewer zones
+    than primaries."""
     now_ms: Counter = 0
-    """The cluster's time, from which clients take the sequence numbers of strong writes."""
+    """The cluster's time, in milliseconds since 1970. Clients derive the sequence numbers of writes
+    to strong buckets from it."""
 
 
-def _own_ring(user: str, rights: Rights, asked: Message, answer: Ring) -> Ring:
+def _visible_ring(user: str, rights: Rights, asked: Message, answer: Ring) -> Ring:
     return replace(answer, buckets=entries_for(rights, answer.buckets))
 
 
-@request(16, needs=ANY_USER, shows=_own_ring)
+@request(16, needs=ANY_USER, shows=_visible_ring)
 class GetRing(Request[Ring], frozen=True):
-    """Ask for the ring, by which clients route."""
+    """Request the ring, which a client uses to send each request to a node that stores the key."""
 
 
 UNKNOWN_AGE = -1
@@ -60,201 +73,281 @@ UNKNOWN_AGE = -1
 
 @part(fields_before=(14,))
 class NodeStatus(Message, frozen=True):
-    """One member, as the asked node sees it; numbers are -1 if it did not answer."""
+    """The status of one member, as seen by the replying node.
+
+    If the member did not respond, ``bytes``, ``keys``, ``hints`` and ``incomplete`` are -1.
+    """
 
     name: str
+    """The name of the node."""
     id: str
+    """The id of the node, in hexadecimal."""
     address: str
+    """The node's address for clients."""
     zone: str
+    """The node's zone. If it is empty, the node counts as a zone of its own."""
     weight: int
+    """The node's weight, relative to the other nodes. It determines the node's share of the
+    tokens."""
     membership: str
     """``joining``, ``member`` or ``leaving``."""
     state: str
     """``up``, ``suspect``, ``drained`` or ``down``."""
     tokens: int
+    """The number of ring tokens that the node owns."""
     bytes: int
+    """The size of the keys and records that the node stores."""
     keys: int
+    """The number of records that the node stores."""
     hints: int
+    """The number of hints that the node holds for other nodes."""
     incomplete: int = 0
+    """The number of the node's replicas that are not in sync yet, and so do not count towards read
+    quorums."""
     http: str = ""
-    """Its address for HTTP; empty: none."""
+    """The node's HTTP address, or empty if it does not serve HTTP."""
     starting: bool = False
+    """Whether the node still rejects gets and puts because it is waiting for other members to
+    confirm that its data directory is not an old copy."""
     release: str = ""
-    """The first release with the level of its messages; empty while it is not known."""
+    """The release that introduced the node's protocol level, or empty if the level is not known
+    yet."""
     machine: str = ""
+    """The name of the machine that the node runs on, as in `RingNode.machine`."""
     state_ms: int = UNKNOWN_AGE
-    """For how long the asked node has seen it in this ``state``; at most since its own start."""
+    """How long the member has been in its current ``state``, or -1 if unknown. It is never longer
+    than the uptime of the replying node."""
     disk_full: bool = False
+    """Whether the node's disk is full. It then rejects all writes except deletes."""
     ahead_ms: int = 0
-    """How far its clock is ahead of most others, where that is too far; negative: behind."""
+    """The amount by which the node's clock is ahead of most other clocks, or a negative number if
+    it is behind. It is 0 if the difference is small enough to be tolerated."""
 
 
 @message(19, fields_before=(8,))
 class Status(Message, frozen=True):
-    """The answer to `GetStatus`."""
+    """The reply to `GetStatus`."""
 
     cluster: str
+    """The name of the cluster."""
     table_version: int
+    """The version of the ownership table, which maps tokens to nodes. It increases with each
+    change."""
     table_digest: str
+    """A hash of the ownership table, in hexadecimal."""
     converged: bool
-    """All live members report the same ownership table and member map."""
+    """Whether all live members report the same ownership table and the same list of members."""
     nodes: list[NodeStatus]
+    """The status of each member, sorted by name."""
     waiting_for: list[str]
-    """What keeps the cluster from being at rest, a line each."""
+    """Everything that must still happen before the cluster is settled, as human-readable lines."""
     partitions: int
+    """The number of partitions (Q)."""
     replicas: int
+    """The configured number of replicas per key (N)."""
     release: str = ""
-    """The oldest release among the members. What later ones introduced is not used yet."""
+    """The oldest release that any member runs. The cluster does not use features of later releases
+    yet."""
     warnings: list[str] = []
-    """Settings that members were started with and that do not hold, a line each."""
+    """Human-readable warnings, for example about a setting that a member was started with but that
+    is not in effect."""
 
 
 @request(18, needs=READ_ALL)
 class GetStatus(Request[Status], frozen=True):
-    """Ask a node for the cluster's status, as it sees it."""
+    """Request the status of the cluster, as seen by the receiving node."""
 
 
 class Holding(Message, frozen=True):
-    """What one node holds of a key."""
+    """A summary of the data that one node stores for a key."""
 
     node: str
+    """The name of the node."""
     role: str
-    """``primary``, ``fallback`` or ``other``."""
+    """The node's role for this key: ``primary``, ``fallback``, or ``other`` if it owns no token."""
     state: str
     """``up``, ``suspect``, ``drained`` or ``down``."""
     answer: str
-    """``record``, ``hint``, ``nothing``, ``damaged``, or why it did not answer."""
+    """The data that the node has: ``record``, ``hint``, ``nothing`` or ``a damaged record``. If the
+    node did not reply, this is the error message."""
     complete: bool
+    """Whether the node's replica of the partition is in sync, and so counts towards read
+    quorums."""
     dots: list[str]
-    """The dots of its siblings: boot in hexadecimal, ``.``, life, ``:``, counter."""
+    """The dot (unique write identifier) of each sibling, as ``boot.life:counter`` with ``boot`` in
+    hexadecimal."""
     siblings: int
-    """How many siblings it holds, tombstones counted."""
+    """The number of siblings that the node stores, including tombstones."""
     tombstone: bool
-    """All of them are tombstones."""
+    """Whether the node has siblings, and all of them are tombstones or have expired."""
     hinted_for: list[str]
+    """The names of the nodes for which this node holds a hint of the key."""
 
 
 @message(21, fields_before=(6, 6, 8))
 class Explanation(Message, frozen=True):
-    """The answer to `Explain`."""
+    """The reply to `Explain`."""
 
     position: int
-    """The key's position, 64 bits."""
+    """The key's position on the ring, a 64-bit hash."""
     partition: int
+    """The partition that contains the key."""
     primaries: list[str]
+    """The names of the nodes that normally store the key, in preference order."""
     fallbacks: list[str]
+    """The names of the nodes that stand in for unreachable primaries, in preference order."""
     holdings: list[Holding]
+    """The data that each member stores for the key."""
     slow: list[str]
-    """The stages of the last slow request for it, a line each."""
+    """The steps of the most recent slow request for this key, as human-readable lines."""
     coordinator: str = ""
-    """In a strong bucket the primary that decides on the key."""
+    """For a key in a strong bucket, the name of the primary that coordinates its requests.
+    Otherwise empty."""
     undecided: list[str] = []
-    """The nodes that have accepted a record of which they do not know whether it was chosen."""
+    """For a key in a strong bucket, the names of the nodes that have accepted a proposed write, but
+    do not know whether a majority accepted it."""
     holder: str = ""
-    """If the key is a lock that is held: the holder's host name and process id."""
+    """If the key is a lock that is currently held, the host name and process id of the holder."""
 
 
 @request(20, needs=read_of("key"))
 class Explain(Request[Explanation], frozen=True):
-    """Ask where a key lives, and what each node holds of it."""
+    """Ask which nodes are responsible for a key, and what each node stores for it."""
 
     key: bytes
+    """The routing key: the bucket name, a NUL byte and the key."""
 
 
 class HintsKept(NamedTuple):
-    """What one node keeps for another. A hint that is kept for two nodes counts for both."""
+    """Stats about the hints (undelivered writes) that one node holds for another node.
+
+    A hint that is held for two nodes is counted for both.
+    """
 
     holder: str
+    """The name of the node that holds the hints."""
     target: str
+    """The name of the node that the hints must be delivered to."""
     hints: Counter
+    """The number of hints."""
     bytes: Counter
+    """The total size of the hints."""
     age_ms: Span
-    """How long the oldest has waited."""
+    """The age of the oldest hint."""
     per_minute: Counter
-    """How many are delivered in a minute, by a moving average."""
+    """The number of hints delivered per minute, as a moving average."""
     eta_s: int
-    """Seconds until the last one is delivered, at that rate; -1: not known."""
+    """The estimated number of seconds until all hints are delivered at that rate, or -1 if
+    unknown."""
 
 
 @message(25)
 class HintFigures(Message, frozen=True):
-    """The answer to `GetHints`."""
+    """The reply to `GetHints`."""
 
     kept: list[HintsKept]
+    """One entry for each pair of a node that holds hints and the node that they are for."""
     damaged: Counter
-    """How many hints could not be read since the start, and are lost."""
+    """The number of hints that were lost because they could not be read, since the nodes
+    started."""
     counting: list[str]
-    """The names of the nodes that have not counted all of theirs yet, after a start."""
+    """The names of the nodes that have started recently and are still counting their hints."""
     silent: list[str]
-    """The names of the members that did not answer: what they keep is not known."""
+    """The names of the members that did not reply. Their hints are missing from this reply."""
 
 
 @request(24, needs=READ_ALL, nodes_ask=True)
 class GetHints(Request[HintFigures], frozen=True):
-    """Ask which hints are kept: on all nodes, and between nodes on the asked one."""
+    """Request stats about the hints that all nodes hold for hinted handoff.
+
+    If the sender is another node, the reply covers only the receiving node.
+    """
 
 
 class PairSync(NamedTuple):
-    """Two copies of a partition, by the last comparison that ``node`` has made with ``peer``."""
+    """The result of the most recent anti-entropy comparison between two replicas of a partition."""
 
     partition: Counter
+    """The partition number."""
     node: str
+    """The name of the node that made the comparison."""
     peer: str
+    """The name of the node that has the other replica."""
     age_ms: int
-    """How long ago they were last found in sync; -1: not since the node's start."""
+    """The time since the replicas were last found to be identical, or -1 if that has not happened
+    since ``node`` started."""
     differences: Counter
-    """Keys that differed in the last exchange."""
+    """The number of keys that differed in the most recent comparison."""
     problem: str
-    """Why they are not known to be in sync; empty: they were in the last exchange."""
+    """The reason why the replicas are not known to be identical, or empty if the most recent
+    comparison left them identical."""
 
 
 @message(27)
 class Sync(Message, frozen=True):
-    """The answer to `GetSync`."""
+    """The reply to `GetSync`."""
 
     pairs: list[PairSync]
-    """Pairs of copies: each two primaries of each partition."""
+    """One entry for each pair of primaries of each partition."""
     silent: list[str]
-    """The names of the members that did not answer: what they compare is not known."""
+    """The names of the members that did not reply. The pairs that they compare are missing from
+    this reply."""
 
 
 @request(26, needs=READ_ALL, nodes_ask=True)
 class GetSync(Request[Sync], frozen=True):
-    """Ask which copies are equal. Between nodes: of the pairs that the asked one compares."""
+    """Ask which replicas anti-entropy has found to be identical.
+
+    If the sender is another node, the reply covers only the pairs that the receiving node compares.
+    """
 
     compare: bool
-    """Compare all copies now, and what differs first."""
+    """Whether to start comparing all replicas immediately, instead of at the next scheduled time.
+    The reply does not wait for the result."""
 
 
 class TransferFigures(NamedTuple):
-    """A partition that is being transferred, as reported by its receiver."""
+    """The progress of one partition that is being copied to another node, as reported by that
+    node."""
 
     partition: Counter
+    """The partition number."""
     giver: str
+    """The name of the node that the partition is copied from."""
     receiver: str
+    """The name of the node that the partition is copied to."""
     keys: Counter
+    """The number of keys that the receiver has so far."""
     keys_total: Counter
-    """How many the giver held, by its last request."""
+    """The number of keys in the giver's replica, as last reported by the giver."""
     bytes: Counter
+    """The number of bytes that the receiver has so far."""
     bytes_total: Counter
-    """As ``keys_total``."""
+    """The size of the giver's replica, as last reported by the giver."""
     age_ms: Counter
+    """The time since the transfer started."""
     state: str
-    """``copying``, ``copied``, or why it waits."""
+    """``copying``, ``copied``, or the reason why the transfer is waiting."""
 
 
 @message(83)
 class Transfers(Message, frozen=True):
-    """The answer to `GetTransfers`."""
+    """The reply to `GetTransfers`."""
 
     transfers: list[TransferFigures]
+    """The transfers that are in progress."""
     left: list[tuple[str, Counter]]
-    """How many tokens each node still has to give away, by its name."""
+    """Pairs of a node's name and the number of tokens that it still has to hand over."""
     cleaning: list[tuple[str, Counter]]
-    """How many partitions each node holds that it is no primary of any more."""
+    """Pairs of a node's name and the number of partitions that it still stores although it is no
+    longer one of their primaries."""
     silent: list[str]
+    """The names of the members that did not reply."""
 
 
 @request(82, needs=READ_ALL, nodes_ask=True)
 class GetTransfers(Request[Transfers], frozen=True):
-    """Ask which partitions are being transferred; between nodes: to the asked one."""
+    """Request the progress of all partition transfers in the cluster.
+
+    If the sender is another node, the reply covers only the transfers to the receiving node.
+    """

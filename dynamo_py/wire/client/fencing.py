@@ -1,4 +1,4 @@
-"""Reads and raises the fencing tokens of a whole cluster."""
+"""Reading and raising the cluster's fencing tokens."""
 
 from __future__ import annotations
 
@@ -8,29 +8,34 @@ from dynamo_py.wire.rights import ADMIN_ALL, ANY_USER, Rights
 
 @message(141, since=3)
 class TokenBound(Message, frozen=True):
-    """The answer to `GetTokenBound`."""
+    """The reply to `GetTokenBound`."""
 
     bound: Counter
-    """No fencing token that the cluster has issued so far is greater."""
+    """A number that is at least as high as every fencing token that the cluster has issued."""
 
 
-def _whole_bound(user: str, rights: Rights, asked: Message, answer: TokenBound) -> TokenBound:
+def _unfiltered(user: str, rights: Rights, asked: Message, answer: TokenBound) -> TokenBound:
     # Every backup records the bound, and it reveals nothing about any key.
     return answer
 
 
-@request(140, needs=ANY_USER, shows=_whole_bound, since=3)
+@request(140, needs=ANY_USER, shows=_unfiltered, since=3)
 class GetTokenBound(Request[TokenBound], frozen=True):
-    """Ask for an upper bound of all fencing tokens. Needs a majority of every partition."""
+    """Request an upper bound on all fencing tokens that the cluster has issued.
+
+    A majority of the primaries of every partition must be reachable.
+    """
 
 
 @request(142, needs=ADMIN_ALL, since=3)
 class RaiseTokens(Request[Done], frozen=True):
-    """Make all future fencing tokens greater than a value. Needs a majority of every partition.
+    """Ensure that all future fencing tokens are greater than a given value.
 
-    Repeating the request changes nothing. After a failure, some partitions may have been raised.
+    A majority of the primaries of every partition must be reachable. If the request fails, it may
+    still have taken effect in some partitions. It is idempotent, and so safe to retry.
     """
 
     above: Counter
+    """The value that all future fencing tokens must exceed."""
     force: bool = False
     """Whether to accept a value of 2^52 or more. Values of 2^62 or more are always rejected."""

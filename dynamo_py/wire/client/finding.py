@@ -1,4 +1,4 @@
-"""Finding keys by what a field of their values has."""
+"""Secondary index queries."""
 
 from __future__ import annotations
 
@@ -9,40 +9,50 @@ from dynamo_py.wire.rights import read_of
 
 @message(126, since=2)
 class FoundPage(Message, frozen=True):
-    """The answer to `Find`. A page may be short, or empty, and yet not the last."""
+    """The reply to `Find`. More pages can follow even if this page is short or empty."""
 
     keys: list[bytes]
-    """Routing keys, in the order of their terms, then of their own."""
+    """The routing keys that match, sorted by index term and then by key."""
     records: list[bytes]
-    """The merged record of each."""
+    """The record of each key, merged from its replicas."""
     positions: list[bytes]
-    """For each the ``start`` of a page that begins after it. It begins with the term."""
+    """For each key, the ``start`` value that resumes the query after that key. Each position starts
+    with the key's index term."""
     next_start: bytes | None
+    """The ``start`` to send for the next page, or None if this is the last page."""
     now_ms: Counter
-    """The time by which values are expired."""
+    """The time for deciding which values have expired, in milliseconds since 1970."""
     degraded: bool = False
-    """As in `Fetched`: acknowledged keys may be missing."""
+    """Whether too few in-sync replicas took part, as in `Fetched.degraded`. If so, keys from
+    acknowledged writes may be missing."""
 
 
 @request(125, needs=read_of("bucket"), about_keys=AboutKeys("range", is_routed=False), since=2)
 class Find(Request[FoundPage], frozen=True):
-    """Find the keys whose values have a field between two terms, both included.
+    """Query a secondary index for the keys whose ``field`` is in an inclusive range.
 
-    The bucket's properties name the fields that have an index; those of HTTP clients, such as
-    ``i:age_int``, have one in every bucket.
+    The bounds are *terms*: field values in an encoding that preserves their order. The bucket's
+    properties list the indexed fields. The index fields of HTTP clients, such as ``i:age_int``, are
+    indexed in every bucket.
     """
 
     bucket: bytes
-    """The bucket's name and a byte 0."""
+    """The bucket name followed by a NUL byte."""
     field: str
+    """The name of the indexed field."""
     low: bytes
-    """A term; empty: from the least one on."""
+    """The lowest term to match, or empty for no lower bound."""
     high: bytes
-    """A term; empty: up to the greatest."""
+    """The highest term to match, or empty for no upper bound."""
     start: bytes = b""
+    """The ``next_start`` of the previous page, or one of its ``positions``. Empty for the first
+    page."""
     limit: Counter = 20
-    """About how many; a node gives at most 128 at once."""
+    """The approximate number of keys to return. A node limits it to 128."""
     reverse: bool = False
+    """Whether to return the keys in descending order."""
     each_term: bool = False
-    """Whether a key comes once for each term that it has, and not only for the first."""
+    """Whether a key with several matching terms is returned once per term. Otherwise it is returned
+    only for the first term."""
     quorum: Quorum = Quorum()
+    """The read quorum, as in `Get`."""

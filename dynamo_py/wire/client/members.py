@@ -1,6 +1,6 @@
-"""Members: changes, what these would move or lose, and nodes out of service.
+"""Changing the membership and draining nodes.
 
-Nodes are referred to by name here, as operators do.
+These messages identify nodes by name, not by id, because operators use names.
 """
 
 from __future__ import annotations
@@ -18,159 +18,206 @@ REPLACE = "replace"
 
 @message(91)
 class Changed(Message, frozen=True):
-    """The answer to a change: what was done, and what is staged now, a line each."""
+    """The reply to `ChangeMember`, `CommitChanges` and `ClearChanges`."""
 
     done: list[str]
+    """The changes that this request made, as human-readable lines."""
     staged: list[str]
+    """The changes that are now waiting for `CommitChanges`, as human-readable lines."""
 
 
 @request(90, needs=ADMIN_ALL)
 class ChangeMember(Request[Changed], frozen=True):
-    """Change the membership of a node.
+    """Add a node to the cluster, or make it leave, or remove or replace it.
 
-    Refused with `WrongState` if there is no such node, if nothing would change, or if data may be
-    lost.
+    The request fails with `WrongState` if the node does not exist, if nothing would change, or if
+    data may be lost.
     """
 
     kind: Name
-    """``join`` (a node that waits or is leaving), ``leave``, ``remove`` (a dead node) or
-    ``replace``."""
+    """The change: ``join``, ``leave``, ``remove`` or ``replace``. ``join`` admits a node that is
+    waiting to join, or cancels a leave. ``remove`` is for a dead node."""
     node: Name
+    """The name of the node to change."""
     other: str = ""
-    """For ``replace``: the name of the node that takes its place."""
+    """For ``replace``, the name of the replacement node."""
     force: bool = False
+    """Whether to make the change even if data may be lost."""
     is_staged: bool = False
-    """Not now, but with the next `CommitChanges`."""
+    """Whether to stage the change, so that it takes effect only with the next `CommitChanges`."""
     attempt: Counter = 0
-    """0 for the first attempt; a later one succeeds where an earlier one has made the change."""
+    """0 for the first attempt, and one higher for each retry. A retry succeeds if an earlier
+    attempt has already made the change."""
 
 
 @request(92, needs=ADMIN_ALL)
 class CommitChanges(Request[Changed], frozen=True):
-    """Commit all staged changes. Refused if there are none, or if data may be lost."""
+    """Apply all staged membership changes.
+
+    The request fails if no changes are staged, or if data may be lost.
+    """
 
     force: bool = False
+    """Whether to apply the changes even if data may be lost."""
     attempt: Counter = 0
+    """0 for the first attempt, and one higher for each retry. A retry succeeds if an earlier
+    attempt has already made the change."""
 
 
 @request(93, needs=ADMIN_ALL)
 class ClearChanges(Request[Changed], frozen=True):
-    """Drop all staged changes. Nodes that wait to join are refused, and end."""
+    """Discard all staged membership changes. Nodes waiting to join are rejected and shut down."""
 
 
 class PlanNode(NamedTuple):
-    """A node, now and after the change. Bytes are -1 where they are not known."""
+    """The state of one node before and after the planned membership changes."""
 
     name: str
+    """The name of the node."""
     zone: str
+    """The node's zone."""
     weight: Counter
+    """The node's weight, relative to the other nodes. It determines the node's share of the
+    tokens."""
     membership: str
-    """``joining``, ``member``, ``leaving`` or ``removed``."""
+    """The current state: ``joining``, ``member``, ``leaving`` or ``removed``."""
     membership_after: str
+    """The state after the changes."""
     tokens: Counter
+    """The number of ring tokens that the node owns now."""
     tokens_after: Counter
+    """The number of ring tokens that it will own after the changes."""
     bytes: int
+    """The size of the partitions that the node is a primary of now, or -1 if unknown."""
     bytes_after: int
+    """The size of the partitions that it will be a primary of after the changes, or -1 if
+    unknown."""
 
 
 class PlanMove(NamedTuple):
-    """A token that gets another owner."""
+    """A ring token that the planned changes move to another node."""
 
     token: Counter
+    """The token number."""
     giver: str
+    """The name of the current owner."""
     receiver: str
+    """The name of the new owner."""
     bytes: int
-    """What one copy of its partition takes; -1: not known."""
+    """The size of one replica of the token's partition, or -1 if unknown."""
 
 
 @message(95)
 class Plan(Message, frozen=True):
-    """The answer to `GetPlan`."""
+    """The reply to `GetPlan`."""
 
     staged: list[str]
-    """The staged changes, a line each; none: the plan is that of a running change."""
+    """The staged changes, as human-readable lines. If the list is empty, the plan describes the
+    change that is already in progress."""
     nodes: list[PlanNode]
+    """The state of each node before and after the changes."""
     moves: list[PlanMove]
+    """The tokens that get a new owner."""
     copies: Counter
-    """Copies of partitions that nodes will have to fetch: one move can cause several, or none."""
+    """The number of partition replicas that nodes will have to fetch. Moving one token can require
+    several replicas, or none."""
     bytes: Counter
+    """The total size of the replicas to fetch, counting only those whose size is known."""
     unsized: Counter
+    """The number of replicas to fetch whose size is unknown."""
     partitions: Counter
+    """The number of partitions (Q)."""
     replicas: Counter
-    """How many primaries each partition has afterwards."""
+    """The number of primaries per partition after the changes."""
     zones: Counter
-    """Zones of the owners after the change; a node without a zone label is a zone of its own."""
+    """The number of zones that own tokens after the changes. A node without a zone label counts as
+    a zone of its own."""
     spread: Counter
-    """How many partitions have all their primaries in different zones afterwards."""
+    """The number of partitions whose primaries are all in different zones after the changes."""
     problem: str
-    """Why the staged changes would be refused now; empty: they would not."""
+    """The reason why committing the staged changes would currently fail, or empty if it would
+    succeed."""
     silent: list[str]
-    """The names of the members that did not answer: their sizes are not known."""
+    """The names of the members that did not report the sizes of their partitions."""
 
 
 @request(94, needs=READ_ALL)
 class GetPlan(Request[Plan], frozen=True):
-    """Ask what the staged changes would move; with none staged, what is still to be moved."""
+    """Preview which data the staged membership changes would move.
+
+    If no changes are staged, the reply shows the data that earlier changes still have to move.
+    """
 
     is_sized: bool = True
-    """Whether to ask all members for the sizes of their partitions."""
+    """Whether to collect the partition sizes from all members."""
 
 
 @message(111, since=1)
 class Loss(Message, frozen=True):
-    """The answer to `GetLoss`: how many partitions had how many of their replicas on lost nodes."""
+    """The reply to `GetLoss`. It counts the partitions by how many of their replicas would be
+    lost."""
 
     nodes: list[Name]
-    """The nodes that count as lost: those that were named, and all that are down."""
+    """The names of the nodes that are assumed to be lost: the nodes in the request, and all nodes
+    that are down."""
     partitions: Counter
-    """Q. Each partition has about the same share of the keys."""
+    """The total number of partitions (Q). Each has about the same share of the keys."""
     gone: Counter
-    """Partitions that have all their replicas on lost nodes."""
+    """The number of partitions that would lose all of their replicas."""
     newest: Counter
-    """Others with a majority there or more: as many as acknowledge a write by default."""
+    """The number of partitions that would lose a majority of their replicas, but not all. They may
+    lose their newest writes, because by default only a majority acknowledges a write."""
     touched: Counter
-    """Others with fewer replicas there, and at least one."""
+    """The number of partitions that would lose at least one replica, but less than a majority."""
 
 
 @request(110, needs=READ_ALL, since=1)
 class GetLoss(Request[Loss], frozen=True):
-    """Ask what may be lost if members are removed."""
+    """Ask how much data may be lost if some members are removed."""
 
     nodes: list[Name]
-    """Their names; none: those that are staged to be removed."""
+    """The names of the members. An empty list means the members whose removal is staged."""
 
 
 class HintsLeft(NamedTuple):
-    """Hints that stay on the drained node's disk, since their target does not get them."""
+    """Hints that remain on a drained node's disk because they cannot be delivered."""
 
     target: str
+    """The name of the node that the hints are for."""
     hints: Counter
+    """The number of hints."""
     reason: str
-    """Why: ``is down``, or ``takes none``."""
+    """``is down`` if the target is down, or ``takes none`` if it is up but delivery makes no
+    progress."""
 
 
 @message(101, since=1)
 class Drained(Message, frozen=True):
-    """The answer to `DrainNode`.
+    """The reply to `DrainNode`.
 
-    From now on the node refuses clients' requests about keys with `NodeUnavailable` and the outcome
-    ``not_applied``.
+    From now on, the drained node rejects client requests about keys with `NodeUnavailable` and the
+    outcome ``not_applied``.
     """
 
     already: bool
+    """Whether the node was already drained before this request."""
     delivering: Counter
-    """Hints that it is still delivering; 0: it may be stopped."""
+    """The number of hints that the node is still delivering. Once this is 0, you can stop the
+    node."""
     left: list[HintsLeft]
+    """The hints that cannot be delivered, with one entry per target."""
 
 
 @request(100, needs=ADMIN_ALL, nodes_ask=True, since=1)
 class DrainNode(Request[Drained], frozen=True):
-    """Take a node out of service until it is restarted. The asked node passes it to that one.
+    """Take a node out of service until it is restarted.
 
-    Answered within a second or so. It may be repeated, for the progress. Refused with `WrongState`
-    where the other nodes would be too few for quorums.
+    You can send this to any node, which forwards it to the named node. The reply arrives within
+    about a second. Repeat the request to follow the progress. It fails with `WrongState` if too few
+    nodes would remain to form quorums.
     """
 
     node: str
+    """The name of the node to drain."""
     force: bool = False
-    """Whether to do it though too few other nodes are left for quorums."""
+    """Whether to drain the node even if too few nodes would remain to form quorums."""

@@ -1,4 +1,4 @@
-"""Settings of a running node."""
+"""Reading and changing the settings of a running node."""
 
 from __future__ import annotations
 
@@ -9,49 +9,61 @@ from dynamo_py.wire.rights import ADMIN_ALL
 
 
 class SettingInForce(NamedTuple):
-    """One setting of a running node."""
+    """The current value of one setting on a running node."""
 
     name: str
+    """The name of the setting."""
     value: str
-    """As JSON."""
+    """The current value, as JSON."""
     default: str
-    """As JSON; empty: it has none."""
+    """The default value as JSON, or empty if the setting has no default."""
     set_by: str
-    """An option, an environment variable, a file's path, ``cluster`` where that decides, or
-    ``config set``; empty: nothing, or the program around the node."""
+    """The source of the value: a command-line option, an environment variable, the path of a file,
+    ``config set``, or ``cluster`` if the cluster determines the value. It is empty for a default,
+    and for a value from the program that embeds the node."""
     change: str
-    """When another value holds: ``now``, after a ``restart``, or ``never``."""
+    """``now`` if a new value takes effect immediately, ``restart`` if it needs a restart, or
+    ``never`` if the setting cannot be changed."""
     keep: str = ""
-    """How to have this value after a restart too; only of settings that were just changed."""
+    """Instructions for keeping the new value after a restart. It is set only in the reply to
+    `SetConfig`."""
 
 
 @message(106, since=1)
 class Config(Message, frozen=True):
-    """The answer to `GetConfig`, with all settings, and to `SetConfig`, with the changed ones."""
+    """The reply to `GetConfig` and `SetConfig`."""
 
     node: str
+    """The name of the node."""
     settings: list[SettingInForce]
+    """All settings for `GetConfig`, or only the changed settings for `SetConfig`."""
 
 
 @request(104, needs=ADMIN_ALL, nodes_ask=True, since=1)
 class GetConfig(Request[Config], frozen=True):
-    """Ask for the settings of a running node. It is passed on to that node, with an empty name."""
+    """Request the settings of a running node.
+
+    You can send this to any node, which forwards it to the named node with an empty ``node`` field.
+    """
 
     node: str
-    """Its name; empty: the node that is asked."""
+    """The name of the node, or empty for the node that receives the request."""
 
 
 @request(105, needs=ADMIN_ALL, nodes_ask=True, since=1)
 class SetConfig(Request[Config], frozen=True):
-    """Change settings of a node until it restarts, all of them or none. Passed on as well."""
+    """Change settings of a running node until it restarts.
+
+    Either all changes are applied or none. The request is forwarded in the same way as `GetConfig`.
+    """
 
     node: str
-    """Its name; empty: the node that is asked."""
+    """The name of the node, or empty for the node that receives the request."""
     changes: list[tuple[str, str]]
-    """Names and values, as a user types them."""
+    """Pairs of a setting's name and its new value, written as on the command line."""
 
     @property
     def is_about_security(self) -> bool:
-        """Whether it changes who can enter once security is required."""
+        """Whether the request changes a setting that controls access once security is required."""
         names = (name for name, _ in self.changes)
         return any(name.startswith("security.") and name != "security.mode" for name in names)

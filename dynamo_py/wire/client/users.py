@@ -11,83 +11,101 @@ ADD = "add"
 CHANGE = "change"
 REMOVE = "remove"
 TOKEN_ID_CHARACTERS = 12
-"""Number of hexadecimal digits of a token's SHA-256 that identify it in messages."""
+"""Number of leading hexadecimal digits of its SHA-256 hash that identify an access token."""
 
 
 class Grant(NamedTuple):
-    """A right that a user was given himself, not through a role."""
+    """A right or role that was granted directly to a user, and not inherited from a role."""
 
     right: str
-    """As in `ChangeGrant`."""
+    """``read``, ``write``, ``admin`` or ``role``."""
     scope: bytes
-    """As in `ChangeGrant`."""
+    """The prefix of the routing keys that the right applies to, or empty for everything. For
+    ``role``, the name of the role."""
 
 
 class User(NamedTuple):
-    """A user, or a role."""
+    """A user or a role. A role is a user whose rights other users can inherit."""
 
     name: str
+    """The name of the user."""
     has_password: bool
+    """Whether the user has a password."""
     tokens: list[str]
-    """The beginning of the SHA-256 of each token, in hexadecimal."""
+    """The user's access tokens. Each is identified by the first 12 hexadecimal digits of its
+    SHA-256 hash."""
     grants: list[Grant]
+    """The rights and roles that were granted directly to the user."""
 
 
 @message(113, since=1)
 class Users(Message, frozen=True):
-    """The answer to `GetUsers`.
-
-    Also to a change of a user or of a right: with that user alone, or with none after a removal.
-    """
+    """The reply to `GetUsers`, `ChangeUser` and `ChangeGrant`."""
 
     users: list[User]
+    """The requested users. After a change, the list has only the changed user, or is empty if that
+    user was removed."""
 
 
-def _own_user(user: str, rights: Rights, asked: Message, answer: Users) -> Users:
+def _visible_users(user: str, rights: Rights, asked: Message, answer: Users) -> Users:
     if EVERYTHING in rights.admin:
         return answer
     return Users([each for each in answer.users if each.name == user])
 
 
-@request(112, needs=ANY_USER, shows=_own_user, since=1)
+@request(112, needs=ANY_USER, shows=_visible_users, since=1)
 class GetUsers(Request[Users], frozen=True):
-    """Ask for users and their rights. An admin of everything gets all, others only themselves."""
+    """Request the users and their rights.
+
+    A user with ``admin`` on everything receives all users. Any other user receives only their own
+    entry.
+    """
 
 
-@request(114, needs=ADMIN_ALL, shows=_own_user, since=1)
+@request(114, needs=ADMIN_ALL, shows=_visible_users, since=1)
 class ChangeUser(Request[Users], frozen=True):
-    """Add or remove a user, or change the credentials."""
+    """Add or remove a user, or change a user's credentials."""
 
     kind: Name
-    """``add``; ``change``: a password replaces the former one, a token is a further one;
-    ``remove``: the token if one is given, else the user."""
+    """``add`` creates the user. ``change`` replaces the password or adds another access token.
+    ``remove`` removes the access token if ``token`` is set, and otherwise removes the user."""
     user: Name
+    """The name of the user."""
     password: str = ""
-    """The new password; nodes keep its scrypt hash."""
+    """The new password. Nodes store only its scrypt hash."""
     token: str = ""
-    """The SHA-256 of a new token, in hexadecimal; to remove one, the beginning of that."""
+    """The SHA-256 hash of a new access token, in hexadecimal. To remove a token, send the first
+    digits of its hash."""
     attempt: Counter = 0
-    """0 for the first attempt; a later one succeeds where an earlier one has made the change."""
+    """0 for the first attempt, and one higher for each retry. A retry succeeds if an earlier
+    attempt has already made the change."""
 
     def __repr__(self) -> str:
-        """Without the password."""
+        """Omit the password."""
         return f"ChangeUser({self.kind!r}, {self.user!r})"
 
 
-@request(115, needs=admin_of("granted_scope"), shows=_own_user, since=1)
+@request(115, needs=admin_of("granted_scope"), shows=_visible_users, since=1)
 class ChangeGrant(Request[Users], frozen=True):
-    """Give a user a right, or withdraw it."""
+    """Grant a right or a role to a user, or revoke it."""
 
     user: Name
+    """The name of the user."""
     right: Name
     """``read``, ``write``, ``admin`` or ``role``."""
     scope: bytes
-    """The beginning of the routing keys that it is for, empty for everything; of a role, its
-    name."""
+    """The prefix of the routing keys that the right applies to, or empty for everything. For
+    ``role``, the name of the role."""
     is_withdrawn: bool = False
+    """Whether to revoke the right instead of granting it."""
     attempt: Counter = 0
+    """0 for the first attempt, and one higher for each retry. A retry succeeds if an earlier
+    attempt has already made the change."""
 
     @property
     def granted_scope(self) -> bytes:
-        """Where the right holds. A role may have any right."""
+        """The scope on which the sender must have ``admin``.
+
+        For a role this is everything, because a role can include any right.
+        """
         return EVERYTHING if self.right == ROLE else self.scope

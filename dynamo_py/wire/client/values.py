@@ -27,47 +27,54 @@ MAJORITY = -2
 
 
 class Quorum(NamedTuple):
-    """How many must answer.
+    """The number of replicas that must respond before a request succeeds.
 
-    0 stands for the bucket's property, or else for a majority of N in force (none, in ``durable``
-    and ``primaries``); -1 for all; -2 for a majority. A number above N in force is refused.
+    In each field, -1 means all replicas and -2 means a majority. 0 selects the bucket's property.
+    If that property is unset, ``answers`` is a majority, and ``durable`` and ``primaries`` require
+    nothing. A number greater than the effective N (the number of primaries per key) is rejected.
     """
 
     answers: int = 0
-    """Of all replicas: R or W."""
+    """The number of replicas that must respond: R for a read, W for a write."""
     durable: int = 0
-    """Of those, after an fsync: DW."""
+    """The number of responding replicas that must have fsynced the write (DW)."""
     primaries: int = 0
-    """Of those, primaries: PR or PW."""
+    """The number of responding replicas that must be primaries, not fallbacks: PR for a read, PW
+    for a write."""
 
 
 class Hinted(NamedTuple):
-    """A node that keeps a write for another one, both by name."""
+    """A fallback node that stored a write as a hint, to deliver it to a primary later."""
 
     holder: str
+    """The name of the node that stored the hint."""
     target: str
+    """The name of the primary that the hint is for."""
 
 
 @message(11, fields_before=(6, 7, 7))
 class Stored(Message, frozen=True):
-    """The answer to `Put`."""
+    """The reply to a successful `Put`."""
 
     context: bytes
-    """Covers what the given context covered and this write, and nothing else."""
+    """The context to send with your next write to this key. It covers this write and the context of
+    the request, but no siblings that you have not seen."""
     acked: list[str]
-    """The names of the nodes that have taken the write."""
+    """The names of the nodes that acknowledged the write."""
     hinted: list[Hinted]
-    """Those of them that keep it for a primary that did not answer."""
+    """The nodes in ``acked`` that stored the write as a hint for a primary that did not respond."""
     degraded: bool
-    """Fewer than W voting copies took it: a read may miss it for a while."""
+    """Whether fewer than W in-sync primaries stored the write. If so, reads may miss it for a
+    while."""
     siblings: int
-    """How many siblings, tombstones counted, the key has after it."""
+    """The number of siblings that the key has after this write, including tombstones."""
     primaries: int
-    """How many primaries are among ``acked``."""
+    """The number of nodes in ``acked`` that are primaries of the key."""
     amount: int = 0
-    """The value of a counter after its change."""
+    """If the write changed a counter, the counter's new value."""
     is_retried: bool = False
-    """The write has had more than one attempt, so the client abandons its lane."""
+    """Whether the write took more than one attempt. If so, the client must stop using the lane of
+    this write id."""
 
 
 @request(
@@ -78,61 +85,74 @@ class Stored(Message, frozen=True):
     fields_before=(10, 12, 14),
 )
 class Put(Request[Stored], frozen=True):
-    """Put a value, or delete. A node that is no primary of the key forwards it, once.
+    """Write a value to a key, or delete the key.
 
-    A failure with the outcome ``unknown`` may be followed by the same `Put` to another node: with
-    the same ``write_id``, and with ``attempt`` one higher. It stays one write then.
+    If the receiving node is not a primary of the key, it forwards the request to a primary. A
+    forwarded request is never forwarded again.
+
+    After a failure with the outcome ``unknown``, you can retry on another node. Send the same `Put`
+    with the same ``write_id``, and increase ``attempt`` by one. The cluster treats all attempts as
+    a single write.
     """
 
     key: bytes
+    """The routing key: the bucket name, a NUL byte and the key."""
     value: bytes | None
-    """The value; None: a tombstone, which deletes what the context covers."""
+    """The new value. None writes a tombstone, which deletes the values that ``context`` covers."""
     context: bytes
-    """What the client has seen of the key; empty: nothing, so the value becomes a sibling."""
+    """The context from your last read or write of the key. The put replaces the values that this
+    context covers. If it is empty, the new value becomes a sibling of any existing values."""
     write_id: NodeId
-    """16 bytes that are new for each write: random ones, or a lane and a sequence number. It ends
-    with ``change`` if the value was computed from the previous one: equal siblings of two changes
-    are two values to readers, all others one."""
+    """A unique id for this write: either 16 random bytes, or a lane and a sequence number. End the
+    id with the ASCII bytes ``change`` if you computed the value from the previous value. Readers
+    treat equal siblings as a single value, unless two or more of them have such an id."""
     attempt: Counter
-    """0 at first; one more after each attempt that may have happened."""
+    """0 for the first attempt. Increase it by one after each attempt that may have been applied."""
     quorum: Quorum
-    """W, DW and PW."""
+    """The write quorum: W, DW and PW."""
     ring: int
-    """The digest of the ring by which the client routed (`Ring.digest`); 0: none."""
+    """The `Ring.digest` that the client used to choose this node, or 0 if it used no ring."""
     if_absent: bool = False
-    """Refuse with `WrongState` where there is a value. The first primary that is up decides;
-    several may pass while nodes disagree on which that is. Replaces expired values and
-    tombstones."""
+    """Whether to fail with `WrongState` if the key already has a value. Tombstones and expired
+    values do not count, and are replaced. The first primary that is up checks the condition, so
+    several such puts can succeed while nodes disagree about which primary that is."""
     ttl_ms: Span = 0
-    """The value counts as deleted after this time; 0: after the bucket's, if it has one."""
+    """The time after which the value expires and counts as deleted. 0 selects the bucket's TTL, if
+    it has one."""
     age_ms: Span = 0
-    """How long ago the first attempt was sent; 0 in the first. If the write id has no lane, and the
-    key has changed too often to tell whether the first attempt succeeded, this one is refused with
-    `DeadlineExceeded`."""
+    """The time since the first attempt was sent, or 0 in the first attempt. A retry fails with
+    `DeadlineExceeded` if its write id has no lane and the key has changed too often since then to
+    determine whether the first attempt succeeded."""
     fields: dict[str, bytes] = {}
-    """Named fields of the value, such as its content type."""
+    """Named fields to store with the value, such as its content type."""
     data_type: str = ""
-    """``counter``, ``set`` or ``map``: ``value`` is a change of one, not the value itself. It is
-    made once at most: where a repeated one cannot be shown to have happened, the outcome is
-    ``unknown``. ``end``: the value stays, whatever it is, and expires after ``ttl_ms``."""
+    """Empty for an ordinary put. With ``counter``, ``set`` or ``map``, ``value`` is an encoded
+    change to a CRDT of that type. A change is applied at most once, so a retry has the outcome
+    ``unknown`` if the node cannot confirm that the change was applied. With ``end``, the key keeps
+    its current value, which now expires after ``ttl_ms``."""
     if_unchanged: bool = False
-    """Refuse with `ConditionFailed` where the key has been written since ``context``. The first
-    primary that is up decides, by its own copy: in a network split both sides may accept one."""
+    """Whether to fail with `ConditionFailed` if the key has a write that ``context`` does not cover
+    (compare-and-set). Except in strong buckets, the first primary that is up checks only its own
+    replica, so both sides of a network split may accept such a put."""
     replaces_all: bool = False
-    """Replace also what the coordinator knows and ``context`` does not. Send it to the first
-    primary that is up: then the last one wins."""
+    """Whether to replace all values that the coordinating node has, even if ``context`` does not
+    cover them. If all clients send such puts to the first primary that is up, the last write wins.
+    """
     expires_ms: Counter | None = None
-    """For a restore: the exact expiry time in milliseconds since 1970, or 0 for none. It takes
-    precedence over ``ttl_ms`` and the bucket's ttl."""
+    """The exact expiry time in milliseconds since 1970, or 0 for no expiry. Unless it is None, it
+    overrides ``ttl_ms`` and the bucket's TTL. It is meant for restoring backups."""
 
     @property
     def is_decided(self) -> bool:
-        """Whether a majority of the key's replicas decides on it."""
+        """Whether the put needs consensus among the key's replicas, as in any strong bucket."""
         return self.key.startswith(STRONG_KEYS)
 
     @property
     def needs_arbiter(self) -> bool:
-        """Whether the same node should coordinate all such puts of a key."""
+        """Whether all puts of this kind should go to the same coordinator for each key.
+
+        This applies to conditional puts, to ``replaces_all`` and to strong buckets.
+        """
         is_conditional = self.if_unchanged or self.if_absent or self.replaces_all
         return is_conditional or self.key.startswith(STRONG_KEYS)
 
@@ -144,46 +164,54 @@ class Put(Request[Stored], frozen=True):
     since=1,
 )
 class AskRoom(Request[Done], frozen=True):
-    """Ask whether a large value may be sent now.
+    """Reserve space in a node's upload quota before sending a large value.
 
-    The answer comes once the node has room for it, in the order of the questions. The `Put` then
-    follows on the same connection within 10 s. Clients ask so for values of 262,144 bytes and more,
-    so that a value is not sent in vain.
+    The node replies when it can accept the value, and serves these requests in arrival order. Then
+    send the `Put` on the same connection within 10 seconds. Do this for values of 262,144 bytes or
+    more, so that you do not upload a value that the node has to reject.
     """
 
     size_bytes: Counter
+    """The size of the value."""
 
 
 @message(13)
 class Fetched(Message, frozen=True):
-    """The answer to `Get`: the merged record."""
+    """The reply to `Get`."""
 
     record: bytes | None
-    """The merged record; None: no replica holds any."""
+    """The key's record, merged from the replicas that responded, or None if none of them has a
+    record."""
     now_ms: int
-    """The time by which values expire, in milliseconds since 1970."""
+    """The time for deciding which values have expired, in milliseconds since 1970."""
     replied: list[str]
+    """The names of the nodes whose replicas were read."""
     degraded: bool
-    """Fewer than R voting copies took part, or another node keeps hints for one that did: newer
-    writes may be missing."""
+    """Whether the record may be missing recent writes. This is the case if fewer than R in-sync
+    primaries responded, or if another node holds undelivered hints for a primary that responded."""
     primaries: int
-    """How many primaries are among ``replied``."""
+    """The number of nodes in ``replied`` that are primaries of the key."""
 
 
 @request(12, needs=read_of("key"), about_keys=AboutKeys("key"), nodes_ask=True)
 class Get(Request[Fetched], frozen=True):
-    """Read a key."""
+    """Read a key from a quorum of its replicas."""
 
     key: bytes
+    """The routing key: the bucket name, a NUL byte and the key."""
     quorum: Quorum
-    """R in ``answers``, PR in ``primaries``; ``durable`` is 0."""
+    """The read quorum, with R in ``answers`` and PR in ``primaries``. Set ``durable`` to 0."""
     ring: int
+    """The `Ring.digest` that the client used to choose this node, or 0 if it used no ring."""
     only: str | None = None
-    """The name of a node: read its own copy alone."""
+    """The name of a node, to read only that node's replica instead of a quorum."""
 
     @property
     def is_decided(self) -> bool:
-        """As `Put.is_decided`. One copy is read as it is."""
+        """Whether the read needs consensus among the key's replicas.
+
+        Reads in a strong bucket do, unless they ask for a single replica.
+        """
         return self.key.startswith(STRONG_KEYS) and not (self.only or self.quorum.answers == 1)
 
     needs_arbiter = is_decided
@@ -191,55 +219,69 @@ class Get(Request[Fetched], frozen=True):
 
 @message(35, since=1)
 class Copy(Message, frozen=True):
-    """The answer to `GetCopy`."""
+    """The reply to `GetCopy`."""
 
     record: bytes | None
-    """The record; None: there is none, or only the digest is wanted."""
+    """The node's record of the key. It is None if the node has no record, or if ``with_record`` was
+    false."""
     digest: int
-    """The digest of the record, as in a hash tree; 0: there is none."""
+    """The record's hash, as used in Merkle trees, or 0 if the node has no record."""
     now_ms: int
+    """The time for deciding which values have expired, in milliseconds since 1970."""
     node: str
+    """The name of the replying node."""
     placement_digest: int
-    """Copies with the same digest make a quorum together; 0: this copy does not count, since the
-    bucket asks for another quorum than two, the node is no primary or may lack writes, or others
-    keep hints for a primary that is up."""
+    """A hash of the node's view of which nodes store the key. Two replies form a quorum only if
+    this field is equal and not 0. It is 0 if the bucket is strong or its read quorum is not two, if
+    the node is not a primary or may be missing writes, or if other nodes hold hints for a primary
+    that is up."""
     is_busy: bool = False
-    """Other requests have arrived at the same time. Clients send gets to coordinators for 0.1 s
-    then, which costs the nodes less."""
+    """Whether other requests reached the node at the same time. If so, use `Get` for the next 0.1
+    seconds, because it costs busy nodes less."""
 
 
 @request(34, needs=read_of("key"), about_keys=AboutKeys("key", is_coordinated=False), since=1)
 class GetCopy(Request[Copy], frozen=True):
-    """Read the node's own copy of a key.
+    """Read the receiving node's own replica of a key, without involving other nodes.
 
-    A client whose get is alone asks two primaries so, and needs no coordinator where both copies
-    count and are the same. Else it sends a `Get`.
+    This is an optional shortcut for a client that has only one get in flight. The client sends it
+    to two primaries. If both replies have the same ``digest`` and the same non-zero
+    ``placement_digest``, the read is complete without a coordinator. Otherwise the client sends a
+    `Get`.
     """
 
     key: bytes
+    """The routing key: the bucket name, a NUL byte and the key."""
     ring: int
+    """The `Ring.digest` that the client used to choose this node, or 0 if it used no ring."""
     with_record: bool
-    """Whether the record is wanted, and not only its digest; the node then counts a get."""
+    """Whether to return the record as well as its digest. If so, the node counts the request as a
+    get in its metrics."""
 
 
 @message(15, fields_before=(2, 4))
 class ScanPage(Message, frozen=True):
-    """The answer to `Scan`: live keys. A page may be empty and yet not the last."""
+    """The reply to `Scan`. More pages can follow even if this page is empty."""
 
     keys: list[bytes]
+    """The routing keys that were found. Deleted and expired keys are omitted."""
     next_start: bytes | None
+    """The ``start`` to send for the next page, or None if this is the last page."""
     contexts: list[bytes] = []
-    """A context for each key, if they were asked for."""
+    """The context of each key, if the request set ``with_contexts``."""
     fields: list[list[bytes]] = []
-    """For each key what the field holds in each of its values, if one was asked for."""
+    """If the request named a ``field``, one list per key with the content of that field in each of
+    the key's values."""
     deleted: Counter = 0
-    """How many other keys were deleted."""
+    """The number of keys that were deleted, if the request set ``deletes``. They are not listed in
+    ``keys``."""
     records: list[bytes] = []
-    """The merged record of each key, if they were asked for."""
+    """The record of each key, merged from its replicas, if the request set ``with_records``."""
     now_ms: Counter = 0
-    """The time by which values are expired."""
+    """The time for deciding which values have expired, in milliseconds since 1970."""
     degraded: bool = False
-    """As in `Fetched`: acknowledged keys may be missing."""
+    """Whether too few in-sync replicas took part, as in `Fetched.degraded`. If so, keys from
+    acknowledged writes may be missing."""
 
 
 @request(
@@ -249,88 +291,104 @@ class ScanPage(Message, frozen=True):
     fields_before=(6, 8),
 )
 class Scan(Request[ScanPage], frozen=True):
-    """A page of the keys of one partition, in the order of their bytes.
+    """List one page of the keys in a partition, in byte order.
 
-    For all keys of a bucket, scan every partition with the bucket's name and a byte 0 as
-    ``prefix``. In a sorted bucket a group lies in one partition.
+    To list a whole bucket, scan every partition, with the bucket name and a NUL byte as ``prefix``.
+    In a sorted bucket, all keys of a group are in the same partition.
     """
 
     partition: Counter
+    """The partition number, from 0 to Q - 1."""
     prefix: bytes
+    """The prefix that the returned routing keys must have."""
     start: bytes
+    """The routing key after which the page starts. Empty for the first page."""
     limit: Counter
-    """About how many; a node gives at most 200 at once."""
+    """The maximum number of keys to return. A node limits it to 200."""
     quorum: Quorum
-    """R in ``answers``."""
+    """The read quorum, with R in ``answers``."""
     ring: int
+    """The `Ring.digest` that the client used to choose this node, or 0 if it used no ring."""
     with_contexts: bool = False
-    """Whether to name a context for each key, to delete what was found; then also keys whose
-    youngest write is a delete and hides older values."""
+    """Whether to return each key's context, which you need to delete the key. The page then also
+    includes keys in a ``last_write_wins`` bucket whose newest write is a delete that hides older
+    values."""
     field: str = ""
-    """The name of a field of values; then only keys that have it. All records of the page are read
-    for it."""
+    """The name of a field that is stored with values. If it is set, only keys with that field are
+    returned. The node has to read every record of the page to check this."""
     deletes: bool = False
-    """Whether to delete the keys, for which ``with_contexts`` has to be set, with the same quorum.
-    Needs the right to write. The page has the keys that were left: the client deletes them one by
-    one."""
+    """Whether to delete the keys that are found, using the same quorum. This requires
+    ``with_contexts``. The reply lists the keys that the node did not delete, which the client must
+    then delete individually."""
     with_records: bool = False
-    """Whether to send whole records. The page then ends once it has some 4 MiB."""
+    """Whether to return each key's record. The page then ends when it reaches about 4 MiB."""
     until: Counter = 0
-    """Only keys of which nothing was written later than this hybrid timestamp; 0: all."""
+    """A hybrid timestamp. Keys that were written after this time are skipped. 0 means no limit."""
     low: bytes = b""
-    """Only keys from this one on."""
+    """The inclusive lower bound of the routing keys to return."""
     high: bytes = b""
-    """Only keys that are less than this one; empty: all."""
+    """The exclusive upper bound of the routing keys to return, or empty for no upper bound."""
     reverse: bool = False
-    """Whether to read from the last key to the first. Then ``start`` is followed by lesser keys."""
+    """Whether to scan in descending order. The page then has the keys that are less than
+    ``start``."""
     patient: bool = False
-    """Whether the page is read as background work of the node."""
+    """Whether to run the scan at low priority, as part of the node's throttled background work."""
 
 
 VALUES_MAX: Final = 128
-"""How many values one message may have. A node begins all of them before it does anything else."""
+"""Maximum number of values in one message. It is limited because a node starts all of these writes
+before it handles any other request."""
 
 
 class NewValue(NamedTuple):
-    """One value of an `OverwriteMany`."""
+    """One key and its new value in an `OverwriteMany` request."""
 
     key: bytes
+    """The routing key: the bucket name, a NUL byte and the key."""
     value: bytes
+    """The new value."""
     write_id: NodeId
+    """A unique id for this write, as in `Put`."""
 
 
 @message(33, since=1)
 class StoredMany(Message, frozen=True):
-    """The answer to `OverwriteMany`. Some values may be stored, and others not."""
+    """The reply to `OverwriteMany`. Each value succeeds or fails independently of the others."""
 
     stored: list[Stored | None]
-    """For each value what answers a `Put`; None where that would be a failure."""
+    """One result per value, in request order, or None if that write failed."""
     failures: list[Failure]
+    """One error for each None in ``stored``, in the same order."""
 
 
 @request(
     32, needs=write_of("keys"), about_keys=AboutKeys("bulk", writes=True, is_aged=True), since=1
 )
 class OverwriteMany(Request[StoredMany], frozen=True):
-    """Put up to 128 values, each in place of all that is found of its key.
+    """Write up to 128 values. Each replaces all existing values that the node finds for its key.
 
-    The quorums are those of the buckets.
+    The request needs no contexts. Each write uses the default quorums of its bucket.
     """
 
     values: list[NewValue]
+    """The keys and values to write."""
     attempt: Counter
+    """0 for the first attempt. Increase it by one after each attempt that may have been applied."""
     ring: int
+    """The `Ring.digest` that the client used to choose this node, or 0 if it used no ring."""
     ttl_ms: Span = 0
+    """The time after which the values expire. 0 selects the bucket's TTL, if it has one."""
     age_ms: Span = 0
+    """The time since the first attempt was sent, or 0 in the first attempt."""
 
     @property
     def keys(self) -> Scopes:
-        """The keys that it writes to."""
+        """The routing keys that this request writes."""
         return tuple(value.key for value in self.values)
 
     @property
     def first_key(self) -> bytes | None:
-        """The key by which the client chooses a node, or None if there are no values."""
+        """The key that the client uses to choose a node, or None if there are no values."""
         return self.values[0].key if self.values else None
 
     @property
@@ -343,9 +401,10 @@ W = TypeVar("W", bound=Message)
 
 
 def repeated(write: W, more: int, passed_s: float) -> W:
-    """Return ``write`` with ``more`` further attempts, and ``passed_s`` seconds older.
+    """Return a copy of ``write`` for a retry.
 
-    The message must be declared with ``is_aged``, which guarantees that it has both fields.
+    ``more`` is added to its ``attempt``, and ``passed_s`` seconds are added to its ``age_ms``. The
+    message must be declared with ``is_aged``, which guarantees that it has both fields.
     """
     aged: Any = write
     age_ms = aged.age_ms + math.ceil(passed_s * 1000)

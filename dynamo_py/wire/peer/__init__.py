@@ -1,1 +1,1 @@
-"""What nodes ask one another, by topic."""
+"""The requests that nodes send to each other, and their replies, with one module per topic."""

@@ -1,10 +1,15 @@
-"""Anti-entropy: comparisons of copies, by their hash trees.
+"""Anti-entropy: comparing replicas with Merkle trees.
 
-A record's ``digest`` is the first 64 bits of MurmurHash3 x64 128 (seed 0) of the routing key's
-length (uint32, big-endian), the routing key and the record. A key's leaf is the lowest 10 bits of
-the second 64 bits of the hash whose first 64 bits are its position. A leaf is the XOR of its
-digests; any other hash is that of its 32 children, each as uint64 big-endian, and 0 where all of
-those are 0. The reasons are in docs/design/anti-entropy.md.
+Each replica of a partition has a Merkle tree with a root, 32 inner nodes and 1,024 leaves.
+docs/design/anti-entropy.md explains the design. All hashes use MurmurHash3 x64 128 with seed 0:
+
+- The *digest* of a record is the first 64 bits of the hash of three concatenated parts: the length
+  of the routing key (uint32, big-endian), the routing key, and the record.
+- The leaf of a key comes from the hash that also gives its position on the ring. The position is
+  the first 64 bits of that hash, and the leaf number is the lowest 10 bits of the second 64 bits.
+- The hash of a leaf is the XOR of the digests of its records.
+- The hash of an inner node or the root is computed from the hashes of its 32 children, each written
+  as a big-endian uint64. It is 0 if all of them are 0.
 """
 
 from __future__ import annotations
@@ -15,129 +20,155 @@ from dynamo_py.wire.messages import Counter, Message, Request, message, node_req
 
 
 class PartitionPlacement(NamedTuple):
-    """A partition, and the asking node's placement digest of it."""
+    """A partition, together with the sender's view of which nodes store it."""
 
     partition: Counter
+    """The partition number."""
     placement_digest: Counter
+    """The sender's placement digest for the partition."""
 
 
 @message(54)
 class Roots(Message, frozen=True):
-    """The answer to `GetRoots`."""
+    """The reply to `GetRoots`."""
 
     roots: list[Counter | None]
-    """In the order asked; None: another placement, or the tree is not built yet."""
+    """The root hash of each partition, in request order. It is None if the replying node has a
+    different placement for that partition, or has not built the tree yet."""
     bootstrapping: list[Counter]
-    """Indices into ``roots``: copies that the answering node is still bootstrapping."""
+    """The indices in ``roots`` of the replicas that the replying node is still bootstrapping."""
 
 
 @node_request(53)
 class GetRoots(Request[Roots], frozen=True):
-    """Ask for the roots of the hash trees of some partitions."""
+    """Request the root hashes of the Merkle trees of several partitions."""
 
     asked: list[PartitionPlacement]
+    """The partitions to compare."""
 
 
 @message(56)
 class TreeHashes(Message, frozen=True):
-    """The answer to `GetTree`: 32 hashes for each index; none at all while the tree is built."""
+    """The reply to `GetTree`."""
 
     hashes: list[Counter]
-    """32 for each index, in the order asked; none at all: the tree is not built yet."""
+    """The 32 child hashes of each requested tree node, in request order. The list is empty if the
+    tree has not been built yet."""
 
 
 @node_request(55)
 class GetTree(Request[TreeHashes], frozen=True):
-    """Ask for the hashes below some nodes of a partition's hash tree."""
+    """Request the child hashes of some nodes in a partition's Merkle tree."""
 
     partition: Counter
+    """The partition number."""
     placement_digest: int
+    """The sender's placement digest for the partition."""
     level: Counter
-    """Of the nodes whose children are asked for: 0 for the root, 1 for the 32 inner nodes."""
+    """The depth of the tree nodes whose children are requested: 0 for the root, or 1 for the 32
+    inner nodes."""
     indices: list[Counter]
-    """Which nodes of that level; at most 32."""
+    """The indices of these tree nodes within their level. At most 32 are allowed."""
 
 
 class RangeSum(NamedTuple):
-    """A range of keys in a copy."""
+    """The combined digest of a range of consecutive keys in a replica."""
 
     end: bytes | None
-    """Its last routing key: one of which the leaf is a multiple of 256. None: it has no end."""
+    """The last routing key in the range, or None if the range has no upper bound. A key ends a
+    range if its Merkle tree leaf number is a multiple of 256."""
     digest: Counter | None
-    """The XOR of its records' digests; None: it is not known now."""
+    """The XOR of the digests of the records in the range, or None if it is currently unknown."""
 
 
 @message(130, since=2)
 class RangeSums(Message, frozen=True):
-    """The answer to `GetRangeSums`."""
+    """The reply to `GetRangeSums`."""
 
     ranges: list[RangeSum]
-    """In the order of their keys; none at all while the tree is built."""
+    """Consecutive ranges in key order. The list is empty if the Merkle tree has not been
+    built yet."""
 
 
 @node_request(129, since=2)
 class GetRangeSums(Request[RangeSums], frozen=True):
-    """Ask for digests of ranges of keys, which tell where large copies differ."""
+    """Request the digests of key ranges, to locate the differences between two large replicas."""
 
     partition: Counter
+    """The partition number."""
     placement_digest: int
+    """The sender's placement digest for the partition."""
     start: bytes
-    """The end of the range before the first; empty: there is none."""
+    """The routing key after which the first requested range starts. Empty to start at the beginning
+    of the partition."""
 
 
 class LeafRow(NamedTuple):
-    """A record, without its values."""
+    """A summary of one record, without its values."""
 
     key: bytes
+    """The routing key."""
     context: bytes
-    """Its version vector, as a context."""
+    """The record's version vector, encoded as a context."""
     digest: Counter
-    """Its digest, as hash trees count it."""
+    """The record's digest, as used in Merkle trees."""
 
 
 @message(58)
 class Leaves(Message, frozen=True):
-    """The answer to `GetLeaves`."""
+    """The reply to `GetLeaves`."""
 
     rows: list[LeafRow]
-    """Records with none of the known digests, in the order of their keys."""
+    """The records whose digest is not in the request's ``known`` list, in key order."""
     unknown: list[Counter]
-    """Indices of the known digests that no record has, among those up to ``reached``."""
+    """The indices in ``known`` of the digests that match no record up to ``reached``."""
     reached: bytes | None
-    """The last routing key that was looked at: ask again from there; None: all were."""
+    """The last routing key that the node examined. Send it as ``start`` to continue. It is None if
+    the node examined the whole range."""
 
 
 @node_request(57)
 class GetLeaves(Request[Leaves], frozen=True):
-    """Ask for the records in some leaves that differ from the asking node's."""
+    """Ask which records in some Merkle tree leaves differ from the sender's records."""
 
     partition: Counter
+    """The partition number."""
     placement_digest: int
+    """The sender's placement digest for the partition."""
     leaves: list[Counter]
-    """Which leaves, from 0 to 1,023; empty: all."""
+    """The leaf numbers, from 0 to 1,023. An empty list means all leaves."""
     start: bytes
+    """The routing key after which to start, or empty for no lower bound."""
     end: bytes | None
-    """Only routing keys up to this one; None: up to the last."""
+    """The last routing key to include, or None for no upper bound."""
     known: list[Counter]
-    """The digests of the asking node's records there. Records with one of these are left out."""
+    """The digests of the sender's own records in these leaves and this key range. The reply omits
+    records that have one of these digests."""
     urgent: bool = False
-    """Whether writes wait for the answer: it is then read without the throttle."""
+    """Whether writes are waiting for the reply. If so, the node bypasses its throttle for
+    background work."""
 
 
 @message(60)
 class Records(Message, frozen=True):
-    """The answer to `GetRecords`: the records there are of the first ``answered`` keys."""
+    """The reply to `GetRecords`. It may cover only the first part of the requested keys."""
 
     rows: list[tuple[bytes, bytes]]
+    """Pairs of a routing key and its record. Keys without a record are omitted."""
     answered: Counter
-    """How many of the keys, from the first, were read: ask again for the rest."""
+    """The number of requested keys that the node read, counted from the first key. Request the
+    remaining keys again."""
     damaged: list[bytes]
+    """The routing keys whose record failed its checksum."""
 
 
 @node_request(59)
 class GetRecords(Request[Records], frozen=True):
-    """Ask for a node's own copies of some keys."""
+    """Request the records of several keys from the receiving node's own replica."""
 
     partition: Counter
+    """The partition number."""
     placement_digest: int
+    """The sender's placement digest for the partition."""
     keys: list[bytes]
+    """The routing keys to read."""

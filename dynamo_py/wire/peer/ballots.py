@@ -1,9 +1,10 @@
-"""Strong buckets: what a majority of a partition's primaries promises and decides.
+"""Strong buckets: Paxos among the primaries of a partition.
 
-A primary coordinates all changes of a partition's strong keys under a *ballot*, once a majority of
-the primaries has promised that to it. It proposes records as `ReplicaPut` with a ``ballot``, and
-reads copies by `ReplicaGet` with a ``ballot``. A replica that has promised another ballot answers
-`OtherBallot`.
+One primary coordinates all writes to the strong buckets in a partition. It first asks the primaries
+to promise it a *ballot*, and needs that promise from a majority. It then proposes records with
+`ReplicaPut` and reads replicas with `ReplicaGet`, and sets the ``ballot`` field in both. A replica
+that has promised a different ballot replies with `OtherBallot`. A proposal is *chosen* once a
+majority has accepted it.
 """
 
 from __future__ import annotations
@@ -16,81 +17,93 @@ from dynamo_py.wire.peer.anti_entropy import PartitionPlacement
 
 @message(119, since=2)
 class OtherBallot(Message, frozen=True):
-    """The answer to a request under a ballot that the node has not promised, or cannot promise.
+    """The reply to a request whose ballot the node has not promised, or cannot promise.
 
-    Nothing was done.
+    The request had no effect.
     """
 
     ballot: Counter
-    """The one that it has promised."""
+    """The ballot that the node has promised instead."""
 
 
 @message(121, since=2, fields_before=(4, 4, 4))
 class Promised(Message, frozen=True):
-    """The answer to `AskPromise`."""
+    """The reply to `AskPromise`."""
 
     ballot: Counter
     """The highest ballot that the node has promised."""
     complete: bool
-    """Whether its copy may vote."""
+    """Whether the node's replica is in sync, and so counts towards a majority."""
     proposals: list[tuple[bytes, bytes]]
-    """Keys and records that it has accepted, and of which it does not know whether they were
-    chosen."""
+    """The proposals that the node has accepted without learning whether they were chosen, as pairs
+    of a routing key and a record."""
     next_start: bytes | None
-    """Where the next page begins; None: that was all."""
+    """The ``start`` to send for the next page of proposals, or None if this is the last page."""
     retry_floor: Counter = 0
-    """The highest that the node knows of; see `Confirm`."""
+    """The highest retry floor that the node knows. See `Confirm.retry_floor`."""
 
 
 @node_request(120, since=2, fields_before=(5, 5, 5))
 class AskPromise(Request[Promised], frozen=True):
-    """Ask to accept nothing any more in a partition's strong buckets under a lower ballot.
+    """Ask a primary to reject all lower ballots in a partition's strong buckets (Paxos prepare).
 
-    Answered with `OtherBallot` unless it is higher than all that the node has heard of. The answer
-    comes once the promise is on disk. With a ``ballot`` of 0 nothing is promised: a new copy takes
-    over what another one has promised and accepted.
+    The node replies once the promise is on disk. It replies with `OtherBallot` unless the ballot is
+    higher than every ballot that it has seen.
     """
 
     partition: Counter
+    """The partition number."""
     placement_digest: int
-    """As in `ReplicaPut`; 0: any."""
+    """The sender's placement digest for the partition, or 0 to skip the placement check."""
     ballot: Counter
+    """The ballot to promise. With 0, the node promises nothing and only reports its current promise
+    and proposals. A new replica uses this to take over the state of another replica."""
     node: NodeId
-    """The node that is to coordinate."""
+    """The id of the node that wants to coordinate the partition."""
     start: bytes = b""
-    """Only the proposals of later keys are wanted."""
+    """The routing key after which the page of proposals starts. Empty for the first page."""
     is_established: bool = False
-    """A majority has promised this ballot already. Then it is refused only for a higher one, and is
-    promised also by a copy that may not vote."""
+    """Whether a majority has already promised this ballot. If so, the node rejects it only if it
+    knows a higher ballot, and promises it even if its replica is not in sync."""
 
 
 @message(124, since=2, fields_before=(1, 1, 1))
 class Ballots(Message, frozen=True):
-    """The answer to `GetBallots`."""
+    """The reply to `GetBallots`."""
 
     ballots: list[Counter | None]
-    """In the order asked, 0 where none was promised; None: the node knows another placement."""
+    """The promised ballot of each partition in request order, or 0 if the node has promised none.
+    It is None if the node has a different placement for that partition."""
     retry_floor: Counter = 0
-    """As in `Promised`."""
+    """The highest retry floor that the node knows. See `Confirm.retry_floor`."""
 
 
 @node_request(123, since=2)
 class GetBallots(Request[Ballots], frozen=True):
-    """Ask for the highest ballots that a node has promised for some partitions."""
+    """Request the highest ballot that the receiving node has promised in each of some
+    partitions."""
 
     asked: list[PartitionPlacement]
+    """The partitions to report."""
 
 
 class ChosenRecord(NamedTuple):
-    """A proposal that a majority has accepted."""
+    """A reference to a proposed record that a majority of the primaries has accepted."""
 
     partition: Counter
+    """The partition number."""
     key: bytes
+    """The routing key."""
     number: Counter
+    """The record's version number. It consists of the ballot in the upper bits, and a counter."""
 
 
 @node_request(122, since=2)
 class Chosen(Request[Done], frozen=True):
-    """These proposals were chosen: they become copies. Sent without waiting for an answer."""
+    """Tell a primary that proposals were chosen, so that it stores them as the keys' records.
+
+    The sender does not wait for a reply.
+    """
 
     records: list[ChosenRecord]
+    """The proposals that were chosen."""

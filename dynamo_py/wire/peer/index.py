@@ -1,4 +1,4 @@
-"""How a coordinator reads the indexes of other nodes."""
+"""Reading the secondary indexes of other nodes."""
 
 from __future__ import annotations
 
@@ -7,35 +7,44 @@ from dynamo_py.wire.messages import Counter, Message, Request, message, node_req
 
 @message(128, since=2)
 class Entries(Message, frozen=True):
-    """The answer to `GetEntries`."""
+    """The reply to `GetEntries`."""
 
     entries: list[bytes]
-    """Terms and keys. In a term, NUL is followed by 255; NUL and 1 end it, and the key follows."""
+    """The index entries. Each consists of a term (an encoded field value), the bytes 0 and 1, and
+    the key. Within the term, each byte 0 is escaped by a following byte 255."""
     next_start: bytes | None
-    """The last entry that was looked at; None: there are no more."""
+    """The last entry that the node examined, to send as ``start`` for the next page. It is None if
+    there are no more entries."""
     built: Counter
-    """The index has all records of the partitions before this one."""
+    """The progress of the index build. The index is complete for all partitions whose number is
+    less than this."""
     voting: list[tuple[Counter, int]] | None
-    """The partitions whose copies may vote, and the digests of their placements. None: all of which
-    the node is a primary by the placement that was named."""
+    """The partitions whose replicas are in sync on this node, each with its placement digest. None
+    means all partitions that the node is a primary of, according to the ``placement`` in the
+    request."""
 
 
 @node_request(127, since=2, fields_before=(8, 8, 8))
 class GetEntries(Request[Entries], frozen=True):
-    """Ask for the entries that a node has of a bucket's index, in their order."""
+    """Request one page of the receiving node's secondary index for a field, in index order."""
 
     bucket: bytes
-    """The bucket's name and a byte 0."""
+    """The bucket name followed by a NUL byte."""
     field: str
+    """The name of the indexed field."""
     low: bytes
-    """The least term that is wanted, in whole."""
+    """The lowest term to return. Send the complete term, not the shortened form that entries
+    store."""
     high: bytes
-    """The greatest; empty: there is none."""
+    """The highest term to return, or empty for no upper bound."""
     start: bytes
-    """The entry after which to go on; empty at first."""
+    """The entry after which the page starts. Empty for the first page."""
     limit: Counter
+    """The maximum number of entries to return. A node limits it to 128."""
     reverse: bool
+    """Whether to return the entries in descending order."""
     placement: int
-    """The digest of the placement of all partitions."""
+    """The sender's combined placement digest for all partitions."""
     each_term: bool = True
-    """False: of each value, only the first entry in the range is needed. Others may still come."""
+    """Whether the sender needs every matching entry. If this is false, it needs only the first
+    entry of each value within the range, although the reply may still have more."""

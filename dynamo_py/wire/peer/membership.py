@@ -1,4 +1,4 @@
-"""Membership: who belongs to the cluster, and what all nodes must agree on."""
+"""Membership and shared cluster state."""
 
 from __future__ import annotations
 
@@ -23,167 +23,213 @@ from dynamo_py.wire.messages import (
 
 
 class TableEntry(NamedTuple):
-    """The owner of a token. Of two entries the greater by (term, version, owner) wins."""
+    """An entry of the ownership table, which says which node owns a ring token.
+
+    If two nodes have different entries for a token, the entry with the greater tuple (term,
+    version, owner) wins.
+    """
 
     token: int
+    """The token number."""
     term: int
-    """Grows when the token of a removed member is taken over."""
+    """A counter that increases when the token is taken over from a removed member."""
     version: int
-    """Grows with each transfer."""
+    """A counter that increases with each transfer of the token."""
     owner: NodeId
-    """The owner's id; 16 bytes 0: nobody."""
+    """The id of the owner, or 16 zero bytes if the token has no owner."""
 
 
 @part(fields_before=(9,))
 class MemberEntry(NamedTuple):
-    """A committed member.
+    """The committed state of one cluster member.
 
-    Of two entries for a node, one that is ``removed`` wins; then the one with the higher
-    ``taken_back``; then the one whose state is further along, in the order below; then the one with
-    the higher version. So a committed change is undone only by a node that knows of it: a member
-    that is ``leaving`` may become a ``member`` again.
+    If two nodes have different entries for a member, the first of these rules that applies selects
+    the winner:
+
+    1. An entry with the state ``removed`` wins.
+    2. The entry with the higher ``taken_back`` wins.
+    3. The entry with the later state wins, in the order ``joining``, ``member``, ``leaving``.
+    4. The entry with the higher ``version`` wins.
+
+    As a result, only a node that knows of a committed change can undo it. For example, it turns a
+    ``leaving`` node back into a ``member`` by increasing ``taken_back``.
     """
 
     node: NodeId
+    """The id of the node."""
     version: int
+    """The version of the entry, which increases with each change."""
     state: str
     """``joining``, ``member``, ``leaving`` or ``removed``."""
     name: str
+    """The name of the node."""
     weight: int
+    """The node's weight, relative to the other nodes. It determines the node's share of the
+    tokens."""
     zone: str
+    """The node's zone. If it is empty, the node counts as a zone of its own."""
     staged: str = ""
-    """The state that it is to have once the staged changes are committed; empty: none is staged."""
+    """The state that the member will have once the staged changes are committed, or empty if no
+    change is staged for it."""
     successor: Annotated[bytes, Meta(max_length=16)] = b""
-    """For a node that is removed, or staged to be: the node that takes its tokens. Empty:
-    `ring.claim` spreads them."""
+    """The id of the node that takes over this member's tokens when it is removed. If it is empty,
+    `ring.claim` distributes the tokens among the remaining nodes."""
     taken_back: int = 0
-    """How often it was leaving and became a member again."""
+    """The number of times that the node went from ``leaving`` back to ``member``."""
     machine: str = ""
-    """What the nodes of one machine share; empty: the node's own name. Left out of digests and of
-    stored entries where it is empty."""
+    """The name of the machine that the node runs on, which all nodes on that machine share. If it
+    is empty, the node's own name is used, and the field is omitted from digests and from stored
+    entries."""
 
 
 class AccessEntry(NamedTuple):
-    """A user, a credential or a right, as committed.
+    """A committed user, credential or right.
 
-    It is given while its version is odd, and withdrawn while that is even; of two entries for one
-    thing the higher version wins. One that belongs to a former version of its user is void. The
-    entry of the kind ``floor`` has the floor of these entries as its ``secret``, in decimal digits:
-    see `BucketEntry`.
+    An entry is in effect if its version is odd, and revoked if its version is even. If two entries
+    describe the same thing, the higher version wins. An entry that refers to an earlier version of
+    its user has no effect.
+
+    Revoked entries are purged by means of a floor, as described for `BucketEntry`. The floor is
+    stored in an entry of the kind ``floor``, as decimal digits in ``secret``.
     """
 
     user: str
+    """The name of the user."""
     user_version: Annotated[int, Meta(ge=0)]
-    """The version of the user's own entry to which it belongs; 0 in that entry itself."""
+    """The version of the ``user`` entry that this entry belongs to. It is 0 in the ``user`` entry
+    itself."""
     kind: str
-    """``user``, ``password``, ``token``, ``role``, ``read``, ``write`` or ``admin``. An entry of
-    the kind ``restored`` has no user, and records the newest restored backup of a cluster."""
+    """``user``, ``password``, ``token``, ``role``, ``read``, ``write`` or ``admin``. In addition,
+    an entry of the kind ``restored`` has no user, and records the newest backup that has been
+    restored from a given cluster."""
     scope: bytes
-    """What a right applies to: routing keys that begin with this, all if it is empty. For a token,
-    its SHA-256; for a role, its name."""
+    """For a right, the prefix of the routing keys that it applies to, or empty for all keys. For an
+    access token, its SHA-256 hash. For a role, the name of the role."""
     version: Annotated[int, Meta(ge=0)]
-    """Rises above all others of users and rights whenever it is given or withdrawn."""
+    """The version of the entry. Each time the entry is granted or revoked, it gets a higher version
+    than all other access entries."""
     secret: str = ""
-    """Of a password: its hash. Of a user whom a restore has added: the version at that time."""
+    """For a password, its hash. For a user that was added by a restore, the version that the entry
+    had at that time."""
 
     def __repr__(self) -> str:
-        """Without its secret."""
+        """Omit the secret."""
         return f"AccessEntry({self.user!r}, {self.kind!r}, version={self.version})"
 
 
 @node_request(48, fields_before=(7, 8, 8))
 class Table(Request[Done], frozen=True):
-    """What all nodes must agree on.
+    """The cluster state that all nodes must agree on: token owners, members, buckets and users.
 
-    A node that has changed something sends the new entries. As the answer to `GetTable` and `Join`
-    it has all of them.
+    A node that changes the state sends this message with only the new entries. The message is also
+    the reply to `GetTable` and `Join`, and then contains all entries.
     """
 
     cluster: str
+    """The name of the cluster."""
     cluster_id: NodeId
-    """Its id; a table of another cluster is ignored."""
+    """The id of the cluster. A node ignores a table from a different cluster."""
     partitions: int
+    """The number of partitions (Q)."""
     replicas: int
+    """The configured number of replicas per key (N)."""
     entries: list[TableEntry]
+    """The owners of the ring tokens."""
     members: list[MemberEntry]
+    """The members of the cluster."""
     buckets: list[BucketEntry] = []
+    """The properties of buckets. docs/PROTOCOL.md describes `BucketEntry`."""
     access: list[AccessEntry] = []
-    """Users, credentials and rights."""
+    """The users, credentials and rights."""
     spreads_over_zones: bool = False
     """Whether replicas are spread over the zones even if there are fewer zones than replicas. Once
-    it is true on one node, it becomes true on all, and stays so."""
+    this is true on one node, it becomes true on all nodes, permanently."""
 
 
 @node_request(47)
 class GetTable(Request[Table], frozen=True):
-    """Ask for all table entries and members."""
+    """Request the complete cluster state, including all token owners and members."""
 
 
 @message(75)
 class Readmission(Message, frozen=True):
-    """The answer to `Join` of a node that is a member, and has lost its directory.
+    """The reply to a `Join` from an existing member that has lost its data directory.
 
-    Its name and its address are those of a member that is down. It takes the former id, and fills
-    its copies from the other replicas before they vote. While that member is believed up, the
-    answer is a `Failure` that may be repeated; from another address it is a `WrongState`.
+    A joining node is recognized as that member if it has the same name and address, and the member
+    is down. The node takes the member's id again. Its replicas do not count towards read quorums
+    until it has bootstrapped them from the other nodes.
+
+    If the member still appears to be up, the reply is a retryable `Failure` instead. If the name
+    matches but the address differs, the request fails with `WrongState`.
     """
 
     node: NodeId
-    """The member's id, which the node takes again."""
+    """The member's id, which the joining node must use from now on."""
     table: Table
+    """The complete cluster state."""
 
 
 @node_request(49, fields_before=(6,))
 class Join(Request[Table], frozen=True):
-    """A new node asks to become a member. It is answered once it is admitted.
+    """Ask to admit the sender to the cluster. The reply arrives once it has been admitted.
 
-    If a member of its name and address is down, it is that node, on an empty disk: the answer is a
-    `Readmission`.
+    If a member with the same name and address is down, the sender is assumed to be that member with
+    an empty disk, and the reply is a `Readmission`.
     """
 
     node: NodeId
+    """The id of the joining node."""
     name: Name
-    """Its name, unique in the cluster."""
+    """The name of the node, which must be unique in the cluster."""
     zone: Address
-    """Its zone, at most 256 characters; empty: a zone of its own."""
+    """The node's zone, of at most 256 characters. If it is empty, the node counts as a zone of its
+    own."""
     weight: Counter
+    """The node's weight, relative to the other nodes. It determines the node's share of the
+    tokens."""
     peer_address: Address
+    """The address at which other nodes can reach the node."""
     is_staged: bool = False
-    """It waits, without tokens, until an operator commits its joining."""
+    """Whether the node should wait, without any tokens, until an operator commits the join."""
     machine: Address = ""
-    """As in `MemberEntry`. A node that has one does not join by a member of level 0."""
+    """The name of the machine that the node runs on. A node that sets it cannot join through a
+    member of level 0."""
 
 
 @node_request(52)
 class Gossip(Message, frozen=True):
-    """A message of the failure detector. Sent with request id 0: it has no answer."""
+    """A message of the gossip failure detector. It is sent with request id 0 and gets no reply."""
 
     payload: bytes
-    """As the package ``gossip`` encodes it; opaque here."""
+    """The message as encoded by the ``gossip`` package. This protocol does not interpret it."""
 
 
 @message(77, fields_before=(1,))
 class Progress(Message, frozen=True):
-    """The answer to `AskProgress`.
+    """The reply to `AskProgress`.
 
-    A node whose directory has come less far has an older copy of it.
+    If the starting node finds a lower sequence number in its data directory, that directory is an
+    old copy.
     """
 
     sequence: Counter
-    """How many batches the store had, by the node's last report; 0: not known."""
+    """The number of batches that the starting node's store had committed according to its last
+    report, or 0 if the replying node has no report."""
     filling: list[Counter] = msgspec.field(default_factory=list)
-    """The partitions whose copies the answering node is still filling."""
+    """The partitions whose replicas the replying node is still bootstrapping."""
 
 
 @node_request(76)
 class AskProgress(Request[Progress], frozen=True):
-    """A node that starts asks each other member how far its store had come.
+    """Ask a member for the last commit sequence number that the sender reported to it.
 
-    It serves nobody until a majority of the members, itself counted, has answered this and
-    `AskWatermark`.
+    A starting node sends this to every other member, to detect whether its data directory has been
+    rolled back. It serves no requests until a majority of the members, including itself, has
+    replied to both this message and `AskWatermark`.
     """
 
     node: NodeId
+    """The id of the starting node."""
 
 
 NodeIdOrEmpty = Annotated[bytes, Meta(max_length=16)]
@@ -191,74 +237,98 @@ NodeIdOrEmpty = Annotated[bytes, Meta(max_length=16)]
 
 @message(97, since=1)
 class FounderVote(Message, frozen=True):
-    """The answer to `ElectFounder`, what the node has promised and voted for. It is on its disk."""
+    """The reply to `ElectFounder`, with the node's current promise and vote.
+
+    The node writes both to disk before it replies.
+    """
 
     voter: NodeId
+    """The id of the replying node."""
     promised_round: Counter = 0
-    """The latest ballot that it takes part in."""
+    """The round of the latest ballot that the node has promised."""
     promised_to: NodeIdOrEmpty = b""
-    """Its proposer."""
+    """The id of the node that proposed the promised ballot."""
     accepted_round: Counter = 0
-    """The ballot of its last vote."""
+    """The round of the ballot in which the node last voted."""
     accepted_from: NodeIdOrEmpty = b""
-    """Its proposer."""
+    """The id of the node that proposed the ballot of the last vote."""
     founder: NodeIdOrEmpty = b""
-    """The founder for which it voted last, in the ballot of the two fields above; empty: none."""
+    """The id of the founder that the node last voted for, or empty if it has not voted."""
 
 
 @node_request(96, since=1)
 class ElectFounder(Request[FounderVote], frozen=True):
-    """Nodes that have no cluster yet ask for a vote on which of them founds it.
+    """Request a promise or a vote in the election of the node that founds a new cluster.
 
-    A ballot is the pair of ``round`` and ``proposer``; the higher pair is the later one. A node
-    that has a cluster answers with a `Failure`. `dynamo_py.cluster.joining.founder_election` says
-    why two nodes are never elected.
+    Nodes that have no cluster yet send this to each other. A node that already has a cluster
+    replies with a `Failure`. A ballot is the pair of ``round`` and ``proposer``, and a greater pair
+    is a later ballot. `dynamo_py.cluster.joining.founder_election` explains why two different nodes
+    can never be elected.
     """
 
     round: Counter
+    """The round number of the ballot."""
     proposer: NodeId
+    """The id of the node that proposes the ballot."""
     founder: NodeIdOrEmpty = b""
-    """The node to vote for; empty: only promise to take part in no earlier ballot."""
+    """The id of the node to vote for. If it is empty, the receiver only promises to reject earlier
+    ballots."""
 
 
 @message(23, fields_before=(12, 15, 15))
 class NodeFacts(Message, frozen=True):
-    """The answer to `GetNodeFacts`."""
+    """The reply to `GetNodeFacts`, with one node's contribution to the cluster status."""
 
     name: str
+    """The name of the node."""
     table_version: int
+    """The version of the node's ownership table, which maps tokens to nodes."""
     table_digest: str
+    """A hash of the node's ownership table, in hexadecimal."""
     members_digest: str
+    """A hash of the node's list of members, in hexadecimal."""
     tokens: int
+    """The number of ring tokens that the node owns."""
     bytes: int
+    """The size of the keys and records that the node stores."""
     keys: int
+    """The number of records that the node stores."""
     hints: int
+    """The number of hints that the node holds for other nodes."""
     incomplete: int
+    """The number of the node's replicas that are not in sync yet, and so do not count towards read
+    quorums."""
     forgetting: list[tuple[Counter, str]] = []
-    """Number of keys that wait for tombstone collection, and what blocks it."""
+    """The keys whose tombstones cannot be collected yet, as pairs of a number of keys and the
+    obstacle that blocks them."""
     starting: bool = False
-    """Whether it refuses gets and puts, until others have told it that its data directory is no old
-    copy."""
+    """Whether the node still rejects gets and puts because it is waiting for other members to
+    confirm that its data directory is not an old copy."""
     giving: list[tuple[Counter, str]] = []
-    """Number of tokens that it should give away and cannot yet, and why."""
+    """The tokens that the node should hand over but cannot yet, as pairs of a number of tokens and
+    the reason."""
     disk_full: bool = False
-    """Whether it refuses all writes but deletes until there is room on its disk."""
+    """Whether the node's disk is full. It then rejects all writes except deletes."""
     warnings: list[str] = []
-    """Settings that it was started with and that do not hold, a line each."""
+    """Human-readable warnings, for example about a setting that the node was started with but that
+    is not in effect."""
     drained: bool = False
-    """Whether it refuses clients until it is restarted, or checks whether it may."""
+    """Whether the node is drained, or is checking whether it can be drained. A drained node rejects
+    clients until it is restarted."""
     spare: bool = False
-    """Whether it owns no token and will get none, because its share is less than one partition."""
+    """Whether the node owns no token and will not get any, because its share of the ring is less
+    than one partition."""
 
 
 @node_request(22)
 class GetNodeFacts(Request[NodeFacts], frozen=True):
-    """Ask a node for its own stats."""
+    """Request the receiving node's own stats."""
 
 
 @node_request(117, since=2)
 class Audited(Request[Done], frozen=True):
-    """Lines for the audit log, from the member that has carried out what they record."""
+    """Add lines to the receiver's audit log. The sender is the member that performed the
+    actions."""
 
     lines: list[bytes]
-    """A JSON object each."""
+    """The log lines. Each is a JSON object."""

@@ -1,7 +1,8 @@
-"""Replicas: what coordinators ask of them, and hints for their targets.
+"""Reading and writing replicas, and delivering hints.
 
-A ``placement_digest`` is that of the placement by which the asking node has found the partition's
-primaries: of these, and of the table entries that decide who they are.
+Coordinators send these requests to the nodes that store a key. Most of them carry a
+``placement_digest``, which is a hash of the partition's primaries and of the ownership table
+entries that determine them. It lets the receiver detect that the two nodes disagree about the ring.
 """
 
 from __future__ import annotations
@@ -23,158 +24,198 @@ from dynamo_py.wire.peer.membership import TableEntry
 
 @message(44)
 class OtherPlacement(Message, frozen=True):
-    """The answer to a request whose ``placement_digest`` is not that of the answering node.
+    """The reply to a request whose ``placement_digest`` differs from the receiving node's digest.
 
-    Nothing was done. The entries are to be merged.
+    The two nodes disagree about the partition's primaries, and the request had no effect. The
+    sender should merge the returned entries into its own ownership table.
     """
 
     entries: list[TableEntry]
-    """The entries of the tokens that decide the partition's primaries."""
+    """The replying node's ownership table entries for the tokens that determine the partition's
+    primaries."""
 
 
 @message(41)
 class ReplicaAck(Message, frozen=True):
-    """The answer to a `ReplicaPut` that was sent by itself: the record is stored."""
+    """The reply to a standalone `ReplicaPut`. It confirms that the record is stored."""
 
     durable: bool
+    """Whether the record has been fsynced."""
     complete: bool = True
+    """Whether the node's replica is in sync, and so counts towards read quorums."""
 
 
 @node_request(40, fields_before=(7, 7))
 class ReplicaPut(Request[ReplicaAck], frozen=True):
-    """Merge a record into the copy, or into the hint for another node.
+    """Merge a record into the receiving node's replica, or store it as a hint for another node.
 
-    Sent within `ReplicaPuts`. Earlier releases also send it by itself.
+    Nodes send this inside `ReplicaPuts`. Earlier releases also send it as a standalone message.
     """
 
     partition: Counter
+    """The partition number."""
     key: RoutingKey
+    """The routing key."""
     placement_digest: int
-    """The digest of the placement by which the coordinator chose the primaries."""
+    """The placement digest with which the coordinator chose the primaries."""
     record: bytes
+    """The encoded record."""
     hinted_for: NodeId | None = None
-    """The primary that this node stands in for."""
+    """If the receiver is a fallback, the id of the primary that it should keep the record for."""
     base: int = 0
-    """The digest, as in a hash tree, of the record that this one was made from and descends: a copy
-    that equals it is replaced without merging. 0: not known."""
+    """The Merkle tree digest of the earlier record that this record was derived from and
+    supersedes, or 0 if unknown. If the receiver has exactly that earlier record, it replaces it
+    without merging."""
     is_repair: bool = False
-    """No request of a client's waits for it."""
+    """Whether this is a background repair, which no client request is waiting for."""
     ballot: Counter = 0
-    """In a strong bucket, where the record is only proposed, the ballot that the node has promised
-    to the sender: its number in 24 bits, then the first 5 bytes of the sender's id."""
+    """In a strong bucket, the record is only a proposal, and this is the ballot that the receiver
+    has promised to the sender. It consists of the ballot number in 24 bits, followed by the first 5
+    bytes of the sender's id. In other buckets it is 0."""
 
 
 @message(43)
 class ReplicaRecord(Message, frozen=True):
-    """A copy, merged with the node's hint if it keeps one.
+    """The data that one node stores for a key.
 
-    A part of `ReplicaRecords`, and the answer to a `ReplicaGet` that was sent by itself.
+    It is an element of `ReplicaRecords`, and also the reply to a standalone `ReplicaGet`.
     """
 
     record: bytes | None
-    """The copy, merged with what the node holds as a hint; None: neither."""
+    """The record in the node's replica, merged with any hint that the node holds for the key. It is
+    None if the node has neither."""
     complete: bool
-    """The copy may vote: it has everything that was ever acknowledged for its partition."""
+    """Whether the replica is in sync, which means that it has every write that was ever
+    acknowledged for its partition. Only such a replica counts towards read quorums."""
     hinted_for: list[NodeId]
-    """The nodes for which it holds a hint of this key."""
+    """The ids of the nodes for which this node holds a hint of the key."""
 
 
 @node_request(42, fields_before=(3, 3))
 class ReplicaGet(Request[ReplicaRecord], frozen=True):
-    """Ask for a node's own copy. With a ``placement_digest`` of 0 any placement will do.
+    """Read a key from the receiving node's own replica.
 
-    Sent within `ReplicaGets`. Earlier releases also send it by itself.
+    Nodes send this inside `ReplicaGets`. Earlier releases also send it as a standalone message.
     """
 
     partition: Counter
+    """The partition number."""
     key: bytes
+    """The routing key."""
     placement_digest: int
-    """As in `ReplicaPut`; 0: any."""
+    """The sender's placement digest for the partition, or 0 to skip the placement check."""
     ballot: Counter = 0
-    """As in `ReplicaPut`."""
+    """In a strong bucket, the ballot that the receiver has promised to the sender, encoded as in
+    `ReplicaPut`. Otherwise 0."""
 
 
 BATCH_BYTES_MAX: Final = 4 * 1024 * 1024
-"""Records of about so many bytes go into one message; the others follow in further ones."""
+"""Approximate maximum total size of the records in one message. The remaining records are sent in
+further messages."""
 
 
 @message(87)
 class ReplicaAcks(Message, frozen=True):
-    """The answer to `ReplicaPuts`."""
+    """The reply to `ReplicaPuts`. It confirms that all records are stored."""
 
     durable: bool
+    """Whether the records have been fsynced."""
     non_voting: list[Counter]
-    """The records, by their places from 0 on, that went into copies that may not vote yet."""
+    """The zero-based indices of the records that were stored in a replica that is not in sync
+    yet."""
 
 
 @node_request(86)
 class ReplicaPuts(Request[ReplicaAcks], frozen=True):
-    """One or several `ReplicaPut`.
+    """A batch of one or more `ReplicaPut` requests.
 
-    Answered when all are stored. After a `Failure` some may be.
+    The node replies when all records are stored. After a `Failure`, some of them may have been
+    stored.
     """
 
     puts: list[ReplicaPut]
+    """The records to store."""
 
 
 @message(89)
 class ReplicaRecords(Message, frozen=True):
-    """The answer to `ReplicaGets`. The last are missing if all are too large for one message."""
+    """The reply to `ReplicaGets`.
+
+    If the records do not all fit into one message, the list ends early.
+    """
 
     records: list[ReplicaRecord | None]
-    """One for each, in their order; None: that copy is damaged."""
+    """One result per get, in request order, or None if the stored record is damaged."""
 
 
 @node_request(88)
 class ReplicaGets(Request[ReplicaRecords], frozen=True):
-    """One or several `ReplicaGet`."""
+    """A batch of one or more `ReplicaGet` requests."""
 
     gets: list[ReplicaGet]
+    """The keys to read."""
 
 
 @message(46, fields_before=(4, 4))
 class Page(Message, frozen=True):
-    """The answer to `GetPage`; ``next_start`` is None after the last record."""
+    """The reply to `GetPage`."""
 
     rows: list[tuple[bytes, bytes]]
+    """Pairs of a routing key and its record."""
     next_start: bytes | None
+    """The ``start`` to send for the next page, or None if this is the last page."""
     damaged: list[bytes]
+    """The routing keys whose record failed its checksum."""
     complete: bool = True
-    """Whether this copy may vote; if not, keys may be missing."""
+    """Whether the replica is in sync and no record of the page is damaged. If this is false, keys
+    may be missing."""
     undecided: list[tuple[bytes, int]] = []
-    """The strong keys of this page that have a proposal, and its number: it may be chosen."""
+    """The keys of strong buckets in this page that have a pending proposal, each with the
+    proposal's number. Such a proposal may already have been chosen."""
 
 
 @node_request(45, fields_before=(7, 7))
 class GetPage(Request[Page], frozen=True):
-    """Ask for records of a partition, in the order of their keys."""
+    """Request one page of records from the receiving node's replica of a partition, in key
+    order."""
 
     partition: Counter
+    """The partition number."""
     placement_digest: int
+    """The sender's placement digest for the partition."""
     prefix: bytes
+    """The prefix that the returned routing keys must have."""
     start: bytes
+    """The routing key after which the page starts. Empty for the first page."""
     limit: Counter
-    """About how many rows; a node gives at most 500 at once."""
+    """The maximum number of rows to return. A node limits it to 500."""
     bare: bool
-    """Values may be left out: they are empty then, and tombstones stay tombstones."""
+    """Whether the sender does not need the values. The node may then replace them with empty
+    values. Tombstones remain tombstones."""
     patient: bool = False
-    """The answer may wait for its turn in background work: no client waits for it."""
+    """Whether the node may delay the request as background work, because no client is waiting for
+    it."""
     low: bytes = b""
-    """As in `Scan`, like all that follow."""
+    """The inclusive lower bound of the routing keys to return."""
     high: bytes = b""
+    """The exclusive upper bound of the routing keys to return, or empty for no upper bound."""
     reverse: bool = False
+    """Whether to return the records in descending key order."""
 
 
 @node_request(61)
 class HandOff(Request[Done], frozen=True):
-    """Deliver a hint to its target.
+    """Deliver a hint to the primary that it was stored for (hinted handoff).
 
-    The answer comes once the record is merged and on disk, whatever the node's durability. Only
-    then may the holder drop the hint.
+    The primary replies once it has merged the record and written it to disk, regardless of its
+    durability setting. The sender must keep the hint until that reply arrives.
     """
 
     partition: Counter
+    """The partition number."""
     key: RoutingKey
+    """The routing key."""
     placement_digest: int
-    """The digest of the placement by which the target is a primary."""
+    """The digest of the placement according to which the receiver is a primary of the key."""
     record: bytes
+    """The encoded record."""

@@ -1,13 +1,19 @@
-"""Tombstone collection, in the order in which a collector asks.
+"""Tombstone collection.
 
-    InspectKeys  to every member   what is on your disk? watch these keys from now on
-    Barrier      to every member   finish the work that has begun; what it sent has arrived
-    Confirm      to every member   finish once more; which keys were stored since the inspection?
-    Collect      to the holders    drop or trim the copies that are still the same
+The node that collects tombstones (the *collector*) runs four rounds. The first three involve every
+member:
 
-`dynamo_py.maintenance.tombstones.collector` says why each round is needed. A ``digest`` identifies
-a key together with its record. A node's ``boot`` changes when its process restarts or a commit
-fails.
+1. `InspectKeys`: each member reports what it has on disk for the keys, and starts watching them for
+   writes.
+2. `Barrier`: each member finishes its work in progress, and ensures that the records that it has
+   sent have arrived.
+3. `Confirm`: each member finishes its work in progress again, and reports which of the keys were
+   written since the inspection.
+4. `Collect`: the members that store the keys delete or trim the records that have not changed.
+
+`dynamo_py.maintenance.tombstones.collector` explains why each round is needed. A ``digest`` is a
+hash of a key and its record. A node's ``boot`` is a number that changes whenever its process
+restarts or a commit fails.
 """
 
 from __future__ import annotations
@@ -19,139 +25,161 @@ from dynamo_py.wire.messages import Counter, Done, Message, NodeId, Request, mes
 
 @node_request(62)
 class Flush(Request[Done], frozen=True):
-    """Answered once everything before it on this connection was handled.
+    """Wait until the receiver has handled all earlier messages on this connection.
 
-    Anything that the same node has sent on older connections, and that was not handled by then,
-    never will be.
+    Once it has replied, the receiver never handles any remaining message that the sender sent on an
+    older connection.
     """
 
 
 class KeyState(NamedTuple):
-    """What a member has of a key, committed and on disk."""
+    """The state of one key on a member, considering only data that is committed to disk."""
 
     digest: Counter
-    """The digest of its copy, as hash trees count it; 0: it has none."""
+    """The Merkle tree digest of the member's record, or 0 if it has no record."""
     is_gone: bool
-    """Whether the copy has no live value, by the member's clock."""
+    """Whether all of the key's values are deleted or, according to the member's clock, expired."""
     obstacle: str
-    """Why the key cannot be collected now; empty: the member has no objection."""
+    """The reason why the key cannot be collected now, or empty if this member has no objection."""
 
 
 @message(64)
 class Inspection(Message, frozen=True):
-    """The answer to `InspectKeys`."""
+    """The reply to `InspectKeys`."""
 
     boot: Counter
-    """Changes when the member's process restarts or a commit fails."""
+    """A number that changes whenever the member's process restarts or a commit fails."""
     members: Counter
+    """A hash of the member's list of cluster members."""
     sequence: Counter
-    """How far its store had come."""
+    """The number of batches that the member's store has committed."""
     states: list[KeyState]
+    """The state of each key, in request order."""
 
 
 @node_request(63)
 class InspectKeys(Request[Inspection], frozen=True):
-    """Ask a member what is on its disk of some keys, and have it watch them from now on.
+    """Ask a member what it has on disk for some keys, and make it watch them for later writes.
 
-    At most 200 keys. Answered after an fsync.
+    The member replies after an fsync.
     """
 
     partition: Counter
+    """The partition number."""
     placement_digest: int
+    """The sender's placement digest for the partition."""
     collector: NodeId
-    """The asking node; only its newest inspection is watched."""
+    """The id of the sender. A member watches only the keys of each collector's most recent
+    inspection."""
     number: Counter
+    """A number that identifies this inspection in the later `Confirm`."""
     keys: list[bytes]
+    """The routing keys to inspect. At most 200 are allowed."""
 
 
 @node_request(65)
 class Barrier(Request[Done], frozen=True):
-    """Answered once all earlier work of the member on the partition has ended.
+    """Wait until the member has finished all work that it has started on a partition.
 
-    That is clients' requests, anti-entropy and records sent to others. Every member that left a
-    record of it unanswered has answered a `Flush` since.
+    This includes client requests, anti-entropy, and records that it has sent to other nodes. If
+    another node has not acknowledged such a record, the member sends a `Flush` to that node and
+    waits for the reply.
     """
 
     partition: Counter
+    """The partition number."""
 
 
 @message(67)
 class Confirmed(Message, frozen=True):
-    """The answer to `Confirm`."""
+    """The reply to `Confirm`."""
 
     changed: list[Counter]
-    """Indices of the keys of which a copy or a hint was stored since the inspection."""
+    """The indices of the inspected keys for which the member has stored a record or a hint since
+    the inspection."""
 
 
 @node_request(66, fields_before=(7, 7, 7))
 class Confirm(Request[Confirmed], frozen=True):
-    """Ask which keys were stored since the inspection, after another wait for earlier work.
+    """Ask a member which of the inspected keys have been written since `InspectKeys`.
 
-    Answered after an fsync, or with a `WrongState` if the member's ``boot`` or member map has
-    changed.
+    The member first waits again for its work in progress, and replies after an fsync. The request
+    fails with `WrongState` if the member's ``boot`` or its list of members has changed.
     """
 
     partition: Counter
+    """The partition number."""
     placement_digest: int
+    """The sender's placement digest for the partition."""
     collector: NodeId
+    """The id of the sender."""
     number: Counter
+    """The ``number`` of the `InspectKeys` request that is being confirmed."""
     boot: Counter
-    """The asked member's, from its `Inspection`."""
+    """The ``boot`` that the receiver reported in its `Inspection`."""
     members: Counter
-    """The digest of the member map that all have."""
+    """The hash of the list of members, which all members reported in their `Inspection`."""
     sequences: list[tuple[NodeId, Counter]]
-    """``sequence`` of each member's `Inspection`: the asked member stores them before it
-    answers."""
+    """Each member's id and the ``sequence`` from its `Inspection`. The receiver stores these as
+    watermarks before it replies."""
     retry_floor: Counter = 0
-    """The highest sequence number of a strong write whose receipt is about to be removed. The asked
-    member stores it before it answers."""
+    """The highest sequence number of any strong write whose receipt is about to be removed. A
+    receipt is the stored result of a write, which lets nodes recognize a retry. The receiver stores
+    this *retry floor* before it replies."""
 
 
 class CollectRow(NamedTuple):
-    """One key to collect."""
+    """One key whose record should be deleted or trimmed."""
 
     key: bytes
+    """The routing key."""
     digest: Counter
+    """The digest that the record had when it was inspected."""
     is_dropped: bool
-    """Whether the whole copy is dropped, rather than trimmed."""
+    """True to delete the whole record, or false to trim only its obsolete metadata."""
 
 
 @message(69)
 class Collected(Message, frozen=True):
-    """The answer to `Collect`."""
+    """The reply to `Collect`."""
 
     rows: list[Counter]
-    """Indices of the rows that were dropped or trimmed."""
+    """The indices of the requested rows whose records were deleted or trimmed."""
 
 
 @node_request(68)
 class Collect(Request[Collected], frozen=True):
-    """Drop or trim the copies that still have these digests.
+    """Delete or trim records, provided that they have not changed since the inspection.
 
-    Answered with a `WrongState` if the member's ``boot`` has changed.
+    The request fails with `WrongState` if the member's ``boot`` has changed.
     """
 
     partition: Counter
+    """The partition number."""
     placement_digest: int
+    """The sender's placement digest for the partition."""
     boot: Counter
-    """The asked member's, from its `Inspection`."""
+    """The ``boot`` that the receiver reported in its `Inspection`."""
     rows: list[CollectRow]
-    """At most 200."""
+    """The keys to collect. At most 200 are allowed."""
 
 
 @message(71)
 class Watermark(Message, frozen=True):
-    """The answer to `AskWatermark`.
+    """The reply to `AskWatermark`.
 
-    A store that has not come so far may hold values whose tombstones were collected since.
+    If the node's store has a lower sequence number than this watermark, it may contain deleted
+    values whose tombstones have already been collected.
     """
 
     sequence: Counter
-    """The highest that is stored; 0: none."""
+    """The highest sequence number that the replying node has recorded for the node, or 0 if it has
+    none."""
 
 
 @node_request(70)
 class AskWatermark(Request[Watermark], frozen=True):
-    """Ask how far a node's store had come when it last took part in a tombstone collection."""
+    """Request a node's watermark: its commit sequence number in its last tombstone collection."""
 
     node: NodeId
+    """The id of the node whose watermark is requested."""

@@ -1,6 +1,7 @@
-"""Ownership transfers, by which a token moves to another node with its data.
+"""Ownership transfers: moving a token and its data to another node.
 
-The order of the messages, and why it is safe: docs/design/ownership-transfer.md.
+docs/design/ownership-transfer.md describes the order of these messages, and explains why a transfer
+is safe.
 """
 
 from __future__ import annotations
@@ -12,66 +13,79 @@ from dynamo_py.wire.messages import Counter, Message, NodeId, Request, message, 
 
 @message(79)
 class CopyProgress(Message, frozen=True):
-    """The answer to `CopyPartition`."""
+    """The reply to `CopyPartition`."""
 
     is_copied: bool
-    """Whether everything that the giver held when copying began is on the receiver's disk."""
+    """Whether the receiver has on disk all data that the giver had when the copying started."""
     problem: str
-    """Why copying failed; empty: it did not."""
+    """The reason why the copying failed, or empty if it has not failed."""
 
 
 @node_request(78)
 class CopyPartition(Request[CopyProgress], frozen=True):
-    """A token's owner asks a node that will be a primary of the partition to copy it.
+    """Ask a future primary of a partition to copy the partition's data.
 
-    Repeated until the answer says that it is copied; once these requests stop, the receiver gives
-    the copy up. Answered when the partition is copied, or after some seconds.
+    The node that is handing over a token (the *giver*) sends this request. The receiver replies
+    when it has finished copying, or after a few seconds. The giver repeats the request until the
+    reply has ``is_copied`` set. If the requests stop, the receiver abandons the transfer.
     """
 
     partition: Counter
+    """The partition number."""
     placement_digest: int
+    """The sender's placement digest for the partition."""
     giver: NodeId
-    """The node to copy from."""
+    """The id of the node to copy from."""
     keys: Counter
+    """The number of keys in the giver's replica, for progress reports."""
     bytes: Counter
+    """The size of the giver's replica, for progress reports."""
 
 
 @message(81)
 class CopyConfirmed(Message, frozen=True):
-    """The answer to `ConfirmCopy`: the hash trees were equal, and the copy is on disk."""
+    """The reply to `ConfirmCopy`. The Merkle trees were equal, and the new replica is on disk."""
 
 
 @node_request(80)
 class ConfirmCopy(Request[CopyConfirmed], frozen=True):
-    """The owner, which now sends every write to the receiver too, asks it to confirm its copy.
+    """Ask the receiver of a transfer to confirm that its new replica is complete.
 
-    The receiver compares the partition with the giver's once more before it answers.
+    The token's owner sends this after it has started to send every write to the receiver as well.
+    The receiver compares its replica with the giver's replica once more before it replies.
     """
 
     partition: Counter
+    """The partition number."""
     placement_digest: int
+    """The sender's placement digest for the partition."""
     giver: NodeId
-    """The node to compare with."""
+    """The id of the node to compare with."""
     next_placement: int
-    """The placement digest after the change of owner: under this one alone the copy may vote at
-    once. 0: it gets its vote later."""
+    """The placement digest that the partition will have after the token has moved. The new replica
+    counts as in sync immediately, but only under exactly this placement. If it is 0, the replica
+    becomes in sync later."""
 
 
 class PartitionSize(NamedTuple):
-    """How much a node holds of a partition."""
+    """The size of one node's replica of a partition."""
 
     partition: Counter
+    """The partition number."""
     keys: Counter
+    """The number of keys in the replica."""
     bytes: Counter
+    """The size of the replica."""
 
 
 @message(85)
 class Sizes(Message, frozen=True):
-    """The answer to `GetSizes`: the partitions that the node has counted so far."""
+    """The reply to `GetSizes`."""
 
     sizes: list[PartitionSize]
+    """The sizes of the partitions that the node has finished counting."""
 
 
 @node_request(84)
 class GetSizes(Request[Sizes], frozen=True):
-    """Ask a node for the sizes of the partitions that it is a primary of."""
+    """Request the sizes of the partitions that the receiving node is a primary of."""
