@@ -234,7 +234,7 @@ class Membership:
         """Process a gossip message from a peer."""
         self._agent.receive(payload)
 
-    def receive_table(self, table: Table, *, is_authenticated: bool = True) -> bool:
+    def receive_table(self, table: Table, *, is_authenticated: bool) -> bool:
         """Merge a peer's state if it belongs to this cluster. Return whether anything changed.
 
         ``is_authenticated`` is False if nodes use certificates and the peer has not presented a

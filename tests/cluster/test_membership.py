@@ -60,7 +60,7 @@ class Network:
                 target.receive(message.payload)
             case Table() if not self.loses_tables:
                 self.tables += 1
-                target.receive_table(message)
+                target.receive_table(message, is_authenticated=True)
 
     async def ask(self, address: str, message: Message, *, wait_s: float) -> Message:
         assert isinstance(message, GetTable)
@@ -325,7 +325,7 @@ async def test_a_table_of_another_cluster_is_ignored(cluster, autojump_clock):
     table = founding_table(
         cluster="c", cluster_id=b"x" * 16, partitions=Q, replicas=3, founder=founder
     )
-    one.receive_table(table)
+    one.receive_table(table, is_authenticated=True)
     assert one.state.members.get(node(7)) is None
 
 

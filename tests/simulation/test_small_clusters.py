@@ -124,7 +124,9 @@ def test_the_last_node_has_every_write_before_it_decides_alone() -> None:
                 await bob.admin.leave(f"n{k}", force=True)
             await until_owners(sim, 2, 1)
             # As if gossip had got through for a moment.
-            sim.nodes[1].membership.receive_table(sim.nodes[2].membership.state.message())
+            sim.nodes[1].membership.receive_table(
+                sim.nodes[2].membership.state.message(), is_authenticated=True
+            )
             assert not await buys_seat(ann, b"ann")
             await ann.bucket("carts").put("during", b"ann")
             sim.heal()

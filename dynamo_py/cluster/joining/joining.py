@@ -100,7 +100,7 @@ async def ask_to_join(
     request: Callable[[], Join],
     *,
     on_wait: Callable[[Mapping[str, str]], None],
-    is_own: Callable[[str], bool] = lambda seed: False,
+    is_own: Callable[[str], bool],
     is_founder: Callable[[], Awaitable[bool]] | None = None,
 ) -> Readmission | None:
     """Ask the seeds in turn until one admits this node. Return the node's id and the cluster state.
@@ -166,7 +166,7 @@ async def _ask_seed(links: Links, seed: str, request: Callable[[], Join]) -> Rea
 
 
 async def admit(
-    state: ClusterState, view: ClusterView, join: Join, *, is_serving: bool = True
+    state: ClusterState, view: ClusterView, join: Join, *, is_serving: bool
 ) -> Table | Readmission:
     """Make the node that sent ``join`` a member, and return its initial cluster state.
 

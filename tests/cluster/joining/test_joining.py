@@ -213,7 +213,11 @@ async def ask(
     on_wait: Callable[[Mapping[str, str]], None] = lambda reasons: None,
 ) -> Readmission | None:
     return await ask_to_join(
-        cast(Any, links), Seeds(seeds, as_given), lambda: JOIN, on_wait=on_wait
+        cast(Any, links),
+        Seeds(seeds, as_given),
+        lambda: JOIN,
+        on_wait=on_wait,
+        is_own=lambda seed: False,
     )
 
 
