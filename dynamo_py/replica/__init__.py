@@ -1,1 +1,1 @@
-"""This node's copy: atomic get-merge-put, hints kept for others, the right to vote."""
+"""This node's replicas: atomic read-merge-write, hints for other nodes, and in-sync status."""

@@ -1,4 +1,4 @@
-"""Waits until changes that were handed to the store are committed."""
+"""Helpers for waiting until the store has committed submitted changes."""
 
 from __future__ import annotations
 
@@ -12,26 +12,33 @@ from dynamo_py.storage.engine import RowChange
 
 
 class Commits:
-    """Pending commits: `add` makes the ``on_commit`` of each, and `wait` waits for all."""
+    """A group of pending commits that one task can wait for.
+
+    Call `add` to get an ``on_commit`` callback for each submission, and then `wait` for all of
+    them.
+    """
 
     def __init__(self) -> None:
-        self._left = 0
+        self._pending = 0
         self._error: StorageError | None = None
         self._changed = trio.Event()
 
     def add(self) -> OnCommit:
-        """Wait for one more commit: pass what this returns as its ``on_commit``."""
-        self._left += 1
-        return self._note
+        """Add a commit to the group, and return the callback to pass as its ``on_commit``."""
+        self._pending += 1
+        return self._on_commit
 
-    def _note(self, error: StorageError | None) -> None:
-        self._left -= 1
+    def _on_commit(self, error: StorageError | None) -> None:
+        self._pending -= 1
         self._error = self._error or error
         self._changed.set()
 
     async def wait(self) -> None:
-        """Wait until all have ended; raise the first error. For one task."""
-        while self._left:
+        """Wait until every commit has succeeded or failed, and then raise the first error, if any.
+
+        Only one task may wait at a time.
+        """
+        while self._pending:
             self._changed = trio.Event()
             await self._changed.wait()
         if self._error is not None:
@@ -39,11 +46,11 @@ class Commits:
             try:
                 raise error
             finally:
-                del error  # As in `dynamo_py.runtime.loop.signal.AwaitedReply`.
+                del error  # Avoid a reference cycle between the error's traceback and this frame.
 
 
 async def commit(store: RowStore, changes: Sequence[RowChange], *, durable: bool = False) -> None:
-    """Store ``changes`` and wait until they are committed. Raises what the store raises."""
+    """Submit ``changes`` and wait until they are committed. Store errors propagate."""
     commits = Commits()
     store.submit(changes, commits.add(), durable=durable)
     await commits.wait()

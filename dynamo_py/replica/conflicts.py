@@ -1,8 +1,9 @@
-"""The keys with several values: `Conflicts` lists them for people, `SiblingWarnings` warns of many.
+"""Tracking of keys that have siblings (several concurrent values).
 
-Many siblings are a sign of writers that pass no context, whose puts will have to be refused. The
-counters count every such put; the log names a key once an hour at most, and a bounded number of
-keys an hour.
+`Conflicts` lists such keys for operators, and `SiblingWarnings` warns about keys with many
+siblings. Many siblings usually mean that clients write without passing a context, and that their
+puts will eventually be rejected. The metrics count every such put. The log mentions each key at
+most once an hour, and only a limited number of keys per hour.
 """
 
 from __future__ import annotations
@@ -16,30 +17,31 @@ from dynamo_py.observability.log import get_logger
 from dynamo_py.observability.printable import printable
 from dynamo_py.wire.keys import SEPARATOR
 
-AGAIN_MS = 3_600_000
-"""How long after a warning the same key may be named again."""
-NAMED_MAX = 100
-"""About how many keys are named in that time."""
-SHOWN_BYTES = 100
-"""How much of a key's name is logged."""
+WARNING_INTERVAL_MS = 3_600_000
+"""Minimum time between two warnings about the same key."""
+WARNED_KEYS_MAX = 100
+"""Approximate maximum number of keys that are logged within one `WARNING_INTERVAL_MS`."""
+LOGGED_KEY_BYTES_MAX = 100
+"""Maximum number of bytes of a key that appear in the log."""
 
 KEYS_MAX = 1000
-"""Further keys are noted once there is room."""
+"""Maximum number of keys that `Conflicts` tracks. While it is full, new keys are ignored."""
 
 log = get_logger(__name__)
 
 
 class Conflicts:
-    """Keys whose copies were stored here since the start with more than one value."""
+    """The keys that this node has stored with more than one value since it started."""
 
     def __init__(self) -> None:
         self.values: dict[bytes, int] = {}
-        """How many values each key has."""
+        """The number of values of each key."""
 
     def note(self, key: bytes, record: Record) -> None:
-        """Note what is stored now. Needed for a record with several siblings, and for known keys.
+        """Update the tracked number of values of ``key``, after ``record`` was stored for it.
 
-        Counters, sets and maps merge by themselves, and are left out.
+        Call this if the record has several siblings, or if the key is already tracked. Counters,
+        sets and maps are not counted as conflicts, because they merge automatically.
         """
         count = sum(each.value is not None and not data_type_of(each) for each in record.siblings)
         if count < 2:
@@ -53,27 +55,27 @@ class Conflicts:
 
 
 class SiblingWarnings:
-    """Counts puts that leave many siblings, and logs their keys."""
+    """Counts the puts that leave a key with many siblings, and logs a warning with the key."""
 
     def __init__(self, wall_ms: Callable[[], int]) -> None:
         self._wall_ms = wall_ms
         self._warned_ms: dict[bytes, int] = {}
-        """When each key was last named."""
+        """The time of the last warning about each key."""
         self.warned = 0
-        """Puts that left many siblings."""
+        """Number of puts that left a key with many siblings."""
         self.refused = 0
-        """Puts that were refused, as they would have left too many."""
+        """Number of puts that were rejected because they would have left too many siblings."""
 
     def note(self, key: bytes, count: int) -> None:
-        """Note a put that has left ``count`` siblings, which are many."""
+        """Count a put that left ``key`` with many siblings, and log a rate-limited warning."""
         self.warned += 1
         now_ms = self._wall_ms()
-        if key not in self._warned_ms and len(self._warned_ms) >= NAMED_MAX:
-            self._drop_before(now_ms - AGAIN_MS)
+        if key not in self._warned_ms and len(self._warned_ms) >= WARNED_KEYS_MAX:
+            self._drop_before(now_ms - WARNING_INTERVAL_MS)
         warned_ms = self._warned_ms.get(key)
-        if warned_ms is None and len(self._warned_ms) >= NAMED_MAX:
+        if warned_ms is None and len(self._warned_ms) >= WARNED_KEYS_MAX:
             return
-        if warned_ms is not None and warned_ms <= now_ms < warned_ms + AGAIN_MS:
+        if warned_ms is not None and warned_ms <= now_ms < warned_ms + WARNING_INTERVAL_MS:
             return
         self._warned_ms[key] = now_ms
         log.warning(
@@ -87,17 +89,17 @@ class SiblingWarnings:
         self._warned_ms = {key: ms for key, ms in self._warned_ms.items() if ms > before_ms}
 
     def metrics(self) -> dict[str, float]:
-        """The metrics by name."""
+        """Return the sibling counters, keyed by metric name."""
         return {
             "puts_with_many_siblings_total": self.warned,
             "puts_with_too_many_siblings_total": self.refused,
         }
 
     def _check(self) -> None:
-        assert len(self._warned_ms) <= NAMED_MAX
+        assert len(self._warned_ms) <= WARNED_KEYS_MAX
 
 
 def shown_key(key: bytes) -> str:
-    """Bucket and key on one line, whatever bytes they are."""
-    text = key[:SHOWN_BYTES].replace(SEPARATOR, b"/", 1).decode(errors="backslashreplace")
+    """Format a routing key as ``bucket/key`` for the log, truncated and safely escaped."""
+    text = key[:LOGGED_KEY_BYTES_MAX].replace(SEPARATOR, b"/", 1).decode(errors="backslashreplace")
     return printable(text)

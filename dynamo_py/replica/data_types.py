@@ -1,4 +1,7 @@
-"""Changes a key that holds a counter, a set or a map (`dynamo_py.causality.data_types`). Pure."""
+"""Pure functions that apply a change to a key that holds a CRDT: a counter, a set or a map.
+
+The types themselves are defined in `dynamo_py.causality.data_types`.
+"""
 
 from __future__ import annotations
 
@@ -18,11 +21,11 @@ from dynamo_py.errors import InvalidRequest, WrongState
 
 COUNTER = "counter"
 STATE_BYTES_MAX = 2 * 1024 * 1024
-"""How large a set or map may become. A node reads and writes the whole of it for each change."""
+"""Maximum encoded size of a set or map. Every change reads and rewrites the whole value."""
 
 
 class ChangedValue(NamedTuple):
-    """The value of a key after a change."""
+    """The new value and expiry time of a key after a CRDT change."""
 
     value: bytes
     expires_ms: int
@@ -39,20 +42,22 @@ def changed(
     expires_ms: int,
     is_alone: bool = False,
 ) -> ChangedValue:
-    """The value of a key with the record ``held`` after ``change``.
+    """Apply a CRDT ``change`` to the stored record ``held``, and return the new value.
 
-    A value keeps the time when it expires, unless ``expires_ms`` gives another one; that of a
-    counter stays, so that it counts what came within one span of time. With ``is_alone`` no other
-    node has a copy. Raises `WrongState` if the key holds something else, `InvalidRequest` for a
-    wrong change or too large a value.
+    The value keeps its expiry time, unless ``expires_ms`` sets a new time. A counter that already
+    has an expiry time always keeps it, so that it counts the events of one fixed time window.
+    ``is_alone`` means that no other node has a replica of the key.
+
+    Raises `WrongState` if the key holds a value of another type, and `InvalidRequest` if the change
+    is invalid or the result is too large.
     """
     alive = held.values(now_ms)
     for sibling in alive:
         other = data_type_of(sibling)
         if other != data_type:
-            what = f"a {other}" if other else "a plain value"
+            found = f"a {other}" if other else "a plain value"
             raise WrongState(
-                f"this key holds {what}, not a {data_type}: use another key, or delete it first"
+                f"this key holds {found}, not a {data_type}: use another key, or delete it first"
             )
     state = merged_state(held.siblings, data_type)
     if not alive:
@@ -60,7 +65,7 @@ def changed(
     seen = state.seen(actor)
     if is_alone:
         state = state.folded(actor)
-        # Later than all parts, since they become one.
+        # The per-actor parts may be combined, so the change must be newer than all of them.
         seen = max(state.seen_times.values(), default=0)
     now = later(timestamp, seen)
     value = encode_state(state.changed(decode_change(change), actor, now))
@@ -76,9 +81,10 @@ def changed(
 
 
 def kept(held: Record, now_ms: int) -> Sibling:
-    """The value that readers get, to be stored again with another end.
+    """Return the key's current value, so that it can be rewritten with a new expiry time.
 
-    Of plain siblings that is the youngest. Raises `WrongState` if there is none.
+    CRDT siblings are merged. If the siblings are plain values, the newest is returned. Raises
+    `WrongState` if the key has no value.
     """
     alive = held.values(now_ms)
     for sibling in alive:
@@ -92,20 +98,21 @@ def kept(held: Record, now_ms: int) -> Sibling:
 
 
 def joined(held: Record, context: Context, data_type: str, state: bytes) -> bytes | None:
-    """A state that a client puts, with what others have changed since it read the key.
+    """Merge the CRDT ``state`` that a client puts with changes made since it read the key.
 
-    None where they have left anything but values of the same type.
+    Those changes are the siblings that the client's ``context`` does not cover. Returns None if
+    there are no such siblings, or if any of them is not of type ``data_type``.
     """
-    left = held.left_by(context)
-    if not left or any(data_type_of(sibling) != data_type for sibling in left):
+    concurrent = held.left_by(context)
+    if not concurrent or any(data_type_of(sibling) != data_type for sibling in concurrent):
         return None
-    return encode_state(merged_state(left, data_type).merge(decode_state(state)))
+    return encode_state(merged_state(concurrent, data_type).merge(decode_state(state)))
 
 
-def refuse_beside_data_type(held: Record, context: Context) -> None:
-    """Refuse a value that would become a sibling of a counter, a set or a map.
+def reject_sibling_of_data_type(held: Record, context: Context) -> None:
+    """Raise `WrongState` if a put would add a sibling next to a counter, a set or a map.
 
-    Raises `WrongState`. With a context that covers it, it is replaced.
+    A put whose ``context`` covers the CRDT is allowed, because it replaces the CRDT.
     """
     for sibling in held.siblings:
         if type(sibling) is SiblingWithFields:
@@ -115,5 +122,5 @@ def refuse_beside_data_type(held: Record, context: Context) -> None:
 
 
 def amount_of(record: Record) -> int:
-    """The value of a counter; 0 for any other record."""
+    """Return the value of the counter in ``record``, or 0 if the record holds no counter."""
     return merged_state(record.siblings, COUNTER).amount()

@@ -1,19 +1,19 @@
-"""Stores hints: records that this node keeps for primaries that did not answer.
+"""Storage for hints: records that this node keeps for primaries that did not answer.
 
-A key has one hint, even if several nodes have missed it: one merged record, and its *targets*, the
-nodes that still have to get it. (DeCandia et al. 2007, section 4.6)
-`dynamo_py.maintenance.hinted_handoff` delivers the hints, and removes each target that has stored
-the record; a hint goes with its last target.
+A key has at most one hint, even if several nodes have missed its writes. The hint consists of one
+merged record and its *targets*, which are the nodes that still need the record (DeCandia et al.
+2007, section 4.6). `dynamo_py.maintenance.hinted_handoff` delivers the hints, and removes each
+target that has stored the record. A hint is deleted when its last target is removed.
 
-The hints' bytes are bounded. A node whose store is full refuses new ones, so that the coordinator
-turns to another fallback; hints that it has accepted stay.
+The total size of the hints is limited by a quota. When the quota is used up, the node rejects new
+hints, so that the coordinator tries another fallback. Hints that were already accepted are kept.
 
-The backlog of each target (how many hints, bytes, how old) is kept in memory. After a start one
-scan counts it, page by page. Changes up to the scan's position are counted at once, those beyond
-it when the scan gets there.
+Each target's backlog (the number, size and age of its hints) is tracked in memory. After the node
+starts, a scan counts the stored hints page by page. A change to a key that the scan has already
+passed is counted immediately. Other changes are counted when the scan reaches them.
 
-Invariant: once counted, the backlogs are those of the stored hints. No method awaits between
-reading a hint and handing its successor to the store.
+Invariants: once the scan has finished, the backlogs match the stored hints. No method awaits
+between reading a hint and submitting its replacement to the store.
 """
 
 from __future__ import annotations
@@ -32,33 +32,34 @@ from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.storage.engine import RowChange, Space
 
 AGE_STEP_MS = 10_000
-"""Precision of the oldest hint's age: hints are counted by steps of this length."""
+"""Precision of the reported age of the oldest hint. Hints are grouped into intervals this long."""
 COUNT_ROWS = 400
 COUNT_PARTITIONS = 32
-"""`Hints.count_page` reads pages of this many rows, and ends with the page that completes them."""
+"""`Hints.count_page` reads at most this many partitions, in pages of `COUNT_ROWS` rows. It stops
+early once it has read `COUNT_ROWS` rows in total."""
 DAMAGED_MAX = 1000
-"""Damaged hints that are remembered until `Hints.drop_damaged`; more are found again later."""
+"""Maximum number of damaged hints queued for `Hints.drop_damaged`. Later scans find the rest."""
 FULL_RETRY_S = 1.0
-"""``retry_after`` of a refusal by a full store."""
+"""The ``retry_after`` of the error that is raised when the hint quota is used up."""
 
 _FORMAT = b"\x01"
 
 
 class Hint(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """One key's record, and the ids of the nodes it is for, sorted."""
+    """A key's record, with the sorted ids of the nodes that it must be delivered to."""
 
     targets: tuple[bytes, ...]
     record: bytes
     since_ms: int
 
     def merged(self, record: Record, target: bytes) -> Hint:
-        """The hint with ``record`` merged in and ``target`` added."""
+        """Return a new hint with ``record`` merged in and ``target`` added."""
         held = decode_record(self.record).merge(record)
         targets = tuple(sorted({*self.targets, target}))
         return Hint(targets, encode_record(held), self.since_ms)
 
     def with_targets(self, *, removed: Iterable[bytes], added: Iterable[bytes] = ()) -> Hint:
-        """The hint for other targets: without ``removed``, with ``added``."""
+        """Return a new hint whose targets exclude ``removed`` and include ``added``."""
         targets = (set(self.targets) - set(removed)) | set(added)
         return Hint(tuple(sorted(targets)), self.record, self.since_ms)
 
@@ -68,12 +69,12 @@ _decoder = msgspec.msgpack.Decoder(Hint)
 
 
 def encode_hint(hint: Hint) -> bytes:
-    """``hint`` as it is stored."""
+    """Encode a hint in its storage format."""
     return _FORMAT + _encode(hint)
 
 
 def decode_hint(data: bytes) -> Hint:
-    """The hint in ``data``; raises `ProtocolError`."""
+    """Decode a stored hint. Raises `ProtocolError` if ``data`` is not a valid hint."""
     if data[:1] != _FORMAT:
         raise ProtocolError(f"a hint of format {data[:1].hex()}; this version reads 01")
     try:
@@ -83,31 +84,34 @@ def decode_hint(data: bytes) -> Hint:
 
 
 class HintPage(NamedTuple):
-    """Hints of one partition in key order, without damaged ones."""
+    """A page of one partition's hints, in key order. Damaged hints are omitted."""
 
     rows: list[tuple[bytes, Hint]]
     next_start: bytes | None
 
 
 class HintBacklog(msgspec.Struct, frozen=True):
-    """The hints that wait for one target. A hint for two targets is in both backlogs."""
+    """Stats about the hints that are waiting to be delivered to one node.
+
+    A hint with two targets counts in the backlogs of both.
+    """
 
     count: int
     bytes: int
-    """Of keys and hints, as stored."""
+    """Total stored size of the hints and their keys."""
     age_ms: int
-    """Age of the oldest by the wall clock; up to `AGE_STEP_MS` too high."""
+    """Wall-clock age of the oldest hint. It may be too high by up to `AGE_STEP_MS`."""
 
 
 class _Backlog(msgspec.Struct):
-    """The running counts from which a `HintBacklog` is made."""
+    """The running totals from which a `HintBacklog` is computed."""
 
     count: int = 0
     bytes: int = 0
     ages: dict[int, int] = msgspec.field(default_factory=dict)
-    """The number of hints by `AGE_STEP_MS` of their ``since_ms``."""
+    """The number of hints by creation time, keyed by ``since_ms // AGE_STEP_MS``."""
     partitions: dict[int, int] = msgspec.field(default_factory=dict)
-    """The number of hints by partition."""
+    """The number of hints in each partition."""
 
     def add(self, partition: int, hint: Hint, size: int, sign: int) -> None:
         self.count += sign
@@ -117,7 +121,7 @@ class _Backlog(msgspec.Struct):
 
 
 class Hints:
-    """All hints of one node. Belongs to the event loop's thread."""
+    """All hints that one node stores. Use it only from the event loop's thread."""
 
     def __init__(
         self,
@@ -127,38 +131,38 @@ class Hints:
         bytes_max: int = HINT_BYTES_MAX,
         on_dropped: Callable[[int], None],
     ) -> None:
-        """``on_dropped`` is called with the partition of a hint that is deleted, or was damaged."""
+        """``on_dropped`` is called with a hint's partition if it is deleted or found damaged."""
         self._store = store
         self._wall_ms = wall_ms
         self.bytes_max = bytes_max
         self.may_hold_any = not store.is_empty(Space.HINTS)
-        """Whether there may be a hint for some key. Most nodes have none, and look none up."""
+        """False if the node certainly has no hints. That is the usual case, and saves lookups."""
         self._pending_bytes = 0
         self.on_targets: Subscribers[[]] = Subscribers()
-        """Called when the number of targets has changed, or hints have to be counted."""
+        """Called when the number of target nodes changes, or when the hints need recounting."""
         self._on_dropped = on_dropped
         self.on_kept: Subscribers[[int, bytes]] = Subscribers()
-        """Called with partition and key when a hint was handed to the store."""
+        """Called with the partition and the key after a hint was submitted to the store."""
         self.refused = 0
-        """Hints refused since the start because the store was full."""
+        """Number of hints rejected since the node started, because the quota was used up."""
         self.lost = 0
-        """Hints dropped since the start because they were damaged."""
+        """Number of hints dropped since the node started, because they were damaged."""
         self._backlogs: dict[bytes, _Backlog] = {}
         self._rows: dict[int, int] = {}
-        """The number of hints by partition."""
+        """The number of hints in each partition."""
         self._damaged: dict[tuple[int, bytes], None] = {}
         self._counted_to: tuple[int, bytes] | None = (0, b"") if self.may_hold_any else None
-        """Partition and key of the last hint that was counted; None: all are."""
+        """The partition and key that the counting scan has reached, or None if it has finished."""
 
     # --- reading -------------------------------------------------------------------------------
 
     def get(self, partition: int, key: bytes) -> Hint | None:
-        """The key's hint. Raises `Damaged`."""
+        """Return the key's hint, or None if it has none. Raises `Damaged` if it is unreadable."""
         data = self._store.get(Space.HINTS, partition, key)
-        return None if data is None else _readable(data)
+        return None if data is None else _decode_stored(data)
 
     def get_or_nothing(self, partition: int, key: bytes) -> Hint | None:
-        """The key's hint; None also if it is damaged."""
+        """Return the key's hint, or None if the hint is missing or damaged."""
         try:
             return self.get(partition, key) if self.may_hold_any else None
         except Damaged:
@@ -166,24 +170,24 @@ class Hints:
             return None
 
     def page(self, partition: int, start: bytes, limit: int) -> HintPage:
-        """The next hints after ``start``, from at most ``limit`` rows."""
+        """Return a page of the hints after the key ``start``, reading at most ``limit`` rows."""
         page = self._store.scan(Space.HINTS, partition, start, limit)
         rows = []
         for key, data in page.rows:
             try:
-                rows.append((key, _readable(data)))
+                rows.append((key, _decode_stored(data)))
             except Damaged:
-                self._note_damage(partition, key)
+                self._remember_damaged(partition, key)
         for key in page.damaged_keys:
-            self._note_damage(partition, key)
+            self._remember_damaged(partition, key)
         return HintPage(rows, page.next_start)
 
     def partitions(self) -> list[int]:
-        """The partitions that have hints, as far as they are counted; sorted."""
+        """Return the sorted partitions that have hints, among the hints counted so far."""
         return sorted(self._rows)
 
     def partitions_for(self, target: bytes) -> list[int]:
-        """The partitions that have hints for ``target``, as far as they are counted; sorted."""
+        """Return the sorted partitions with hints for ``target``, among those counted so far."""
         backlog = self._backlogs.get(target)
         return [] if backlog is None else sorted(backlog.partitions)
 
@@ -198,10 +202,12 @@ class Hints:
         *,
         target: bytes,
     ) -> None:
-        """Merge ``record``, whose bytes are ``encoded``, into the key's hint, and add ``target``.
+        """Merge ``record`` into the key's hint, and add ``target`` to the hint's targets.
 
-        A damaged hint is replaced. Raises `Overloaded` if the store is full, and what the store
-        raises. What is submitted to the store afterwards is committed no earlier.
+        ``encoded`` is the encoded form of ``record``. A damaged hint is replaced. Changes that are
+        submitted to the store after this call are never committed before the hint.
+
+        Raises `Overloaded` if the hint quota is used up. Store errors propagate.
         """
         try:
             held, was_damaged = self.get(partition, key), False
@@ -214,7 +220,7 @@ class Hints:
         )
         data = encode_hint(hint)
         growth = len(data) - len(encode_hint(held)) if held else len(key) + len(data)
-        self._refuse_if_full(growth)
+        self._reject_if_full(growth)
         self.may_hold_any = True
         pending = max(0, growth)
         self._pending_bytes += pending
@@ -230,7 +236,7 @@ class Hints:
         if was_damaged:
             self.lost += 1
             self._on_dropped(partition)
-            self.recount()  # It may have been counted before it was damaged.
+            self.recount()  # The hint may have been counted before it was damaged.
         self.on_kept(partition, key)
 
     def replace_targets(
@@ -242,10 +248,11 @@ class Hints:
         removed: Iterable[bytes],
         added: Iterable[bytes] = (),
     ) -> bool:
-        """Change the targets of a hint that still has this ``record``; return whether it has.
+        """Change the targets of a hint if it still holds ``record``, and return whether it did.
 
-        A hint with a newer record keeps its targets: those in ``removed`` have not got it yet.
-        A hint without targets is deleted. Raises what the store raises.
+        If the hint now holds a newer record, it keeps its targets, because the nodes in ``removed``
+        have not received that record yet. A hint that is left without targets is deleted. Store
+        errors propagate.
         """
         held = self.get_or_nothing(partition, key)
         if held is None or held.record != record:
@@ -259,10 +266,10 @@ class Hints:
         return True
 
     def drop_damaged(self) -> int:
-        """Delete the damaged hints found so far, and count again; return how many there were.
+        """Delete the damaged hints found so far, and return how many were deleted.
 
-        Their records and targets cannot be read, so they are lost already. Those that the store
-        does not delete now are tried again by the next call.
+        Their records and targets are unreadable, so deleting them loses nothing more. The backlogs
+        are then recounted. If the store rejects a deletion, the next call retries it.
         """
         dropped = 0
         for partition, key in list(self._damaged):
@@ -276,7 +283,7 @@ class Hints:
             del self._damaged[partition, key]
         self.lost += dropped
         if dropped:
-            self.recount()  # Some may have been counted before they were damaged.
+            self.recount()  # Some hints may have been counted before they were damaged.
         return dropped
 
     def _is_damaged(self, partition: int, key: bytes) -> bool:
@@ -297,7 +304,7 @@ class Hints:
     ) -> None:
         self._store.submit((RowChange(Space.HINTS, partition, key, data),), on_commit)
         if self._counted_to is not None and (partition, key) > self._counted_to:
-            return  # The count will find it.
+            return  # The counting scan has yet to reach this key.
         targets = len(self._backlogs)
         self._damaged.pop((partition, key), None)
         if held is not None:
@@ -307,14 +314,14 @@ class Hints:
         if len(self._backlogs) != targets:
             self.on_targets()
 
-    # --- the bound -----------------------------------------------------------------------------
+    # --- the quota --------------------------------------------------------------------------------
 
     @property
     def size_bytes(self) -> int:
-        """Bytes of hints, committed and about to be: an upper bound."""
+        """An upper bound on the total size of the committed and pending hints."""
         return self._store.hint_bytes + self._pending_bytes
 
-    def _refuse_if_full(self, growth: int) -> None:
+    def _reject_if_full(self, growth: int) -> None:
         if growth > 0 and self.size_bytes + growth > self.bytes_max:
             self.refused += 1
             raise Overloaded(
@@ -326,18 +333,24 @@ class Hints:
 
     @property
     def is_counted(self) -> bool:
-        """Whether the backlogs include all hints."""
+        """Whether the counting scan has finished, so that the backlogs include all hints."""
         return self._counted_to is None
 
     def recount(self) -> None:
-        """Count again: after a failed commit, changes that were counted are lost."""
+        """Reset the backlogs and restart the counting scan.
+
+        This is needed after a failed commit, which loses changes that were already counted.
+        """
         self._backlogs.clear()
         self._rows.clear()
         self._counted_to = (0, b"")
         self.on_targets()
 
     def count_page(self, partitions: int) -> bool:
-        """Count a page of hints, of ``partitions`` partitions; return whether all are counted."""
+        """Add the next page of stored hints to the backlogs, and return whether all are counted.
+
+        ``partitions`` is the number of partitions in the ring.
+        """
         if self._counted_to is None:
             return True
         rows = 0
@@ -347,7 +360,7 @@ class Hints:
             for key, data in page.rows:
                 self._count_row(partition, key, data)
             for key in page.damaged_keys:
-                self._note_damage(partition, key)
+                self._remember_damaged(partition, key)
             rows += len(page.rows)
             if page.next_start is None:
                 partition, start = partition + 1, b""
@@ -363,11 +376,11 @@ class Hints:
 
     def _count_row(self, partition: int, key: bytes, data: bytes) -> None:
         try:
-            self._add(partition, key, _readable(data), 1)
+            self._add(partition, key, _decode_stored(data), 1)
         except Damaged:
-            self._note_damage(partition, key)
+            self._remember_damaged(partition, key)
 
-    def _note_damage(self, partition: int, key: bytes) -> None:
+    def _remember_damaged(self, partition: int, key: bytes) -> None:
         if len(self._damaged) < DAMAGED_MAX:
             self._damaged[partition, key] = None
 
@@ -382,15 +395,15 @@ class Hints:
 
     @property
     def has_damaged(self) -> bool:
-        """Whether damaged hints were found and not dropped yet."""
+        """Whether any damaged hints are waiting to be deleted by `drop_damaged`."""
         return bool(self._damaged)
 
     def targets(self) -> tuple[bytes, ...]:
-        """The nodes that hints are for, as far as they are counted; sorted."""
+        """Return the sorted ids of the target nodes of the hints counted so far."""
         return tuple(sorted(self._backlogs))
 
     def backlog(self, target: bytes) -> HintBacklog:
-        """The hints for ``target``, as far as they are counted."""
+        """Return the number, size and age of the hints for ``target`` counted so far."""
         found = self._backlogs.get(target)
         if found is None:
             return HintBacklog(0, 0, 0)
@@ -405,22 +418,22 @@ class Hints:
         assert self.may_hold_any or not self._backlogs
 
 
-def _readable(data: bytes) -> Hint:
-    """The hint in ``data``; raises `Damaged` where this version cannot read it."""
+def _decode_stored(data: bytes) -> Hint:
+    """Decode a stored hint. Raises `Damaged` if this release cannot decode it."""
     try:
         return decode_hint(data)
     except ProtocolError as error:
         raise Damaged(error.message) from None
 
 
-def _add_to(counts: dict[int, int], place: int, sign: int) -> None:
-    """Add ``sign`` to a count; a count of 0 is removed."""
-    left = counts.get(place, 0) + sign
-    if left:
-        counts[place] = left
+def _add_to(counts: dict[int, int], entry: int, sign: int) -> None:
+    """Add ``sign`` to one entry of ``counts``, and remove the entry if it reaches 0."""
+    count = counts.get(entry, 0) + sign
+    if count:
+        counts[entry] = count
     else:
-        del counts[place]
+        del counts[entry]
 
 
 def _ignore(error: StorageError | None) -> None:
-    """After a failed commit the old targets remain, and are sent the hint again."""
+    """Ignore a commit's result. If it failed, the old targets just receive the hint again."""

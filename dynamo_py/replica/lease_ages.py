@@ -1,11 +1,13 @@
-"""Measures how old the write is that holds a lock, by this node's monotonic clock.
+"""Measurement of the age of each lock's lease, using this node's monotonic clock.
 
-A holder counts its lease from before it sends a write, and a replica stores the write after that.
-So the time since the write reached this node is a lower bound on the age of the lease. Every
-replica measures it, so a new coordinator already knows the age.
+A lock's holder starts timing its lease before it sends the write that takes or renews the lock, and
+a replica stores that write later. The time since the write reached this node is therefore a lower
+bound on the age of the lease. Every replica measures this time, so a node that becomes the
+coordinator already knows the age.
 
-Nothing is stored on disk. A lock that is not in the table has not changed since this node started
-or since the last evicted entry was made, and the later of these two moments gives its lower bound.
+Nothing is stored on disk. If a lock is not in the table, it has not changed since this node
+started, or since the most recently evicted entry was created. The later of these two moments gives
+the lower bound for such a lock.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ TIMED_LOCKS_MAX = 10_000
 """Maximum number of locks that are timed individually."""
 
 _Writes = tuple[tuple[Dot, bytes], ...]
-"""Identifies the values of a record. A new ballot changes the record, but not its values."""
+"""The writes that identify a record's values. A new Paxos ballot does not change them."""
 
 
 class _Timed(NamedTuple):
@@ -29,20 +31,20 @@ class _Timed(NamedTuple):
 
 
 class LeaseAges:
-    """The ages of the locks of which this node has a copy."""
+    """Tracks the lease age of each lock for which this node has a replica."""
 
     def __init__(
         self, monotonic: Callable[[], float], copy_of: Callable[[int, bytes], bytes | None]
     ) -> None:
-        """``copy_of`` returns this node's copy, given the partition and the key."""
+        """``copy_of`` returns this node's stored record, given the partition and the key."""
         self._monotonic = monotonic
         self._copy_of = copy_of
         self._timed: OrderedDict[bytes, _Timed] = OrderedDict()
-        """By key, oldest first."""
+        """The individually timed locks by key, oldest first."""
         self._others_since_s = monotonic()
 
     def observe(self, key: bytes, before: bytes | None, after: bytes | None) -> None:
-        """Record that the record ``after`` has replaced ``before`` on this node."""
+        """Restart a lock's age if its value differs between the old and the new record."""
         writes, timed = _writes_in(after), self._timed.get(key)
         if writes == (_writes_in(before) if timed is None else timed.writes):
             return
@@ -53,12 +55,15 @@ class LeaseAges:
             self._others_since_s = self._timed.popitem(last=False)[1].since_s
 
     def reset(self) -> None:
-        """Start all ages at zero, because copies may have changed without being observed."""
+        """Reset all ages to zero. Call this if records may have changed without `observe`."""
         self._timed.clear()
         self._others_since_s = self._monotonic()
 
     def age_s(self, partition: int, key: bytes, record: bytes) -> float:
-        """Return a lower bound on the age of the value in ``record``; 0 if it is not known here."""
+        """Return a lower bound on the age of the lease in ``record``, in seconds.
+
+        Returns 0 if this node's replica does not hold the same value as ``record``.
+        """
         writes, timed = _writes_in(record), self._timed.get(key)
         if not writes or writes != _writes_in(self._copy_of(partition, key)):
             return 0.0

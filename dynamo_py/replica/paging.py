@@ -1,8 +1,8 @@
-"""Reads one copy of a partition in key order, a page at a time.
+"""Paged reads of this node's replica of a partition, in key order.
 
-`read_page` returns records, for clients' scans and for new copies, about
-`dynamo_py.storage.engine.SCAN_BYTES_MAX` bytes at most. `count_keys` counts the keys of each bucket
-that readers see: tombstones and expired values are left out.
+`read_page` returns records, both for clients' scans and for bootstrapping new replicas. A page
+holds at most about `dynamo_py.storage.engine.SCAN_BYTES_MAX` bytes. `count_keys` counts the live
+keys of each bucket, so it skips tombstones and expired values.
 """
 
 from __future__ import annotations
@@ -20,25 +20,27 @@ from dynamo_py.wire.keys import SEPARATOR
 from dynamo_py.wire.peer.replicas import GetPage
 
 ROWS_MAX = 500
-"""Rows in one page: some milliseconds to read, and to leave out values."""
+"""Maximum number of rows in a page. Reading them and stripping values takes a few milliseconds."""
 COUNTED_ROWS = 250
-"""Rows that `count_keys` counts at once."""
+"""Maximum number of rows that one call of `count_keys` counts."""
 
 BARE_FROM_BYTES = 1024
-"""Shorter records keep their values: taking them out would cost more than sending them."""
+"""Minimum size of a record whose values are stripped in a request without values (``bare``). For
+smaller records, stripping the values would cost more than sending them."""
 
-ROWS_FOR_NAME = 8
+ROWS_PER_SEEK = 8
 SEEKS_MAX = 32
-"""For names alone: rows that are read of a bucket at a time, and how often in one page."""
+"""Maximum number of scans in one request that lists only bucket names. Each scan reads
+`ROWS_PER_SEEK` rows, and then skips the rest of a bucket in which it has found a live key."""
 AFTER_BUCKET = b"\x01"
-"""Behind a bucket's name it makes a key after all of the bucket's."""
+"""Appending this to a bucket's name gives a key that sorts after all keys of that bucket."""
 
 
 def read_page(replica: Replica, asked: GetPage) -> RowPage:
-    """Read the next records of a partition.
+    """Return the next page of a partition's records.
 
-    If they are asked for *bare*, large ones have empty values; tombstones can still be told from
-    them.
+    If ``asked.bare`` is set, the values of large records are replaced with empty bytes. Tombstones
+    remain distinguishable from such emptied values.
     """
     limit = max(1, min(asked.limit, ROWS_MAX))
     page = replica.scan(asked.partition, asked.start, limit, keys_of(asked))
@@ -52,8 +54,9 @@ def read_page(replica: Replica, asked: GetPage) -> RowPage:
 
 
 def keys_of(asked: GetPage) -> KeyRange:
-    """The range of which ``asked`` wants a page."""
-    # Who reads the keys that begin so learns no other one, such as that of a damaged row.
+    """Return the range of keys that a page request covers."""
+    # Clamp the range to the prefix, so that the reader learns no key outside it, not even the key
+    # of a damaged row.
     allowed = with_prefix(asked.prefix)
     high = min(allowed.high, asked.high or ABOVE_ALL)
     return KeyRange(max(allowed.low, asked.low), high, asked.reverse)
@@ -70,16 +73,17 @@ def _without_values(encoded: bytes) -> bytes:
 def count_keys(
     replica: Replica, asked: CountKeys, *, has_one_winner: Callable[[bytes], bool]
 ) -> KeyCounts:
-    """The counts of the page that begins after ``asked.start``.
+    """Return the number and size of each bucket's live keys in the page after ``asked.start``.
 
-    ``has_one_winner`` says of a routing key whether readers see the last write alone.
+    ``has_one_winner`` returns True for a routing key whose readers see only the last write, instead
+    of all siblings.
     """
     counts: dict[bytes, tuple[int, int]] = {}
     start: bytes | None = asked.start
     for _ in range(SEEKS_MAX if asked.names_only else 1):
         assert start is not None
         page = replica.scan(
-            asked.partition, start, ROWS_FOR_NAME if asked.names_only else COUNTED_ROWS
+            asked.partition, start, ROWS_PER_SEEK if asked.names_only else COUNTED_ROWS
         )
         for routing, data in page.rows:
             bucket, _, key = routing.partition(SEPARATOR)
@@ -101,7 +105,7 @@ def count_keys(
 
 
 def _live_bytes(record: Record, now_ms: int, has_one_winner: bool) -> int | None:
-    """The size of the values that readers see; None if there is none."""
+    """Return the total size of the values that readers see, or None if they see no value."""
     if has_one_winner:
         winner = record.winner(now_ms)
         return None if winner is None else len(winner.value or b"")

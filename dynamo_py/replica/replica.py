@@ -1,12 +1,16 @@
-"""This node's copy of each key, and the hints that it keeps for other nodes.
+"""This node's replica of each key, and the hints that it keeps for other nodes.
 
-Knows nothing of the ring, of other nodes or of quorums: the caller has decided that this node holds
-the record. A change reads the copy, merges, and hands the new copy to the store in one plain
-function, so that no other change comes between. The store shows it to the next reader at once, and
-reports its commit later.
+This module knows nothing about the ring, other nodes or quorums. The caller has already decided
+that this node should hold the record. Each change reads the stored record, merges into it, and
+submits the result to the store in one synchronous function, so no other change can interleave. The
+store makes the new record visible to readers immediately, and reports the commit later.
 
-Invariants: a stored copy descends from the one that it replaces, apart from what `Replica.collect`
-removes; a dot is issued against the very copy into which its write goes.
+Invariants:
+
+- A stored record descends from the record that it replaces, which means that it has seen all of
+  that record's writes. The only exception is the data that `Replica.collect` removes.
+- A write's dot (its unique version) is issued from the same stored record that the write is then
+  applied to.
 """
 
 from __future__ import annotations
@@ -47,36 +51,37 @@ from dynamo_py.wire.client.buckets import STRONG_KEYS
 from dynamo_py.wire.peer.replicas import ReplicaPut
 
 LOOKED_UP_TOGETHER = 8
-"""Of so many keys the store is asked at once which it has at all."""
+"""Minimum number of keys for which one bulk query checks which keys exist before they are read."""
 
 Place = tuple[int, bytes]
-"""The partition of a key, and the key."""
+"""A key's address in the store: its partition and the key."""
 
 OnChange = Callable[[int, bytes, bytes | None, bytes | None, int], None]
-"""Called with partition, key, the copy's bytes before and after a change, and the digest of those
-before; 0 if it is not known."""
+"""A callback for a changed record. Its arguments are the partition, the key, the encoded record
+before and after the change, and the digest of the old record (0 if unknown)."""
 OnRecord = Callable[[int, bytes, Record | None], None]
-"""Called with partition, key, and the record after a change; None if the copy is gone."""
+"""A callback that gets the partition, the key, and the new record (None if it was removed)."""
 Derive = Callable[[bytes, bytes | None, bytes | None], Sequence[RowChange]]
-"""Returns what else to store with a key's record that replaces another one."""
+"""A function that returns the extra row changes, such as index entries, to commit with a record.
+Its arguments are the key, the old record and the new record."""
 
 
-class _Copy(msgspec.Struct, frozen=True, gc=False):
-    """The copy of a key before and after a change."""
+class _RecordChange(msgspec.Struct, frozen=True, gc=False):
+    """A key's stored record before and after a change."""
 
     partition: int
     key: bytes
     held: bytes | None
-    """The bytes that were read."""
+    """The encoded record before the change, or None if there was none."""
     record: Record
     encoded: bytes
-    """The bytes of `record`."""
+    """The encoded form of `record`, which is the record after the change."""
     held_digest: int
-    """The digest of `held`; 0 if it is not known."""
+    """The digest of `held`, or 0 if it is unknown."""
 
 
 class Replica:
-    """The copies and the hints of one node. Belongs to the event loop's thread."""
+    """The records and hints that one node stores. Use it only from the event loop's thread."""
 
     def __init__(
         self,
@@ -92,11 +97,12 @@ class Replica:
         hint_bytes_max: int = HINT_BYTES_MAX,
         before_fields: Callable[[], None],
     ) -> None:
-        """``on_damage`` is called with the partition of each damaged record that is read.
+        """Create a replica that keeps its records in ``store``.
 
-        ``on_change``, and then ``on_record``, is called for each change of a copy, in their order,
-        once readers see it. ``before_fields`` is called before a record with named fields is
-        stored; what it raises refuses the record.
+        ``on_damage`` is called with the partition whenever a read finds a damaged record.
+        ``on_change`` and then ``on_record`` are called for each changed record, in the order of the
+        changes, once readers can see the change. ``before_fields`` is called before a record with
+        named fields is stored, and can reject the record by raising an exception.
         """
         self._store = store
         self._minter = minter
@@ -107,7 +113,8 @@ class Replica:
         self._on_record = on_record
         self._derive = derive
         self.on_strong: Subscribers[[int, bytes, bytes | None, bytes | None]] = Subscribers()
-        """Called with partition, key, and the bytes before and after a strong copy has changed."""
+        """Called after the record of a key in a strong bucket has changed. The arguments are the
+        partition, the key, and the encoded record before and after the change."""
         self.mirror = WriteMirror()
         self.records = RecordMaker(
             minter,
@@ -117,14 +124,14 @@ class Replica:
             may_hold_hints=lambda: self.hints.may_hold_any,
         )
         self.hints: Hints = Hints(
-            store, wall_ms=wall_ms, bytes_max=hint_bytes_max, on_dropped=self.records.note_loss
+            store, wall_ms=wall_ms, bytes_max=hint_bytes_max, on_dropped=self.records.record_loss
         )
         self.conflicts = Conflicts()
 
     # --- reading -------------------------------------------------------------------------------
 
     def get(self, partition: int, key: bytes) -> bytes | None:
-        """The copy's bytes, or None; raises `Damaged`."""
+        """Return the key's encoded record, or None. Raises `Damaged` if the record is corrupt."""
         try:
             return self._store.get(Space.RECORDS, partition, key)
         except Damaged:
@@ -132,7 +139,7 @@ class Replica:
             raise
 
     def read(self, partition: int, key: bytes) -> tuple[bytes | None, tuple[bytes, ...]]:
-        """Copy and hint merged, and the nodes for which the hint is kept."""
+        """Return the key's record merged with its hint, if any, and the hint's target nodes."""
         copy = self.get(partition, key)
         hint = self.hints.get_or_nothing(partition, key)
         if hint is None:
@@ -143,13 +150,13 @@ class Replica:
         return encode_record(merged), hint.targets
 
     def report_damage(self, partition: int) -> None:
-        """Note that something was lost that this node had stored about ``partition``."""
+        """Report that some of this node's stored data about ``partition`` was lost."""
         self._on_damage(partition)
 
     def scan(
         self, partition: int, start: bytes, limit: int, within: KeyRange = ALL_KEYS
     ) -> RowPage:
-        """A page of copies in key order."""
+        """Return a page of the partition's records, in key order."""
         page = self._store.scan(Space.RECORDS, partition, start, limit, within)
         if page.damaged_keys:
             self._on_damage(partition)
@@ -164,18 +171,20 @@ class Replica:
         *,
         hinted_for: bytes | None = None,
     ) -> Sequence[Written | DynamoError]:
-        """Issue a dot for each client's write, given with its place, and store the new records.
+        """Apply clients' writes, each given with its partition and key, and store the new records.
 
-        Returns what became of each: one that is refused keeps no other from being stored.
-        ``on_commit`` is called once, when all that were stored are committed; never if none was.
-        With ``hinted_for`` the records go into hints for that node, since this one is no primary.
+        Each write gets a new dot, unless this node has already applied it. On a fallback,
+        ``hinted_for`` names the primary, and the records are stored as hints for that primary.
+        ``on_commit`` is called once, when all stored writes are committed, or never if none was.
 
-        A write that this node has already gets no second dot. `TooManySiblings` refuses one that is
-        no tombstone, `DeadlineExceeded` one repeated so late that nothing shows whether it
-        happened, `Damaged` one that replaces what this node holds, if that is damaged. Raises what
-        the store raises; then nothing was written.
+        Returns a result or an error for each write, so a rejected write does not affect the others.
+        The error is `TooManySiblings` if the key would have too many (never for a delete),
+        `DeadlineExceeded` if a retry is too late to tell whether the first attempt was applied, or
+        `Damaged` if the write is meant to replace this node's record and that record is damaged.
+
+        Store errors are raised instead of returned, and mean that nothing was written.
         """
-        held = self._copies([(partition, key) for partition, key, _ in writes])
+        held = self._read_records([(partition, key) for partition, key, _ in writes])
         if (
             hinted_for is None
             and len(held) == len(writes)
@@ -183,21 +192,21 @@ class Replica:
             and not self.hints.may_hold_any
             and all(write.is_plain for _, _, write in writes)
         ):
-            first = self.records.first(writes)  # New keys come by the million.
+            first = self.records.first(writes)  # A fast path for bulk loads of new keys.
             copies = [
-                _Copy(partition, key, None, written.record, written.encoded, 0)
+                _RecordChange(partition, key, None, written.record, written.encoded, 0)
                 for (partition, key, _), written in zip(writes, first, strict=True)
             ]
-            self._store_copies(copies, on_commit)
+            self._store_changes(copies, on_commit)
             return first
         outcomes: list[Written | DynamoError] = []
-        changes: list[_Copy] = []
+        changes: list[_RecordChange] = []
         for partition, key, write in writes:
-            place = partition, key
+            address = partition, key
             try:
-                if write.context is None and place not in held:
+                if write.context is None and address not in held:
                     raise Damaged("the copy that this write would replace is damaged")
-                copy = held.get(place)
+                copy = held.get(address)
                 hint = self.hints.get_or_nothing(partition, key)
                 kept = None if hint is None else hint.record
                 written = self.records.after(partition, key, copy, write, kept)
@@ -209,50 +218,54 @@ class Replica:
                 continue
             outcomes.append(written)
             if hinted_for is None:
-                held[place] = encoded
-                changes.append(_Copy(partition, key, copy, record, encoded, written.base))
+                held[address] = encoded
+                changes.append(_RecordChange(partition, key, copy, record, encoded, written.base))
         if any(isinstance(each, Written) for each in outcomes):
-            self._store_copies(changes, on_commit)
+            self._store_changes(changes, on_commit)
         return outcomes
 
-    def _copies(self, places: Sequence[Place]) -> dict[Place, bytes | None]:
-        """What this node holds of each key. A damaged copy is lost, and missing here."""
-        found: dict[Place, bytes | None] = dict.fromkeys(places)
+    def _read_records(self, addresses: Sequence[Place]) -> dict[Place, bytes | None]:
+        """Return each key's stored record or None, omitting keys whose records are damaged."""
+        found: dict[Place, bytes | None] = dict.fromkeys(addresses)
         wanted: Sequence[Place] = list(found)
         if len(wanted) >= LOOKED_UP_TOGETHER:
             wanted = self._possibly_stored(wanted)
-        for place in wanted:
+        for address in wanted:
             try:
-                found[place] = self.get(*place)
+                found[address] = self.get(*address)
             except Damaged:
-                self.records.note_loss(place[0])
-                del found[place]
+                self.records.record_loss(address[0])
+                del found[address]
         return found
 
-    def _possibly_stored(self, places: Sequence[Place]) -> Sequence[Place]:
-        """``places`` without keys that have no copy, where so many share a partition."""
-        if len(places) < LOOKED_UP_TOGETHER * len({partition for partition, _ in places}):
-            return places
+    def _possibly_stored(self, addresses: Sequence[Place]) -> Sequence[Place]:
+        """Filter out keys that certainly have no record, if enough keys share a partition."""
+        if len(addresses) < LOOKED_UP_TOGETHER * len({partition for partition, _ in addresses}):
+            return addresses
         keys: dict[int, list[bytes]] = {}
-        for partition, key in places:
+        for partition, key in addresses:
             keys.setdefault(partition, []).append(key)
         stored = {partition: self.stored_among(partition, each) for partition, each in keys.items()}
-        return [place for place in places if place[1] in stored[place[0]]]
+        return [address for address in addresses if address[1] in stored[address[0]]]
 
     def merge(
         self, records: Sequence[ReplicaPut], on_commit: OnCommit | None, *, durable: bool = False
     ) -> None:
-        """Merge each record from elsewhere into its copy, or into the hint for ``hinted_for``.
+        """Merge records from other nodes into this node's stored records.
 
-        A record that was made from this very copy, its ``base``, replaces it without a merge.
+        A record with ``hinted_for`` is merged into the key's hint instead. If a record was derived
+        from exactly the record that is stored here (as its ``base`` digest shows), it replaces the
+        stored record without a merge.
 
-        ``on_commit`` is called once, when all is committed, also if nothing had to change; with
-        ``durable`` after an fsync, whatever the durability. None is as for `RowStore.submit`.
-        Raises `ProtocolError` for bytes that are no record, and what the store raises;
-        ``on_commit`` is not called then.
+        ``on_commit`` is called once, when everything is committed, even if nothing changed. With
+        ``durable``, it is called only after an fsync, regardless of the durability setting. If it
+        is None, the commit may be deferred (see `RowStore.submit`).
+
+        Raises `ProtocolError` if a record cannot be decoded. Store errors propagate. In both cases,
+        ``on_commit`` is not called.
         """
         copies = [(put.partition, put.key) for put in records if put.hinted_for is None]
-        held = self._copies(copies)
+        held = self._read_records(copies)
         changes = []
         for put in records:
             partition, key, encoded = put.partition, put.key, put.record
@@ -262,33 +275,34 @@ class Replica:
                 record = decode_record(encoded)
                 self.hints.keep(partition, key, record, encoded, target=put.hinted_for)
                 continue
-            place = partition, key
-            change = _merged(partition, key, held.get(place), encoded, put.base)
-            held[place] = change.encoded
+            address = partition, key
+            change = _merged(partition, key, held.get(address), encoded, put.base)
+            held[address] = change.encoded
             changes.append(change)
-        self._store_copies(changes, on_commit, durable=durable)
+        self._store_changes(changes, on_commit, durable=durable)
 
     def stored_among(self, partition: int, keys: Sequence[bytes]) -> Collection[bytes]:
-        """Those of ``keys`` that may have a copy: none of the others has one.
+        """Return the subset of ``keys`` that may have a record. The others certainly have none.
 
-        Of few keys these are all, since it costs less to read them one by one.
+        If there are only a few keys, all are returned, because reading them individually is cheaper
+        than checking first.
         """
         if len(keys) < LOOKED_UP_TOGETHER:
             return keys
         return self._store.stored_among(Space.RECORDS, partition, keys)
 
-    def _store_copies(
-        self, copies: Sequence[_Copy], on_commit: OnCommit | None, *, durable: bool = False
+    def _store_changes(
+        self, copies: Sequence[_RecordChange], on_commit: OnCommit | None, *, durable: bool = False
     ) -> None:
-        """Replace copies as they were read by those after a change.
+        """Submit the changed records to the store, and notify the callbacks of each change.
 
-        ``on_commit`` waits for hints, too, that were handed to the store before.
+        ``on_commit`` also waits for any hints that were submitted to the store earlier.
         """
         changes = []
         changed = []
         for copy in copies:
             if copy.held == copy.encoded:
-                durable = True  # The copy may not be committed yet: `on_commit` waits for that.
+                durable = True  # The record may still be pending, so `on_commit` must wait.
             else:
                 changes.append(RowChange(Space.RECORDS, copy.partition, copy.key, copy.encoded))
                 changes += self._derive(copy.key, copy.held, copy.encoded)
@@ -299,7 +313,8 @@ class Replica:
             on_commit = mirrored.on_commit
         self._store.submit(changes, on_commit, durable=durable)
         if mirrored:
-            mirrored.send()  # What the store refuses must not happen elsewhere.
+            # Send only now, so that a write that the store rejects is not mirrored.
+            mirrored.send()
         for copy in changed:
             partition, key, record = copy.partition, copy.key, copy.record
             self._on_change(partition, key, copy.held, copy.encoded, copy.held_digest)
@@ -310,10 +325,13 @@ class Replica:
                 self.conflicts.note(key, record)
 
     def collect(self, partition: int, key: bytes, digest: int, *, is_dropped: bool) -> bool:
-        """Drop or trim the copy if its digest still is ``digest``; returns whether that was done.
+        """Purge or trim the key's record if its digest is still ``digest``. Return True if done.
 
-        Only for a collector that has shown that no member holds anything older. A copy is not
-        dropped while it has a value by this node's clock. Raises what the store raises.
+        With ``is_dropped`` the whole record is purged, unless it still has a live value according
+        to this node's clock. Otherwise, only its obsolete metadata is trimmed.
+
+        Only the tombstone collector may call this, after it has shown that no member holds an older
+        version of the key. Store errors propagate.
         """
         held = self.copy_or_nothing(partition, key)
         if held is None or digest_of(key, held) != digest:
@@ -336,15 +354,15 @@ class Replica:
         return True
 
     def drop(self, partition: int, page: RowPage) -> int:
-        """Drop the records of a page that was just read, damaged ones too; returns their number.
+        """Delete all records of a scanned page, including damaged records, and return how many.
 
-        For a node that is no primary any more, once the primaries have the records. The caller must
-        not await anything after `scan`, or a newer record could be dropped. Raises what the store
-        raises; nothing is dropped then.
+        A node that is no longer a primary of the partition calls this after the primaries have
+        received the records. Do not await between `scan` and this call, or a newer record could be
+        deleted. If the store raises an error, nothing is deleted.
         """
         keys = [*(key for key, _ in page.rows), *page.damaged_keys]
         if keys:
-            self.records.note_loss(partition)
+            self.records.record_loss(partition)
             gone = [RowChange(Space.RECORDS, partition, key, None) for key in keys]
             gone += [each for key, held in page.rows for each in self._derive(key, held, None)]
             self._store.submit(gone, _ignore)
@@ -358,22 +376,26 @@ class Replica:
         return len(keys)
 
     def copy_or_nothing(self, partition: int, key: bytes) -> bytes | None:
-        """As `get`, where a damaged copy is taken for lost."""
+        """Return the key's encoded record, or None if the record is missing or damaged."""
         try:
             return self.get(partition, key)
         except Damaged:
-            self.records.note_loss(partition)
+            self.records.record_loss(partition)
             return None
 
     # --- failures ------------------------------------------------------------------------------
 
     @property
     def boot(self) -> int:
-        """64 random bits that name this process. A failed commit draws new ones."""
+        """A random 64-bit id of this process. It is replaced after a failed commit."""
         return self._minter.boot
 
     def commit_failed(self) -> None:
-        """Use new actors: records with the latest dots may be on other nodes, but not here."""
+        """Recover from a failed commit: issue future dots under new actors, and recount the hints.
+
+        The old actors could repeat a dot, because records with their latest dots may have reached
+        other nodes without being stored here.
+        """
         self._minter.draw_boot()
         self.hints.recount()
 
@@ -384,8 +406,14 @@ class Replica:
         self.conflicts._check()
 
 
-def _merged(partition: int, key: bytes, held: bytes | None, encoded: bytes, base: int) -> _Copy:
-    """The copy ``held`` after a merge with the record ``encoded``, made from the copy ``base``."""
+def _merged(
+    partition: int, key: bytes, held: bytes | None, encoded: bytes, base: int
+) -> _RecordChange:
+    """Merge the incoming record ``encoded`` into the stored record ``held``.
+
+    ``base`` is the digest of the record from which the incoming record was derived. If it matches
+    ``held``, no merge is needed.
+    """
     merged = EMPTY
     held_digest = digest_of(key, held) if base and held is not None else 0
     if held != encoded:
@@ -395,8 +423,8 @@ def _merged(partition: int, key: bytes, held: bytes | None, encoded: bytes, base
             merged = decode_record(held).merge(record)
             if merged != record:
                 encoded = encode_record(merged)
-    return _Copy(partition, key, held, merged, encoded, held_digest)
+    return _RecordChange(partition, key, held, merged, encoded, held_digest)
 
 
 def _ignore(error: object) -> None:
-    """What a failed commit left is collected or dropped later."""
+    """Ignore a commit's result. If it failed, the records are collected or dropped again later."""

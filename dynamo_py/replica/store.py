@@ -1,4 +1,4 @@
-"""What a replica stores into: the part of `dynamo_py.storage.committer.Committer` that it uses."""
+"""The storage interface that replicas use: a subset of `dynamo_py.storage.committer.Committer`."""
 
 from __future__ import annotations
 
@@ -9,35 +9,35 @@ from dynamo_py.errors import StorageError
 from dynamo_py.storage.engine import ALL_KEYS, EngineStats, KeyRange, RowChange, RowPage, Space
 
 OnCommit: TypeAlias = Callable[[StorageError | None], None]
-"""Told once: None when a change is committed, else why it is not."""
+"""A callback that is called once: with None if the commit succeeded, or with the error."""
 PROPOSAL = b"proposal/"
-"""Prefix of the rows in `Space.META` that hold accepted records of strong keys."""
+"""Key prefix of the `Space.META` rows that hold accepted Paxos proposals for strong keys."""
 
 
 class RowStore(Protocol):
-    """Rows, pending ones included; changes are shown at once and committed later."""
+    """A store of rows in which changes are visible immediately and committed later."""
 
     @property
     def sequence(self) -> int:
-        """How many batches were ever committed."""
+        """The number of batches committed over the store's lifetime."""
         ...
 
     @property
     def hint_bytes(self) -> int:
-        """How much the hints take that are committed."""
+        """The total size of the committed hints, in bytes."""
         ...
 
     @property
     def refusal(self) -> StorageError | None:
-        """Why values are refused, if they are."""
+        """The error with which the store currently rejects values, or None if it accepts them."""
         ...
 
     def get(self, space: Space, partition: int, key: bytes) -> bytes | None:
-        """The value, pending changes included; raises `Damaged`."""
+        """Return a row's value, including pending changes. Raises `Damaged` if it is corrupt."""
         ...
 
     def stored_among(self, space: Space, partition: int, keys: Sequence[bytes]) -> set[bytes]:
-        """Those of ``keys`` that may have a row; none of the others has one."""
+        """Return the subset of ``keys`` that may have a row. The others certainly have none."""
         ...
 
     def scan(
@@ -48,22 +48,22 @@ class RowStore(Protocol):
         limit: int,
         within: KeyRange = ALL_KEYS,
     ) -> RowPage:
-        """A page of rows in key order, after ``start``."""
+        """Return a page of the rows after the key ``start``, in key order."""
         ...
 
     def is_empty(self, space: Space) -> bool:
-        """Whether the space has no row, pending ones counted."""
+        """Return whether the space has no rows, either committed or pending."""
         ...
 
     def stats(self) -> EngineStats:
-        """How much is stored, of what is committed."""
+        """Return the counts and total size of the committed rows."""
         ...
 
     def submit(
         self, changes: Sequence[RowChange], on_commit: OnCommit | None, *, durable: bool = False
     ) -> None:
-        """Store ``changes``; ``on_commit`` is called when they are committed, or with the error.
+        """Store ``changes``, and call ``on_commit`` when their commit succeeds or fails.
 
-        With None they may wait until something else is committed.
+        If ``on_commit`` is None, the commit may be deferred until something else is committed.
         """
         ...

@@ -1,4 +1,4 @@
-"""What a node stores: its copies and hints on the disk, and what it keeps in memory about them."""
+"""A node's stored data: its records and hints on disk, and the state derived from them."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from dynamo_py.wire.locks import LOCK_PREFIX
 
 
 class StoredCopies:
-    """The replica of one node and what is derived from it, over one store."""
+    """Connects a node's store, its `Replica`, and derived state such as trees and the index."""
 
     def __init__(
         self,
@@ -38,7 +38,7 @@ class StoredCopies:
         wall_ms: Callable[[], int],
         on_failure: Callable[[DynamoError], None],
     ) -> None:
-        """``wall_ms`` is the cluster's time. ``on_failure`` is called when a commit has failed."""
+        """``wall_ms`` returns the cluster's time. ``on_failure`` is called if a commit fails."""
         self._wall_ms = wall_ms
         self.store = Committer(
             storage.engine,
@@ -49,9 +49,9 @@ class StoredCopies:
             is_delete=self._is_delete,
         )
         self.on_damage: Subscribers[[int]] = Subscribers()
-        """Called with the partition of each damaged record that is found."""
+        """Called with the partition whenever a damaged record is found."""
         self.on_sorted: Subscribers[[int, bytes]] = Subscribers()
-        """Called with partition and key of each copy that is stored in a sorted bucket."""
+        """Called with the partition and the key whenever a record is stored in a sorted bucket."""
         self.trees = Trees(self.store, on_damage=self.on_damage)
         after_ms = int(config.forget_after_s * 1000)
         self.candidates = CollectionCandidates(
@@ -73,7 +73,7 @@ class StoredCopies:
             hint_bytes_max=config.hint_bytes,
             before_fields=storage.allow_fields,
         )
-        self.replica.records.is_alone = True  # Until there is another member.
+        self.replica.records.is_alone = True  # Until the node learns of another member.
         self.lease_ages = LeaseAges(environment.clock.monotonic, self.replica.copy_or_nothing)
         self.replica.on_strong.subscribe(self._time_lock)
         self.inspections = Inspections(
@@ -81,17 +81,17 @@ class StoredCopies:
         )
 
     def is_empty(self) -> bool:
-        """Whether there is no record and no hint, not even uncommitted ones."""
+        """Return whether the node has no records and no hints, either committed or pending."""
         return self.store.is_empty(Space.RECORDS) and self.store.is_empty(Space.HINTS)
 
     def on_cluster(self, nodes: Collection[bytes], buckets: KnownBuckets) -> None:
-        """These are the members of the cluster and the properties of its buckets from now on."""
+        """Apply a new list of cluster members and new bucket properties."""
         self.index.buckets = buckets
         self.replica.records.is_alone &= len(nodes) == 1
         self.inspections.keep(nodes)
 
     def rebuild(self) -> None:
-        """Derive everything from the store again: what is in memory may be wrong."""
+        """Rebuild the derived state from the store, because the state in memory may be wrong."""
         self.replica.commit_failed()
         self.index.parts.load()
         self.trees.mark_all_dirty()
@@ -114,16 +114,18 @@ class StoredCopies:
         self.on_damage(partition)
 
     def _is_delete(self, change: RowChange) -> bool:
-        """Whether a change leaves no value, and so needs less room than what it replaces.
+        """Return whether a change is still accepted when the disk is nearly full.
 
-        Also the few small rows that a node needs to go on.
+        This is true of changes that leave no live value, because they need less disk space than the
+        data that they replace. It is also true of the few small metadata rows that a node needs to
+        keep running.
         """
         if change.value is None:
             return True
         if change.space is Space.META:
             if change.partition == ENTRIES:
                 return False
-            if not change.key.startswith(PROPOSAL):  # A proposal is a record, like a copy.
+            if not change.key.startswith(PROPOSAL):  # A proposal holds a record, checked below.
                 return True
         if change.space is Space.HINTS:
             return False

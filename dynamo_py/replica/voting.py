@@ -1,15 +1,17 @@
-"""Which of this node's copies may vote in reads. Stored on disk, beside the records.
+"""Tracking of which of this node's replicas are in sync, and so count towards read quorums.
 
-A copy may vote once it has everything that was ever acknowledged for its partition. A new copy
-gets there by an exchange with each of its *sources*, the nodes that held the partition before
-(`dynamo_py.maintenance.recovery.bootstrap`). Until then it stores writes and answers reads as a
-non-voting copy, and says so in its answers.
+A replica is in sync (``voting`` in the code) once it has every write that was ever acknowledged for
+its partition. A new replica gets there by an exchange with each of its *sources*, which are the
+nodes that held the partition before (`dynamo_py.maintenance.recovery.bootstrap`). While it is
+bootstrapping, the replica stores writes and answers reads, but its replies say that it is not in
+sync.
 
-What is stored here may be out of date itself, in a data directory that was rolled back. Voting is
-suspended for all copies until that is ruled out (`VotingCopies.suspend`).
+The stored status can itself be out of date, if the data directory was rolled back. All replicas are
+therefore treated as not in sync until a rollback has been ruled out (`VotingCopies.suspend`).
 
-Each partition has a row in the same store as its records, so that whatever wipes or rolls back the
-one does the same to the other. Knows nothing of the ring: the caller names the sources.
+Each partition's status is a row in the same store as its records, so anything that wipes or rolls
+back the records does the same to the status. This module knows nothing about the ring. The caller
+supplies the sources.
 """
 
 from __future__ import annotations
@@ -29,81 +31,89 @@ _decoder = msgspec.msgpack.Decoder(tuple[bytes, ...])
 
 
 class VotingCopies:
-    """For each partition held here, the sources that its copy has still to be exchanged with."""
+    """Tracks, for each replica on this node, the nodes that it still has to bootstrap from.
+
+    A replica with no remaining sources is in sync, and counts towards read quorums.
+    """
 
     def __init__(self, store: RowStore, partitions: int) -> None:
         self._store = store
-        self._missing: dict[int, tuple[bytes, ...]] = {}
+        self._remaining_sources: dict[int, tuple[bytes, ...]] = {}
         self.is_suspended = False
-        """Whether no copy may vote, whatever its row says."""
+        """Whether all replicas are treated as not in sync, regardless of their stored status."""
         for partition in range(partitions):
             sources = _stored_sources(store, partition)
             if sources is not None:
-                self._missing[partition] = sources
+                self._remaining_sources[partition] = sources
 
     def is_voting(self, partition: int) -> bool:
-        """Whether this node's copy of ``partition`` may vote."""
-        return not self.is_suspended and self._missing.get(partition, _UNKNOWN) == ()
+        """Return whether the partition's replica is in sync, and counts towards read quorums."""
+        return not self.is_suspended and self._remaining_sources.get(partition, _UNKNOWN) == ()
 
     def is_held(self, partition: int) -> bool:
-        """Whether this node has a copy of ``partition``, voting or not."""
-        return partition in self._missing
+        """Return whether this node has a replica of ``partition``, in sync or not."""
+        return partition in self._remaining_sources
 
     def sources(self, partition: int) -> tuple[bytes, ...]:
-        """The nodes that the copy has still to be exchanged with."""
-        return self._missing.get(partition, ())
+        """Return the nodes that the replica of ``partition`` still has to bootstrap from."""
+        return self._remaining_sources.get(partition, ())
 
     def held(self) -> list[int]:
-        """The partitions of which this node has a copy."""
-        return sorted(self._missing)
+        """Return the sorted partitions for which this node has a replica."""
+        return sorted(self._remaining_sources)
 
     def incomplete(self) -> list[int]:
-        """The partitions whose copy still has sources to be exchanged with."""
-        return sorted(p for p, sources in self._missing.items() if sources)
+        """Return the sorted partitions whose replicas are still bootstrapping."""
+        return sorted(p for p, sources in self._remaining_sources.items() if sources)
 
     def non_voting(self) -> int:
-        """How many copies may not vote."""
-        return len(self._missing) if self.is_suspended else len(self.incomplete())
+        """Return the number of replicas that do not count towards read quorums."""
+        return len(self._remaining_sources) if self.is_suspended else len(self.incomplete())
 
     def suspend(self) -> None:
-        """Let no copy vote until `resume`."""
+        """Stop all replicas from counting towards read quorums until `resume` is called."""
         self.is_suspended = True
 
     def resume(self) -> None:
-        """Let the copies vote again that have no sources left."""
+        """Undo `suspend`, so that fully bootstrapped replicas count towards read quorums again."""
         self.is_suspended = False
 
     def hold(self, partition: int, sources: Iterable[bytes]) -> None:
-        """Hold a copy of ``partition`` that may vote once `done` was called for all ``sources``."""
-        self._missing[partition] = tuple(sorted(set(sources)))
-        self._store_or_skip(_row(partition, self._missing[partition]))
+        """Register a replica of ``partition`` that has to bootstrap from ``sources``.
+
+        The replica is in sync once `done` has been called for every source.
+        """
+        self._remaining_sources[partition] = tuple(sorted(set(sources)))
+        self._store_or_skip(_row(partition, self._remaining_sources[partition]))
 
     def done(self, partition: int, source: bytes, on_commit: OnCommit) -> None:
-        """Note that the copy was exchanged with ``source``; it counts once that is committed.
+        """Record that the replica has finished its bootstrap exchange with ``source``.
 
-        A commit that fails takes the records from ``source`` with it. Raises what the store raises.
+        This takes effect only once it is committed, because a failed commit also loses the records
+        that were received from ``source``. Store errors propagate.
         """
         before = self.sources(partition)
         remaining = tuple(s for s in before if s != source)
 
-        def note(error: StorageError | None) -> None:
-            # `hold` may have been called again meanwhile: then the exchange does not count.
-            if error is None and self._missing.get(partition) is before:
-                self._missing[partition] = remaining
+        def on_stored(error: StorageError | None) -> None:
+            # If `hold` was called again in the meantime, the exchange no longer counts.
+            if error is None and self._remaining_sources.get(partition) is before:
+                self._remaining_sources[partition] = remaining
             on_commit(error)
 
-        self._store.submit((_row(partition, remaining),), note)
+        self._store.submit((_row(partition, remaining),), on_stored)
 
     def drop(self, partition: int) -> None:
-        """Note that this node has no copy of ``partition`` any more."""
-        if self._missing.pop(partition, None) is not None:
+        """Record that this node no longer has a replica of ``partition``."""
+        if self._remaining_sources.pop(partition, None) is not None:
             self._store_or_skip(RowChange(Space.META, partition, _KEY, None))
 
     def _store_or_skip(self, change: RowChange) -> None:
-        """Store a row, unless the store refuses: the change holds in memory all the same.
+        """Submit a status row, and ignore the error if the store rejects it.
 
-        The old row does no harm after a restart. The ownership table, which the store refused as
-        well, or the damaged record leads to the same change again.
+        The change still applies in memory, and the old row does no harm after a restart. The change
+        was caused either by a new ownership table, which the store rejected too, or by a damaged
+        record. The same cause will trigger the same change again.
         """
         with suppress(DynamoError):
             self._store.submit((change,), _ignore)
@@ -117,7 +127,7 @@ def _row(partition: int, sources: tuple[bytes, ...]) -> RowChange:
 
 
 def _stored_sources(store: RowStore, partition: int) -> tuple[bytes, ...] | None:
-    """What the partition's row says; None if there is none, or a damaged one."""
+    """Return the sources in the partition's status row, or None if it is missing or damaged."""
     try:
         row = store.get(Space.META, partition, _KEY)
         return None if row is None else _decoder.decode(row)
@@ -126,4 +136,4 @@ def _stored_sources(store: RowStore, partition: int) -> tuple[bytes, ...] | None
 
 
 def _ignore(error: object) -> None:
-    """A commit that fails is reported to the node by the committer."""
+    """Ignore a commit's result. The committer itself reports failures to the node."""

@@ -1,12 +1,14 @@
-"""Sends every write of a partition that is being transferred to its new primaries as well.
+"""Write mirroring: while a partition is being transferred, its new primaries get every write too.
 
-A new primary takes this node's place in the quorums. So between its confirmation that it has
-everything and the change of owner, this node acknowledges a write only when the new primaries have
-it on disk too. (docs/design/ownership-transfer.md)
+A new primary replaces this node in the partition's quorums, so it must not miss any write. Some
+time passes between its confirmation that it has all data and the change of owner. During that time,
+this node acknowledges a write only after the new primaries (the *receivers*) also have it on disk.
+See docs/design/ownership-transfer.md.
 
-A receiver that fails does not block writes: they are acknowledged, and the session is *broken*, so
-that the transfer has to be confirmed again. That is impossible once the new table entry is being
-written to disk. From then on the write fails instead, and its coordinator turns to other nodes.
+A failed receiver does not block writes. They are still acknowledged, but the session is marked as
+*broken*, and the transfer has to be confirmed again. That is no longer possible once the new entry
+of the ownership table is being written to disk. From then on, the write fails instead, and its
+coordinator tries other nodes.
 """
 
 from __future__ import annotations
@@ -21,24 +23,29 @@ from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.replicas import ReplicaAcks
 
 Row = tuple[int, bytes, bytes]
-"""Partition, key and record."""
+"""A partition, a key and the key's encoded record."""
 Send = Callable[[bytes, int, bytes, bytes, OnReply], None]
-"""Sends a receiver partition, key and record, and calls back with its answer or an error."""
+"""A function that sends one record to a receiver. Its arguments are the receiver's id, the
+partition, the key, the record, and a callback for the reply or the error."""
 
 
 class Session:
-    """One transfer's mirrored partitions, and whether the receivers have stored every write."""
+    """The mirroring state of one transfer: its receivers, and whether any has missed a write."""
 
     def __init__(self, receivers: Mapping[int, tuple[bytes, ...]], send: Send) -> None:
         self.receivers = receivers
         self.send = send
         self.is_broken = False
-        """Whether a write was acknowledged that a receiver may lack."""
+        """Whether this node has acknowledged a write that a receiver may have missed."""
         self.is_committing = False
-        """Whether the new table entry is being written: from then on a write fails instead."""
+        """Whether the new owner is being written to disk. If so, a write that a receiver misses
+        fails, instead of breaking the session."""
 
     def on_failure(self) -> StorageError | None:
-        """Called when a receiver has not stored a write; returns the error that the write gets."""
+        """Handle a receiver's failure to store a write.
+
+        Returns the error with which the write must fail, or None if it can still be acknowledged.
+        """
         if self.is_committing:
             return StorageError("the partition is being transferred to another node: try again")
         self.is_broken = True
@@ -46,26 +53,26 @@ class Session:
 
 
 class MirroredWrite:
-    """Records that are committed together, until this node and all receivers have them on disk."""
+    """Tracks a batch of records until both this node and all receivers have them on disk."""
 
     def __init__(
         self, session: Session, records: Sequence[tuple[bytes, Row]], on_done: OnCommit
     ) -> None:
-        """``records`` are given with their receivers."""
+        """Each item of ``records`` is a receiver's id and a row to send to that receiver."""
         self._session = session
         self._records = records
-        self._answers_left = len(records)
+        self._pending_replies = len(records)
         self._is_committed = False
         self._error: StorageError | None = None
         self._on_done = on_done
 
     def send(self) -> None:
-        """Send the records, while this node commits them: all write to disk at the same time."""
+        """Send the records during the local commit, so that all nodes write concurrently."""
         for receiver, row in self._records:
             self._session.send(receiver, *row, self.on_reply)
 
     def on_commit(self, error: StorageError | None) -> None:
-        """This node has committed them, or failed to, which ends it at once."""
+        """Handle the result of the local commit. An error fails the write immediately."""
         if error is not None:
             self._on_done(error)
             return
@@ -73,29 +80,30 @@ class MirroredWrite:
         self._finish_if_stored()
 
     def on_reply(self, reply: Message | DynamoError) -> None:
-        """A receiver has answered."""
+        """Handle a receiver's reply, or the error that came instead."""
         if not isinstance(reply, ReplicaAcks):
             self._error = self._error or self._session.on_failure()
-        self._answers_left -= 1
+        self._pending_replies -= 1
         self._finish_if_stored()
 
     def _finish_if_stored(self) -> None:
-        if self._is_committed and not self._answers_left:
+        if self._is_committed and not self._pending_replies:
             self._on_done(self._error)
 
 
 class WriteMirror:
-    """Asked by the replica about every write, which it sends on during a session."""
+    """Forwards the replica's writes to a partition's new primaries during a transfer."""
 
     def __init__(self) -> None:
         self._session: Session | None = None
 
     @contextmanager
     def session(self, receivers: Mapping[int, tuple[bytes, ...]], send: Send) -> Iterator[Session]:
-        """While the body runs, send writes of these partitions to their receivers as well.
+        """Mirror writes to other nodes for the duration of the ``with`` block.
 
-        A write made during the session waits for its receivers even if the session ends meanwhile.
-        There is one session at a time.
+        ``receivers`` maps each mirrored partition to the nodes that get its writes. A write that
+        starts during the session waits for its receivers even if the session ends first. Only one
+        session can be active at a time.
         """
         assert self._session is None, "only one transfer is confirmed at a time"
         session = self._session = Session(receivers, send)
@@ -105,13 +113,14 @@ class WriteMirror:
             self._session = None
 
     def covers(self, partition: int) -> bool:
-        """Whether writes to ``partition`` are sent on."""
+        """Return whether writes to ``partition`` are currently mirrored."""
         return self._session is not None and partition in self._session.receivers
 
     def mirrored(self, records: Iterable[Row], on_commit: OnCommit) -> MirroredWrite | None:
-        """The records that are to be sent on, of those that this node commits together.
+        """Prepare to mirror the records of one commit, or return None if none needs mirroring.
 
-        It calls ``on_commit`` once all have them. None: they go to nobody else.
+        The returned object calls ``on_commit`` once this node and all receivers have stored the
+        records.
         """
         session = self._session
         if session is None:

@@ -1,7 +1,8 @@
-"""Makes the record of a key after a client's write.
+"""Computation of a key's new record from its stored record and a client's write.
 
-Pure but for the dot and the timestamp that each write gets. `dynamo_py.replica.replica` stores the
-result as this node's copy or as a hint. Strong keys have `dynamo_py.strong.register` instead.
+The code is pure, except that it issues a dot and a timestamp for each write.
+`dynamo_py.replica.replica` stores the result, either in this node's replica or as a hint. Keys in
+strong buckets use `dynamo_py.strong.register` instead.
 """
 
 from __future__ import annotations
@@ -42,59 +43,59 @@ from dynamo_py.replica.data_types import (
     changed,
     joined,
     kept,
-    refuse_beside_data_type,
+    reject_sibling_of_data_type,
 )
 from dynamo_py.replica.tombstones.collection_candidates import is_overgrown, trimmed
 from dynamo_py.replica.trees.hash_tree import digest_of
 
 
 class Write(msgspec.Struct, frozen=True, gc=False):
-    """A client's write, before it has a dot."""
+    """A client's write, before it has been assigned a dot (its unique version)."""
 
     context: Context | bytes | None
-    """What the client has seen, perhaps still as it has sent it; None: all that this node holds of
-    the key."""
+    """The versions that the client has seen and that this write replaces, possibly still encoded.
+    None means all versions of the key that this node holds."""
     value: bytes | None
     write_id: bytes
     retried: bool
     expires_ms: int
     begun_ms: int = 0
-    """When the first attempt of a repeated write was sent, in ms since 1970; 0: not known."""
+    """For a retry, the time of the first attempt in milliseconds since 1970, or 0 if unknown."""
     is_last_alone: bool = False
-    """Whether the last write wins: this one supersedes everything that is known here."""
+    """Whether the last write wins, so that this write replaces all versions on this node."""
     fields: Mapping[str, bytes] = MappingProxyType({})
-    """Named fields of the value."""
+    """Named fields that are stored with the value."""
     data_type: str = ""
-    """The data type that ``value`` is a change of; empty: it is the value itself."""
+    """If set, ``value`` is a change to a CRDT of this type. If empty, it is the new value."""
     if_unchanged: bool = False
-    """Whether it is refused where ``context`` does not cover all that is known here."""
+    """Whether to reject the write if this node has a version that ``context`` does not cover."""
     siblings: tuple[Write, ...] = ()
-    """Further values of the key, which become siblings of this one in the same step."""
+    """Additional values for the key, which are stored as siblings in the same step."""
     is_in_lane: bool = False
-    """Whether this is a retry whose lane every record remembers."""
+    """Whether this is a retry that records can recognize by its lane (a client's write series)."""
 
     @property
     def is_plain(self) -> bool:
-        """Whether there is only a value, of a client that has seen nothing else."""
+        """Whether the write has an empty or no context, and no fields, data type or siblings."""
         context = self.context
         is_first = not context or context is NOTHING_SEEN
         return is_first and not (self.fields or self.data_type or self.siblings)
 
 
 class Written(msgspec.Struct, frozen=True, gc=False):
-    """The result of a write: the new record, and the context for its client."""
+    """The result of a write: the new record, and the context to return to the client."""
 
     record: Record
     encoded: bytes
     context: Context
     base: int
-    """The digest of the copy that the record was made from; 0 if there was none."""
+    """The digest of the stored record that the write was applied to, or 0 if there was none."""
     amount: int = 0
-    """The value of a counter after its change."""
+    """If the write changed a counter, the counter's new value."""
 
 
 class RecordMaker:
-    """Applies writes to what a node holds of a key."""
+    """Applies clients' writes to a key's stored record, and returns the new record."""
 
     def __init__(
         self,
@@ -105,9 +106,9 @@ class RecordMaker:
         before_fields: Callable[[], None],
         may_hold_hints: Callable[[], bool],
     ) -> None:
-        """``before_fields`` is called before a record with named fields is made.
+        """``before_fields`` is called before a record with named fields is returned.
 
-        What it raises refuses the write.
+        It can reject the write by raising an exception.
         """
         self.minter = minter
         self._clock = clock
@@ -115,31 +116,37 @@ class RecordMaker:
         self._before_fields = before_fields
         self._may_hold_hints = may_hold_hints
         self._losses: dict[int, int] = {}
-        """By partition: how often a copy or hint that may have held changes of its own went."""
+        """For each partition, how often this node has dropped or lost a record or a hint that may
+        have contained its own changes."""
         self._changed_at = 0
-        """The timestamp of the last change of a counter, a set or a map."""
+        """The timestamp of the last change to a counter, a set or a map."""
         self.sibling_warnings = SiblingWarnings(wall_ms)
         self.is_alone = False
-        """Whether no other node has held anything since this process started. Then what only older
-        records could need is left out at once, not by a collector, for which a process that ends
-        soon has no time."""
+        """Whether this node has been the only member since the process started. If so, metadata
+        that only guards against older records is trimmed during each write. A short-lived process
+        would exit before the tombstone collector could trim it."""
 
     def first(self, writes: Sequence[tuple[int, bytes, Write]]) -> list[Written]:
-        """As `after` for each of some plain writes to keys of which nothing is held."""
+        """Return the records for plain writes to new keys. This is a bulk version of `after`."""
         dots = self.minter.mint_first([key for _, key, _ in writes])
         timestamps = self._clock.several(len(writes))
         return [
-            _first_written(write, dot, timestamp)
+            _write_to_new_key(write, dot, timestamp)
             for (_, _, write), dot, timestamp in zip(writes, dots, timestamps, strict=True)
         ]
 
     def after(
         self, partition: int, key: bytes, copy: bytes | None, write: Write, hint: bytes | None
     ) -> Written:
-        """The record after ``write``, which gets a dot, on top of ``copy`` and a hint's record."""
+        """Assign a dot to ``write``, and return the record that results from applying it.
+
+        ``copy`` is the key's stored record and ``hint`` is the record in its hint, both encoded.
+        The write is applied to the merge of the two.
+        """
         if copy is None and hint is None and write.is_plain:
-            return _first_written(write, self.minter.mint(key, EMPTY.vector), self._clock.now())
-        # A damaged copy counts as lost: the minter sees an empty one, and takes a new actor.
+            return _write_to_new_key(write, self.minter.mint(key, EMPTY.vector), self._clock.now())
+        # A damaged record counts as lost. The minter then sees an empty record, and uses a new
+        # actor.
         held = EMPTY if copy is None else decode_outline(copy)
         sent = write.context
         if hint is None and copy is not None and (sent or sent is None):
@@ -147,7 +154,7 @@ class RecordMaker:
             if written is not None:
                 return written
         if copy is not None and len(copy) >= LARGE_VALUE_BYTES:
-            held = decode_record(copy)  # Its value may be needed.
+            held = decode_record(copy)  # The outline omits large values, which may be needed.
         if hint is not None:
             held = held.merge(decode_record(hint))
         seen = decode_context(sent) if isinstance(sent, bytes) else sent or held.context()
@@ -162,10 +169,10 @@ class RecordMaker:
             if write.data_type:
                 write = self._applied(partition, held, write)
             elif write.fields:
-                write = _joined(held, seen, write)
+                write = _with_concurrent_states(held, seen, write)
             context = seen.merge(held.context()) if write.is_last_alone else seen
-            self._refuse_sibling(held, context, write)
-            _refuse_too_late(held, write)
+            self._check_sibling_allowed(held, context, write)
+            _reject_late_retry(held, write)
             record, sibling = self._updated(key, held, context, write)
             if write.value is not None and len(record.siblings) >= SIBLINGS_WARNING:
                 self.sibling_warnings.note(key, record.writes())
@@ -178,17 +185,18 @@ class RecordMaker:
         amount = amount_of(record) if write.data_type else 0
         return Written(record, encoded, _seen(seen, sibling), base, amount)
 
-    def note_loss(self, partition: int) -> None:
-        """Note that a copy or hint went that may have held changes of this process."""
+    def record_loss(self, partition: int) -> None:
+        """Record the loss of a record or hint that may have contained this process's changes."""
         self._losses[partition] = self._losses.get(partition, 0) + 1
 
     def _updated(
         self, key: bytes, held: Record, context: Context, write: Write
     ) -> tuple[Record, Sibling]:
-        """``held`` after ``write``, whose ``siblings`` come with it, and the new sibling."""
-        # Superseded writes are remembered by their age, so this one must be younger than all that
-        # it supersedes, also than those of a node whose clock was ahead. A value that only gets
-        # another end stays as old as it is: what others put meanwhile is younger.
+        """Apply ``write`` and its extra siblings to ``held``. Return the record and new sibling."""
+        # Records remember superseded writes by timestamp. This write must therefore be newer than
+        # every write that it supersedes, even a write from a node whose clock was ahead. A write
+        # that only changes the expiry time keeps the value's age, so that concurrent puts are
+        # newer.
         before = max(context.timestamp, held.timestamp())
         first, record = None, held
         for each in (write, *write.siblings):
@@ -209,18 +217,19 @@ class RecordMaker:
         return record, first
 
     def _overwritten(self, key: bytes, copy: bytes, held: Record, write: Write) -> Written | None:
-        """As `after`, for a client that has read the one value of ``copy``: the usual case.
+        """Apply a write that replaces the record's only value, or return None for any other write.
 
-        None for any other write. It costs half as much: what the client has seen is compared as
-        bytes, and nothing is left to be merged or refused.
+        This is the fast path of `after` for the usual case, in which the client has read that
+        value. It costs half as much, because it compares the context in encoded form, and has
+        nothing to merge or reject.
         """
         if len(held.siblings) != 1 or held.siblings[0].retried or write.retried:
             return None
         if write.fields or write.data_type or write.siblings:
             return None
-        is_large = len(copy) >= LARGE_VALUE_BYTES  # To search it would take milliseconds.
+        is_large = len(copy) >= LARGE_VALUE_BYTES  # Searching its bytes would take milliseconds.
         if held.has_write(write.write_id) if is_large else write.write_id in copy:
-            return None  # It may be here already.
+            return None  # The write may already have been applied.
         seen = held.context()
         if write.context is not None and write.context != encode_context(seen):
             return None
@@ -235,14 +244,15 @@ class RecordMaker:
         return Written(record, encode_record(record), context, digest_of(key, copy))
 
     def _applied(self, partition: int, held: Record, write: Write) -> Write:
-        """``write`` with the value that its change makes of what is ``held``.
+        """Apply the CRDT change in ``write`` to ``held``, and return a write of the new value.
 
-        This node counts as one actor as long as it keeps what it has written: after a loss it is
-        another one, so that no change of its own is taken for a later one.
+        This node uses the same CRDT actor for as long as it keeps everything that it has written.
+        After losing a record, it switches to a new actor, so that its old changes cannot be
+        confused with later changes.
         """
         timestamp = self._clock.now()
         if timestamp < self._changed_at:
-            # The clock was set back. What an actor changes rises, so this is another actor.
+            # The clock was set back. An actor's timestamps must increase, so switch to a new actor.
             self.minter.draw_boot()
         self._changed_at = timestamp
         return with_change_applied(
@@ -255,31 +265,32 @@ class RecordMaker:
         )
 
     def _trimmed(self, record: Record) -> Record:
-        """``record`` of a node that is alone, without vector entries if it has many for nothing."""
+        """Trim the record if it has much obsolete metadata. Only for a cluster of one node."""
         return trimmed(record) if is_overgrown(record) and not self._may_hold_hints() else record
 
-    def _refuse_sibling(self, held: Record, context: Context, write: Write) -> None:
-        """Refuse one sibling too many, or one beside a counter, a set or a map.
+    def _check_sibling_allowed(self, held: Record, context: Context, write: Write) -> None:
+        """Reject a write that exceeds the sibling limits, or would become a sibling of a CRDT.
 
-        Before a dot is issued: after an unused dot the copy would need a new actor.
+        This must run before a dot is issued, because an unused dot would force the record to use a
+        new actor.
         """
         if write.value is None or not held.siblings:
             return
-        refuse_beside_data_type(held, context)
-        room_bytes = SIBLINGS_BYTES_MAX - len(write.value)
-        if len(held.siblings) < SIBLINGS_MAX and _size_bytes(held.siblings) <= room_bytes:
+        reject_sibling_of_data_type(held, context)
+        available_bytes = SIBLINGS_BYTES_MAX - len(write.value)
+        if len(held.siblings) < SIBLINGS_MAX and _size_bytes(held.siblings) <= available_bytes:
             return
         left = held.left_by(context)
         count = 1 + len({sibling.write_id for sibling in left})
         if count > SIBLINGS_MAX:
-            why = f", at most {SIBLINGS_MAX} are allowed"
-        elif left and _size_bytes(left) > room_bytes:
-            why = f" of more than {SIBLINGS_BYTES_MAX:,} bytes"
+            detail = f", at most {SIBLINGS_MAX} are allowed"
+        elif left and _size_bytes(left) > available_bytes:
+            detail = f" of more than {SIBLINGS_BYTES_MAX:,} bytes"
         else:
             return
         self.sibling_warnings.refused += 1
         raise TooManySiblings(
-            f"this put would leave {count} siblings{why}:"
+            f"this put would leave {count} siblings{detail}:"
             " get the key, merge its values, and put the result with the context",
             count=count,
             limit=SIBLINGS_MAX,
@@ -291,7 +302,7 @@ def with_change_applied(
 ) -> Write:
     """Return ``write`` with the value that results from applying its change to ``held``.
 
-    `dynamo_py.replica.data_types.changed` describes the other arguments and the errors.
+    See `dynamo_py.replica.data_types.changed` for the other arguments and the errors.
     """
     assert write.value is not None, "a change is no delete"
     if write.data_type == END:
@@ -316,8 +327,8 @@ def with_change_applied(
     )
 
 
-def _first_written(write: Write, dot: Dot, timestamp: int) -> Written:
-    """The result of a plain ``write`` to a key of which nothing is held."""
+def _write_to_new_key(write: Write, dot: Dot, timestamp: int) -> Written:
+    """Return the result of a plain ``write`` to a key that has no record on this node."""
     write_id = write.write_id
     sibling = Sibling(dot, write.value, timestamp, write_id, write.retried, write.expires_ms)
     vector = VersionVector((dot,))
@@ -326,8 +337,11 @@ def _first_written(write: Write, dot: Dot, timestamp: int) -> Written:
     return Written(record, encode_record(record), context, 0)
 
 
-def _joined(held: Record, seen: Context, write: Write) -> Write:
-    """``write`` itself, or with what it would leave beside it, if that merges by itself."""
+def _with_concurrent_states(held: Record, seen: Context, write: Write) -> Write:
+    """If ``write`` puts a CRDT state, merge in the concurrent states that it does not cover.
+
+    Any other write is returned unchanged.
+    """
     data_type = write.fields.get(TYPE_FIELD, b"").decode(errors="replace")
     if not data_type or write.value is None:
         return write
@@ -341,8 +355,8 @@ def _size_bytes(siblings: Iterable[Sibling]) -> int:
     return sum(len(sibling.value or b"") for sibling in siblings)
 
 
-def _refuse_too_late(held: Record, write: Write) -> None:
-    """Refuse a write that may have happened, been superseded and been collected since."""
+def _reject_late_retry(held: Record, write: Write) -> None:
+    """Reject a retry if its first attempt may have been applied, replaced and then purged."""
     if write.is_in_lane and not held.may_lack_lanes():
         return
     if write.begun_ms and held.may_lack_since(timestamp_at(write.begun_ms)):
@@ -358,9 +372,10 @@ def cannot_retry() -> DeadlineExceeded:
 
 
 def _seen(context: Context, sibling: Sibling | None) -> Context:
-    """The context that a client gets for its write: what it had seen, and the write itself.
+    """Return the context for a write's reply: the client's own context plus the new write.
 
-    It does not cover the whole record: a sibling that the client never saw must survive its next
-    put. A write that was superseded meanwhile adds nothing.
+    The result deliberately does not cover the whole record, because a sibling that the client has
+    never seen must survive the client's next put. If the write has already been superseded
+    (``sibling`` is None), the context is unchanged.
     """
     return context if sibling is None else context.with_write(sibling)

@@ -6,7 +6,7 @@ import logging
 
 import pytest
 
-from dynamo_py.replica.conflicts import AGAIN_MS, NAMED_MAX, SiblingWarnings
+from dynamo_py.replica.conflicts import WARNED_KEYS_MAX, WARNING_INTERVAL_MS, SiblingWarnings
 
 
 class Log:
@@ -34,25 +34,25 @@ def test_a_key_is_named_once_an_hour_and_counted_each_time(log):
     (line,) = log.lines
     assert "key=carts/alice" in line
     assert "siblings=26" in line
-    log.now_ms += AGAIN_MS
+    log.now_ms += WARNING_INTERVAL_MS
     log.warnings.note(b"carts\0alice", 40)
     assert len(log.lines) == 2
     assert log.warnings.metrics()["puts_with_many_siblings_total"] == 6
 
 
 def test_a_bounded_number_of_keys_is_named_an_hour(log):
-    for k in range(3 * NAMED_MAX):
+    for k in range(3 * WARNED_KEYS_MAX):
         log.warnings.note(b"b\0%d" % k, 25)
         log.warnings._check()
-    assert len(log.lines) == NAMED_MAX
-    log.now_ms += AGAIN_MS
+    assert len(log.lines) == WARNED_KEYS_MAX
+    log.now_ms += WARNING_INTERVAL_MS
     log.warnings.note(b"b\0another", 25)
-    assert len(log.lines) == NAMED_MAX + 1
+    assert len(log.lines) == WARNED_KEYS_MAX + 1
 
 
 def test_a_clock_that_was_set_back_does_not_silence_the_log(log):
     log.warnings.note(b"b\0k", 25)
-    log.now_ms -= 10 * AGAIN_MS
+    log.now_ms -= 10 * WARNING_INTERVAL_MS
     log.warnings.note(b"b\0k", 25)
     assert len(log.lines) == 2
 

@@ -1,24 +1,28 @@
-"""The index of one node: by which terms its records can be found.
+"""A node's secondary index, which finds records by their field values (*terms*).
 
-Each record's entries are derived from it, and stored in the same commit. So they follow whatever
-changes records, and no crash parts the two. An entry says nothing of other copies: whoever reads it
-compares it with the merged record.
+A record's index entries are derived from the record, and stored in the same commit. Everything that
+changes a record therefore updates its entries, and a crash cannot leave the two inconsistent. An
+entry reflects only this node's replica, so a reader must check it against the record merged from
+several replicas.
 
-An entry is a row without a value. All of a node lie in one order, whatever their partition:
+An entry is a row without a value. All of a node's entries are in one sorted sequence, regardless of
+their partition. The key of an entry has this layout:
 
-    bucket, NUL, field, NUL, term, end, key
+    bucket, NUL, field, NUL, term, end marker, key
 
-What is indexed: the fields that a bucket's properties name, of values that are JSON or CBOR
-objects, and the index fields that HTTP clients give with a value (``i:age_int``), in every bucket.
+Two kinds of fields are indexed:
+
+- the fields that a bucket's properties list, if the value is a JSON or CBOR object;
+- in every bucket, the index headers that HTTP clients send with a value (such as ``i:age_int``).
 
 Every element of a list has an entry, and every entry repeats the key, so a small value could need
-gigabytes of them. A record whose entries would exceed `ENTRIES_MAX` or `ENTRIES_BYTES_MAX` is
-*oversized*. It gets a single *marker* instead: an entry with an empty field and an empty term. A
-find searches marked records directly, so it is slower but misses nothing. No write is rejected,
-because repair, restores and merges of siblings must always succeed.
+gigabytes of entries. A record whose entries would exceed `ENTRIES_MAX` or `ENTRIES_BYTES_MAX` is
+*oversized*. It gets a single *marker* instead, which is an entry with an empty field and an empty
+term. A find searches marked records directly, so it is slower but misses nothing. No write is
+rejected, because repair, restores and merges of siblings must always succeed.
 
-`dynamo_py.replica.index.index_parts` says of which records there are entries: those from before a
-field was indexed get theirs in the background.
+Records that were stored before a field was indexed get their entries in the background.
+`dynamo_py.replica.index.index_parts` tracks the progress.
 """
 
 from __future__ import annotations
@@ -53,10 +57,11 @@ from dynamo_py.wire.peer.index import GetEntries
 from dynamo_py.wire.terms import HEADER_INDEX, elements_of, sorted_by_term, term_of, terms_of
 
 ENTRIES: Final = -2
-"""The partition of `Space.META` that has the entries. No partition of the ring has this number."""
+"""The partition number under which `Space.META` stores the entries. The ring never uses it."""
 
 TERM_BYTES_MAX = 256
-"""An entry has no more of a term. Longer ones that begin alike lie in the order of their keys."""
+"""Maximum length of a term in an entry. Longer terms are truncated, so entries whose terms share
+this long a prefix are ordered by key."""
 
 ENTRIES_MAX = 1000
 """Maximum number of entries of one record, over all its fields and siblings."""
@@ -66,41 +71,42 @@ OVERSIZED_KEYS_MAX = 256
 """Maximum number of oversized records that a node lists for one page of a find."""
 OVERSIZED_BYTES_MAX = 1024 * 1024
 """Maximum total size of the oversized records that a node searches for one page of a find. The
-search blocks the event loop, so the coordinator scans the partitions of the remaining ones."""
+search blocks the event loop, so the coordinator scans the partitions of the remaining records."""
 STEP_ELEMENTS = 4096
 """Maximum number of list elements that one step of an `EntrySearch` looks at."""
 PAGE_ENTRIES_MAX = 128
-"""Maximum number of entries in one page, however many another node asks for."""
+"""Maximum number of entries in one page, even if another node asks for more."""
 EMPTY_SCANS_MAX = 128
-"""Maximum number of further scans for one page of entries, while all scans were empty."""
+"""Maximum number of extra scans for one page of entries, if the scans keep returning no rows."""
 
 _HEADER_INDEX = HEADER_INDEX.encode()
-"""Any record with such a field has these bytes."""
+"""Bytes that occur in every encoded record with an HTTP index header, for a quick check."""
 
 _END = b"\0\1"
 _AFTER_END = b"\0\2"
-"""NUL in a term is followed by 255. So a term's end comes before all that begins with the term."""
+"""A NUL inside a term is escaped as NUL, 255. Both end markers therefore sort before any longer
+term that starts with the same bytes."""
 _NOT_INDEXABLE = (*UNREADABLE, cbor2.CBORDecodeError, ValueError, RecursionError)
 _NUMBER = re.compile(rb"[+-]?\d+")
-_BETWEEN_TEXTS = re.compile(rb",\s")
+_TERM_SEPARATOR = re.compile(rb",\s")
 
 log = get_logger(__name__)
 
 
 class IndexedFields(NamedTuple):
-    """The fields of a bucket that are indexed."""
+    """A bucket's indexed fields, and a function that extracts them from a value."""
 
     codec: str
     names: tuple[str, ...]
     read: Callable[[bytes], Iterable[object]]
-    """Returns their values, and raises one of `UNREADABLE`."""
+    """Returns the fields' values. Raises an error in `UNREADABLE` if the value cannot be parsed."""
 
 
 NO_FIELDS: Final = IndexedFields("", (), lambda value: ())
 
 
 def indexed_fields(properties: BucketProperties) -> IndexedFields:
-    """What the properties of a bucket have indexed."""
+    """Return the indexed fields that a bucket's properties specify."""
     if not properties.indexed:
         return NO_FIELDS
     return _fields(properties.codec, tuple(properties.indexed.split(",")))
@@ -113,7 +119,11 @@ def _fields(codec: str, names: tuple[str, ...]) -> IndexedFields:
 
 
 def _json_reader(names: Sequence[str]) -> Callable[[bytes], Iterable[object]]:
-    """Reads no more of a value than these fields, where msgspec can; else all, as clients do."""
+    """Return a function that extracts the named fields from a JSON value.
+
+    The function decodes only those fields if msgspec can. Otherwise, it decodes the whole value in
+    the same way as clients do.
+    """
     read_all = partial(_in_object, json.loads, names)
     attributes = [f"field_{number}" for number in range(len(names))]
     try:
@@ -123,14 +133,14 @@ def _json_reader(names: Sequence[str]) -> Callable[[bytes], Iterable[object]]:
             rename=dict(zip(attributes, names, strict=True)),
             gc=False,
         )
-    except ValueError:  # A name with a quote or a backslash.
+    except ValueError:  # msgspec rejects names with a quote or a backslash.
         return read_all
     decode = msgspec.json.Decoder(kind).decode
 
     def read(value: bytes) -> Iterable[object]:
         try:
             return msgspec.structs.astuple(decode(value))
-        except UNREADABLE:  # Python's own JSON has more, such as NaN.
+        except UNREADABLE:  # The json module accepts more, such as NaN.
             return read_all(value)
 
     return read
@@ -148,7 +158,7 @@ def _in_object(
 
 
 def terms_in(fields: IndexedFields, siblings: Iterable[Sibling]) -> Iterator[tuple[str, bytes]]:
-    """Each indexed field of some siblings, and a term that it has."""
+    """Yield a (field name, term) pair for every indexed term in the siblings' values."""
     for sibling in siblings:
         for name, value in _indexed_values(fields, sibling):
             with suppress(*_NOT_INDEXABLE):
@@ -161,7 +171,7 @@ def _indexed_values(fields: IndexedFields, sibling: Sibling) -> Iterator[tuple[s
     if sibling.value is None:
         return
     if fields.names:
-        # A value that is no object is stored without entries.
+        # A value that is not an object is stored without entries.
         with suppress(*_NOT_INDEXABLE):
             yield from zip(fields.names, fields.read(sibling.value), strict=False)
     if type(sibling) is SiblingWithFields:
@@ -171,51 +181,52 @@ def _indexed_values(fields: IndexedFields, sibling: Sibling) -> Iterator[tuple[s
 
 
 def header_texts(name: str, content: bytes) -> list[bytes]:
-    """The texts of the terms in an index field of an HTTP client.
+    """Split the content of an HTTP index header into its terms.
 
-    A comma separates them where white space follows: ``52.52,13.40`` is one. Numbers have none.
+    Text terms are separated by a comma followed by white space, so ``52.52,13.40`` is a single
+    term. In an ``_int`` header, every comma is a separator.
     """
-    parts = content.split(b",") if name.endswith("_int") else _BETWEEN_TEXTS.split(content)
+    parts = content.split(b",") if name.endswith("_int") else _TERM_SEPARATOR.split(content)
     return [text for part in parts if (text := part.strip())]
 
 
 def header_values(name: str, content: bytes) -> Sequence[int | bytes]:
-    """Return the values in an index field of an HTTP client. An ``_int`` has only numbers."""
+    """Return the values in an HTTP index header. For an ``_int`` header, return only numbers."""
     texts = header_texts(name, content)
     if not name.endswith("_int"):
         return texts
-    # Hexadecimal digits keep the order, and Python reads any number of them.
+    # Parsing as hexadecimal preserves the order, and avoids Python's limit on decimal digits.
     return [int(text, 16) for text in texts if _NUMBER.fullmatch(text)]
 
 
 class KnownBuckets(Protocol):
-    """What an index needs of `dynamo_py.cluster.maps.buckets.BucketMap`."""
+    """The subset of `dynamo_py.cluster.maps.buckets.BucketMap` that the index uses."""
 
     def properties_of_key(self, key: bytes) -> BucketProperties:
-        """The properties of the bucket of a routing key."""
+        """Return the properties of the bucket that a routing key belongs to."""
         ...
 
 
 class _NoBuckets:
-    """Until the node knows its cluster."""
+    """A placeholder without any bucket properties, used until the node knows its cluster."""
 
     def properties_of_key(self, key: bytes) -> BucketProperties:
         return NO_PROPERTIES
 
 
 class Oversized(NamedTuple):
-    """The oversized records that a node holds in one bucket."""
+    """A node's records in one bucket that exceed the index limits, and so have no entries."""
 
     records: list[tuple[bytes, bytes]]
-    """Routing keys with their records."""
+    """The routing key and encoded record of each oversized record that was read."""
     unread: list[bytes]
-    """The routing keys of the others. The index is incomplete for their partitions."""
+    """The routing keys of the unread records. Their partitions count as not fully indexed."""
     is_complete: bool
-    """False if there are too many to list. The index is then incomplete for every partition."""
+    """False if there are too many records to list. Then no partition counts as fully indexed."""
 
 
 class Index:
-    """Derives entries, and reads them. Belongs to the event loop's thread."""
+    """Derives index entries from records, and reads them. Use it only from the event loop."""
 
     def __init__(self, store: RowStore, parts: IndexParts) -> None:
         self._store = store
@@ -223,11 +234,14 @@ class Index:
         self.buckets: KnownBuckets = _NoBuckets()
 
     def changes(self, key: bytes, before: bytes | None, after: bytes | None) -> list[RowChange]:
-        """What to store with a record that replaces another one; None: there is none."""
+        """Return the index changes to commit when the record ``after`` replaces ``before``.
+
+        None for either argument means that there is no record.
+        """
         properties = self.buckets.properties_of_key(key)
         if not (
             (properties is not NO_PROPERTIES and properties.indexed)
-            # As `has_fields`, but without a call, because every replica runs this for every put.
+            # This inlines `has_fields`, because every replica runs it for every put.
             or (before and before[:1] == WITH_FIELDS and _HEADER_INDEX in before)
             or (after and after[:1] == WITH_FIELDS and _HEADER_INDEX in after)
         ):
@@ -237,7 +251,8 @@ class Index:
         if (marker := marker_of(key)) in new:
             if marker not in old:
                 _log_oversized(key)
-            # The marker may be missing, if a field was added and the builder has not come by yet.
+            # Always write the marker. It may be missing if a field was added to the index, and the
+            # background build has not reached this record yet.
             old.discard(marker)
         changes += [RowChange(Space.META, ENTRIES, entry, b"") for entry in new - old]
         if changes and not self.parts.is_stored:
@@ -247,7 +262,7 @@ class Index:
     def lacking(self, key: bytes, record: bytes) -> list[RowChange]:
         """Return the changes that add the missing entries of a stored record."""
         wanted = self.entries(key, record)
-        # `stored_among` also reports rows that were deleted recently, so each one is confirmed.
+        # `stored_among` also reports recently deleted rows, so confirm each candidate.
         candidates = self._store.stored_among(Space.META, ENTRIES, list(wanted))
         missing = wanted - {entry for entry in candidates if self._is_stored(entry)}
         if marker_of(key) in missing:
@@ -279,53 +294,54 @@ class Index:
         return entries
 
     def oversized(self, bucket: bytes, read: Callable[[bytes], bytes | None]) -> Oversized:
-        """List the oversized records of a bucket, and ``read`` as many as one request may search.
+        """List a bucket's oversized records, and ``read`` as many as one request may search.
 
-        ``bucket`` is the bucket's name and a byte 0.
+        ``bucket`` is the bucket's name followed by a NUL byte.
         """
         prefix = marker_of(bucket)
         page = self._store.scan(Space.META, ENTRIES, b"", OVERSIZED_KEYS_MAX, with_prefix(prefix))
         found = Oversized([], [], is_complete=page.next_start is None)
-        left_bytes = OVERSIZED_BYTES_MAX if found.is_complete else 0
+        remaining_bytes = OVERSIZED_BYTES_MAX if found.is_complete else 0
         for marker in (*(row for row, _ in page.rows), *page.damaged_keys):
             key = bucket + marker[len(prefix) :]
-            record = read(key) if left_bytes > 0 else None
-            left_bytes -= len(record or b"")
-            if left_bytes <= 0:
+            record = read(key) if remaining_bytes > 0 else None
+            remaining_bytes -= len(record or b"")
+            if remaining_bytes <= 0:
                 found.unread.append(key)
             elif record is not None:
                 found.records.append((key, record))
         return found
 
     def page(self, asked: GetEntries, unindexed: Iterable[tuple[bytes, bytes]]) -> RowPage:
-        """Return the next entries between two terms, as rows without values.
+        """Return the next page of entries between two terms, as rows without values.
 
-        Their keys begin with the term, as `split_entry` reads it. ``unindexed`` are the keys and
-        records that have no stored entries: proposals and oversized records. Their entries are
-        derived here and merged into the page.
+        Each row's key consists of a term and a record's key (see `split_entry`). ``unindexed``
+        yields the keys and records that have no stored entries, namely Paxos proposals and
+        oversized records. Their entries are derived here and merged into the page.
         """
         self.parts.is_waited_for = self.parts.unbuilt() is not None
         limit = max(1, min(asked.limit, PAGE_ENTRIES_MAX))
         prefix = b"".join((asked.bucket, asked.field.encode(), SEPARATOR))
         high = (
-            prefix + _in_order(asked.high) + _AFTER_END if asked.high else with_prefix(prefix).high
+            prefix + _escaped(asked.high) + _AFTER_END if asked.high else with_prefix(prefix).high
         )
-        within = KeyRange(prefix + _in_order(asked.low), high, asked.reverse)
+        within = KeyRange(prefix + _escaped(asked.low), high, asked.reverse)
         start = prefix + asked.start if asked.start else b""
         page = self._store.scan(Space.META, ENTRIES, start, limit, within)
-        # Recently deleted rows yield empty pages, and each page repeats the search below.
+        # Recently deleted rows yield empty pages. Skip those here, because each page that is
+        # returned repeats the search below.
         for _ in range(EMPTY_SCANS_MAX):
             if page.rows or page.damaged_keys or page.next_start is None:
                 break
             page = self._store.scan(Space.META, ENTRIES, page.next_start, limit, within)
-        # A damaged entry still says all that there is to know: its key.
+        # A damaged entry is still usable, because all of its information is in its key.
         stored = (*(key for key, _ in page.rows), *page.damaged_keys)
         entries = sorted((key[len(prefix) :] for key in stored), reverse=asked.reverse)
         end = page.next_start and page.next_start[len(prefix) :]
         search = EntrySearch(indexed_fields(self.buckets.properties_of_key(asked.bucket)), asked)
         for key, record in unindexed:
             own_key, found = key[len(asked.bucket) :], set(entries)
-            # Each sibling by itself, because the merged record may keep any subset of them.
+            # Search each sibling separately, because the merged record may keep any subset of them.
             for sibling in decode_record(record).siblings:
                 *_, derived = search.steps(own_key, (sibling,), limit=limit + 1)
                 found.update(derived)
@@ -338,23 +354,23 @@ class Index:
 
 
 class EntrySearch:
-    """Derives from a record the entries that a request asks for, without building all of them."""
+    """Derives just the index entries of a record that a request asks for, not all of them."""
 
     def __init__(self, fields: IndexedFields, asked: Find | GetEntries) -> None:
         self._fields = fields
         self._asked = asked
         self.left = KeyRange(is_reversed=asked.reverse).after(asked.start)
-        """The entries that follow the previous page."""
+        """The range of entries that follow the previous page."""
 
     def steps(
         self, own_key: bytes, siblings: Iterable[Sibling], *, limit: int
     ) -> Iterator[Sequence[bytes]]:
-        """Search for the next entries, at most ``limit``, at which these siblings are found.
+        """Search the siblings incrementally for the next matching entries, at most ``limit``.
 
-        The last item has the entries in order. An empty item comes between any two steps of
-        `STEP_ELEMENTS` elements, so that the caller can let other tasks run.
+        The last item yielded is the sorted list of entries. Before that, an empty item is yielded
+        after every `STEP_ELEMENTS` list elements, so that the caller can let other tasks run.
 
-        Unless the request asks for each term, a key is found only at its first entry in the range.
+        Unless the request sets ``each_term``, a key matches only at its first entry in the range.
         The result is then empty if that entry was on an earlier page.
         """
         asked = self._asked
@@ -377,7 +393,7 @@ class EntrySearch:
         yield [entry for head in heads if (entry := head + own_key) in self.left]
 
     def _next_heads(self, own_key: bytes, values: list[object], count: int) -> Iterator[bytes]:
-        """Return the first ``count`` wanted entries of sorted ``values``, without the key."""
+        """Return the first ``count`` matching entries for sorted ``values``, without the key."""
         asked = self._asked
         start = bisect_left(values, asked.low, key=_term) if asked.low else 0
         end = bisect_right(values, asked.high, key=_term) if asked.high else len(values)
@@ -393,7 +409,7 @@ def _term(value: object) -> bytes:
 
 
 def _head(value: object) -> bytes:
-    return _in_order(_term(value)) + _END
+    return _escaped(_term(value)) + _END
 
 
 def marker_of(key: bytes) -> bytes:
@@ -412,21 +428,21 @@ def _log_oversized(key: bytes) -> None:
 
 
 def entry_of(term: bytes, key: bytes) -> bytes:
-    """The end of an entry: a term, and the key of a record that has it, in their order."""
-    return b"".join((_in_order(term), _END, key))
+    """Encode a term and a record's key as the suffix of an entry, which sorts by term, then key."""
+    return b"".join((_escaped(term), _END, key))
 
 
 def split_entry(entry: bytes) -> tuple[bytes, bytes]:
-    """The term, cut to `TERM_BYTES_MAX`, and the key of the end of an entry."""
+    """Split the suffix of an entry into its term (truncated to `TERM_BYTES_MAX`) and its key."""
     term, _, key = entry.partition(_END)
     return term.replace(b"\0\xff", b"\0"), key
 
 
 def split_row(row: bytes) -> tuple[bytes, str, bytes]:
-    """The bucket, the field and the key of an entry."""
+    """Return the bucket, the field and the record's key of a complete index entry."""
     bucket, field, entry = row.split(SEPARATOR, 2)
     return bucket, field.decode(), split_entry(entry)[1]
 
 
-def _in_order(term: bytes) -> bytes:
+def _escaped(term: bytes) -> bytes:
     return term[:TERM_BYTES_MAX].replace(b"\0", b"\0\xff")

@@ -1,14 +1,16 @@
-"""Of which records a node's index has entries.
+"""Tracking of how far each of a node's secondary indexes has been built.
 
-The index has a *part* for each field that the properties of a bucket have indexed, and one for the
-index fields of HTTP clients. A new part is built in the background.
+The node's index has one *part* for each indexed field of each bucket, and one part for the index
+headers of HTTP clients. A new part is built in the background.
 
-Releases before 0.3 store records without entries. So while there are parts, each batch of changes
-also stores its own number. Where that is not the number of the store's last batch, another release
-has written since, and all parts are built again.
+Releases before 0.3 store records without updating the index. To detect that, a node with index
+parts writes each batch's sequence number into a row of that batch. If the row does not match the
+number of the store's last batch, another release has written to the store, and all parts are
+rebuilt.
 
-Release 0.3 stores that number in another row, ``index-batch``, because it knows no markers of
-oversized records. So the index is also rebuilt after an upgrade from 0.3, and after a downgrade.
+Release 0.3 keeps that number in a different row, ``index-batch``, and does not support the markers
+of oversized records. The index is therefore also rebuilt after an upgrade from 0.3, and after a
+downgrade to it.
 """
 
 from __future__ import annotations
@@ -26,30 +28,30 @@ from dynamo_py.storage.engine import RowChange, Space
 _ROW = b"index"
 _BATCH = b"index-batch-2"
 
-Place: TypeAlias = tuple[str, str]
-"""The name of a bucket, and a field."""
-OF_HEADERS: Final[Place] = ("", "")
-"""The index fields of HTTP clients, in every bucket."""
+PartId: TypeAlias = tuple[str, str]
+"""A bucket name and a field name, which together identify one part of the index."""
+OF_HEADERS: Final[PartId] = ("", "")
+"""The id of the part that covers the HTTP index headers of all buckets."""
 T = TypeVar("T")
 
 COMPLETE: Final = 2**32
-"""More than there are partitions."""
+"""The value of `Part.built` for a fully built part. It is greater than any partition number."""
 
 
 class Part(msgspec.Struct, frozen=True, array_like=True):
-    """A part of the index."""
+    """The build state of the index for one field of one bucket."""
 
     codec: str = ""
-    """How the values are read."""
+    """The codec with which the bucket's values are decoded."""
     built: int = 0
-    """All records of the partitions before this one have their entries."""
+    """The next partition to index. All records in lower partitions already have their entries."""
 
 
 class _Row(msgspec.Struct, frozen=True, array_like=True):
-    """What is stored."""
+    """The stored form of `IndexParts`."""
 
     parts: dict[str, Part]
-    """By the name, NUL and the field."""
+    """The parts, keyed by the bucket name and the field name, joined with a NUL."""
     is_swept: bool
 
 
@@ -60,7 +62,7 @@ _WITHOUT_FIELDS = {OF_HEADERS: Part(built=COMPLETE)}
 
 
 class IndexParts:
-    """The parts of one node's index."""
+    """Tracks which fields a node indexes, and how far the index of each field has been built."""
 
     def __init__(
         self,
@@ -69,113 +71,122 @@ class IndexParts:
         has_fields: bool,
         number_batches: Callable[[Callable[[int], RowChange]], None],
     ) -> None:
-        """``has_fields`` says whether the store may hold values with named fields already.
+        """``has_fields`` is True if the store may already hold values with named fields.
 
-        ``number_batches`` has each further batch store what the given function returns for its
-        number.
+        ``number_batches`` registers a function that turns a batch's sequence number into a row. The
+        store then adds that row to every later batch.
         """
         self._store = store
         self._number_batches = number_batches
         self._has_fields = has_fields
-        self._wanted: Mapping[Place, str] = {}
+        self._wanted: Mapping[PartId, str] = {}
         self.is_waited_for = False
-        """Whether somebody looks for entries while some part is being built."""
+        """Whether a query has read the index during a build, which then runs at full speed."""
         self.load()
 
     def load(self) -> None:
-        """Read the parts from the store. Call it before anything is submitted."""
-        self.parts: dict[Place, Part] = {}
+        """Read the parts from the store. Call this before any change is submitted."""
+        self.parts: dict[PartId, Part] = {}
         self.is_swept = True
-        """Whether there is no entry that its record does not have."""
+        """Whether the index is free of stale entries, which no longer match their records."""
         row, number = _stored(self._store, _ROW, _rows), _stored(self._store, _BATCH, _numbers)
         if row is None and not self._has_fields:
             self.parts = dict(_WITHOUT_FIELDS)
         elif row is not None and number == self._store.sequence:
-            self.parts = {_place(name): part for name, part in row.parts.items()}
+            self.parts = {_parse_part_id(name): part for name, part in row.parts.items()}
             self.is_swept = row.is_swept
         else:
             self.is_swept = row is None
         self.is_stored = row is not None
-        """Whether a row says what the parts are."""
+        """Whether the store has a row that describes the parts."""
         if self.is_stored:
-            self._number_batches(_number)
+            self._number_batches(_batch_number_row)
         if self._wanted:
             self.want(self._wanted)
 
-    def built(self, place: Place) -> int:
-        """As `Part.built`; 0 if there is no such part."""
-        return self.parts.get(place, Part()).built
+    def built(self, part_id: PartId) -> int:
+        """Return how many partitions are indexed for a field, or 0 if the part does not exist.
+
+        See `Part.built`.
+        """
+        return self.parts.get(part_id, Part()).built
 
     def unbuilt(self) -> tuple[str, int] | None:
-        """A bucket, or the empty name, and its next partition without entries."""
-        lacking = [
+        """Return the bucket name and partition to index next, or None if all parts are built.
+
+        The name is empty for the part that covers HTTP index headers.
+        """
+        incomplete = [
             (part.built, name) for (name, _), part in self.parts.items() if part.built < COMPLETE
         ]
-        return min(lacking)[::-1] if lacking else None
+        return min(incomplete)[::-1] if incomplete else None
 
     def note_built(self, name: str, partition: int, built: int) -> None:
-        """``name`` has all entries of ``partition``; the next partition to build is ``built``."""
-        for place, part in self.parts.items():
-            if place[0] == name and part.built == partition:
-                self.parts[place] = Part(part.codec, built)
+        """Record that bucket ``name`` is indexed in ``partition``, and that ``built`` is next."""
+        for part_id, part in self.parts.items():
+            if part_id[0] == name and part.built == partition:
+                self.parts[part_id] = Part(part.codec, built)
         self.save()
 
     def note_left(self) -> None:
-        """Record that there may be entries which their records no longer have."""
+        """Record that the index may contain stale entries, which no longer match their records."""
         if self.is_stored:
             self.is_swept = False
             self.save()
 
     def note_swept(self) -> None:
-        """There is no entry that its record does not have."""
+        """Record that all stale entries have been removed from the index."""
         self.is_swept = True
         self.save()
 
-    def want(self, codecs: Mapping[Place, str]) -> bool:
-        """Have these parts and no others; returns whether there is something to do for them.
+    def want(self, codecs: Mapping[PartId, str]) -> bool:
+        """Set the fields to index, and return whether any building or cleanup is needed.
 
-        ``codecs`` says how the values of each are read.
+        ``codecs`` maps each bucket and field to the codec of the bucket's values. Parts for all
+        other fields are dropped.
         """
         self._wanted = wanted = {OF_HEADERS: "", **codecs}
         parts = {
-            place: part for place, part in self.parts.items() if wanted.get(place) == part.codec
+            part_id: part
+            for part_id, part in self.parts.items()
+            if wanted.get(part_id) == part.codec
         }
         if len(parts) < len(self.parts):
             self.is_swept = False
-        for place, codec in wanted.items():
-            if place not in parts:
-                parts[place] = Part(codec)
+        for part_id, codec in wanted.items():
+            if part_id not in parts:
+                parts[part_id] = Part(codec)
         if parts != self.parts:
             self.parts = parts
             self.save()
         return self.unbuilt() is not None or not self.is_swept
 
     def save(self) -> None:
-        """Store the parts, unless they are those of a store that never had any."""
+        """Write the parts to the store, unless this store has never had an index."""
         if self.is_stored or self.parts != _WITHOUT_FIELDS:
-            with suppress(DynamoError):  # The next start finds less built, which is no harm.
+            with suppress(DynamoError):  # Harmless: the next start repeats some of the build.
                 self._store.submit((self.row(),), _ignore)
 
     def row(self) -> RowChange:
-        """The parts as they are to be stored, from now on with each batch's number."""
+        """Return the row that stores the parts, and start storing each batch's sequence number."""
         if not self.is_stored:
             self.is_stored = True
-            self._number_batches(_number)
-        parts = {"\0".join(place): part for place, part in self.parts.items()}
+            self._number_batches(_batch_number_row)
+        parts = {"\0".join(part_id): part for part_id, part in self.parts.items()}
         return RowChange(Space.META, 0, _ROW, _encode(_Row(parts, self.is_swept)))
 
 
-def _place(name: str) -> Place:
+def _parse_part_id(name: str) -> PartId:
     bucket, _, field = name.partition("\0")
     return bucket, field
 
 
-def _number(batch: int) -> RowChange:
+def _batch_number_row(batch: int) -> RowChange:
     return RowChange(Space.META, 0, _BATCH, _encode(batch))
 
 
 def _stored(store: RowStore, key: bytes, decoder: msgspec.msgpack.Decoder[T]) -> T | None:
-    """What a row says; None if there is none, or a damaged one."""
+    """Return the decoded value of a metadata row, or None if it is missing or damaged."""
     try:
         row = store.get(Space.META, 0, key)
         return None if row is None else decoder.decode(row)
@@ -184,4 +195,4 @@ def _stored(store: RowStore, key: bytes, decoder: msgspec.msgpack.Decoder[T]) ->
 
 
 def _ignore(error: object) -> None:
-    """A commit that fails is reported to the node by the committer."""
+    """Ignore a commit's result. The committer itself reports failures to the node."""

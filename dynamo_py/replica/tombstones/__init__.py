@@ -1,1 +1,1 @@
-"""A replica's part in collecting tombstones."""
+"""The replica's side of tombstone collection."""

@@ -1,16 +1,17 @@
-"""What tombstone collection may remove from a record, and the keys that have something to remove.
+"""The data that tombstone collection may remove from records, and the keys that have such data.
 
-Three things in a record matter only while older writes may still arrive:
+Three kinds of data in a record are needed only while older writes may still arrive:
 
-* a tombstone, or an expired value, that has no live value beside it: the whole copy goes;
-* version vector entries of actors that wrote none of the live values: they are trimmed;
-* the ids of retired and superseded writes: they are trimmed as well.
+- A tombstone or an expired value without a live sibling. The whole record is purged.
+- Version vector entries of actors that wrote none of the live values. They are trimmed.
+- The ids of retired and superseded writes. They are trimmed too.
 
-Whether older writes may still arrive is decided by `dynamo_py.maintenance.tombstones.collector`,
-never by time. `trimmed` and the functions beside it are pure; a trimmed record has the same
-values, and its vector covers their dots. `CollectionCandidates` notes keys as their records are
-stored, up to a bound: the collector's scan finds the rest. Knows nothing of the ring or of other
-nodes.
+`dynamo_py.maintenance.tombstones.collector` decides whether older writes may still arrive. Elapsed
+time alone never decides that. `trimmed` and the other functions here are pure. A trimmed record has
+the same values as before, and its version vector still covers their dots.
+
+`CollectionCandidates` tracks keys as their records are stored, up to a limit. The collector's scan
+finds the remaining keys. This module knows nothing about the ring or other nodes.
 """
 
 from __future__ import annotations
@@ -23,25 +24,27 @@ from dynamo_py.causality import Record, VersionVector
 from dynamo_py.causality.attempts import LANE_KEPT_MS, has_lane, repeated_in, timestamp_of
 from dynamo_py.causality.hlc import milliseconds, timestamp_at
 
-NOTED_MAX = 50_000
-"""Keys noted at once. One costs some 200 bytes beside the key."""
+CANDIDATES_MAX = 50_000
+"""Maximum number of tracked candidates. Each takes about 200 bytes in addition to its key."""
 UNNEEDED_MAX = 3
-"""Vector entries without a sibling that wait until a key has not been written for a while. Each
-start of a node may add one to a key, and some keys are written all the time."""
+"""Maximum number of unneeded version vector entries that a record keeps until its key is idle. With
+more, it is trimmed without waiting, because each restart of a node can add an entry, and some keys
+are never idle."""
 FEW_LANES = 16
-"""Up to this number of lanes wait until a key has not been written for a while. Each client process
-may add one, and some keys are written by short-lived processes all the time."""
-_SPREAD = 7919  # a prime
+"""Number of lanes (series of one client's writes) that a record may always keep until its key is
+idle. With more, old lanes are trimmed without waiting, because each client process can add a lane,
+and short-lived processes write some keys constantly."""
+_SPREAD = 7919  # A prime.
 HORIZON_MS = 3_600_000
-"""A value that expires later than this from now is not noted, but left to a later scan."""
+"""Values that expire further in the future than this are not tracked. A later scan finds them."""
 
 
 def trimmed(record: Record) -> Record:
-    """``record`` without vector entries that no sibling needs, and without ids of past writes.
+    """Return ``record`` without unneeded version vector entries and ids of past writes.
 
-    All entries of an actor stay, or none: what is left still covers all siblings. The youngest
-    attempts stay as well, so that a put that is repeated only now is recognised. Returns ``record``
-    itself if there is nothing to trim.
+    An actor's entries are either all kept or all removed, so the remaining vector still covers
+    every sibling. The most recent write attempts are kept too, so that a late retry of a put is
+    still recognized. If there is nothing to trim, ``record`` itself is returned.
     """
     if not is_trimmable(record):
         return record
@@ -52,7 +55,7 @@ def trimmed(record: Record) -> Record:
     if len(entries) < len(vector.entries) or len(cloud) < len(vector.cloud):
         vector = VersionVector(entries, cloud)
     retired = _remembered_ids(record)
-    if is_overgrown(record):  # It is trimmed without waiting, so clients may still retry.
+    if is_overgrown(record):  # This trim does not wait, so clients may still retry.
         since = record.timestamp() - timestamp_at(LANE_KEPT_MS)
         recent = [each for each in record.retired if has_lane(each) and timestamp_of(each) > since]
         retired = tuple(sorted((*retired, *recent)))
@@ -60,12 +63,12 @@ def trimmed(record: Record) -> Record:
 
 
 def _remembered_ids(record: Record) -> tuple[bytes, ...]:
-    """The ids of repeated writes that follow from the attempts which the record remembers."""
+    """Return the retired ids to keep: writes of which the record remembers several attempts."""
     return tuple(repeated_in(set(record.superseded))) if record.retired else ()
 
 
 def is_trimmable(record: Record) -> bool:
-    """Whether `trimmed` would leave anything out."""
+    """Return whether `trimmed` would remove anything from ``record``."""
     vector, siblings = record.vector, record.siblings
     if len(vector.entries) > len(siblings):
         return True
@@ -76,43 +79,51 @@ def is_trimmable(record: Record) -> bool:
 
 
 def is_overgrown(record: Record) -> bool:
-    """Whether the record should be trimmed soon, even if its key is never idle.
+    """Return whether the record has so much obsolete metadata that trimming should not wait.
 
-    That is so if it has many vector entries without a sibling, or many lanes of which some are old.
+    This is true if it has many version vector entries that no sibling needs, or many lanes of which
+    some are old. Such a record is trimmed even if its key is never idle.
     """
     if len(record.retired) > FEW_LANES:
         oldest = next(filter(has_lane, record.retired), None)
-        # Twice the time that is kept, so that the next write does not call for another trim.
+        # Use twice the retention time, so that the next write does not trigger another trim.
         if oldest and record.timestamp() - timestamp_of(oldest) > 2 * timestamp_at(LANE_KEPT_MS):
             return True
     return len(record.vector.entries) > len(record.siblings) + UNNEEDED_MAX
 
 
 def is_gone_at(record: Record, now_ms: int) -> bool:
-    """Whether ``record`` has no live value at ``now_ms``."""
+    """Return whether all of the record's values are deleted or expired at ``now_ms``."""
     return not any(sibling.is_value_at(now_ms) for sibling in record.siblings)
 
 
 def gone_from_ms(record: Record) -> int | None:
-    """The wall-clock time from which `is_gone_at` holds; None if a value never expires."""
+    """Return the time at which the record's last value expires, or None if it never does.
+
+    This is the wall-clock time from which `is_gone_at` returns True.
+    """
     if any(s.value is not None and not s.expires_ms for s in record.siblings):
         return None
     return max((s.expires_ms for s in record.siblings if s.value is not None), default=0)
 
 
 class Candidate(msgspec.Struct, gc=False):
-    """A key whose copy may be collected, or trimmed, in time."""
+    """The schedule of a key whose record can eventually be purged or trimmed."""
 
     due_ms: int
-    """When to try, by the wall clock."""
+    """The wall-clock time of the next collection attempt."""
     old_ms: int
-    """From when its record is old enough to be dropped. One that is overgrown is tried sooner."""
+    """The time from which the record is old enough to be purged. `due_ms` is earlier than this if
+    the record `is_overgrown`."""
     blocked_by: str = ""
-    """What stood in the way of the last try."""
+    """The reason why the last collection attempt was blocked, if it was."""
 
 
 class CollectionCandidates:
-    """The candidates among this node's keys. Call it from the event loop's thread."""
+    """The keys on this node that tombstone collection should purge or trim, and when.
+
+    Use it only from the event loop's thread.
+    """
 
     def __init__(
         self,
@@ -120,27 +131,32 @@ class CollectionCandidates:
         wall_ms: Callable[[], int],
         after_ms: int,
         together_ms: int = 1,
-        noted_max: int = NOTED_MAX,
+        candidates_max: int = CANDIDATES_MAX,
     ) -> None:
-        """``after_ms`` is how old the youngest write of a record has to be.
+        """``after_ms`` is the minimum age of a record's newest write before it is collected.
 
-        Candidates of a partition that fall due within the same ``together_ms`` are due at its end:
-        it takes as many messages to collect one key as a hundred.
+        A partition's candidates that become due within the same window of ``together_ms`` are all
+        scheduled for the end of that window. Batching pays off, because collecting a hundred keys
+        takes no more messages than collecting one key.
         """
         self._wall_ms = wall_ms
         self._after_ms = after_ms
         self._together_ms = max(1, together_ms)
-        self._noted_max = noted_max
+        self._candidates_max = candidates_max
         self._candidates: dict[int, dict[bytes, Candidate]] = {}
-        """By partition and key."""
+        """The candidates, by partition and then by key."""
         self._first_due_ms: dict[int, int] = {}
-        """By partition: no candidate in it is due earlier."""
+        """For each partition, a lower bound on the due times of its candidates."""
         self.count = 0
         self.has_overflowed = False
-        """Whether a key was not noted for want of room since this was last set to False."""
+        """Whether a key was skipped because the table was full. The caller resets this flag."""
 
     def set_age(self, *, after_ms: int, together_ms: int) -> None:
-        """Use other ages than those of the constructor. A scan has to find the candidates again."""
+        """Change the constructor's ``after_ms`` and ``together_ms``.
+
+        If they differ from the current values, all candidates are dropped, and a scan has to find
+        them again.
+        """
         if (after_ms, together_ms) == (self._after_ms, self._together_ms):
             return
         self._after_ms, self._together_ms = after_ms, max(1, together_ms)
@@ -150,12 +166,15 @@ class CollectionCandidates:
 
     @property
     def is_crowded(self) -> bool:
-        """Whether more than half of the room is taken."""
-        return self.count > self._noted_max // 2
+        """Whether the table of candidates is more than half full."""
+        return self.count > self._candidates_max // 2
 
     def note(self, partition: int, key: bytes, record: Record | None) -> None:
-        """Note that the copy of ``key`` is now ``record``, or gone. O(siblings + entries)."""
-        old_ms = None if record is None else self._old_ms(record)
+        """Add, reschedule or remove the candidate for ``key``, after its record has changed.
+
+        ``record`` is None if the record was removed. Takes O(siblings + version vector entries).
+        """
+        old_ms = None if record is None else self._old_enough_at_ms(record)
         if old_ms is None:
             if self.count:
                 self.drop(partition, key)
@@ -166,14 +185,14 @@ class CollectionCandidates:
             known.old_ms = old_ms
         if record is not None and is_overgrown(record):
             if known is not None and known.blocked_by:
-                return  # It is tried again in time, however often it is written.
+                return  # Keep the scheduled retry, no matter how often the key is written.
             due_ms = self._wall_ms()
         else:
-            # Each partition has its own offset, so that they do not all fall due at once.
+            # Each partition has its own offset, so that they do not all become due together.
             due_ms = old_ms + (partition * _SPREAD - old_ms) % self._together_ms
-        if known is not None:  # The usual case: a key that is overwritten is overwritten again.
+        if known is not None:  # The usual case, because overwritten keys are overwritten again.
             known.due_ms, known.blocked_by = due_ms, ""
-        elif self.count >= self._noted_max:
+        elif self.count >= self._candidates_max:
             self.has_overflowed = True
             return
         else:
@@ -182,32 +201,35 @@ class CollectionCandidates:
         if due_ms < self._first_due_ms.get(partition, due_ms + 1):
             self._first_due_ms[partition] = due_ms
 
-    def _old_ms(self, record: Record) -> int | None:
-        """When the record is old enough; None if it has nothing to remove within `HORIZON_MS`."""
+    def _old_enough_at_ms(self, record: Record) -> int | None:
+        """Return the time at which the record is old enough to be purged or trimmed.
+
+        Returns None if it will have nothing to remove within `HORIZON_MS`.
+        """
         siblings, vector = record.siblings, record.vector
         if len(siblings) == 1:
             only = siblings[0]
             if only.value is None:
-                # A deleted key, whose delete may have been dated in the future.
+                # A deleted key. The timestamp of the delete may be in the future.
                 return min(milliseconds(only.timestamp), self._wall_ms()) + self._after_ms
             is_of_one_actor = vector.entries == (only.dot,) and not vector.cloud
             if is_of_one_actor and not (only.expires_ms or record.retired):
-                return None  # As for most records.
+                return None  # Most records end here.
             if len(vector.entries) > 1 or (record.retired and has_lane(record.retired[0])):
                 # The usual trimmable record: several coordinators or clients have written the key.
                 return min(milliseconds(only.timestamp), self._wall_ms()) + self._after_ms
         gone_ms = 0 if is_trimmable(record) else gone_from_ms(record)
         if gone_ms is None or (gone_ms and gone_ms > self._wall_ms() + HORIZON_MS):
             return None
-        youngest_ms = self._wall_ms()  # Without siblings there is no timestamp.
+        newest_ms = self._wall_ms()  # A record without siblings has no timestamp.
         if record.siblings:
-            # A clock that was ahead may have dated them in the future.
+            # A node whose clock was ahead may have written timestamps that are in the future.
             written_ms = milliseconds(max([s.timestamp for s in record.siblings]))
-            youngest_ms = min(written_ms, youngest_ms)
-        return max(youngest_ms + self._after_ms, gone_ms)
+            newest_ms = min(written_ms, newest_ms)
+        return max(newest_ms + self._after_ms, gone_ms)
 
     def drop(self, partition: int, key: bytes) -> None:
-        """Remove a key, if it is a candidate."""
+        """Stop tracking ``key``, if it is a candidate."""
         keys = self._candidates.get(partition)
         if keys is not None and keys.pop(key, None) is not None:
             self.count -= 1
@@ -220,13 +242,14 @@ class CollectionCandidates:
         self._first_due_ms.pop(partition, None)
 
     def partitions(self) -> list[int]:
-        """The partitions that have candidates, in ascending order."""
+        """Return the partitions that have candidates, in ascending order."""
         return sorted(self._candidates)
 
     def due(self, partition: int, limit: int) -> list[bytes]:
-        """Up to ``limit`` candidates that are due now. O(candidates of the partition).
+        """Return up to ``limit`` keys of the partition that are due for collection now.
 
-        O(1) while none is due: the first due time is kept.
+        Takes O(candidates in the partition). It takes O(1) while no key is due, because the
+        earliest due time is cached.
         """
         now_ms = self._wall_ms()
         latest_ms = self._latest_ms(now_ms)
@@ -248,27 +271,30 @@ class CollectionCandidates:
         return found
 
     def _latest_ms(self, now_ms: int) -> int:
-        """None is due later than this, unless it was noted while the clock was ahead."""
+        """Return the latest plausible due time. A later time was set while the clock was ahead."""
         return now_ms + max(self._after_ms, HORIZON_MS) + self._together_ms
 
-    def _has_come(self, time_ms: int) -> bool:
+    def _is_reached(self, time_ms: int) -> bool:
         now_ms = self._wall_ms()
         return not now_ms < time_ms <= self._latest_ms(now_ms)
 
     def is_old(self, partition: int, key: bytes) -> bool:
-        """Whether the key may be dropped by its age. It may have been written since it was due."""
+        """Return whether the key's record is old enough to be purged.
+
+        A key that was due may no longer be old enough, because it may have been written since.
+        """
         candidate = self._candidates.get(partition, {}).get(key)
-        return candidate is not None and self._has_come(candidate.old_ms)
+        return candidate is not None and self._is_reached(candidate.old_ms)
 
     def postpone(self, partition: int, key: bytes, *, until_ms: int, blocked_by: str) -> None:
-        """Do not return the key as due before ``until_ms``, if it still is due."""
+        """Delay a key's next collection attempt until ``until_ms``, if the key is still due."""
         candidate = self._candidates.get(partition, {}).get(key)
-        if candidate is not None and self._has_come(candidate.due_ms):
+        if candidate is not None and self._is_reached(candidate.due_ms):
             candidate.due_ms, candidate.blocked_by = until_ms, blocked_by
             self._first_due_ms[partition] = min(until_ms, self._first_due_ms[partition])
 
     def in_partition(self, partition: int) -> Iterator[Candidate]:
-        """The candidates of a partition."""
+        """Return an iterator over the candidates of a partition."""
         return iter(self._candidates.get(partition, {}).values())
 
     def _check(self) -> None:
@@ -277,4 +303,4 @@ class CollectionCandidates:
         assert self._candidates.keys() == self._first_due_ms.keys()
         for partition, keys in self._candidates.items():
             assert self._first_due_ms[partition] <= min(each.due_ms for each in keys.values())
-        assert 0 <= self.count <= self._noted_max
+        assert 0 <= self.count <= self._candidates_max

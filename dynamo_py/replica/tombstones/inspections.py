@@ -1,11 +1,12 @@
-"""A member's part in tombstone collection: what it has of some keys, and whether that has changed.
+"""A member's side of tombstone collection: report the state of keys, and watch them for changes.
 
-An inspection reports committed and synced state only. From the moment of the question its keys are
-watched: a copy or a hint of a key that is stored counts as a change, even if it is gone again
-later. So `Inspections.changed_since` covers all the time since the inspection.
+An inspection reports only state that is committed and synced to disk. Its keys are watched from the
+moment that the request arrives. Storing a record or a hint for a watched key counts as a change,
+even if it is removed again later. `Inspections.changed_since` therefore covers the entire time
+since the inspection.
 
-Only the newest inspection of each collector is watched, so the number of members bounds the
-memory. Knows nothing of the ring, of other nodes or of links.
+Only the newest inspection of each collector is watched, so memory use is bounded by the number of
+members. This module knows nothing about the ring, other nodes or connections.
 """
 
 from __future__ import annotations
@@ -26,9 +27,9 @@ from dynamo_py.wire.client.buckets import is_strong
 from dynamo_py.wire.peer.tombstones import KeyState
 
 KEYS_MAX = 200
-"""Keys of one inspection: some milliseconds of reading."""
+"""Maximum number of keys in one inspection. Reading them takes a few milliseconds."""
 
-# What stands in the way of a collection: `cluster status` shows it after the node's name.
+# Reasons why a node blocks a collection. `cluster status` prints them after the node's name.
 HINTED = "keeps hints for them"
 CHANGING = "is just storing them"
 DAMAGED = "has damaged records of them"
@@ -47,7 +48,10 @@ class _Watch(msgspec.Struct):
 
 
 class Inspections:
-    """Inspects this node's copies, and watches them. Call it from the event loop's thread."""
+    """Reports the stored state of keys to tombstone collectors, and watches them for changes.
+
+    Use it only from the event loop's thread.
+    """
 
     def __init__(
         self,
@@ -57,21 +61,21 @@ class Inspections:
         *,
         wall_ms: Callable[[], int],
     ) -> None:
-        """``read_committed`` reads a row without pending changes; it raises `Damaged`."""
+        """``read_committed`` reads a row, ignoring pending changes. It may raise `Damaged`."""
         self._store = store
         self._hints = hints
         self._read_committed = read_committed
         self._wall_ms = wall_ms
         self._watches: dict[bytes, _Watch] = {}
-        """By collector."""
+        """The current watch of each collector, by the collector's node id."""
         self._watched: dict[tuple[int, bytes], int] = {}
-        """How many watches each key is in."""
+        """The number of watches that include each key."""
         self.is_regrouping = False
-        """Whether older records of keys in sorted buckets may lie in other partitions."""
+        """Whether older records of keys in sorted buckets may still be in other partitions."""
         hints.on_kept.subscribe(self.note)
 
     def note(self, partition: int, key: bytes) -> None:
-        """Note that a copy, a hint or a proposal was stored, or is about to be."""
+        """Mark a watched key as changed, because a record, hint or proposal is stored for it."""
         if self._watched and (partition, key) in self._watched:
             for watch in self._watches.values():
                 if watch.partition == partition and key in watch.keys:
@@ -87,19 +91,19 @@ class Inspections:
         is_primary: bool,
         on_inspected: OnInspected,
     ) -> None:
-        """Call ``on_inspected`` with what is on disk of ``keys``, and watch them from now on.
+        """Start watching ``keys``, and call ``on_inspected`` with their state on disk.
 
-        A damaged copy is an obstacle at a primary only: others never get theirs repaired. Raises
-        `StorageError`.
+        A damaged record blocks the collection only if this node is a primary, because records on
+        other nodes are never repaired. Raises `StorageError` if the store rejects the request.
         """
         watch = _Watch(number, partition, tuple(keys))
-        self._replace(collector, watch)
+        self._replace_watch(collector, watch)
 
         def on_commit(error: StorageError | None) -> None:
             if error is not None:
                 on_inspected(error)
             else:
-                # All that is applied now is on disk: the next batch has not begun.
+                # Everything applied so far is on disk, because the next batch has not started.
                 on_inspected([self._state(watch, key, is_primary=is_primary) for key in keys])
 
         self._store.submit((), on_commit, durable=True)
@@ -124,7 +128,10 @@ class Inspections:
         return KeyState(digest_of(key, copy), is_gone_at(decode_record(copy), self._wall_ms()), "")
 
     def _has_hint(self, partition: int, key: bytes) -> bool:
-        """Whether a hint is on disk or pending. A damaged one is lost, and cannot come back."""
+        """Return whether the key has a committed or pending hint.
+
+        A damaged hint does not count, because it can never be delivered.
+        """
         if self._hints.get_or_nothing(partition, key) is not None:
             return True
         try:
@@ -133,40 +140,43 @@ class Inspections:
             return False
 
     def _has_proposal(self, partition: int, key: bytes) -> bool:
-        """Whether a record was accepted that may still replace a tombstone."""
+        """Return whether the key has an accepted Paxos proposal that could replace a tombstone."""
         try:
             return self._read_committed(Space.META, partition, PROPOSAL + key) is not None
         except Damaged:
             return False
 
     def changed_since(self, collector: bytes, number: int) -> list[int] | None:
-        """Indices of the keys that were stored since this inspection; None if it is not known."""
+        """Return the indices of the inspected keys that were written since inspection ``number``.
+
+        Returns None if this node is not watching that inspection.
+        """
         watch = self._watches.get(collector)
         if watch is None or watch.number != number:
             return None
         return [index for index, key in enumerate(watch.keys) if key in watch.changed]
 
     def keep(self, members: Collection[bytes]) -> None:
-        """End the watches for collectors that are no ``members`` any more."""
+        """Remove the watches of collectors that are no longer in ``members``."""
         for collector in [node for node in self._watches if node not in members]:
-            self._end(collector)
+            self._remove_watch(collector)
 
-    def _end(self, collector: bytes) -> None:
+    def _remove_watch(self, collector: bytes) -> None:
         before = self._watches.pop(collector, None)
         if before is not None:
             for key in before.keys:
                 self._count(before.partition, key, -1)
 
-    def _replace(self, collector: bytes, watch: _Watch) -> None:
-        self._end(collector)
+    def _replace_watch(self, collector: bytes, watch: _Watch) -> None:
+        self._remove_watch(collector)
         self._watches[collector] = watch
         for key in watch.keys:
             self._count(watch.partition, key, 1)
 
     def _count(self, partition: int, key: bytes, change: int) -> None:
-        left = self._watched.get((partition, key), 0) + change
-        if left:
-            self._watched[partition, key] = left
+        count = self._watched.get((partition, key), 0) + change
+        if count:
+            self._watched[partition, key] = count
         else:
             del self._watched[partition, key]
 

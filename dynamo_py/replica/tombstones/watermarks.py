@@ -1,11 +1,12 @@
-"""How far each node's store had come when it last took part in a tombstone collection. On disk.
+"""Watermarks: how far each node's store had advanced at its last tombstone collection.
 
-Once a tombstone is collected, a data directory that is older than the collection may still hold
-the deleted value, and nobody could tell it from a new one. So every member stores, before
-anything is collected, how far the stores of all members have come. A node that starts with less
-than its watermark was rolled back past a collection, and has to discard its records.
+After a tombstone has been purged, a data directory from before the collection may still hold the
+deleted value, and no node could distinguish that value from a new write. So before anything is
+purged, every member writes the current sequence number of every member's store to disk. If a node
+starts with a sequence number below its watermark, it was rolled back to before a collection, and
+must discard its records.
 
-Knows nothing of how a store's progress is counted.
+This module does not depend on how a store counts its progress.
 """
 
 from __future__ import annotations
@@ -18,22 +19,25 @@ from dynamo_py.errors import Damaged, StorageError
 from dynamo_py.replica.store import OnCommit, RowStore
 from dynamo_py.storage.engine import RowChange, Space
 
-_KEY = b"promises"  # A name on disk: it does not change.
+_KEY = b"promises"  # This name is stored on disk, so it must not change.
 _encode = msgspec.msgpack.Encoder().encode
 _decoder = msgspec.msgpack.Decoder(dict[bytes, int])
 
 
 class Watermarks:
-    """The watermarks that this node has stored. A damaged row counts as none."""
+    """The store sequence number of each member at its last tombstone collection, kept on disk.
+
+    A damaged row is treated as if no watermarks were stored.
+    """
 
     def __init__(self, store: RowStore) -> None:
         self._store = store
         self._sequences = _stored(store)
         self._is_stored = True
-        """Whether the row has all of `_sequences`, or will have once pending commits succeed."""
+        """Whether the stored row matches `_sequences`, or will once pending commits succeed."""
 
     def of(self, node: bytes) -> int:
-        """``node``'s watermark; 0 if it took part in no collection that is known here."""
+        """Return a node's watermark, or 0 if it has not taken part in any known collection."""
         return self._sequences.get(node, 0)
 
     def advance(
@@ -43,28 +47,29 @@ class Watermarks:
         *,
         is_removed: Callable[[bytes], bool] = lambda node: False,
     ) -> None:
-        """Raise the watermarks of these nodes; lower numbers change nothing.
+        """Raise the watermarks of the given nodes. A number below the current watermark is ignored.
 
-        Those of removed nodes go: none comes back, and none is asked for.
+        The watermarks of removed nodes are dropped, because a removed node never returns and its
+        watermark is never requested.
 
-        ``on_commit`` is called once all of them are on disk. Raises what the store raises.
+        ``on_commit`` is called once all watermarks are on disk. Store errors propagate.
         """
         known = self._sequences
-        news = {node: seen for node, seen in sequences if seen > known.get(node, 0)}
-        if not news and self._is_stored:
+        advanced = {node: seen for node, seen in sequences if seen > known.get(node, 0)}
+        if not advanced and self._is_stored:
             self._store.submit((), on_commit, durable=True)  # The row may still be pending.
             return
-        known.update(news)
+        known.update(advanced)
         for node in [node for node in known if is_removed(node)]:
             del known[node]
         self._is_stored = False
 
-        def note(error: StorageError | None) -> None:
+        def on_stored(error: StorageError | None) -> None:
             self._is_stored = self._is_stored and error is None
             on_commit(error)
 
         row = _encode(dict(sorted(known.items())))
-        self._store.submit((RowChange(Space.META, 0, _KEY, row),), note, durable=True)
+        self._store.submit((RowChange(Space.META, 0, _KEY, row),), on_stored, durable=True)
         self._is_stored = True
 
 

@@ -1,12 +1,12 @@
-"""A hash tree over the records of one partition: equal copies have equal roots. Pure.
+"""A pure Merkle tree over the records of one partition. Equal replicas have equal roots.
 
-The shape is fixed: a root, `FANOUT` inner nodes, `LEAVES` leaves. A key's leaf comes from bits of
-its hash that the ring does not use, so a partition's keys spread over all leaves. A leaf is the XOR
-of its records' digests, so a changed record is replaced without reading its neighbours, and the
-order of writes does not matter. Inner hashes and the root are computed when they are asked for.
-(Merkle 1987; DeCandia et al. 2007, section 4.7)
+The shape is fixed: a root, `FANOUT` inner nodes and `LEAVES` leaves. A key's leaf is chosen by bits
+of its hash that the ring does not use, so a partition's keys spread over all leaves. A leaf's hash
+is the XOR of its records' digests. A record can therefore be replaced without reading the other
+records in its leaf, and the order of writes does not matter. The inner hashes and the root are
+computed on demand. (Merkle 1987; DeCandia et al. 2007, section 4.7)
 
-Invariants: the tree depends on the set of (key, record) alone; only an empty tree has the root
+Invariants: the tree depends only on the set of (key, record) pairs. Only an empty tree has the root
 `EMPTY_HASH`, except with a probability of 1 in 2**64.
 """
 
@@ -22,30 +22,33 @@ from dynamo_py.config import LARGE_VALUE_BYTES
 LEAVES = 1024
 FANOUT = 32
 STEP_BYTES = 2 * 1024 * 1024
-"""So much of a large record takes a millisecond to hash."""
+"""Number of bytes of a large record that are hashed in one step, which takes about 1 ms."""
 LEAF_LEVEL = 2
-"""Level of the leaves: the root is on level 0, the inner nodes are on level 1."""
+"""The level of the leaves. The root is on level 0, and the inner nodes are on level 1."""
 EMPTY_HASH = 0
-"""The hash of a node without records below it."""
+"""The hash of a tree node that has no records below it."""
 
 _CHILDREN = struct.Struct(f">{FANOUT}Q")
 
 
 def leaf_of(key: bytes) -> int:
-    """The leaf of a routing key. The ring uses the other half of this hash."""
+    """Return the leaf index of a routing key, from the half of its hash that the ring ignores."""
     return mmh3.hash64(key, signed=False)[1] & (LEAVES - 1)
 
 
 def digest_of(key: bytes, record: bytes) -> int:
-    """A 64-bit hash of a key and its record's canonical bytes."""
+    """Return a 64-bit hash of a key and its record's canonical encoding."""
     if len(record) >= LARGE_VALUE_BYTES:
         return DigestInSteps(key, record).digest()
-    # With the key's length first, no other key and record give the same bytes.
+    # The length prefix ensures that no other key and record produce the same bytes.
     return mmh3.hash64(b"".join((len(key).to_bytes(4, "big"), key, record)), signed=False)[0]
 
 
 class DigestInSteps:
-    """The `digest_of` a large record, without a copy, and for an event loop with other work."""
+    """Computes `digest_of` for a large record incrementally, and without copying the record.
+
+    The event loop can do other work between the steps.
+    """
 
     def __init__(self, key: bytes, record: bytes) -> None:
         self._hasher = mmh3.mmh3_x64_128()
@@ -53,20 +56,20 @@ class DigestInSteps:
         self._rest = memoryview(record)
 
     def step(self) -> bool:
-        """Hash `STEP_BYTES` more; returns whether any are left."""
+        """Hash the next `STEP_BYTES` bytes, and return whether any bytes remain."""
         self._hasher.update(self._rest[:STEP_BYTES])
         self._rest = self._rest[STEP_BYTES:]
         return bool(self._rest)
 
     def digest(self) -> int:
-        """The digest. What no step has hashed yet is hashed now."""
+        """Hash any remaining bytes, and return the digest."""
         while self.step():
             pass
         return self._hasher.utupledigest()[0]
 
 
 class HashTree:
-    """The hash tree of one copy."""
+    """The Merkle tree of one replica of a partition."""
 
     __slots__ = ("_changed", "_inner", "_leaves", "_root")
 
@@ -74,14 +77,15 @@ class HashTree:
         self._leaves = array("Q", bytes(LEAVES * 8))
         self._inner = array("Q", bytes(FANOUT * 8))
         self._changed = 0
-        """A bit for each inner node whose leaves changed since its hash was computed."""
+        """A bit mask of the inner nodes whose leaves have changed since their hash was computed."""
         self._root: int | None = EMPTY_HASH
-        """Cached until the next change: many partitions are compared more often than written."""
+        """The cached root hash. Many partitions are compared more often than they are written."""
 
     def replace(self, key: bytes, old: bytes | None, new: bytes | None, old_digest: int = 0) -> int:
-        """Replace the record of ``key``; None stands for no record. O(len(old) + len(new)).
+        """Replace the record of ``key`` in the tree, and return the XOR of both records' digests.
 
-        ``old_digest`` is that of ``old``, if it is known. Returns what `add` was given.
+        None means that there is no record. Pass the digest of ``old`` as ``old_digest`` if you know
+        it. Takes O(len(old) + len(new)).
         """
         change = 0
         if old is not None:
@@ -92,20 +96,20 @@ class HashTree:
         return change
 
     def add(self, key: bytes, change: int) -> None:
-        """Add the digest of a record of ``key``, or remove it by adding it again."""
+        """XOR a record's digest into the key's leaf. Adding the same digest again removes it."""
         leaf = leaf_of(key)
         self._leaves[leaf] ^= change
         self._changed |= 1 << leaf // FANOUT
         self._root = None
 
     def root(self) -> int:
-        """The root's hash; `EMPTY_HASH` without records. O(changed leaves)."""
+        """Return the root hash, which is `EMPTY_HASH` for an empty tree. O(changed leaves)."""
         if self._root is None:
             self._root = _hash_of(self.children(0, 0))
         return self._root
 
     def children(self, level: int, index: int) -> list[int]:
-        """The `FANOUT` hashes below the root (level 0) or an inner node (level 1).
+        """Return the `FANOUT` child hashes of the root (level 0) or an inner node (level 1).
 
         Raises `IndexError` for any other node.
         """

@@ -1,13 +1,15 @@
-"""Digests of ranges of keys, so that two large copies find where they differ. Pure.
+"""Digests of key ranges, with which two large replicas locate their differences. No I/O.
 
-A leaf of the hash tree has keys from everywhere in a partition, so to read one leaf is to read the
-whole copy. A range is read on its own. One key in `RANGE_KEYS`, by its hash, is the last one of
-its range, so copies with the same keys have the same ranges, in whatever order these were written.
-The digest of a range is the XOR of its records' digests, as that of a leaf is.
+The keys of a Merkle tree leaf are scattered over the whole partition, so reading one leaf means
+scanning the whole replica. A range of consecutive keys can be read on its own. On average, one key
+in `RANGE_KEYS` marks the end of a range, depending only on the key's hash. Replicas with the same
+keys therefore have the same ranges, regardless of the order of writes. As with a leaf, the digest
+of a range is the XOR of its records' digests.
 
-A new key that ends a range splits the one in which it lies. What each part has is unknown then,
-until both are read again (`RangeDigests.next_unknown`), unless no key so far was greater: keys that
-come in order, as into a new copy, are never read again. Memory: some 100 bytes a range.
+A new key that ends a range splits an existing range in two. The digests of both parts are unknown
+until they are reread (`RangeDigests.next_unknown`). No reread is needed if the new key is the
+greatest so far. So keys that arrive in ascending order, as they do when a new replica is copied,
+are never reread. Each range takes about 100 bytes of memory.
 """
 
 from __future__ import annotations
@@ -20,51 +22,55 @@ import msgspec
 from dynamo_py.replica.trees.hash_tree import digest_of, leaf_of
 
 RANGE_KEYS = 256
-"""Keys of a range, on average: two pages of a scan. A divisor of the number of leaves."""
+"""Average number of keys in a range, about two scan pages. It must divide the number of leaves."""
 
 LARGE_COPY_KEYS = 8192
-"""Copies with fewer keys are compared by their leaves: to read them all takes no second."""
+"""Minimum number of keys for a replica to be compared by ranges. Smaller replicas are compared by
+their Merkle tree leaves, because scanning them takes less than a second."""
 
 RANGES_MAX = 2000
-"""Ranges of one answer: some 100 KB."""
+"""Maximum number of ranges in one reply, which then has about 100 KB."""
 
 RangeDigest = tuple[bytes | None, int | None]
-"""The last key of a range (None: it has no end), and the digest, or None while it is unknown."""
+"""A range's last key (None if it is unbounded) and its digest (None while that is unknown)."""
 
 
 KeysAfter = tuple[bytes, bytes | None]
-"""The keys after the first one, up to the second; None: up to the last."""
+"""A key range as (exclusive start, inclusive end). An end of None means that it is unbounded."""
 
 
 class UnreadRange(msgspec.Struct):
-    """A range whose digest is computed by a scan. Writes before its cursor are taken in."""
+    """A range whose digest is being recomputed by a scan.
+
+    Writes to keys that the scan has already passed update the partial digest directly.
+    """
 
     cursor: bytes
-    """The last key that was read."""
+    """The last key that the scan has read."""
     end: bytes | None
-    """The range's last key."""
+    """The last key of the range, or None if the range is unbounded."""
     digest: int = 0
 
 
 def ends_range(key: bytes) -> bool:
-    """Whether this key is the last one of its range."""
+    """Return whether ``key`` marks the end of a range. This depends only on the key's hash."""
     return not leaf_of(key) % RANGE_KEYS
 
 
 class RangeDigests:
-    """The ranges of one copy."""
+    """The key ranges of one replica, with a digest for each range."""
 
     __slots__ = ("_digests", "_ends", "_greatest")
 
     def __init__(self) -> None:
         self._ends: list[bytes] = []
-        """The last keys of all ranges but the last one."""
+        """The last key of each range, except for the final range, which is unbounded."""
         self._digests: list[int | UnreadRange] = [0]
         self._greatest = b""
         """The greatest key that was ever added."""
 
     def add(self, key: bytes, change: int) -> None:
-        """Add the digest of a record of ``key``, or remove it by adding it again."""
+        """XOR a record's digest into the key's range. Adding the same digest again removes it."""
         if key > self._greatest:
             self._greatest = key
         at = bisect_left(self._ends, key)
@@ -75,7 +81,7 @@ class RangeDigests:
             digest.digest ^= change
 
     def split(self, key: bytes) -> None:
-        """``key``, which ends a range, is new, and is added next."""
+        """Split a range at a new boundary key. Call this just before you `add` that key."""
         at = bisect_left(self._ends, key)
         self._ends.insert(at, key)
         if key > self._greatest:
@@ -86,7 +92,7 @@ class RangeDigests:
             self._digests[at : at + 1] = [self._unread(at), self._unread(at + 1)]
 
     def join(self, key: bytes) -> None:
-        """``key``, which ended a range, is gone."""
+        """Join the two ranges around the boundary ``key``, because that key was removed."""
         at = bisect_left(self._ends, key)
         del self._ends[at]
         before, after = self._digests[at : at + 2]
@@ -102,13 +108,17 @@ class RangeDigests:
         return self._ends[at] if at < len(self._ends) else None
 
     def next_unknown(self) -> UnreadRange | None:
-        """The first range whose digest is unknown; None if there is none."""
+        """Return the first range whose digest is unknown, or None if all digests are known."""
         return next((each for each in self._digests if isinstance(each, UnreadRange)), None)
 
     def take(
         self, unread: UnreadRange, rows: Iterable[tuple[bytes, bytes]], reached: bytes | None
     ) -> None:
-        """Take in the rows that follow its cursor, up to ``reached``; None: up to its end."""
+        """Add the next scanned rows to the digest of a range that is being reread.
+
+        ``reached`` is the last key that the scan has covered. None means that the scan has reached
+        the end of the range, so its digest is now known.
+        """
         for key, record in rows:
             unread.digest ^= digest_of(key, record)
         if reached is not None:
@@ -117,7 +127,10 @@ class RangeDigests:
             self._digests[self._digests.index(unread)] = unread.digest
 
     def page(self, start: bytes, limit: int) -> list[RangeDigest]:
-        """The ranges that begin after ``start``, the end of a range, or with the first key."""
+        """Return up to ``limit`` ranges that follow ``start``, with their digests.
+
+        ``start`` is the last key of a range, or empty to start with the first range.
+        """
         first = bisect_left(self._ends, start + b"\0") if start else 0
         return [
             (self._end(at), digest if isinstance(digest, int) else None)
@@ -138,10 +151,12 @@ class RangeDigests:
 def differing_ranges(
     mine: Sequence[RangeDigest], theirs: Sequence[RangeDigest], start: bytes
 ) -> tuple[list[KeysAfter], bytes | None]:
-    """The ranges after ``start`` of which the digests differ, or one is unknown.
+    """Compare two replicas' range digests after ``start``, and return the ranges that differ.
 
-    Where only one side has the end of a range, that counts together with the next one. Also returns
-    how far both lists tell: up to this key, or None if it is the end.
+    A range whose digest is unknown on either side counts as different. If only one replica has a
+    boundary, the ranges on both sides of it are compared as a single range.
+
+    Also returns the last key that both lists cover, or None if both reach the end of the partition.
     """
     common = {end for end, _ in mine} & {end for end, _ in theirs}
     if not common:
@@ -156,7 +171,7 @@ def differing_ranges(
 
 
 def adjoined(ranges: Iterable[KeysAfter]) -> list[KeysAfter]:
-    """Neighbours as one range."""
+    """Merge adjacent ranges into single ranges."""
     found: list[KeysAfter] = []
     for start, end in ranges:
         if found and found[-1][1] == start:
@@ -166,7 +181,7 @@ def adjoined(ranges: Iterable[KeysAfter]) -> list[KeysAfter]:
 
 
 def _joined(ranges: Iterable[RangeDigest], ends: Container[bytes | None]) -> Iterator[RangeDigest]:
-    """The ranges joined to those that have these ``ends``."""
+    """Combine consecutive ranges and their digests, keeping only the boundaries in ``ends``."""
     total: int | None = 0
     for end, digest in ranges:
         total = None if total is None or digest is None else total ^ digest

@@ -1,11 +1,13 @@
-"""Decides which records two copies of a partition exchange. Pure.
+"""Pure functions that decide which records two replicas of a partition must exchange.
 
-Of each key that differs there are two version vectors. A copy whose vector descends the other's
-has nothing to fetch. If neither does, or both do and the records still differ (one has retired a
-write that the other has not), both need the other's record.
+For each key that differs, the two version vectors are compared. A replica whose vector descends
+from the other vector has seen all its writes, and has nothing to fetch. If neither vector descends
+from the other, each replica needs the other's record. The same is true if the vectors are equal but
+the records differ, which happens if only one replica has retired a write.
 
-Two copies never hold one dot with different values, since a dot is issued once. If they do, a disk
-or a program has failed, and merging cannot tell which value is right: `reused_dots` finds them.
+Two replicas never hold different values for the same dot, because each dot is issued only once. If
+they do, a disk or a program is faulty, and a merge cannot determine which value is right.
+`reused_dots` detects such dots.
 """
 
 from __future__ import annotations
@@ -22,9 +24,9 @@ from dynamo_py.wire.peer.anti_entropy import LeafRow
 
 
 class RepairPlan(msgspec.Struct, frozen=True):
-    """The keys whose records this node fetches from its peer, and those that it pushes there.
+    """The keys whose records this node must fetch from its peer, and push to its peer.
 
-    A key in both is fetched first, so that the merged record is pushed.
+    A key that is in both lists is fetched first, so that the merged record is pushed.
     """
 
     fetch: tuple[bytes, ...]
@@ -32,12 +34,15 @@ class RepairPlan(msgspec.Struct, frozen=True):
 
     @property
     def keys(self) -> int:
-        """How many keys differ."""
+        """The number of keys that differ."""
         return len(set(self.fetch) | set(self.push))
 
 
 def differing(mine: Sequence[int], theirs: Sequence[int]) -> list[int]:
-    """The indices at which two lists of hashes differ. `ProtocolError` if their lengths do."""
+    """Return the indices at which two lists of hashes differ.
+
+    Raises `ProtocolError` if the lists have different lengths.
+    """
     if len(mine) != len(theirs):
         raise ProtocolError(f"expected {len(mine)} hashes, received {len(theirs)}")
     return [index for index, hash_ in enumerate(mine) if hash_ != theirs[index]]
@@ -48,11 +53,14 @@ def plan_repair(
     unknown_there: Iterable[bytes],
     copy_of: Callable[[bytes], bytes | None],
 ) -> RepairPlan:
-    """Plan the repair of the keys in the peer's ``rows``, and of those with a digest unknown there.
+    """Decide which records to fetch from the peer and which to push to it.
 
-    A key for which the peer has another record may be in both. ``copy_of`` reads this node's
-    current record: it may have become equal meanwhile. Raises `ProtocolError` for a row without a
-    valid context.
+    ``rows`` describes the peer's records that differ from this node's. ``unknown_there`` lists this
+    node's keys whose digests the peer does not have. A key can be in both, if the peer has a
+    different record for it. ``copy_of`` reads this node's current record, which may have become
+    equal to the peer's in the meantime.
+
+    Raises `ProtocolError` if a row has no valid context.
     """
     fetch: list[bytes] = []
     push: list[bytes] = []
@@ -72,7 +80,7 @@ def plan_repair(
 
 
 def _compare(copy: bytes | None, theirs: VersionVector) -> tuple[bool, bool]:
-    """Whether this node's record lacks something of the peer's, and the other way round."""
+    """Return whether this node needs the peer's record, and whether the peer needs this node's."""
     if copy is None:
         return True, False
     mine = decode_record(copy).vector
@@ -90,11 +98,11 @@ def _vector(row: LeafRow) -> VersionVector:
 
 
 def reused_dots(mine: Record, theirs: Record) -> list[Dot]:
-    """The dots under which the two records hold different values: none, unless after a fault."""
+    """Return the dots for which the records hold different values. Only a fault causes any."""
     held = {sibling.dot: sibling for sibling in mine.siblings}
     return [s.dot for s in theirs.siblings if held.get(s.dot, s) != s]
 
 
 def newest_ms(record: Record) -> int:
-    """When the record's newest write was made, in milliseconds since 1970; 0 without any."""
+    """Return the time of the record's newest write, in ms since 1970, or 0 if it has none."""
     return milliseconds(record.context().timestamp)

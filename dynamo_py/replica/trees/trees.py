@@ -1,22 +1,23 @@
-"""The hash trees of a node's copies: built by a scan, then updated by each write.
+"""The Merkle trees of a node's replicas. Each is built by a scan, and then updated by every write.
 
-A tree is built when it is first asked for (`want`), by scanning the partition in key order, a page
-at a time (`build_page`). A write during the scan changes the tree if the scan has passed its key
-(`note`); otherwise the scan will read it.
+A tree is built when it is first requested (`want`), by scanning the partition in key order, one
+page at a time (`build_page`). A write during the scan updates the tree if the scan has already
+passed its key (`note`). Otherwise, the scan will read the new record later.
 
     no tree --want--> building --end of the scan--> built
-    any tree --mark_dirty (damage found, or a commit failed)--> building, from the first key on
+    any tree --mark_dirty (damage found, or a commit failed)--> building, from the first key
 
-A large record is hashed in steps (`build_page`), for which its event loop would else stand still.
-Until then its tree counts as being built.
+A large record is hashed in steps (`build_page`), so that it does not block the event loop. Its tree
+counts as still being built until the last step.
 
-A damaged record is left out of its tree. An exchange can use such a tree, to find what other copies
-have in its place, but `is_built` is False for it.
+A damaged record is left out of its tree, and `is_built` returns False for that tree. An
+anti-entropy exchange can still use the tree to fetch the record from other replicas.
 
-Memory: 8 KiB for each tree, 2 MiB on a node that holds all of 256 partitions; and half a byte a
-record for the digests of ranges (`dynamo_py.replica.trees.range_digests`).
+Each tree takes 8 KiB of memory, or 2 MiB in total on a node that holds all of 256 partitions. The
+range digests (`dynamo_py.replica.trees.range_digests`) add half a byte per record.
 
-Invariant: a built tree is the tree of the records that the store shows, pending changes included.
+Invariant: a built tree matches the records that are visible in the store, including pending
+changes.
 """
 
 from __future__ import annotations
@@ -41,17 +42,21 @@ from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.storage.engine import ALL_KEYS, Space
 
 PAGE_ROWS = 200
-"""Rows read by one `Trees.build_page`: about a millisecond's work with values of 1 KiB."""
+"""Number of rows that one `Trees.build_page` reads. With 1 KiB values, this takes about 1 ms."""
 
 LARGE_GROUP_KEYS = 8192
-"""From so many keys on the size of a group is known within some tenths."""
+"""Minimum size of a group that `Trees.largest_groups` reports. Group sizes are estimated from a
+sample, and from this size on the error is at most a few tens of percent."""
 
 UNHASHED_MAX = 4
-"""So many large records wait to be hashed at most, since each is kept in memory until then."""
+"""Maximum number of large records waiting to be hashed. Each stays in memory while it waits."""
 
 
 class _Tree:
-    """A tree, the size of its copy, and the last key scanned (``cursor``; None: all are)."""
+    """One replica's Merkle tree, range digests and size.
+
+    ``cursor`` is the last key that the building scan has read, or None if the scan has finished.
+    """
 
     __slots__ = ("bytes", "cursor", "groups", "has_damage", "hashes", "keys", "ranges")
 
@@ -59,24 +64,24 @@ class _Tree:
         self.hashes = HashTree()
         self.ranges = RangeDigests()
         self.groups: Counter[bytes] = Counter()
-        """How many ranges end in each group of a sorted bucket: a sample of its keys."""
+        """The number of range boundaries in each group of a sorted bucket, to estimate its size."""
         self.cursor: bytes | None = b""
         self.has_damage = False
         self.keys = 0
         self.bytes = 0
-        """Of keys and records."""
+        """The total size of the keys and records."""
 
     def add(self, key: bytes, record: bytes) -> None:
-        """Take in a record that the scan has read."""
+        """Count and hash a record that the scan has read."""
         self.count(key, None, record)
         self.hash(key, None, record)
 
     def hash(self, key: bytes, old: bytes | None, new: bytes | None, old_digest: int = 0) -> None:
-        """As `HashTree.replace`, for a change that is counted."""
+        """Update the tree and the range digests for a changed record. Call `count` first."""
         self.ranges.add(key, self.hashes.replace(key, old, new, old_digest))
 
     def count(self, key: bytes, old: bytes | None, new: bytes | None) -> None:
-        """Count ``new`` in place of ``old``."""
+        """Update the sizes and the range boundaries when the record ``new`` replaces ``old``."""
         self.bytes += len(new or b"") - len(old or b"")
         if (old is None) == (new is None):
             return
@@ -96,7 +101,7 @@ class _Tree:
 
 
 class Trees:
-    """One tree for each partition that was asked for. For the event loop's thread only."""
+    """A Merkle tree for each requested partition. Use it only from the event loop's thread."""
 
     def __init__(self, store: RowStore, *, on_damage: Callable[[int], None]) -> None:
         """``on_damage`` is called with the partition when a scan finds a damaged record."""
@@ -104,9 +109,9 @@ class Trees:
         self._on_damage = on_damage
         self._trees: dict[int, _Tree] = {}
         self._unhashed: dict[tuple[int, bytes], DigestInSteps] = {}
-        """The large records that their trees lack, by partition and key."""
+        """Large records that are not yet hashed into their trees, by partition and key."""
         self.on_wanted: Subscribers[[]] = Subscribers()
-        """Called when there is a tree to build."""
+        """Called when a tree needs to be built."""
 
     # --- changes --------------------------------------------------------------------------------
 
@@ -118,9 +123,9 @@ class Trees:
         new: bytes | None,
         old_digest: int = 0,
     ) -> None:
-        """Take in a change that the store has accepted: ``key`` had ``old`` and has ``new``.
+        """Update the tree after the store has accepted a change of ``key`` from ``old`` to ``new``.
 
-        ``old_digest`` is the digest of ``old``, if it is known.
+        Pass the digest of ``old`` as ``old_digest`` if you know it.
         """
         tree = self._trees.get(partition)
         if tree is None or not (tree.cursor is None or key <= tree.cursor):
@@ -134,7 +139,10 @@ class Trees:
     def _hash_large(
         self, partition: int, key: bytes, old: bytes | None, new: bytes | None, old_digest: int
     ) -> None:
-        """As `_Tree.hash`, where ``old`` may not be hashed yet, and ``new`` is left for later."""
+        """Update the tree like `_Tree.hash`, but defer the hashing of ``new`` if it is large.
+
+        If ``old`` was itself still waiting to be hashed, it is simply discarded.
+        """
         if self._unhashed.pop((partition, key), None) is not None:
             old = None
         if new is not None and len(new) >= LARGE_VALUE_BYTES and len(self._unhashed) < UNHASHED_MAX:
@@ -144,7 +152,7 @@ class Trees:
         self._trees[partition].hash(key, old, new, old_digest)
 
     def _hash_more(self, partition: int) -> None:
-        """Take one step with a large record of this partition."""
+        """Hash the next part of one of the partition's waiting large records."""
         for (its_partition, key), digest in self._unhashed.items():
             if its_partition == partition:
                 if not digest.step():
@@ -154,61 +162,64 @@ class Trees:
                     del self._unhashed[partition, key]
                 return
 
-    def _forget_unhashed(self, partition: int) -> None:
-        for place in [each for each in self._unhashed if each[0] == partition]:
-            del self._unhashed[place]
+    def _drop_unhashed(self, partition: int) -> None:
+        for address in [each for each in self._unhashed if each[0] == partition]:
+            del self._unhashed[address]
 
     def _is_complete(self, partition: int, tree: _Tree) -> bool:
-        """Whether all records that it should have are in the tree."""
+        """Return whether the scan has finished and all large records have been hashed."""
         is_hashed = not any(each == partition for each, _ in self._unhashed)
         return tree.cursor is None and is_hashed
 
     def mark_dirty(self, partition: int) -> None:
-        """Build the partition's tree again: it may contain records that are lost."""
+        """Rebuild the partition's tree, because it may include records that were lost."""
         if partition in self._trees:
             self._trees[partition] = _Tree()
-            self._forget_unhashed(partition)
+            self._drop_unhashed(partition)
             self.on_wanted()
 
     def damage_found(self, partition: int) -> None:
-        """Build the tree again after a read found damage, unless its scan has found some too."""
+        """Rebuild the tree after a read found damage, unless its scan already found damage."""
         if not self.has_damage(partition):
             self.mark_dirty(partition)
 
     def mark_all_dirty(self) -> None:
-        """Build all trees again: a failed commit has lost records that they contain."""
+        """Rebuild all trees, because a failed commit has lost records that they include."""
         for partition in list(self._trees):
             self.mark_dirty(partition)
 
     def drop(self, partition: int) -> None:
-        """Free the tree of a partition that this node does not hold any more."""
+        """Free the tree of a partition that this node no longer holds."""
         self._trees.pop(partition, None)
-        self._forget_unhashed(partition)
+        self._drop_unhashed(partition)
 
     # --- building -------------------------------------------------------------------------------
 
     def want(self, partition: int) -> None:
-        """Have the partition's tree built if there is none."""
+        """Request that the partition's tree be built, unless it already exists."""
         if partition not in self._trees:
             self._trees[partition] = _Tree()
             self.on_wanted()
 
     @property
     def partitions(self) -> list[int]:
-        """The partitions that have a tree, or will have, sorted."""
+        """The sorted partitions whose trees are built or being built."""
         return sorted(self._trees)
 
     def unbuilt(self) -> list[int]:
-        """The partitions whose trees are being built, sorted."""
+        """Return the sorted partitions whose trees are still being built."""
         return sorted(p for p, tree in self._trees.items() if not self._is_complete(p, tree))
 
     def is_building(self, partition: int) -> bool:
-        """Whether the partition's tree is being built."""
+        """Return whether the partition's tree is still being built."""
         tree = self._trees.get(partition)
         return tree is not None and not self._is_complete(partition, tree)
 
     def build_page(self, partition: int) -> None:
-        """Scan the next page of a partition whose tree is being built; else do nothing."""
+        """Do the next step of building the partition's tree, if any work remains.
+
+        A step scans one page of records or, after the scan, hashes part of a large record.
+        """
         tree = self._trees.get(partition)
         if tree is None or tree.cursor is None:
             self._hash_more(partition)
@@ -222,9 +233,10 @@ class Trees:
             self._on_damage(partition)
 
     def read_range(self, partition: int) -> bool:
-        """Read a page of a range that writes have split; returns whether there was any.
+        """Reread one page of a key range whose digest is unknown, because a write has split it.
 
-        Only of large copies: of others nobody asks for ranges.
+        Returns whether there was such a range. This applies only to large replicas, because small
+        replicas are never compared by ranges.
         """
         tree = self._trees.get(partition)
         if tree is None or tree.keys < LARGE_COPY_KEYS or not self._is_complete(partition, tree):
@@ -243,17 +255,20 @@ class Trees:
     # --- reading --------------------------------------------------------------------------------
 
     def is_built(self, partition: int) -> bool:
-        """Whether the tree contains all records of the copy: it is complete, and without damage."""
+        """Return whether the tree includes every record: it is complete and found no damage."""
         tree = self._trees.get(partition)
         return tree is not None and self._is_complete(partition, tree) and not tree.has_damage
 
     def has_damage(self, partition: int) -> bool:
-        """Whether the scan has found a damaged record, which the tree lacks."""
+        """Return whether the scan found a damaged record, which is missing from the tree."""
         tree = self._trees.get(partition)
         return tree is not None and tree.has_damage
 
     def tree(self, partition: int) -> HashTree | None:
-        """The tree, without damaged records. None until it is built, which this call requests."""
+        """Return the partition's Merkle tree, or None if it is not built yet.
+
+        If there is no tree, this call requests it. The tree omits damaged records.
+        """
         tree = self._trees.get(partition)
         if tree is None:
             self.want(partition)
@@ -261,16 +276,17 @@ class Trees:
         return tree.hashes if self._is_complete(partition, tree) else None
 
     def ranges(self, partition: int, start: bytes, limit: int) -> list[RangeDigest]:
-        """The digests of the next ranges of a built tree; none while it is being built."""
+        """Return the range digests after ``start``, or an empty list if the tree is not built."""
         tree = self._trees.get(partition)
         is_complete = tree is not None and self._is_complete(partition, tree)
         return tree.ranges.page(start, limit) if tree is not None and is_complete else []
 
     def largest_groups(self, count: int) -> list[tuple[bytes, int]]:
-        """The largest groups of sorted buckets, and about how many keys each has.
+        """Return the ``count`` largest groups of sorted buckets, with their estimated key counts.
 
-        Only those of `LARGE_GROUP_KEYS` or more, in partitions that have a tree: on a node that is
-        alone there is nothing to spread a group over. O(n) for n groups of some hundred keys.
+        Only groups with at least `LARGE_GROUP_KEYS` keys are reported, and only from partitions
+        that have a tree. That is enough, because a large group cannot unbalance a cluster of one
+        node. Takes O(n), where n is the number of groups with at least a few hundred keys.
         """
         samples = LARGE_GROUP_KEYS // RANGE_KEYS
         found = (
@@ -282,7 +298,7 @@ class Trees:
         return nlargest(count, found, key=itemgetter(1))
 
     def size(self, partition: int) -> tuple[int, int]:
-        """Keys and bytes of the copy, as far as its tree was scanned."""
+        """Return the replica's number of keys and size in bytes, as far as it has been scanned."""
         tree = self._trees.get(partition)
         return (0, 0) if tree is None else (tree.keys, tree.bytes)
 
@@ -294,13 +310,13 @@ class Trees:
                 self._check_tree(partition)
 
     def _check_tree(self, partition: int) -> None:
-        """Compare a built tree with a new one from a full scan."""
+        """Assert that a built tree equals a new tree from a full scan."""
         fresh = _Tree()
         start: bytes | None = b""
         while start is not None:
             page = self._store.scan(Space.RECORDS, partition, start, PAGE_ROWS)
             if page.damaged_keys:
-                return  # Not found by a read or a build yet, so the tree still contains the record.
+                return  # No read or build has found the damage yet, so the tree has the record.
             for key, record in page.rows:
                 fresh.add(key, record)
             start = page.next_start

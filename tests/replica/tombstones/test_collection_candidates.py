@@ -243,7 +243,7 @@ def clock() -> Clock:
 
 @pytest.fixture
 def candidates(clock) -> CollectionCandidates:
-    return CollectionCandidates(wall_ms=lambda: clock.now_ms, after_ms=AFTER_MS, noted_max=3)
+    return CollectionCandidates(wall_ms=lambda: clock.now_ms, after_ms=AFTER_MS, candidates_max=3)
 
 
 TOMBSTONE = record(sibling(1, value=None))
