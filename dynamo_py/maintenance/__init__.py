@@ -1,1 +1,1 @@
-"""Maintenance: a node's background work, each loop supervised, all of it under one throttle."""
+"""A node's background work. Each loop is supervised, and all loops share one throttle."""

@@ -1,7 +1,7 @@
-"""A node's background work: constructs its parts, runs their loops, and passes events on to them.
+"""Builds the parts of a node's background work, runs their loops, and forwards events to them.
 
-All loops share one throttle. Work that carries records between nodes is registered in
-`Peers.in_flight`, so that tombstone collection can wait for it.
+All loops share one throttle. Work that moves records between nodes is registered in
+`Peers.in_flight`, so that tombstone collection can wait for it to finish.
 """
 
 from __future__ import annotations
@@ -68,10 +68,10 @@ class Background:
         on_left: Callable[[], None],
         on_unexpected: OnUnexpected,
     ) -> None:
-        """Suspends all votes until the data directory is known to be current.
+        """Build the parts. No replica counts as in sync until rollback detection has finished.
 
-        ``answering_at`` returns the node to which there is a link at an address. ``on_left`` is
-        called when this node has left the cluster, and another member knows it.
+        ``answering_at`` returns the id of the node that is connected at a given address.
+        ``on_left`` is called when this node has left the cluster and another member knows it.
         """
         self._copies, self._membership, self._up = copies, membership, frozenset[bytes]()
         replica = copies.replica
@@ -108,7 +108,7 @@ class Background:
             voting_copies,
             membership,
             peers,
-            begin_again=self.bootstrap.begin_again,
+            restart_bootstrap=self.bootstrap.restart_all,
             discard=partial(discard_all, copies, proposals, membership.state.partitions),
         )
 
@@ -129,7 +129,11 @@ class Background:
         return self._membership.view
 
     async def run(self, supervisor: Supervisor) -> None:
-        """Run every loop until cancelled, all but one once the data directory is known."""
+        """Run all background loops until cancelled.
+
+        Rollback detection starts first. The other loops start when it has finished checking the
+        data directory.
+        """
         loops = (
             ("transfer sender", self.sender.run),
             ("takeover", self._takeover.run),
@@ -156,12 +160,12 @@ class Background:
                 nursery.start_soon(run, name, loop)
 
     def configure(self, config: NodeConfig) -> None:
-        """Go on with other intervals."""
+        """Apply a new anti-entropy interval and a new minimum age for collecting tombstones."""
         self.exchange_scheduler.set_interval(config.exchange_interval_s)
         self.tombstone_collector.set_age(config.forget_after_s)
 
     def transfers(self) -> Transfers:
-        """The partitions that this node is receiving, and what it has to give away and clean up."""
+        """Report the partitions being received, and the tokens and replicas still to give up."""
         name = self._view().name_of(self._view().me)
         to_give = self.sender.tokens_left
         return Transfers(
@@ -172,22 +176,22 @@ class Background:
         )
 
     def blocked_transfers(self) -> list[tuple[int, str]]:
-        """Why tokens could not be given away yet: the number of tokens for each reason."""
+        """Return (number of tokens, reason) for each reason that is blocking transfers."""
         waits = Counter(self.sender.blocked().values())
         return sorted((count, why) for why, count in waits.items())
 
     def commit_failed(self) -> None:
-        """A commit failed: records that copies were confirmed with may be lost."""
+        """Handle a failed commit, which may have lost records of replicas already confirmed."""
         self.receiver.discard_confirmations()
         self.cleanup.recheck_all()
 
     def on_damage(self, partition: int) -> None:
-        """A damaged record was found in the partition."""
+        """Handle the discovery of a damaged record in ``partition``."""
         self.receiver.discard_confirmation(partition)
         self.bootstrap.on_damage(partition)
 
     def on_view(self, view: ClusterView) -> None:
-        """The cluster's view has changed."""
+        """Tell the background loops that this node's view of the cluster has changed."""
         self.bootstrap.notify()
         self.regrouping.notify()
         if view.up != self._up:
@@ -198,14 +202,15 @@ class Background:
         self.hint_delivery.notify()
 
     def on_placement(self, before: Placement) -> None:
-        """The ownership table has changed; ``before`` is the old placement."""
+        """Handle a change of the ownership table. ``before`` is the previous placement."""
         self.bootstrap.on_placement(before)
-        self.receiver.on_placement()  # After `bootstrap`, which asks it for confirmed copies.
+        # This must come after `bootstrap`, which asks the receiver for its confirmed replicas.
+        self.receiver.on_placement()
         self.cleanup.on_placement()
         self.hint_delivery.on_placement()
 
     def metrics(self) -> dict[str, float]:
-        """The metrics by name."""
+        """Return the metrics by name."""
         return {
             **self.throttle.metrics(),
             **self.anti_entropy.metrics(),

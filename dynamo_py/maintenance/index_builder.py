@@ -1,7 +1,10 @@
-"""Gives records from before a field was indexed their entries, and removes entries that are left.
+"""Builds secondary indexes in the background, and removes obsolete index entries.
 
-Both read a page of rows with each permit of background work. Once somebody looks for entries that
-are not there yet, building asks for none: each page of such a find reads all records of its bucket.
+*Building* adds the entries for records that were written before their field was indexed. *Sweeping*
+removes the entries that no longer match a record. Both read one page of rows per throttle permit.
+
+If a `find` needs an index that is not complete yet, building bypasses the throttle, because until
+the index is complete, each page of that `find` has to read all records of the bucket.
 """
 
 from __future__ import annotations
@@ -24,21 +27,22 @@ from dynamo_py.replica.trees.hash_tree import digest_of
 from dynamo_py.storage.engine import ALL_KEYS, KeyRange, RowChange, Space, with_prefix
 from dynamo_py.wire.keys import SEPARATOR
 
-ROWS_AT_ONCE = 100
-"""Records read, or entries compared with theirs, with one permit."""
+PAGE_ROWS = 100
+"""Number of records read, or of index entries checked against their records, per throttle
+permit."""
 
 log = get_logger(__name__)
 
 
-class _Derived(NamedTuple):
-    """The entries that a record should have, and the digest of that record."""
+class _ExpectedEntries(NamedTuple):
+    """The index entries that a record should have, and the digest of that record."""
 
     digest: int
     entries: set[bytes]
 
 
 class IndexBuilder:
-    """Keeps the index of one node complete."""
+    """Keeps one node's secondary indexes complete."""
 
     def __init__(
         self,
@@ -54,14 +58,14 @@ class IndexBuilder:
         self._changed = trio.Event()
 
     def on_view(self, view: ClusterView) -> None:
-        """Index what the properties of buckets ask for."""
+        """Start indexing the fields that the bucket properties in ``view`` list."""
         if view.buckets is not self._buckets:
             self._buckets = view.buckets
             if self._parts.want(view.buckets.indexed()):
                 self._changed.set()
 
     async def run(self) -> None:
-        """Build and sweep until cancelled."""
+        """Build missing index entries and remove obsolete entries, until cancelled."""
         while True:
             self._changed = trio.Event()
             unbuilt = self._parts.unbuilt()
@@ -73,18 +77,19 @@ class IndexBuilder:
                 await self._changed.wait()
 
     async def _build(self, name: str, partition: int) -> None:
-        """Index one partition of a bucket, or of all."""
+        """Index one partition of the bucket ``name``, or of all buckets if ``name`` is empty."""
         copies, index = self._copies, self._copies.index
         if partition >= self._view().ring.partitions:
             self._parts.note_built(name, partition, COMPLETE)
             log.info("index built", bucket=name or "all")
             return
-        read = partial(copies.replica.scan, partition, limit=ROWS_AT_ONCE, within=_keys_of(name))
+        read = partial(copies.replica.scan, partition, limit=PAGE_ROWS, within=_key_range_of(name))
         async for page in Pages(self._permit_to_build, read):
             lacking = [each for row in page.rows for each in index.lacking(*row)]
             if lacking:
                 await commit(copies.store, lacking)
-        if not self._changed.is_set():  # A new field lacks the entries of the pages before.
+        # If a field was added meanwhile, the pages that were already read lack its entries.
+        if not self._changed.is_set():
             self._parts.note_built(name, partition, partition + 1)
 
     async def _permit_to_build(self) -> None:
@@ -94,10 +99,10 @@ class IndexBuilder:
             await self._permit()
 
     async def _sweep(self) -> None:
-        """Remove the entries that their records do not have."""
+        """Remove the index entries that no longer match their records."""
         copies = self._copies
-        read = partial(copies.store.scan, Space.META, ENTRIES, limit=ROWS_AT_ONCE)
-        known: dict[bytes, _Derived] = {}
+        read = partial(copies.store.scan, Space.META, ENTRIES, limit=PAGE_ROWS)
+        known: dict[bytes, _ExpectedEntries] = {}
         async for page in Pages(self._permit, read):
             if self._changed.is_set():
                 return  # Builds come first, and `known` may be out of date. `run` starts again.
@@ -108,7 +113,7 @@ class IndexBuilder:
                 bucket, _, own_key = split_row(row)
                 key = bucket + SEPARATOR + own_key
                 if key not in known:
-                    known[key] = self._derive(key, before.get(key))
+                    known[key] = self._expected_entries(key, before.get(key))
                 entries = known[key].entries
                 if row not in entries:
                     changes.append(RowChange(Space.META, ENTRIES, row, None))
@@ -119,14 +124,14 @@ class IndexBuilder:
         if not self._changed.is_set():
             self._parts.note_swept()
 
-    def _derive(self, key: bytes, earlier: _Derived | None) -> _Derived:
-        """Return the entries that a key should have. Reuses ``earlier`` for an unchanged record."""
+    def _expected_entries(self, key: bytes, earlier: _ExpectedEntries | None) -> _ExpectedEntries:
+        """Return a key's correct index entries, reusing ``earlier`` if the record is unchanged."""
         record = self._copies.replica.copy_or_nothing(self._view().partition_of(key), key)
         digest = 0 if record is None else digest_of(key, record)
         if earlier is not None and earlier.digest == digest:
             return earlier
-        return _Derived(digest, self._copies.index.entries(key, record))
+        return _ExpectedEntries(digest, self._copies.index.entries(key, record))
 
 
-def _keys_of(name: str) -> KeyRange:
+def _key_range_of(name: str) -> KeyRange:
     return with_prefix(name.encode() + SEPARATOR) if name else ALL_KEYS

@@ -1,4 +1,4 @@
-"""Reads a partition page by page, in the order of the keys."""
+"""Reads a partition page by page, in key order."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from typing import Generic, Protocol, TypeVar
 
 
 class Paged(Protocol):
-    """Some rows of a partition."""
+    """One page of a partition's rows."""
 
     @property
     def next_start(self) -> bytes | None:
-        """Where the next page starts; None at the end of the partition."""
+        """The start of the next page, or None at the end of the partition."""
         ...
 
 
@@ -19,10 +19,10 @@ P = TypeVar("P", bound=Paged)
 
 
 class Pages(Generic[P]):
-    """The pages that ``read`` returns, from ``start`` to the end of a partition.
+    """An async iterator over a partition's pages, which it gets from ``read``, from ``start`` on.
 
-    Each waits for ``permit`` first, such as `Throttle.permit`. Nothing else runs between the read
-    and the body of the loop.
+    Before each page, it awaits ``permit``, which is typically `Throttle.permit`. No other task runs
+    between reading a page and entering the loop body, so the page is still current there.
     """
 
     def __init__(
@@ -34,7 +34,7 @@ class Pages(Generic[P]):
         self._permit = permit
         self._read = read
         self.next_start = start
-        """Where the next page starts."""
+        """The start of the next page, or None at the end of the partition."""
 
     def __aiter__(self) -> Pages[P]:
         return self

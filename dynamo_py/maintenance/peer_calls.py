@@ -1,4 +1,4 @@
-"""Asks other nodes' replicas, and waits for their replies."""
+"""Helpers with which background work sends requests to other nodes and awaits the replies."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from dynamo_py.wire.messages import DECLARED, Message, Request
 from dynamo_py.wire.peer.replicas import OtherPlacement
 
 ANSWER_S = 10.0
-"""Timeout of a request that is answered at once, or after a commit."""
+"""Timeout for a request that the other node answers immediately, or after a single commit."""
 
 M = TypeVar("M", bound=Message)
 
@@ -25,7 +25,7 @@ async def ask(
     *,
     wait_s: float = ANSWER_S,
 ) -> M:
-    """Ask ``node``, and return its answer. Raises as `wait_reply` does."""
+    """Send ``message`` to ``node`` and return the reply. Raises the same errors as `wait_reply`."""
     kind = cast(type[M], DECLARED[type(message)].answer)
     return await wait_reply(send(peers, view, node, message, wait_s=wait_s), kind)
 
@@ -33,16 +33,16 @@ async def ask(
 def send(
     peers: PeerAsking, view: ClusterView, node: bytes, message: Message, *, wait_s: float
 ) -> AwaitedReply:
-    """Ask ``node``; returns what `wait_reply` waits for."""
+    """Send ``message`` to ``node`` without waiting. Pass the result to `wait_reply`."""
     reply = AwaitedReply()
     peers.ask(view, node, message, wait_s=wait_s, on_reply=reply)
     return reply
 
 
 async def wait_reply(reply: AwaitedReply, kind: type[M]) -> M:
-    """Wait for an answer of type ``kind``; raise the error that comes instead.
+    """Wait for a reply of type ``kind`` and return it. If the request fails, raise its error.
 
-    Raises `NodeUnavailable` if the answer is of another type.
+    Raises `NodeUnavailable` if the reply has a different type.
     """
     answer = await reply.wait()
     if isinstance(answer, OtherPlacement):

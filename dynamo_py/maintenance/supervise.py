@@ -1,7 +1,8 @@
 """Restarts background loops that fail.
 
-After a `DynamoError` (a full disk, a lost node) the loop is restarted, with a growing pause. Any
-other exception is a bug and ends the node: after one, its state cannot be trusted.
+A loop that raises a `DynamoError`, for example because the disk is full or a node is unreachable,
+is restarted with exponential backoff. Any other exception is a bug. It stops the node, because the
+node's state can no longer be trusted.
 """
 
 from __future__ import annotations
@@ -16,7 +17,8 @@ from dynamo_py.observability.log import get_logger
 
 PAUSE_FIRST_S = 0.1
 PAUSE_MAX_S = 5.0
-"""Pause before a restart. Doubled each time, unless the loop ran longer than this."""
+"""Maximum pause before a loop is restarted. The pause doubles with each failure, and is reset to
+`PAUSE_FIRST_S` if the loop ran for longer than this."""
 
 log = get_logger(__name__)
 
@@ -33,20 +35,21 @@ class Supervisor:
         pause_s = PAUSE_FIRST_S
         while True:
             failed = False
-            began = trio.current_time()
+            started = trio.current_time()
             try:
                 await loop()
-            except* DynamoError as group:  # A single one too, or a nursery's group.
+            # This catches a single error as well as a nursery's exception group.
+            except* DynamoError as group:
                 failed = True
                 self._failures += 1
                 reason = "; ".join(_messages(group))
                 log.warning("background work failed", loop=name, reason=reason)
-            ran_well = not failed or trio.current_time() - began > PAUSE_MAX_S
+            ran_well = not failed or trio.current_time() - started > PAUSE_MAX_S
             pause_s = PAUSE_FIRST_S if ran_well else min(pause_s * 2, PAUSE_MAX_S)
             await trio.sleep(pause_s * self._random.uniform(0.5, 1.0))
 
     def metrics(self) -> dict[str, float]:
-        """The metrics by name."""
+        """Return the metrics by name."""
         return {"background_failures_total": self._failures}
 
 

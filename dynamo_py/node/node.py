@@ -258,7 +258,7 @@ class Node:
         self.writes.lanes.observe_time(self.clock.wall_ms())
         self.has_cluster = True
         self.connections.join(self.membership, self._second_cluster)
-        self.background.bootstrap.begin_what_is_missing()
+        self.background.bootstrap.start_missing()
         self.membership.observe(self._on_view)
         self.membership.on_placement.subscribe(self.background.on_placement)
         terms = self.coordinators.strong.terms

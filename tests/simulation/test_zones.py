@@ -159,7 +159,7 @@ def test_no_read_misses_a_write_while_a_former_primary_is_cut_off(bucket, monkey
         assert switched(sim) == {True}
         assert (await sim.store.bucket(bucket).get(key)).one() == b"ann"
 
-    monkeypatch.setattr(zone_switch, "_are_all_voting", never)
+    monkeypatch.setattr(zone_switch, "_are_all_in_sync", never)
     monkeypatch.setattr(simulator, "is_switch_due", lambda view: False)
     simulation("eeewww").run(main)
 

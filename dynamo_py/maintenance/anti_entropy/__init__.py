@@ -1,10 +1,11 @@
-"""Anti-entropy: two primaries compare their copies of a partition by hash trees, and repair them.
+"""Anti-entropy: primaries compare their replicas using Merkle trees, and repair the differences.
 
-    scheduler      decides which pairs of copies are compared, and when
-    exchange       compares two copies from the root down, and moves the records that differ
-    tree_builder   builds the hash trees in the background
-    leaf_reader    reads the records below some leaves, for this node's exchanges and for others'
+    scheduler      decides which pairs of replicas are compared, and when
+    exchange       compares two replicas from the root down, and transfers the records that differ
+    tree_builder   builds the Merkle trees in the background
+    leaf_reader    reads the records in given leaves, for exchanges started by any node
 
-In Riak: `riak_kv_entropy_manager`, `riak_kv_exchange_fsm` and `riak_kv_index_hashtree`. In
-Cassandra: repair, except that here it runs all the time. (DeCandia et al. 2007, section 4.7)
+The equivalents in Riak are `riak_kv_entropy_manager`, `riak_kv_exchange_fsm` and
+`riak_kv_index_hashtree`. The equivalent in Cassandra is repair, except that anti-entropy runs
+continuously. (DeCandia et al. 2007, section 4.7)
 """

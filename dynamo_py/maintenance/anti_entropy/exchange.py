@@ -1,24 +1,27 @@
-"""Compares this node's copy of a partition with another node's, and repairs both.
+"""An *exchange* compares this node's replica of a partition with a peer's, and repairs both.
 
-The node that starts an exchange does all the work; its peer only answers:
+The node that starts the exchange does all the work, and the peer only answers requests:
 
-    1. roots         equal: the copies are equal, and the exchange ends
-    2. inner hashes  then the leaves below those that differ
-    3. leaves again  after `SETTLE_S`, if a root changed meanwhile: a write in flight makes two
-                     copies differ for a moment
-    4. digests       of this node's records in the leaves that differ, a range of keys at a time;
-                     the peer lists its records that have none of these digests
-    5. records       fetched where this node is behind, pushed where the peer is
+1. Compare the roots of the two Merkle trees. If they are equal, so are the replicas, and the
+   exchange ends.
+2. Compare the inner hashes, and then the leaves below the inner hashes that differ.
+3. Wait for `SETTLE_S`, and compare the leaves again if a root has changed meanwhile. A write in
+   flight makes two replicas differ for a moment.
+4. Send the digests of this node's records in the leaves that differ, one key range at a time. The
+   peer lists its records that match none of these digests.
+5. Fetch the records for which this node is behind, and push the records for which the peer is
+   behind. `dynamo_py.replica.trees.repair_plan` decides the direction for each record.
 
-So the bytes sent grow with the difference, not with the partition (docs/design/anti-entropy.md).
-Large copies compare digests of ranges of keys in place of leaves, so that neither is read whole
-(`dynamo_py.replica.trees.range_digests`). A copy without records reads the peer's page by page
-instead of steps 2 to 5. `dynamo_py.replica.trees.repair_plan` decides which record goes where.
-(DeCandia et al. 2007, section 4.7)
+The traffic therefore grows with the size of the difference, not with the size of the partition
+(docs/design/anti-entropy.md; DeCandia et al. 2007, section 4.7).
 
-When `AntiEntropy.exchange` returns, every fetched record is committed here, and every pushed one
-there, except those that it counts as failed. When it raises, any part of this may have happened,
-and the exchange can simply be repeated.
+There are two special cases. Large replicas compare digests of key ranges instead of leaves, so that
+neither replica has to be read in full (`dynamo_py.replica.trees.range_digests`). An empty replica
+skips steps 2 to 5, and copies the peer's records page by page.
+
+When `AntiEntropy.exchange` returns, all fetched records are committed on this node and all pushed
+records are committed on the peer, except for the records that it counts as failed. If it raises,
+any part of the work may have been done, and it is safe to repeat the exchange.
 """
 
 from __future__ import annotations
@@ -82,35 +85,39 @@ from dynamo_py.wire.peer.replicas import (
 )
 
 ROOTS_MAX = 64
-"""Partitions in one `GetRoots`: at worst a millisecond's work for the peer."""
+"""Maximum number of partitions in one `GetRoots`, which takes the peer at most a millisecond."""
 ROOTS_PAUSES_S = (0.02, 0.05, 0.1)
-"""Pauses before roots of trees that are not built yet are asked for again."""
+"""Pauses between repeated requests for the roots of Merkle trees that are not built yet."""
 
 LISTING_S = 60.0
-"""Timeout of a `GetLeaves` or `GetPage`: the peer reads for it at its own background pace."""
+"""Timeout for `GetLeaves` and `GetPage`. It is long because the peer's throttle paces these
+reads."""
 SETTLE_S = 0.1
-"""By then a write that was in flight is on all replicas that answer."""
+"""Time after which a write that was in flight has reached all responsive replicas."""
 LARGE_SETTLE_S = 2.0
-"""The same where the copies have large values."""
+"""Replaces `SETTLE_S` for replicas that may contain large values."""
 SETTLED_MS = 5000
-"""A record older than this that still differs is overdue: its write is not in flight any more."""
+"""Age beyond which a record that differs between replicas is *overdue*. Its write can no longer be
+in flight, so a replica has really missed it."""
 KNOWN_MAX = 4096
-"""Digests in one `GetLeaves`: 36 KiB."""
+"""Maximum number of digests in one `GetLeaves` request (36 KiB)."""
 FETCH_KEYS_MAX = 200
-"""Keys in one `GetRecords`."""
+"""Maximum number of keys in one `GetRecords` request."""
 PUSHES_MAX = 32
-"""Records in flight to the peer at once."""
+"""Maximum number of records being pushed to the peer concurrently."""
 PAGE_ROWS = 500
-"""Rows in one `GetPage`: half a millisecond of the peer's time."""
+"""Number of rows requested in one `GetPage`, which takes the peer half a millisecond."""
 MERGES_MAX = 125
 MERGED_BYTES_MAX = 1024 * 1024
-"""Records merged with one permit, and about how many bytes of them: a millisecond or two."""
+"""Approximate limit on the bytes merged per throttle permit. `MERGES_MAX` limits the number of
+records. Together they keep one step to a millisecond or two."""
 
 SMALL_RECORDS = 256
-"""A copy with at most this many records skips steps 2 and 3: all its digests take 2 KiB."""
+"""A replica with at most this many records sends all its record digests (2 KiB) instead of
+descending the Merkle tree. It skips steps 2 and 3 of the exchange."""
 
 _TREE_PAUSES_S = (0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 1.0, 1.0)
-"""Pauses before a `GetTree` is repeated, while the peer builds its tree."""
+"""Pauses between retries of a `GetTree` request while the peer is building its tree."""
 
 T = TypeVar("T")
 
@@ -118,36 +125,36 @@ log = get_logger(__name__)
 
 
 class RootComparison(msgspec.Struct):
-    """Partitions by how the roots of two nodes' hash trees compared."""
+    """Partitions, grouped by the result of comparing two nodes' Merkle tree roots."""
 
     equal: list[int] = msgspec.field(default_factory=list)
     differing: list[int] = msgspec.field(default_factory=list)
     bootstrapping: list[int] = msgspec.field(default_factory=list)
-    """The roots differ, and the peer is still bootstrapping its copy."""
+    """Partitions whose roots differ and whose replica on the peer is still bootstrapping."""
 
 
 class ExchangeOutcome(msgspec.Struct):
-    """What one exchange found and repaired."""
+    """Statistics on the differences that one exchange found and repaired."""
 
     differences: int = 0
-    """Keys that differed."""
+    """Number of keys that differed."""
     is_overdue: bool = False
-    """Whether the newest write of one of them is more than `SETTLED_MS` old."""
+    """Whether any differing key was last written more than `SETTLED_MS` ago."""
     fetched: int = 0
     pushed: int = 0
     failed: int = 0
-    """Records that the peer could not store, or could not read."""
+    """Number of records that the peer could not store or could not read."""
     bytes: int = 0
-    """The size of all frames that were sent and received."""
+    """Total size of the frames that were sent and received."""
 
     @property
     def is_in_sync(self) -> bool:
-        """Whether nothing differed except records that were written just now."""
+        """Whether the replicas were equal, apart from records that had only just been written."""
         return not self.is_overdue and not self.failed
 
 
 class AntiEntropy:
-    """Compares copies with other nodes', repairs what differs, and counts the work."""
+    """Compares this node's replicas with other nodes' replicas, repairs them, and keeps metrics."""
 
     def __init__(
         self,
@@ -168,16 +175,18 @@ class AntiEntropy:
         self._exchanges = 0
         self._bytes = 0
         self.fetched = 0
-        """Records fetched by exchanges that have ended."""
+        """Number of records fetched by exchanges that have finished."""
         self.pushed = 0
         self.reused_dots = 0
-        """Dots found with two different values. Above 0 a disk or a program has failed."""
+        """Number of dots (unique write identifiers) that were found with two different values.
+        Anything above 0 indicates a faulty disk or a bug."""
 
     async def compare_roots(self, peer: bytes, partitions: Sequence[int]) -> RootComparison:
-        """Compare the hash trees' roots of many partitions. Raises as `exchange` does.
+        """Compare the Merkle tree roots of ``partitions`` on this node and on ``peer``.
 
-        Asks again, a few times, where one of the two trees is not built yet; a partition whose
-        roots are still unknown then counts as differing.
+        If either tree of a partition is not built yet, the request is retried a few times. If a
+        root is still unknown after that, the partition counts as differing. Raises the same errors
+        as `exchange`.
         """
         found = RootComparison()
         unknown = list(partitions)
@@ -194,7 +203,7 @@ class AntiEntropy:
     async def _ask_roots(
         self, peer: bytes, partitions: Sequence[int], found: RootComparison
     ) -> list[int]:
-        """Add each partition to ``found``; return those of which a root is not known."""
+        """Add each partition to ``found``. Return the partitions for which a root is unknown."""
         view = self.view()
         await self.throttle.permit()
         asked = GetRoots([PartitionPlacement(p, view.placement.digest(p)) for p in partitions])
@@ -220,31 +229,33 @@ class AntiEntropy:
         is_fetching: bool = True,
         is_urgent: bool = False,
     ) -> ExchangeOutcome:
-        """Compare this node's copy of ``partition`` with the one of ``peer``, and repair both.
+        """Compare this node's replica of ``partition`` with the peer's, and repair both.
 
-        With ``is_fetching`` False only the peer's copy is repaired. An urgent exchange, for which
-        writes wait, neither waits for writes in flight nor asks the throttle.
-        Raises `NodeUnavailable` if the peer does not answer or the ring is changing, and what the
-        store raises.
+        If ``is_fetching`` is false, only the peer's replica is repaired. Set ``is_urgent`` if
+        client writes are waiting for the exchange. It then bypasses the throttle, and does not
+        pause to let writes in flight arrive.
+
+        Raises `NodeUnavailable` if the peer does not answer or the ring is changing. Errors from
+        the store are propagated.
         """
-        one = _Exchange(self, partition, peer, is_fetching, is_urgent)
+        exchange = _Exchange(self, partition, peer, is_fetching, is_urgent)
         try:
             with self.peers.in_flight.work_on(partition):
-                await one.run()
+                await exchange.run()
         finally:
             self._exchanges += 1
-            self.fetched += one.outcome.fetched
-            self.pushed += one.outcome.pushed
-        return one.outcome
+            self.fetched += exchange.outcome.fetched
+            self.pushed += exchange.outcome.pushed
+        return exchange.outcome
 
     def count_bytes(self, outcome: ExchangeOutcome, frame: Message) -> None:
-        """Count a frame when it is sent or received, since the exchange may never end."""
+        """Add a frame's size to the totals immediately, because the exchange may never finish."""
         size = HEAD.size + len(encode_body(frame)[1])
         outcome.bytes += size
         self._bytes += size
 
     def metrics(self) -> dict[str, int]:
-        """The metrics by name."""
+        """Return the metrics by name."""
         return {
             "exchanges_total": self._exchanges,
             "exchange_bytes_total": self._bytes,
@@ -265,19 +276,20 @@ class _Exchange:
     outcome: ExchangeOutcome = field(default_factory=ExchangeOutcome)
 
     def __post_init__(self) -> None:
-        # A copy that only pushes is about to be removed: writes in flight do not come to it.
+        # A replica that only pushes is about to be removed, so writes in flight will not reach it.
         self._is_settling = self._is_fetching and not self._is_urgent
         self._replica = self._anti_entropy.replica
         self._view = self._anti_entropy.view()
         self._placement_digest = self._view.placement.digest(self._partition)
 
     async def run(self) -> None:
-        """Compare and repair."""
+        """Compare the two replicas, and repair the differences."""
         trees = self._anti_entropy.tree_builder.trees
         await self._anti_entropy.tree_builder.wait_built(self._partition)
         records = trees.size(self._partition)[0]
         if not self._is_fetching and records <= SMALL_RECORDS:
-            # Such a copy has missed writes, as a rule, so its root would differ.
+            # A replica that only pushes has usually missed writes, so the roots would differ
+            # anyway.
             if records:
                 await self._repair_leaves([])
             return
@@ -296,13 +308,14 @@ class _Exchange:
                 if inner:
                     await self._repair_below(inner, roots)
         if trees.has_damage(self._partition) and self.outcome.fetched:
-            trees.mark_dirty(self._partition)  # A fetched record may have replaced the damaged one.
+            # A fetched record may have replaced the damaged record.
+            trees.mark_dirty(self._partition)
 
     async def _becomes_equal(self, size_bytes: int) -> bool:
-        """Wait for writes in flight; returns whether the copies are known to be equal then.
+        """Wait for writes in flight, and return whether the replicas are then known to be equal.
 
-        The roots are compared again only where there may be a large value: to read the copies then
-        holds up both event loops for tenths of a second.
+        The roots are compared again only if the replica may contain a large value. Reading such a
+        replica blocks both nodes' event loops for tenths of a second, so it is worth avoiding.
         """
         await trio.sleep(SETTLE_S)
         if size_bytes < LARGE_VALUE_BYTES:
@@ -314,7 +327,7 @@ class _Exchange:
     # --- finding the leaves that differ ---------------------------------------------------------
 
     async def _roots(self) -> tuple[int, int | None]:
-        """The roots of this node's tree and of the peer's, read at about the same time."""
+        """Return the roots of this node's tree and the peer's tree, read at about the same time."""
         await self._anti_entropy.tree_builder.wait_built(self._partition)
         asked = GetRoots([PartitionPlacement(self._partition, self._placement_digest)])
         reply = await self._ask(asked, Roots)
@@ -325,25 +338,25 @@ class _Exchange:
         """Repair the leaves that differ below these inner nodes."""
         leaves = await self._differing_children(1, inner)
         if leaves and len(leaves) <= FANOUT and self._is_settling:
-            leaves = await self._settled(leaves, roots)
+            leaves = await self._still_differing(leaves, roots)
         if leaves:
             await self._repair_leaves(leaves)
 
     async def _differing_children(self, level: int, indices: list[int]) -> list[int]:
-        """The children that differ, of these nodes on ``level`` of the two trees."""
+        """Return the children of the nodes ``indices`` on ``level`` that differ in the trees."""
         message = GetTree(self._partition, self._placement_digest, level, indices)
 
         async def ask_hashes() -> list[int]:
             return (await self._ask(message, TreeHashes)).hashes
 
-        theirs = await self._once_built(ask_hashes)
+        theirs = await self._retry_until_built(ask_hashes)
         tree = await self._anti_entropy.tree_builder.wait_built(self._partition)
         mine = [hash_ for index in indices for hash_ in tree.children(level, index)]
         found = differing(mine, theirs)
         return [indices[at // FANOUT] * FANOUT + at % FANOUT for at in found]
 
-    async def _once_built(self, ask_tree: Callable[[], Awaitable[list[T]]]) -> list[T]:
-        """What the peer says of its tree: nothing while that is built, so it is asked again."""
+    async def _retry_until_built(self, ask_tree: Callable[[], Awaitable[list[T]]]) -> list[T]:
+        """Retry ``ask_tree`` while it returns nothing because the peer is building its tree."""
         for pause_s in (*_TREE_PAUSES_S, 0.0):
             found = await ask_tree()
             if found:
@@ -353,8 +366,8 @@ class _Exchange:
             f"{self._peer_name} has not built its hash tree of partition {self._partition} yet"
         )
 
-    async def _settled(self, leaves: list[int], roots: tuple[int, int | None]) -> list[int]:
-        """Those of ``leaves`` that still differ once writes in flight have arrived."""
+    async def _still_differing(self, leaves: list[int], roots: tuple[int, int | None]) -> list[int]:
+        """Return the leaves that still differ after the writes in flight have arrived."""
         await trio.sleep(SETTLE_S)
         if await self._roots() == roots:
             return leaves
@@ -363,11 +376,11 @@ class _Exchange:
         return [leaf for leaf in leaves if leaf in again]
 
     async def _repair_ranges(self, roots: tuple[int, int | None]) -> None:
-        """Repair the ranges of keys that differ, each on its own: no copy is read whole."""
+        """Repair each key range that differs separately, so that no replica is read in full."""
         ranges = await self._differing_ranges()
         if ranges and self._is_settling:
             await trio.sleep(SETTLE_S)
-            if await self._roots() != roots:  # As in `_settled`.
+            if await self._roots() != roots:  # See `_still_differing`.
                 again = await self._differing_ranges()
                 ranges = [each for each in ranges if each in again]
         for start, end in adjoined(ranges):
@@ -382,7 +395,7 @@ class _Exchange:
             async def ask_ranges(message: GetRangeSums = message) -> list[RangeSum]:
                 return (await self._ask(message, RangeSums)).ranges
 
-            theirs = await self._once_built(ask_ranges)
+            theirs = await self._retry_until_built(ask_ranges)
             await self._anti_entropy.tree_builder.wait_built(self._partition)
             mine = self._anti_entropy.tree_builder.trees.ranges(self._partition, start, RANGES_MAX)
             differing, start = differing_ranges(mine, theirs, start)
@@ -394,13 +407,14 @@ class _Exchange:
     async def _repair_leaves(
         self, leaves: list[int], start: bytes | None = b"", last: bytes | None = None
     ) -> None:
-        """Repair the records that differ in these leaves, or in all (``[]``), range by range.
+        """Repair the records that differ in ``leaves``, one key range at a time.
 
-        Only those of keys after ``start`` up to ``last``; None: up to the end.
+        An empty list means all leaves. Only keys after ``start`` and up to ``last`` are repaired.
+        If ``last`` is None, the repair continues to the end of the partition.
         """
         among = frozenset(leaves) or range(LEAVES)
         while start is not None:
-            held, end = await self._held(among, start, last)
+            held, end = await self._read_digests(among, start, last)
             if not held and end is None and not self._is_fetching:
                 return
             if not held and end is last is None and len(among) > LEAVES // 2:
@@ -408,10 +422,14 @@ class _Exchange:
                 return
             start = await self._repair_range(leaves, held, start, end, last)
 
-    async def _held(
+    async def _read_digests(
         self, leaves: Container[int], start: bytes, last: bytes | None
     ) -> tuple[list[tuple[bytes, int]], bytes | None]:
-        """Keys and digests of this node's next records, and the last key read (None: all)."""
+        """Read the next batch of this node's records in ``leaves``.
+
+        Return their keys and digests, and the last key that was read. That key is None if the whole
+        range was read.
+        """
         held: list[tuple[bytes, int]] = []
 
         def take(key: bytes, record: bytes) -> bool:
@@ -429,9 +447,10 @@ class _Exchange:
         end: bytes | None,
         last: bytes | None,
     ) -> bytes | None:
-        """Repair the keys after ``start``; return where the next range starts (None: nowhere).
+        """Repair the keys after ``start``. Return the start of the next range, or None at the end.
 
-        ``end`` is the last key that was read here; None: all were, up to ``last``.
+        ``end`` is the last key that this node has read into ``held``, or None if it has read all
+        keys up to ``last``.
         """
         known = [digest for _, digest in held]
         message = GetLeaves(
@@ -458,18 +477,19 @@ class _Exchange:
     # --- repairing ------------------------------------------------------------------------------
 
     async def _repair(self, rows: list[LeafRow], unknown_there: list[bytes]) -> None:
-        plan = plan_repair(rows, unknown_there, self._readable_copy)
+        plan = plan_repair(rows, unknown_there, self._readable_record)
         self.outcome.differences += plan.keys
         fetch = plan.fetch if self._is_fetching else ()
         for first in range(0, len(fetch), FETCH_KEYS_MAX):
             await self._fetch(list(fetch[first : first + FETCH_KEYS_MAX]))
         if not self._view.is_primary(self._partition, self._peer):
-            return  # A former primary, which this node bootstraps from: it needs no records.
+            # The peer is a former primary that this node bootstraps from. It needs no records.
+            return
         for first in range(0, len(plan.push), PUSHES_MAX):
             await self._push(plan.push[first : first + PUSHES_MAX])
 
-    def _readable_copy(self, key: bytes) -> bytes | None:
-        """This node's record; None also where it is damaged, so that the peer's replaces it."""
+    def _readable_record(self, key: bytes) -> bytes | None:
+        """Return the local record, or None if it is missing or damaged and needs the peer's."""
         try:
             return self._replica.get(self._partition, key)
         except Damaged:
@@ -491,16 +511,17 @@ class _Exchange:
             keys = keys[reply.answered :]
 
     async def _copy_pages(self, start: bytes | None) -> None:
-        """Copy all of the peer's records after ``start``: this node holds none there.
+        """Copy all of the peer's records after ``start``, a range in which this node has none.
 
-        While one page is merged the next one is on its way, and the one before is being committed.
+        The pages are pipelined. While one page is merged, the next page is in transit and the
+        previous page is being committed.
         """
         commits = Commits()
         ahead: AwaitedReply | None = None
         while start is not None:
             page = await self._receive(ahead or await self._ask_page(start), Page)
             start, ahead = page.next_start, None
-            # A page with fewer rows has large ones: several of those would take much memory.
+            # A short page has large rows, and holding several such pages would use much memory.
             if start is not None and len(page.rows) == PAGE_ROWS:
                 ahead = await self._ask_page(start)
             self.outcome.differences += len(page.rows)
@@ -511,27 +532,27 @@ class _Exchange:
                 await commits.wait()
 
     async def _ask_page(self, start: bytes) -> AwaitedReply:
-        place = self._partition, self._placement_digest
+        placement = self._partition, self._placement_digest
         await self._wait_permit()
-        asked = GetPage(*place, b"", start, PAGE_ROWS, False, not self._is_urgent)
+        asked = GetPage(*placement, b"", start, PAGE_ROWS, False, not self._is_urgent)
         return self._send(asked, LISTING_S)
 
     async def _merge(self, rows: Iterable[tuple[bytes, bytes]], commits: Commits) -> None:
-        """Merge records into this node's copy; ``commits`` waits until they are committed."""
-        for number, portion in enumerate(_portions(dict(rows).items())):
+        """Merge records into this node's replica. Use ``commits`` to wait for their commit."""
+        for number, chunk in enumerate(_chunks(dict(rows).items())):
             if number:
                 await self._wait_permit()
-            held = self._replica.stored_among(self._partition, [key for key, _ in portion])
-            for key, encoded in portion:
+            held = self._replica.stored_among(self._partition, [key for key, _ in chunk])
+            for key, encoded in chunk:
                 if key in held:
                     self._report_reused_dots(key, encoded)
-                self._note_age(encoded)
-            self._replica.merge([self._put(*row) for row in portion], commits.add())
-            self.outcome.fetched += len(portion)
+                self._check_overdue(encoded)
+            self._replica.merge([self._put(*row) for row in chunk], commits.add())
+            self.outcome.fetched += len(chunk)
 
     def _report_reused_dots(self, key: bytes, theirs: bytes) -> None:
-        """Log and count dots under which the two records hold different values."""
-        mine = self._readable_copy(key)
+        """Log and count dots that have different values in the local record and ``theirs``."""
+        mine = self._readable_record(key)
         if mine is not None and mine != theirs:
             dots = len(reused_dots(decode_record(mine), decode_record(theirs)))
             if dots:
@@ -540,28 +561,28 @@ class _Exchange:
                     "one dot has two values", partition=self._partition, key=key.hex(), dots=dots
                 )
 
-    def _note_age(self, encoded: bytes) -> None:
+    def _check_overdue(self, encoded: bytes) -> None:
         if not self.outcome.is_overdue:
             age_ms = self._anti_entropy.clock.wall_ms() - newest_ms(decode_record(encoded))
-            # One that a clock dated in the future may be of any age.
+            # If a wrong clock has dated a record in the future, its real age is unknown.
             self.outcome.is_overdue = not -AHEAD_MS_MAX <= age_ms <= SETTLED_MS
 
     async def _push(self, keys: Sequence[bytes]) -> None:
-        """Send this node's records, and wait until each is committed there or refused."""
+        """Send this node's records to the peer, and wait until it commits or rejects each."""
         await self._wait_permit()
         replies = []
         for key in keys:
-            encoded = self._readable_copy(key)
+            encoded = self._readable_record(key)
             if encoded is None:
                 continue
-            self._note_age(encoded)
+            self._check_overdue(encoded)
             replies.append(self._send(ReplicaPuts([self._put(key, encoded)]), ANSWER_S))
         for reply in replies:
             try:
                 await self._receive(reply, ReplicaAcks)
                 self.outcome.pushed += 1
             except StorageError:
-                # Its disk is full, for instance. What was fetched from it is committed here.
+                # The peer's disk may be full. The records fetched from it are still committed here.
                 self.outcome.failed += 1
 
     def _put(self, key: bytes, encoded: bytes) -> ReplicaPut:
@@ -570,7 +591,7 @@ class _Exchange:
     # --- messages -------------------------------------------------------------------------------
 
     async def _wait_permit(self) -> None:
-        """Wait until the next bounded piece of work may be done. A checkpoint."""
+        """Wait for a throttle permit, unless the exchange is urgent. Always a trio checkpoint."""
         if self._is_urgent:
             await trio.lowlevel.checkpoint()
         else:
@@ -599,15 +620,15 @@ class _Exchange:
         return self._view.name_of(self._peer)
 
 
-def _portions(rows: Iterable[tuple[bytes, bytes]]) -> Iterator[list[tuple[bytes, bytes]]]:
-    """The rows in portions that are merged with one permit each."""
-    portion: list[tuple[bytes, bytes]] = []
+def _chunks(rows: Iterable[tuple[bytes, bytes]]) -> Iterator[list[tuple[bytes, bytes]]]:
+    """Split ``rows`` into chunks that are small enough to merge with one throttle permit each."""
+    chunk: list[tuple[bytes, bytes]] = []
     size_bytes = 0
     for row in rows:
-        portion.append(row)
+        chunk.append(row)
         size_bytes += len(row[1])
-        if len(portion) == MERGES_MAX or size_bytes >= MERGED_BYTES_MAX:
-            yield portion
-            portion, size_bytes = [], 0
-    if portion:
-        yield portion
+        if len(chunk) == MERGES_MAX or size_bytes >= MERGED_BYTES_MAX:
+            yield chunk
+            chunk, size_bytes = [], 0
+    if chunk:
+        yield chunk

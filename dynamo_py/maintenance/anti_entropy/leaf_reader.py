@@ -1,7 +1,8 @@
-"""Reads the records in some leaves of a partition's hash tree, for `GetLeaves` and for exchanges.
+"""Reads the records that belong to given leaves of a partition's Merkle tree.
 
-No index says which keys a leaf has, so the partition is scanned in key order, a page in each
-permit of background work.
+This is used by this node's own anti-entropy exchanges, and to answer other nodes' `GetLeaves`
+requests. There is no index from a leaf to its keys, so the partition is scanned in key order, one
+page per throttle permit.
 """
 
 from __future__ import annotations
@@ -25,17 +26,21 @@ from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.anti_entropy import GetLeaves, LeafRow, Leaves
 
 PAGE_ROWS = 200
-"""Rows scanned with one permit."""
+"""Number of rows scanned per throttle permit."""
 WAITING_MAX = 64
-"""Requests in one queue; one more is refused."""
+"""Maximum number of requests in one queue. Further requests are rejected."""
 PAGES_MAX = 50
-"""Pages scanned for one answer: some seconds at the throttle's lowest rate."""
+"""Maximum number of pages scanned for one reply. That takes seconds at the throttle's lowest
+rate."""
 ROWS_MAX = 2000
-"""Rows in one answer: some 150 KiB."""
+"""Maximum number of rows in one reply (about 150 KiB)."""
 
 
 class LeafRange(msgspec.Struct, frozen=True):
-    """The keys of some leaves of a partition after ``start``, up to ``end`` (None: the last)."""
+    """The keys of a partition that are in ``leaves``, after ``start`` and up to ``end``.
+
+    If ``end`` is None, the range extends to the end of the partition.
+    """
 
     partition: int
     leaves: Container[int]
@@ -49,10 +54,11 @@ async def read_leaves(
     asked: LeafRange,
     take: Callable[[bytes, bytes], bool],
 ) -> bytes | None:
-    """Pass each key and record of ``asked`` to ``take``, until that returns True.
+    """Call ``take`` with each key and record in the range ``asked``, until ``take`` returns True.
 
-    ``wait_permit`` waits until the next page may be scanned. Stops after `PAGES_MAX` pages. Returns
-    the last key scanned, or None when the whole range was. Damaged records are left out.
+    ``wait_permit`` is awaited before each page, and the scan stops after `PAGES_MAX` pages. Damaged
+    records are skipped. Return the last key that was scanned, or None if the whole range was
+    scanned.
     """
     start: bytes | None = asked.start
     within = ALL_KEYS.until(asked.end)
@@ -70,11 +76,11 @@ async def read_leaves(
 
 WaitPermit = Callable[[], Awaitable[None]]
 Reading = Callable[[WaitPermit], Awaitable[Message]]
-"""Reads an answer, a permit for each page."""
+"""A function that reads the data for a reply, and awaits its argument before each page."""
 
 
 class _Queue:
-    """Requests that are answered one after the other."""
+    """A queue of requests that are answered one at a time."""
 
     def __init__(self, wait_permit: WaitPermit) -> None:
         self.wait_permit = wait_permit
@@ -83,10 +89,10 @@ class _Queue:
 
 
 class LeafReader:
-    """Answers other nodes' `GetLeaves`, and other requests that read in the background.
+    """Answers `GetLeaves` and other requests from peers that read records as background work.
 
-    Answers one request at a time, while `run` runs. Urgent ones have a queue of their own, and do
-    not ask the throttle.
+    Requests are answered one at a time, and only while `run` is running. Urgent requests have a
+    separate queue and bypass the throttle.
     """
 
     def __init__(self, replica: Replica, throttle: Throttle, on_unexpected: OnUnexpected) -> None:
@@ -96,14 +102,15 @@ class LeafReader:
         self._on_unexpected = on_unexpected
 
     def answer(self, asked: GetLeaves, reply: OnReply) -> None:
-        """Call ``reply`` with the answer later. Raises `Overloaded`."""
+        """Queue the request, and call ``reply`` later. Raises `Overloaded` if the queue is full."""
         queue = self._urgent if asked.urgent else self._throttled
         self._add(queue, partial(self._list, asked), reply)
 
     def answer_later(self, read: Callable[[], Message], reply: OnReply) -> None:
-        """Call ``reply`` with what ``read`` returns or raises, with a permit of its own.
+        """Queue a call of ``read``, which runs after getting its own throttle permit.
 
-        Raises `Overloaded`.
+        ``reply`` is called with the result, or with the error that ``read`` raises. Raises
+        `Overloaded` if the queue is full.
         """
 
         async def read_in_turn(wait_permit: WaitPermit) -> Message:
@@ -119,7 +126,7 @@ class LeafReader:
         queue.added.set()
 
     async def run(self) -> None:
-        """Answer until cancelled."""
+        """Answer queued requests until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._serve, self._throttled)
             nursery.start_soon(self._serve, self._urgent)
@@ -141,19 +148,19 @@ class LeafReader:
                 reply(answer)
 
     async def _list(self, asked: GetLeaves, wait_permit: WaitPermit) -> Leaves:
-        unmet = {digest: index for index, digest in enumerate(asked.known)}
+        unmatched = {digest: index for index, digest in enumerate(asked.known)}
         rows: list[LeafRow] = []
 
         def take(key: bytes, record: bytes) -> bool:
             digest = digest_of(key, record)
-            if unmet.pop(digest, None) is None:
+            if unmatched.pop(digest, None) is None:
                 rows.append(LeafRow(key, _context_of(record), digest))
             return len(rows) >= ROWS_MAX
 
         leaves = frozenset(asked.leaves) or range(LEAVES)
         wanted = LeafRange(asked.partition, leaves, asked.start, asked.end)
         reached = await read_leaves(self._replica, wait_permit, wanted, take)
-        return Leaves(rows, sorted(unmet.values()), reached)
+        return Leaves(rows, sorted(unmatched.values()), reached)
 
 
 def _context_of(record: bytes) -> bytes:

@@ -1,17 +1,18 @@
-"""Decides when this node compares its copies with those of the other primaries.
+"""Decides when this node compares its replicas with the other primaries' replicas.
 
-Of two primaries of a partition the one with the lower id starts, so that each pair of copies is
-compared once. A *round* with one other node compares the roots of the partitions that both hold,
-some tens of bytes each, and exchanges those that differ. There are two kinds:
+A *pair* is two replicas of one partition. The primary with the lower node id starts the comparison,
+so that each pair is compared only once. A *round* with another node compares the Merkle tree roots
+of the partitions that both nodes hold, which takes a few tens of bytes per partition. It then runs
+an exchange for each partition that differs. There are two kinds of round:
 
-    all pairs          every ``interval_s`` seconds; at once when the node is up again, or when an
-                       administrator asks for it
-    some pairs         those that are new, or that the last comparison did not show equal: soon, and
-                       less and less often while they stay unequal
+- A full round compares all pairs. It runs every ``interval_s`` seconds, and immediately when the
+  other node comes back up or an administrator requests it.
+- A partial round compares only the pairs that are new, or that were not equal at their last
+  comparison. It runs soon, and backs off while the pairs keep differing.
 
-When tokens move, new pairs with a node are compared `SETTLE_S` after the first of them; with a node
-that shared no partition before, at once. A copy that its own node is still bootstrapping is not
-exchanged: that node fetches what it lacks.
+When tokens move, the new pairs with a node are compared `SETTLE_S` after the first of them
+appeared, or immediately if the two nodes shared no partition before. A replica that is still
+bootstrapping is skipped, because its own node is already fetching the missing records.
 """
 
 from __future__ import annotations
@@ -31,14 +32,17 @@ from dynamo_py.runtime.loop.signal import Signal
 from dynamo_py.wire.client.cluster import PairSync, Sync
 
 EXCHANGES_MAX = 3
-"""Exchanges in flight at once."""
+"""Maximum number of concurrent exchanges."""
 RETRY_FIRST_S = 0.5
-"""Pause before the next round after one that found differences or failed. Doubled each time."""
+"""Initial pause after a round that failed or found differences. It doubles after each such
+round."""
 RETRY_BOOTSTRAPPING_S = 2.0
-"""Upper bound of that pause while a copy is bootstrapping: no message reports when it is done."""
+"""Maximum pause between rounds while a replica is bootstrapping. It is short because no message
+announces that bootstrapping has finished."""
 
 SETTLE_S = 2.0
-"""How long new pairs wait: tokens move one after the other, and one round can compare them all."""
+"""How long to wait before comparing new pairs of replicas. Tokens move one after another, and the
+delay lets a single round cover all of them."""
 
 BOOTSTRAPPING = "a copy is still bootstrapping"
 NOT_COMPARED = "not compared yet"
@@ -47,29 +51,29 @@ log = get_logger(__name__)
 
 
 class PairState(msgspec.Struct):
-    """What this node knows about two copies of a partition, its own and a peer's."""
+    """The result of the last comparison between this node's replica of a partition and a peer's."""
 
     in_sync_at: float = -math.inf
-    """When the last comparison that found them in sync began, by trio's clock."""
+    """Start time, on trio's clock, of the last comparison that found the two replicas in sync."""
     differences: int = 0
-    """Keys that differed in the last exchange."""
+    """Number of keys that differed in the last exchange."""
     problem: str = NOT_COMPARED
-    """Why the last comparison did not find them in sync; empty if it did."""
+    """The reason that the last comparison did not find the replicas in sync, or empty if it did."""
 
 
 class _Peer(msgspec.Struct):
-    """The rounds with one other node."""
+    """The schedule and the results of the comparisons with one other node."""
 
     due: float = -math.inf
     all_due: float = -math.inf
-    """When the next round over all pairs is due."""
+    """The time at which the next full round, over all shared partitions, is due."""
     pause_s: float = RETRY_FIRST_S
     is_busy: bool = False
     pairs: dict[int, PairState] = msgspec.field(default_factory=dict)
 
 
 class ExchangeScheduler:
-    """The loop that keeps replicas in sync."""
+    """The background loop that schedules anti-entropy exchanges to keep replicas in sync."""
 
     def __init__(
         self,
@@ -88,10 +92,10 @@ class ExchangeScheduler:
         self._changed = Signal()
         self._exchange_limit = trio.CapacityLimiter(EXCHANGES_MAX)
 
-    # --- what makes a round due -----------------------------------------------------------------
+    # --- scheduling -------------------------------------------------------------------------------
 
     def on_view(self, view: ClusterView) -> None:
-        """Take in a new view: nodes that are up again and new pairs are compared soon."""
+        """Schedule comparisons with nodes that have come back up, and for new pairs of replicas."""
         if view.placement is not self._placement:
             self._placement = view.placement
             self._update_pairs(view)
@@ -100,7 +104,7 @@ class ExchangeScheduler:
         self._up = view.up
 
     def set_interval(self, interval_s: float) -> None:
-        """Compare equal copies every ``interval_s`` seconds from now on."""
+        """Compare replicas that are in sync every ``interval_s`` seconds from now on."""
         self._interval_s = interval_s
         latest = trio.current_time() + interval_s
         for peer in self._peers.values():
@@ -108,7 +112,7 @@ class ExchangeScheduler:
         self._changed.set()
 
     def _compare_now(self, node: bytes) -> None:
-        """Make a round over all pairs with ``node`` due."""
+        """Schedule an immediate comparison of all partitions that are shared with ``node``."""
         peer = self._peers.get(node)
         if peer is not None:
             peer.due = peer.all_due = -math.inf
@@ -116,7 +120,7 @@ class ExchangeScheduler:
             self._changed.set()
 
     def _update_pairs(self, view: ClusterView) -> None:
-        """Find the pairs that this node compares now, and keep the state of those it had before."""
+        """Recompute the pairs of replicas to compare, keeping the state of existing pairs."""
         shared: dict[bytes, list[int]] = {}
         for partition, preference_list in enumerate(view.placement.preference_lists):
             if view.me in preference_list.primaries:
@@ -135,10 +139,11 @@ class ExchangeScheduler:
     # --- rounds ---------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Compare until cancelled."""
+        """Start each round of comparisons when it is due, until cancelled."""
         self.on_view(self._view())
         for peer in self._peers.values():
-            peer.is_busy = False  # The supervisor restarts this loop: its rounds ended with it.
+            # If the supervisor has restarted this loop, the rounds of the last run have ended.
+            peer.is_busy = False
         async with trio.open_nursery() as nursery:
             while True:
                 now = trio.current_time()
@@ -146,7 +151,7 @@ class ExchangeScheduler:
                 for node, peer in waiting.items():
                     if peer.due <= now:
                         peer.is_busy = True
-                        # Whatever makes a round due from here on is served by the next round.
+                        # If a round is requested from now on, it runs after this round.
                         peer.due = math.inf
                         nursery.start_soon(self._round, node, peer)
                 due = min((p.due for p in waiting.values() if not p.is_busy), default=math.inf)
@@ -157,7 +162,7 @@ class ExchangeScheduler:
         return not peer.is_busy and self._view().is_up(node)
 
     async def _round(self, node: bytes, peer: _Peer) -> None:
-        """Run one round with a node, and schedule the next one."""
+        """Run one round of comparisons with ``node``, and schedule the next round."""
         try:
             is_equal = await self._compare(node, peer)
         except DynamoError as error:
@@ -179,11 +184,11 @@ class ExchangeScheduler:
         self._changed.set()
 
     async def _compare(self, node: bytes, peer: _Peer) -> bool:
-        """Compare roots, exchange the partitions that differ; return whether all were equal."""
-        began = trio.current_time()
-        is_all = began >= peer.all_due
+        """Compare roots, and repair the partitions that differ. Return whether all were equal."""
+        started = trio.current_time()
+        is_all = started >= peer.all_due
         if is_all:
-            peer.all_due = began + self._interval_s
+            peer.all_due = started + self._interval_s
         pairs = {
             partition: state
             for partition, state in peer.pairs.items()
@@ -191,7 +196,7 @@ class ExchangeScheduler:
         }
         roots = await self._anti_entropy.compare_roots(node, list(pairs))
         for partition in roots.equal:
-            _set_in_sync(pairs[partition], began)
+            _set_in_sync(pairs[partition], started)
         todo = [p for p in roots.differing if not self._bootstrap.is_bootstrapping(p)]
         for partition in {*roots.bootstrapping, *roots.differing}.difference(todo):
             pairs[partition].problem = BOOTSTRAPPING
@@ -205,8 +210,8 @@ class ExchangeScheduler:
         return len(equal) == len(pairs)
 
     async def _exchange(self, node: bytes, partition: int, state: PairState) -> bool:
-        """Exchange one partition; return whether nothing differed."""
-        began = trio.current_time()
+        """Run an exchange for one partition. Return True if the replicas were already equal."""
+        started = trio.current_time()
         async with self._exchange_limit:
             try:
                 outcome = await self._anti_entropy.exchange(partition, node)
@@ -215,7 +220,7 @@ class ExchangeScheduler:
                 return False
         state.differences = outcome.differences
         if outcome.is_in_sync:
-            _set_in_sync(state, began, outcome.differences)
+            _set_in_sync(state, started, outcome.differences)
         else:
             state.problem = f"{outcome.differences} keys differed"
         return not outcome.differences and outcome.is_in_sync
@@ -223,7 +228,7 @@ class ExchangeScheduler:
     # --- reports --------------------------------------------------------------------------------
 
     def pairs(self) -> list[tuple[int, bytes, PairState]]:
-        """Partition, other node and state of each pair of copies that this node compares."""
+        """Return (partition, peer, state) for each pair of replicas that this node compares."""
         return [
             (partition, node, peer.pairs[partition])
             for node, peer in sorted(self._peers.items())
@@ -231,7 +236,10 @@ class ExchangeScheduler:
         ]
 
     def report(self, compare: bool) -> Sync:
-        """The same by name, for administrators; ``compare`` has all pairs compared again now."""
+        """Return the sync status of each pair of replicas, with node names, for administrators.
+
+        If ``compare`` is true, also schedule an immediate comparison of all pairs.
+        """
         if compare:
             for node in self._peers:
                 self._compare_now(node)
@@ -248,7 +256,7 @@ class ExchangeScheduler:
         return Sync(pairs, [])
 
     def metrics(self) -> dict[str, int]:
-        """The metrics by name."""
+        """Return the metrics by name."""
         pairs = self.report(compare=False).pairs
         return {
             "pairs_compared": len(pairs),
@@ -260,5 +268,5 @@ class ExchangeScheduler:
         assert all(node > me for node in self._peers)
 
 
-def _set_in_sync(state: PairState, began: float, differences: int = 0) -> None:
-    state.in_sync_at, state.differences, state.problem = began, differences, ""
+def _set_in_sync(state: PairState, started: float, differences: int = 0) -> None:
+    state.in_sync_at, state.differences, state.problem = started, differences, ""

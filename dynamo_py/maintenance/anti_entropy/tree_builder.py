@@ -1,4 +1,4 @@
-"""Builds the hash trees that exchanges need, a page with each permit of background work."""
+"""Builds the Merkle trees that anti-entropy needs, reading one page per throttle permit."""
 
 from __future__ import annotations
 
@@ -10,14 +10,15 @@ from dynamo_py.replica.trees.trees import Trees
 from dynamo_py.runtime.loop.signal import Signal
 
 RENEW_S = 7 * 24 * 3600.0
-"""Each tree is built again within this time."""
+"""Each Merkle tree is rebuilt at least once within this time."""
 
 RANGES_S = 5.0
-"""How often split ranges are looked for: many writes to one of them cost one scan."""
+"""Interval between checks for key ranges that writes have split, and whose digests must be
+recomputed. Because of the delay, many writes to one range cost only one scan."""
 
 
 class TreeBuilder:
-    """The loop that builds trees, and one that has them built again."""
+    """The background loops that build Merkle trees and periodically rebuild them."""
 
     def __init__(self, trees: Trees, throttle: Throttle) -> None:
         self.trees = trees
@@ -27,7 +28,7 @@ class TreeBuilder:
         trees.on_wanted.subscribe(self._wanted.set)
 
     async def run(self) -> None:
-        """Build each tree that is wanted, until cancelled."""
+        """Build each tree that has been requested, until cancelled."""
         while True:
             unbuilt = self.trees.unbuilt()
             if not unbuilt:
@@ -36,10 +37,10 @@ class TreeBuilder:
                 await self._build(partition)
 
     async def renew(self) -> None:
-        """Have the trees built again in turns, until cancelled.
+        """Mark the trees for rebuilding, one at a time and in rotation, until cancelled.
 
-        That reads every record, and so finds those that were damaged on the disk since they were
-        read last.
+        Rebuilding reads every record, so it finds records that have been damaged on disk since they
+        were last read.
         """
         last = -1
         while True:
@@ -50,7 +51,7 @@ class TreeBuilder:
                 self.trees.mark_dirty(last)
 
     async def read_ranges(self) -> None:
-        """Learn what ranges have that writes have split, until cancelled."""
+        """Recompute the digests of key ranges that writes have split, until cancelled."""
         while True:
             await trio.sleep(RANGES_S)
             for partition in self.trees.partitions:
@@ -65,7 +66,7 @@ class TreeBuilder:
         self._built = trio.Event()
 
     async def wait_built(self, partition: int) -> HashTree:
-        """Wait until the partition's tree is built, and return it. Use it before the next await."""
+        """Wait until the partition's tree is built, and return it. It is valid until you await."""
         while (tree := self.trees.tree(partition)) is None:
             await self._built.wait()
         return tree

@@ -1,9 +1,9 @@
-"""Hinted handoff: a node that stood in for a primary sends it the missed records once it is up.
+"""Hinted handoff: when a primary comes back up, its fallbacks send it the writes that it missed.
 
-    delivery       the sender: one task for each target, which sends its hints and waits for acks
-    flow_control   how many hints may be in flight to one target, and the measured rate
+    delivery       sends the hints and waits for acknowledgements, with one task per target node
+    flow_control   limits the hints in flight to one target, and measures the delivery rate
 
-`dynamo_py.replica.hints` stores the hints; the target merges a received `HandOff` in
-`dynamo_py.server.peers.replica_requests`. In Riak: `riak_core_handoff_sender`; in Cassandra:
-`HintsDispatcher`. (DeCandia et al. 2007, section 4.6)
+`dynamo_py.replica.hints` stores the hints. The target merges each `HandOff` that it receives in
+`dynamo_py.server.peers.replica_requests`. The equivalents are `riak_core_handoff_sender` in Riak
+and `HintsDispatcher` in Cassandra. (DeCandia et al. 2007, section 4.6)
 """

@@ -1,22 +1,23 @@
-"""Hinted handoff's sender: sends the hints that this node keeps to their targets once those are up.
+"""Delivers the hints that this node stores, as soon as their target nodes are up.
 
-Each target that is up has a task of its own. In rounds it reads the target's hints in the order
-of partition and key, and sends each as a `HandOff`:
+A hint is a write that this node stores on behalf of a primary, the hint's *target*. Each target
+that is up has its own task, which works in rounds. A round reads the target's hints in order of
+partition and key, and sends each hint as a `HandOff`. The reply decides what happens next:
 
-    Done             the target has the record on disk: it is removed from the hint, unless the
-                     hint has got a newer record since it was sent
-    anything else    the hint stays, for the next round
+- `Done` means that the target has the record on disk. The target is removed from the hint, unless
+  the hint has received a newer record since it was sent.
+- After any other reply, the hint is kept for the next round.
 
-The task ends when no hint for its target is left, or when the target goes down; a target that
-returns gets a new task. `dynamo_py.maintenance.hinted_handoff.flow_control` bounds what is in
-flight to one target, and the throttle all of it.
+The task ends when its target has no hints left or goes down. A target that comes back gets a new
+task. `dynamo_py.maintenance.hinted_handoff.flow_control` limits the hints in flight to each target,
+and the throttle limits the total rate.
 
-A target that is no primary any more (its token has moved, or it was removed) is replaced by all
-current primaries, each of which must confirm. If this node is one of them, it first merges the
-record into its own copy, durably.
+If a target is no longer a primary, because its token has moved or it was removed, all current
+primaries replace it, and each of them must acknowledge the hint. If this node is one of those
+primaries, it first merges the record durably into its own replica.
 
-Hints of an earlier run are counted before anything is sent. The ids of all targets are published to
-the other nodes: a read with a target among its voters is degraded.
+After a restart, the stored hints are counted before any are sent. The ids of all targets are
+published to the other nodes, because a read whose quorum includes a target is reported as degraded.
 """
 
 from __future__ import annotations
@@ -44,26 +45,27 @@ from dynamo_py.wire.messages import Done, Message
 from dynamo_py.wire.peer.replicas import HandOff, OtherPlacement, ReplicaPut
 
 PAGE_ROWS = 100
-"""Hints read with one permit."""
+"""Number of hints read per throttle permit."""
 SENT_ROWS = 16
-"""Hints sent with one permit: with their acknowledgements, a millisecond or two."""
+"""Number of hints sent per throttle permit. With their acknowledgements, they take 1 or 2 ms."""
 HAND_OFF_S = 10.0
-"""How long a target may take to confirm."""
+"""Timeout for a target to acknowledge a hint."""
 FAILURES_MAX = 3
-"""Failures in a row after which a round ends."""
+"""Number of consecutive failures after which a round of deliveries stops."""
 PAUSE_FIRST_S = 0.2
 PAUSE_MAX_S = 5.0
-"""Pause between two rounds for one target. Doubled after a round without a confirmation."""
+"""Maximum pause between two rounds of deliveries to one target. The pause doubles after each round
+in which no hint was acknowledged."""
 PUBLISH_PAUSE_S = 0.2
-"""The targets are not published more often than this."""
+"""Minimum time between two announcements of this node's hint targets to the other nodes."""
 AGE_MS_MAX = 2**53
-"""The highest age that a message can carry. Only a wrong clock gives more."""
+"""The highest hint age that a message can carry. Only a wrong clock produces a higher age."""
 
 log = get_logger(__name__)
 
 
 class _Target(msgspec.Struct):
-    """The delivery to one node, for as long as there are hints for it."""
+    """The state of the delivery to one node. It exists as long as there are hints for that node."""
 
     node: bytes
     window: Window = msgspec.field(default_factory=Window)
@@ -73,13 +75,13 @@ class _Target(msgspec.Struct):
     answered: trio.Event = msgspec.field(default_factory=trio.Event)
 
     def wake(self) -> None:
-        """Wake the target's task, which waits for answers."""
+        """Wake the target's delivery task, which is waiting for replies."""
         self.answered.set()
         self.answered = trio.Event()
 
 
 class HintDelivery:
-    """The loop that sends hints to their targets."""
+    """The background loop that sends hints to the primaries that they are meant for."""
 
     def __init__(
         self,
@@ -90,7 +92,8 @@ class HintDelivery:
         *,
         publish_targets: Callable[[tuple[bytes, ...]], None],
     ) -> None:
-        """``publish_targets`` is called with all targets, for the other nodes, when they change."""
+        """Whenever the set of target nodes changes, ``publish_targets`` is called with the new set,
+        to announce it to the other nodes."""
         self._replica = replica
         self._hints = replica.hints
         self._peers = peers
@@ -102,20 +105,20 @@ class HintDelivery:
         self._targets: dict[bytes, _Target] = {}
         self._running: set[bytes] = set()
         self._is_retargeting_due = True
-        """Whether some target may be no primary any more. True at the start, before any check."""
+        """Whether some target may no longer be a primary. Initially True, until the first check."""
         self._is_retargeting = False
         self._has_retargeting_failed = False
-        """Whether to pause before targets are replaced again."""
+        """Whether replacing the targets has failed, so that the next attempt should pause first."""
         self._confirmed = 0
         self._failed = 0
         self._hints.on_targets.subscribe(self.notify)
 
     def notify(self) -> None:
-        """Look for work: a node may be up again, or there may be a hint for a new target."""
+        """Wake the loop, because a node may be back up or there may be a hint for a new target."""
         self._work.set()
 
     def on_placement(self) -> None:
-        """Look for targets that are no primaries any more: the ownership table has changed."""
+        """Check for targets that are no longer primaries, after a change of the ownership table."""
         self._is_retargeting_due = True
         self._work.set()
 
@@ -150,19 +153,20 @@ class HintDelivery:
             self._hints.count_page(self._view().ring.partitions)
 
     def _drop_damaged(self) -> None:
-        """Drop hints that cannot be read. Their records have to come from the other replicas."""
+        """Drop unreadable hints. Their targets must get those records from other replicas."""
         dropped = self._hints.drop_damaged() if self._hints.has_damaged else 0
         if dropped:
             log.error("damaged hints dropped", count=dropped)
-            self._work.set()  # They are counted again.
+            self._work.set()  # The hints have to be counted again.
 
     async def _publish(self) -> None:
-        """Publish the targets if they have changed."""
+        """Announce the set of target nodes to the other nodes, if it has changed."""
         targets = self._hints.targets()
         for node in [node for node in self._targets if node not in targets]:
             if node not in self._running:
                 del self._targets[node]
-        # At first an empty set too: other nodes may remember the targets of an earlier run.
+        # The first announcement is made even if the set is empty, because other nodes may remember
+        # the targets from before a restart.
         if targets != self._published:
             self._published = targets
             self._publish_targets(targets)
@@ -171,35 +175,40 @@ class HintDelivery:
     # --- delivery to one target -----------------------------------------------------------------
 
     async def _deliver(self, target: _Target) -> None:
-        """Send rounds of hints to one target, until none is left or it is down."""
-        log.info("hinted handoff started", node=self._name(target), hints=self._left(target))
+        """Send rounds of hints to one target, until no hints are left or the target is down."""
+        log.info("hinted handoff started", node=self._name(target), hints=self._hints_left(target))
         pause_s = PAUSE_FIRST_S
         try:
-            while self._left(target) and self._view().is_up(target.node):
+            while self._hints_left(target) and self._view().is_up(target.node):
                 confirmed = target.confirmed
                 target.failures_in_row = 0
                 await self._send_round(target)
                 while target.window.in_flight:
                     await target.answered.wait()
-                if self._left(target):
+                if self._hints_left(target):
                     is_progress = target.confirmed > confirmed
                     pause_s = PAUSE_FIRST_S if is_progress else min(pause_s * 2, PAUSE_MAX_S)
                     await trio.sleep(pause_s)
         finally:
             self._running.discard(target.node)
-        # The target may have come back, or got another hint, since the loop condition was checked.
+        # Since the last check of the loop condition, the target may have come back or received
+        # another hint.
         self._work.set()
-        log.info("hinted handoff ended", node=self._name(target), hints_left=self._left(target))
+        log.info(
+            "hinted handoff ended", node=self._name(target), hints_left=self._hints_left(target)
+        )
 
     async def _send_round(self, target: _Target) -> None:
         """Send each hint for the target once."""
         for partition in self._hints.partitions_for(target.node):
             async for page in self._pages(partition):
-                its = [(key, hint.record) for key, hint in page.rows if target.node in hint.targets]
+                rows = [
+                    (key, hint.record) for key, hint in page.rows if target.node in hint.targets
+                ]
                 if self._hints.has_damaged:
                     self._work.set()
-                await self._send_rows(target, partition, its)
-                if not self._may_go_on(target):
+                await self._send_rows(target, partition, rows)
+                if not self._may_continue(target):
                     return
 
     def _pages(self, partition: int) -> Pages[HintPage]:
@@ -209,15 +218,15 @@ class HintDelivery:
         self, target: _Target, partition: int, rows: list[tuple[bytes, bytes]]
     ) -> None:
         for number, (key, record) in enumerate(rows, start=1):
-            while not target.window.has_room(len(record)):
+            while not target.window.can_send(len(record)):
                 await target.answered.wait()
-            if not self._may_go_on(target):
+            if not self._may_continue(target):
                 return
             self._send(target, partition, key, record)
             if number % SENT_ROWS == 0:
                 await self._throttle.permit()
 
-    def _may_go_on(self, target: _Target) -> bool:
+    def _may_continue(self, target: _Target) -> bool:
         return target.failures_in_row < FAILURES_MAX and self._view().is_up(target.node)
 
     def _send(self, target: _Target, partition: int, key: bytes, record: bytes) -> None:
@@ -248,22 +257,23 @@ class HintDelivery:
         now_s = trio.current_time()
         if isinstance(reply, Done):
             target.window.acked(len(record), now_s - sent_at_s)
-            target.rate.note(now_s)
+            target.rate.record(now_s)
             target.failures_in_row = 0
             self._confirmed += 1
-            with suppress(DynamoError):  # Then it stays in the hint, and is sent it again.
+            # On failure, the target stays in the hint and is sent the record again.
+            with suppress(DynamoError):
                 self._hints.replace_targets(partition, key, record, removed=(target.node,))
                 target.confirmed += 1
         elif isinstance(reply, OtherPlacement):
-            # This node's table was the older one, and is updated now: the next round sends it
-            # again.
+            # This node's ownership table was out of date, and has now been updated. The next round
+            # sends the hint again.
             target.window.released(len(record))
         else:
-            self._note_failure(target, record, reply)
+            self._record_failure(target, record, reply)
         target.wake()
 
-    def _note_failure(self, target: _Target, record: bytes, reply: Message | DynamoError) -> None:
-        # An error that is not retryable is about this record: others may still succeed.
+    def _record_failure(self, target: _Target, record: bytes, reply: Message | DynamoError) -> None:
+        # A non-retryable error concerns only this record, so other hints may still succeed.
         is_about_the_node = not isinstance(reply, DynamoError) or reply.retryable
         self._failed += 1
         target.window.failed(len(record))
@@ -271,10 +281,10 @@ class HintDelivery:
         reason = reply.message if isinstance(reply, DynamoError) else type(reply).__name__
         log.debug("hint not delivered", node=self._name(target), reason=reason)
 
-    # --- targets that are no primaries any more -------------------------------------------------
+    # --- targets that are no longer primaries -----------------------------------------------------
 
     async def _retarget_all(self) -> None:
-        """Replace targets that are no primaries any more, in all hints."""
+        """In all hints, replace the targets that are no longer primaries."""
         self._is_retargeting_due = False
         try:
             if self._has_retargeting_failed:
@@ -293,14 +303,14 @@ class HintDelivery:
         self._work.set()  # There may be new targets, or the table may have changed again.
 
     def _retargeting_failed(self, error: DynamoError) -> None:
-        """Try again after a pause: deliveries free space meanwhile, if the disk is full."""
+        """Schedule a retry after a pause. If the disk is full, deliveries free space meanwhile."""
         if not self._has_retargeting_failed:
             log.warning("hints keep former primaries as targets", reason=error.message)
         self._has_retargeting_failed = self._is_retargeting_due = True
         self._work.set()
 
     def _retarget(self, partition: int, key: bytes, hint: Hint) -> None:
-        """Replace the hint's targets that are no primaries any more by all current primaries."""
+        """If a hint's target is no longer a primary, replace it with all current primaries."""
         view = self._view()
         primaries = view.route(partition).primaries
         removed = [node for node in hint.targets if node not in primaries or node == view.me]
@@ -328,7 +338,7 @@ class HintDelivery:
     # --- stats ----------------------------------------------------------------------------------
 
     def report(self) -> HintFigures:
-        """The hints for each target, and how fast it takes them, as far as they are counted."""
+        """Return each target's backlog and delivery rate, for the hints counted so far."""
         view, now_s = self._view(), trio.current_time()
         me = view.name_of(view.me)
         kept = []
@@ -343,7 +353,7 @@ class HintDelivery:
                     backlog.bytes,
                     min(backlog.age_ms, AGE_MS_MAX),
                     round(rate * 60),
-                    # -1: hardly anything is confirmed.
+                    # -1 means that too few hints are being acknowledged to estimate the time.
                     math.ceil(backlog.count / rate) if rate > 0.01 else -1,
                 )
             )
@@ -351,7 +361,7 @@ class HintDelivery:
         return HintFigures(kept, self._hints.lost, counting, [])
 
     def metrics(self) -> dict[str, float]:
-        """The metrics by name."""
+        """Return the metrics by name."""
         return {
             "hint_bytes": self._hints.size_bytes,
             "hints_lost_total": self._hints.lost,
@@ -360,7 +370,7 @@ class HintDelivery:
             "hint_delivery_failures_total": self._failed,
         }
 
-    def _left(self, target: _Target) -> int:
+    def _hints_left(self, target: _Target) -> int:
         return self._hints.backlog(target.node).count
 
     def _name(self, target: _Target) -> str:

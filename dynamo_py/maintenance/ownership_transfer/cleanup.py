@@ -1,10 +1,14 @@
-"""Removes the copies of partitions of which this node is no primary any more.
+"""Deletes this node's replicas of partitions for which it is no longer a primary.
 
-A copy is removed at once if the node that took this node's place has confirmed that it has
-everything, and no hints are kept for the other primaries. Otherwise each present primary is first
-sent what it lacks: the ring may have changed by a merge of two rings, without a transfer, and then
-this copy may hold records that exist nowhere else. Records are removed only while the copy is
-exactly what was confirmed or sent. (docs/design/ownership-transfer.md)
+A replica is deleted immediately if the node that replaced this node has confirmed that it has all
+the data, and no hints are waiting for any of the primaries.
+
+Otherwise, this node first sends each current primary the records that the primary is missing. The
+ring may have changed without a transfer, through a merge of two rings, and then this replica may
+hold records that exist nowhere else.
+
+Records are deleted only as long as the replica still has exactly the contents that were confirmed
+or sent. (docs/design/ownership-transfer.md)
 """
 
 from __future__ import annotations
@@ -23,19 +27,19 @@ from dynamo_py.observability.log import get_logger
 from dynamo_py.runtime.loop.signal import Signal
 
 REMOVED_ROWS = 200
-"""Records that are removed with one permit: a millisecond or two."""
+"""Number of records deleted per throttle permit, which takes a millisecond or two."""
 CHECKED_PARTITIONS = 32
-"""Partitions that are checked for records with one permit."""
+"""Number of partitions checked for leftover records per throttle permit."""
 RETRY_S = 1.0
-"""Pause before copies that could not be removed are tried again."""
+"""Pause before retrying the replicas that could not be deleted."""
 CHECK_S = 10.0
-"""How often all partitions are checked again, for records that came late."""
+"""Interval at which all partitions are checked again, to find records that arrived late."""
 
 log = get_logger(__name__)
 
 
 class Cleanup:
-    """The loop that removes copies which this node need not hold."""
+    """The background loop that deletes the replicas that this node no longer needs."""
 
     def __init__(
         self, anti_entropy: AntiEntropy, receiver: TransferReceiver, proposals: ProposalCopies
@@ -50,39 +54,39 @@ class Cleanup:
         receiver.on_abandoned.subscribe(self.recheck_all)
         self._work = Signal()
         self._replaced: dict[int, int] = {}
-        """By partition, the root hash of this copy when another node took its place."""
+        """Each partition's root hash at the time another node replaced this node."""
         self._empty: set[int] = set()
-        """Partitions that need no cleanup and held nothing when they were last checked."""
+        """Partitions that this node does not need, and that were empty at their last check."""
         self._check_all_s = -math.inf
-        """When all partitions are to be checked again."""
+        """The time at which all partitions are next checked."""
         self.partitions_left = 0
-        """Partitions that this node still holds although it is no primary of them."""
+        """Number of partitions that this node still stores although it is not their primary."""
 
     def notify(self) -> None:
-        """Try again now: a node that was down is up."""
+        """Retry the cleanup now, because a node that was down may be up again."""
         self._work.set()
 
     def on_placement(self) -> None:
-        """The ring has changed: forget confirmations for partitions that this node has again."""
+        """After a ring change, discard the confirmations of partitions this node regained."""
         view = self._view()
         for partition in [p for p in self._replaced if view.is_primary(p, view.me)]:
             del self._replaced[partition]
         self._work.set()
 
     def on_replaced(self, partition: int) -> None:
-        """Another node has taken this node's place, and everything that is stored here."""
+        """Record that another node has replaced this node as a primary, and has all its data."""
         root = self._root(partition)
         if root is not None and self._is_unneeded(partition):
             self._replaced[partition] = root
 
     def recheck_all(self) -> None:
-        """Check all partitions again, and compare each with its primaries before it is removed."""
+        """Recheck all partitions, and compare each with its primaries before deleting it."""
         self._replaced.clear()
         self._check_all_s = -math.inf
         self._work.set()
 
     async def run(self) -> None:
-        """Remove copies that are not needed, until cancelled."""
+        """Delete unneeded replicas until cancelled."""
         while True:
             unneeded = await self._unneeded_partitions()
             self.partitions_left = len(unneeded)
@@ -96,7 +100,7 @@ class Cleanup:
                 await self._work.wait()
 
     async def _unneeded_partitions(self) -> list[int]:
-        """The partitions of which this node holds records that it does not need."""
+        """Return the partitions for which this node stores records that it no longer needs."""
         if trio.current_time() >= self._check_all_s:
             self._check_all_s = trio.current_time() + CHECK_S
             self._empty.clear()
@@ -126,15 +130,16 @@ class Cleanup:
         return bool(page.rows or page.damaged_keys) or self._proposals.holds_any(partition)
 
     async def _remove(self, partition: int) -> None:
-        """Remove the copy once others have all of it; raises if that is not possible now."""
+        """Delete the replica if other nodes have all its data. Raise if it must stay for now."""
         if self._receiver.is_recently_started():
             raise NodeUnavailable("this node has just started: the copy may be needed")
         if self._proposals.holds_any(partition):
             await self._proposals.drop(partition)
         compared_placement = None
         root = self._root(partition)
-        # The successor may be the node that keeps a hint, and was counted for it in the write's
-        # quorum. Its copy is on the same disk, so this one may be the only other.
+        # The successor may be the node that holds a hint, and that hint may have counted towards
+        # the write's quorum. The successor's replica is on the same disk as the hint, so this
+        # replica may be the only one on another disk.
         is_hinted = not self._view().hinted.isdisjoint(self._view().route(partition).primaries)
         if root is None or self._replaced.pop(partition, None) != root or is_hinted:
             compared_placement = self._view().placement.digest(partition)
@@ -155,7 +160,7 @@ class Cleanup:
         log.info("copy removed", partition=partition, records=removed)
 
     async def _send_to_primaries(self, partition: int) -> int:
-        """Send each primary what it lacks; return the root hash of this copy from before."""
+        """Send each primary the records it is missing. Return the root hash from before sending."""
         view = self._view()
         root = (await self._anti_entropy.tree_builder.wait_built(partition)).root()
         for primary in view.preference_list(partition).primaries:
@@ -167,6 +172,6 @@ class Cleanup:
         return root
 
     def _root(self, partition: int) -> int | None:
-        """The root hash of the copy as it is; None if its hash tree is not built."""
+        """Return the replica's current root hash, or None if its Merkle tree is not built."""
         tree = self._trees.tree(partition)
         return None if tree is None else tree.root()

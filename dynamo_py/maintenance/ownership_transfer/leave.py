@@ -1,12 +1,13 @@
-"""Ends this node's membership once it holds no token, copy or hint.
+"""Ends a leaving node's membership when it no longer holds any token, replica or hint.
 
-    1. an operator has the node leave            `dyn-cli cluster leave`: its state is `LEAVING`
-    2. its tokens go to other members            sender.py
-    3. its copies and hints go to other members  cleanup.py, `HintDelivery`
-    4. it stores that it is `REMOVED`, which is final, and tells another member
-    5. its process ends
+1. An operator runs `dyn-cli cluster leave`, which sets the node's state to `LEAVING`.
+2. The node transfers its tokens to other members (sender.py).
+3. It hands its replicas and hints over to other members (cleanup.py, `HintDelivery`).
+4. It stores the state `REMOVED`, which is final, and tells another member.
+5. Its process exits.
 
-Step 4 waits for that member's answer, because nobody could ask this node later.
+Step 4 waits for that member's reply, because the other members cannot ask this node after it has
+exited.
 """
 
 from __future__ import annotations
@@ -23,13 +24,14 @@ from dynamo_py.net.links.links import Links
 from dynamo_py.observability.log import get_logger
 
 CHECK_S = 0.2
-"""How often a leaving node checks whether it is empty, and repeats an announcement that failed."""
+"""Interval at which a leaving node checks whether it is empty, and retries a failed
+announcement."""
 
 log = get_logger(__name__)
 
 
 class Departure:
-    """The loop that removes this node from the cluster when it is to leave and is empty."""
+    """The background loop that removes this node from the cluster once it is leaving and empty."""
 
     def __init__(
         self,
@@ -39,9 +41,10 @@ class Departure:
         is_empty: Callable[[], bool],
         on_left: Callable[[], None],
     ) -> None:
-        """``is_empty`` returns whether this node has no record, hint or promise to hand over.
+        """``is_empty`` returns whether this node has no record, hint or Paxos promise to hand over.
 
-        ``on_left`` is called when this node is no member any more and another member knows it.
+        ``on_left`` is called when this node has left the cluster and another member knows that it
+        has left.
         """
         self._membership = membership
         self._links = links
@@ -49,7 +52,7 @@ class Departure:
         self._on_left = on_left
 
     async def run(self) -> None:
-        """Wait until this node is to leave and is empty, and end its membership."""
+        """Wait until this node is leaving and holds no data, then end its membership."""
         while True:
             changed = self._membership.changed
             if self._is_in_state(LEAVING):
@@ -58,7 +61,7 @@ class Departure:
                 with trio.move_on_after(CHECK_S):
                     await changed.wait()
             elif self._is_in_state(REMOVED):
-                await trio.sleep_forever()  # The process is about to end.
+                await trio.sleep_forever()  # The process is about to exit.
             else:
                 await changed.wait()
 
@@ -78,7 +81,10 @@ class Departure:
         self._on_left()
 
     async def _announce(self) -> bool:
-        """Tell another member that this node has left; return whether one knows, or none exists."""
+        """Tell another member that this node has left.
+
+        Return True if a member has acknowledged the message, or if there is no other member.
+        """
         view = self._membership.view
         for seen in view.others_up:
             try:

@@ -1,12 +1,17 @@
-"""Copies the partitions that a token's owner transfers to this node.
+"""The receiving side of an ownership transfer: copies partitions from a token's current owner.
 
-    `CopyPartition`   compare hash trees with the owner, fetch what differs; answer when it is done
-    `ConfirmCopy`     compare once more while the owner mirrors its writes, fsync, then confirm
-    new table entry   arrives from the owner: this node is a primary, and its copy may vote
+The owner drives the transfer with three messages:
 
-Only differences are sent, so a copy that was interrupted continues where it was, after a restart
-too. A confirmation is kept in memory and holds for one placement: after a restart, a lost record or
-a failed commit it is void. (docs/design/ownership-transfer.md)
+1. `CopyPartition`: compare Merkle trees with the owner, fetch the differences, and reply when the
+   copy is complete.
+2. `ConfirmCopy`: compare once more while the owner mirrors its writes to this node, fsync, and
+   confirm that nothing is missing.
+3. The new ownership table entry: this node is now a primary, and its confirmed replica counts
+   towards read quorums.
+
+Only differences are sent, so an interrupted copy resumes where it stopped, even after a restart. A
+confirmation is kept only in memory, and is valid for one placement. A restart, a lost record or a
+failed commit invalidates it. (docs/design/ownership-transfer.md)
 """
 
 from __future__ import annotations
@@ -32,23 +37,25 @@ from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.transfers import ConfirmCopy, CopyConfirmed, CopyPartition, CopyProgress
 
 COPIES_MAX = 3
-"""Partitions that are copied at the same time."""
+"""Maximum number of partitions that are copied concurrently."""
 KEEP_S = 10.0
-"""How long a copy is kept after the last request for it; then `Cleanup` may remove it.
+"""How long a copied partition is kept after the sender's last request for it. After that, `Cleanup`
+may delete it.
 
-Longer than the sender waits for its slowest receiver (`sender.CONFIRM_S`), since the copies of the
-other receivers must still exist when the owner changes.
+This must be longer than the sender waits for its slowest receiver (`sender.CONFIRM_S`), because the
+other receivers must still have their data when the token changes owner.
 """
 CHECK_S = 1.0
-"""How often copies are checked for their last request."""
+"""Interval between checks of how long ago the sender last asked about each incoming partition."""
 ANSWER_WITHIN_S = 2.0
-"""`CopyPartition` is answered when the partition is copied, or else after about this time.
+"""Approximate time after which `CopyPartition` is answered even if the copy is not finished.
 
-An immediate answer would have the sender ask again and again, which costs both nodes more than
+If it were answered immediately, the sender would have to poll, which costs both nodes more than
 copying a small partition.
 """
 CONFIRMATIONS_MAX = 256
-"""Confirmations that are waiting or being made; the sender repeats those that are refused."""
+"""Maximum number of queued or running `ConfirmCopy` requests. The sender retries rejected
+requests."""
 
 COPYING = "copying"
 COPIED = "copied"
@@ -56,23 +63,24 @@ COPIED = "copied"
 log = get_logger(__name__)
 
 
-class _Copy(msgspec.Struct):
-    """The copy of one partition that another node transfers to this one."""
+class _IncomingPartition(msgspec.Struct):
+    """The state of one partition that another node is transferring to this node."""
 
     sender: bytes
     keys: int
-    """The number that the sender held, by its last request."""
+    """Number of keys in the sender's replica, according to its last request."""
     bytes: int
     started_s: float
     requested_s: float
-    """When the sender last asked for the copy."""
+    """The time of the sender's last request for this partition."""
     is_copied: bool = False
     is_in_flight: bool = False
     problem: str = ""
-    """Why the last attempt failed. The next request starts another one."""
+    """The reason that the last attempt to copy failed. The next request starts a new attempt."""
     is_problem_reported: bool = False
     replies: list[OnReply] = msgspec.field(default_factory=list)
-    """The requests to answer; there is more than one if several tokens need this partition."""
+    """Callbacks of the waiting requests. There are several if several tokens need this
+    partition."""
 
     def answer(self) -> None:
         """Answer all waiting requests with the progress so far."""
@@ -83,7 +91,7 @@ class _Copy(msgspec.Struct):
 
 
 class TransferReceiver:
-    """The loop that makes the copies, and the answers to the nodes that ask for them."""
+    """Copies the partitions that are being transferred to this node, and answers their senders."""
 
     def __init__(
         self, anti_entropy: AntiEntropy, store: RowStore, proposals: ProposalCopies
@@ -94,30 +102,32 @@ class TransferReceiver:
         self._monotonic = anti_entropy.clock.monotonic
         self._store = store
         self._proposals = proposals
-        self._copies: dict[int, _Copy] = {}
+        self._copies: dict[int, _IncomingPartition] = {}
         self._confirmed: dict[int, int] = {}
-        """By partition, the placement digest under which the confirmed copy may vote at once."""
+        """For each confirmed partition, the digest of the placement under which its replica is in
+        sync immediately, without bootstrapping."""
         self._confirming: dict[int, ConfirmCopy] = {}
-        """By partition, the confirmation being made; removing it makes the confirmation fail."""
+        """The running confirmation of each partition. Removing an entry makes it fail."""
         self._to_confirm: deque[Callable[[], Awaitable[None]]] = deque()
         self._started_s = self._monotonic()
         self._work = Signal()
         self.on_abandoned: Subscribers[[]] = Subscribers()
-        """Called when no node asks for some copy any more, so that it can be removed."""
+        """Notified when a sender has stopped asking for a partition, so its data can be deleted."""
 
     # --- requests from senders ------------------------------------------------------------------
 
     def copy_partition(self, request: CopyPartition, reply: OnReply) -> None:
-        """Copy the partition unless that is done; ``reply`` gets a `CopyProgress`."""
+        """Copy the partition unless it is already copied. Call ``reply`` with a `CopyProgress`."""
         view = self._view()
         if view.is_primary(request.partition, view.me):
-            reply(CopyProgress(is_copied=True, problem=""))  # By the transfer of another token.
+            # The transfer of another token has already made this node a primary.
+            reply(CopyProgress(is_copied=True, problem=""))
             return
         now_s = self._monotonic()
         copy = self._copies.get(request.partition)
-        # Two nodes may ask for the same partition, each for its own token: one source is enough.
+        # Two nodes may send the same partition, each for its own token. One source is enough.
         if copy is None or (copy.problem and copy.sender != request.giver):
-            copy = _Copy(request.giver, request.keys, request.bytes, now_s, now_s)
+            copy = _IncomingPartition(request.giver, request.keys, request.bytes, now_s, now_s)
             self._copies[request.partition] = copy
             self._trees.want(request.partition)
         copy.keys, copy.bytes, copy.requested_s = request.keys, request.bytes, now_s
@@ -129,39 +139,44 @@ class TransferReceiver:
             self._work.set()
 
     def confirm_copy(self, request: ConfirmCopy, reply: OnReply) -> None:
-        """Compare once more; ``reply`` gets `CopyConfirmed` or an error. Raises `Overloaded`."""
+        """Compare with the sender once more, then call ``reply`` with `CopyConfirmed` or an error.
+
+        Raises `Overloaded` if too many confirmations are pending.
+        """
         if len(self._to_confirm) + len(self._confirming) >= CONFIRMATIONS_MAX:
             raise Overloaded("too many copies are being confirmed", retry_after=1.0)
         partition, now_s = request.partition, self._monotonic()
         self._confirmed.pop(partition, None)
         self._confirming[partition] = request
-        # A node that has just restarted may know nothing of the copy on its disk.
-        copy = self._copies.setdefault(partition, _Copy(request.giver, 0, 0, now_s, now_s))
+        # A node that has just restarted may have the data on disk, but no entry for the transfer.
+        copy = self._copies.setdefault(
+            partition, _IncomingPartition(request.giver, 0, 0, now_s, now_s)
+        )
         copy.requested_s = now_s
         self._to_confirm.append(lambda: self._confirm(request, reply))
         self._work.set()
 
-    # --- what other parts of the node ask -------------------------------------------------------
+    # --- calls from other parts of the node -------------------------------------------------------
 
     def is_confirmed(self, partition: int, placement_digest: int) -> bool:
-        """Whether the copy was confirmed to have everything, for a transfer to this placement."""
+        """Return whether the replica was confirmed as complete for a transfer to this placement."""
         return self._confirmed.get(partition) == placement_digest
 
     def is_receiving(self, partition: int) -> bool:
-        """Whether another node is transferring the partition to this one."""
+        """Return whether another node is transferring the partition to this node."""
         return partition in self._copies
 
     def is_recently_started(self) -> bool:
-        """Whether requests may still come for copies that were made before the last restart."""
+        """Return whether senders may still resume transfers from before this node's restart."""
         return self._monotonic() - self._started_s < KEEP_S
 
     def discard_confirmation(self, partition: int) -> None:
-        """Make the partition's confirmation void, since a record of the copy is lost."""
+        """Invalidate the partition's confirmation, because one of its records has been lost."""
         self._confirmed.pop(partition, None)
         self._confirming.pop(partition, None)
 
     def discard_confirmations(self) -> None:
-        """Make all confirmations void and start all copies again, since a commit has failed."""
+        """Invalidate all confirmations and restart all copies, because a commit has failed."""
         self._confirmed.clear()
         self._confirming.clear()
         copies = list(self._copies.values())
@@ -171,14 +186,15 @@ class TransferReceiver:
             copy.answer()
 
     def on_placement(self) -> None:
-        """Forget the transfers that are complete: this node has become a primary by them.
+        """Drop the state of the finished transfers, which have made this node a primary.
 
-        Their confirmations go too, since the same placement may return when the copy is outdated.
+        Their confirmations are dropped too, because the same placement may come back later, when
+        the replica is out of date.
         """
         self._end_transfers()
 
     def transfers(self) -> list[TransferFigures]:
-        """The progress of each partition that is transferred to this node."""
+        """Return the progress of each partition that is being transferred to this node."""
         view, now_s = self._view(), self._monotonic()
         found = []
         for partition, copy in sorted(self._copies.items()):
@@ -201,9 +217,9 @@ class TransferReceiver:
     # --- the loop -------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Copy and confirm what is asked for, until cancelled."""
+        """Copy and confirm partitions as their senders request, until cancelled."""
         for copy in self._copies.values():
-            copy.is_in_flight = False  # The loop has failed and was restarted.
+            copy.is_in_flight = False  # The loop may have been restarted after a failure.
         async with trio.open_nursery() as nursery:
             while True:
                 while self._to_confirm:
@@ -216,7 +232,7 @@ class TransferReceiver:
                     await self._work.wait()
 
     def _end_transfers(self) -> None:
-        """Forget copies that are complete, or that nobody has asked for lately."""
+        """Drop the transfers that are complete, or that their sender has stopped asking about."""
         view, now_s = self._view(), self._monotonic()
         for partition in [p for p in self._confirmed if view.is_primary(p, view.me)]:
             del self._confirmed[partition]
@@ -228,23 +244,23 @@ class TransferReceiver:
             is_over = is_primary or now_s - copy.requested_s > KEEP_S
             if is_over and not copy.is_in_flight and partition not in self._confirming:
                 del self._copies[partition]
-                self._confirmed.pop(partition, None)  # From here on the copy may be removed.
+                self._confirmed.pop(partition, None)  # From now on, `Cleanup` may delete the data.
                 is_any_abandoned |= not is_primary
         if is_any_abandoned:
             self.on_abandoned()
 
     def _partitions_to_copy(self) -> list[int]:
         copies = self._copies
-        room = COPIES_MAX - sum(copy.is_in_flight for copy in copies.values())
+        free_slots = COPIES_MAX - sum(copy.is_in_flight for copy in copies.values())
         waiting = [
             partition
             for partition, copy in sorted(copies.items())
             if not (copy.is_copied or copy.is_in_flight or copy.problem)
             and partition not in self._confirming
         ]
-        return waiting[: max(0, room)]
+        return waiting[: max(0, free_slots)]
 
-    async def _copy(self, partition: int, copy: _Copy) -> None:
+    async def _copy(self, partition: int, copy: _IncomingPartition) -> None:
         try:
             await self._anti_entropy.exchange(partition, copy.sender)
             copy.is_copied = True
@@ -273,17 +289,17 @@ class TransferReceiver:
         reply(answer)
 
     async def _compare_again(self, request: ConfirmCopy) -> None:
-        """Fetch what the copy lacks, and sync to disk; raises if it may still lack anything."""
-        # The other node accepts no proposals while it waits.
+        """Fetch the remaining records and fsync. Raise if the replica may still be incomplete."""
+        # The sender accepts no Paxos proposals while it waits for this confirmation.
         if not await self._proposals.take_over(request.giver, [request.partition]):
             raise NodeUnavailable("the ring is changing")
-        # Not at the pace of background work: writes wait at the sender until this is done.
+        # Bypass the throttle, because writes are waiting on the sender until this finishes.
         outcome = await self._anti_entropy.exchange(
             request.partition, request.giver, is_urgent=True
         )
         if outcome.failed:
             raise NodeUnavailable("some records could not be copied")
-        # With any durability setting, since the sender will drop its own copy.
+        # Sync regardless of the durability setting, because the sender will delete its replica.
         await commit(self._store, (), durable=True)
         if self._confirming.get(request.partition) is not request:
             raise NodeUnavailable("a record was lost meanwhile, or a newer request has come")

@@ -1,13 +1,15 @@
-"""Moves keys of sorted buckets to the partition of their group.
+"""Moves misplaced keys of sorted buckets to the partition of their group.
 
-Releases before 0.3 placed each key of a bucket ``sorted/…`` by its own hash. Once every member
-knows groups, each node searches its copies for keys that lie elsewhere than their group. It keeps
-their records as hints for the group's primaries, which hinted handoff delivers and merges, and
-drops its copies; no commit has the second without the first.
+All keys of a group belong in one partition, but releases before 0.3 placed each key of a
+``sorted/…`` bucket by its own hash. Once every member supports groups, each node searches its
+replicas for keys that are not in their group's partition. It stores their records as hints for the
+group's primaries, and hinted handoff delivers and merges them. It then deletes the misplaced
+records. The deletion is never committed without the hints.
 
-Other replicas may bring such a copy back before they have moved theirs, so a partition is searched
-again once one was stored there. A node whose search has not ended blocks the collection of
-tombstones in sorted buckets: it may hold what they delete.
+Another replica that has not moved its own misplaced record yet may copy it back. A partition is
+therefore searched again whenever a misplaced key is stored in it. Until a node has finished
+searching, it blocks tombstone collection in sorted buckets, because it may hold a value that one of
+those tombstones deletes.
 """
 
 from __future__ import annotations
@@ -32,11 +34,12 @@ from dynamo_py.wire.levels import LEVEL_WITH_SORTED
 from dynamo_py.wire.peer.replicas import ReplicaPut
 
 PAGE_ROWS = 100
-"""Copies that are read at once: to move them all takes some milliseconds."""
+"""Number of records read per page. Moving a whole page takes a few milliseconds."""
 PERMIT_ROWS = 200
-"""Rows that are read with one permit."""
+"""Number of rows read per throttle permit."""
 PAGE_COST = 10
-"""To read a page costs as much as so many rows, besides those that are in it."""
+"""Fixed cost of reading a page, expressed in rows. It is added to the rows that the page
+contains."""
 RETRY_S = 5.0
 """Pause after a failure, such as a full hint store."""
 
@@ -44,7 +47,10 @@ log = get_logger(__name__)
 
 
 class Regrouping:
-    """The loop that looks for such keys. Nearly always it finds none, and ends at once."""
+    """The background loop that finds and moves misplaced keys of sorted buckets.
+
+    Almost always there are none, and the search finishes immediately.
+    """
 
     def __init__(
         self, copies: StoredCopies, throttle: Throttle, view: Callable[[], ClusterView]
@@ -54,25 +60,25 @@ class Regrouping:
         self._view = view
         self._work = Signal()
         self._partitions: set[int] = set()
-        """Those that are still to be searched."""
+        """The partitions that still have to be searched."""
         self._rows_read = 0
         self._inspections = copies.inspections
         self._inspections.is_regrouping = True
-        copies.on_sorted.subscribe(self.note)
+        copies.on_sorted.subscribe(self.on_sorted_key)
 
     def notify(self) -> None:
-        """Look again whether all members know groups."""
+        """Wake the loop to check again whether all members support groups."""
         self._work.set()
 
-    def note(self, partition: int, key: bytes) -> None:
-        """A copy of a key in a sorted bucket was stored."""
+    def on_sorted_key(self, partition: int, key: bytes) -> None:
+        """Schedule another search of ``partition`` if the newly stored ``key`` is misplaced."""
         if partition not in self._partitions and self._view().partition_of(key) != partition:
             self._partitions.add(partition)
             self._inspections.is_regrouping = True
             self._work.set()
 
     async def run(self) -> None:
-        """Search all partitions, then those in which such a key was stored, until cancelled."""
+        """Search all partitions, then each that receives a misplaced key, until cancelled."""
         self._partitions.update(range(self._view().ring.partitions))
         while True:
             pause_s = math.inf
@@ -111,18 +117,18 @@ class Regrouping:
             self._rows_read += PAGE_COST + len(page.rows)
             start = page.next_start
             partition_of = self._view().partition_of
-            elsewhere = [row for row in page.rows if partition_of(row[0]) != partition]
-            if elsewhere:
-                self._move(partition, elsewhere)
-                moved.update(key.partition(SEPARATOR)[0].decode() for key, _ in elsewhere)
+            misplaced = [row for row in page.rows if partition_of(row[0]) != partition]
+            if misplaced:
+                self._move(partition, misplaced)
+                moved.update(key.partition(SEPARATOR)[0].decode() for key, _ in misplaced)
             elif start is not None and page.rows:
                 last = page.rows[-1][0]
                 group = group_of(last)
-                if last != group:  # The rest of the group lies here, too.
+                if last != group:  # Skip the rest of the group, which also belongs here.
                     within, start = KeyRange(with_prefix(group + b"/").high, within.high), b""
 
     def _move(self, partition: int, rows: Sequence[tuple[bytes, bytes]]) -> None:
-        """Keep these copies, which were just read, for the primaries of their groups."""
+        """Store freshly read misplaced rows for their groups' primaries, then delete the rows."""
         view, replica = self._view(), self._replica
         for key, encoded in rows:
             home = view.partition_of(key)
@@ -137,4 +143,4 @@ class Regrouping:
 
 
 def _ignore(error: object) -> None:
-    """What is dropped afterwards is committed no earlier."""
+    """Ignore the merge's commit result. The deletion that follows cannot commit before it."""

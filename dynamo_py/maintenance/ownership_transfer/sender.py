@@ -1,23 +1,25 @@
-"""Gives away the tokens that this node owns and another member should own.
+"""The sending side of an ownership transfer: gives away tokens that another member should own.
 
-Only a token's present owner does that, in these steps:
+Only a token's current owner may give it away. It takes these steps:
 
-    `CopyPartition`   to each node that will be a primary, until it has copied the partition
-    `WriteMirror`     from here on no write is acknowledged that those nodes lack
-    `ConfirmCopy`     to the same nodes: compare once more, and confirm that nothing is missing
-    new table entry   written to this node's disk, then announced to all members
+1. Send `CopyPartition` to each future primary, until that node has copied the partition.
+2. Start the `WriteMirror`. From now on, a write is acknowledged only if those nodes have it too.
+3. Send `ConfirmCopy` to the same nodes. They compare once more, and confirm that nothing is
+   missing.
+4. Write the new ownership table entry to this node's disk, then announce it to all members.
 
-A new owner can make a third node a primary as well, so the nodes that need a copy are found by
-comparing the preference lists before and after. A copy may vote immediately only if it replaces
-this node's copy (`dynamo_py.cluster.changes.majorities`). Otherwise it gets its vote later
-(`Bootstrap`).
+A change of owner can also make a third node a primary. The nodes that need the data are therefore
+found by comparing the preference lists before and after the change. A new replica is in sync
+immediately only if it replaces this node's replica (`dynamo_py.cluster.changes.majorities`).
+Otherwise it has to bootstrap first (`Bootstrap`).
 
-Tokens that are copied at about the same time are transferred in one batch, because each new ring
-makes all nodes recompute their placement at the same moment, which clients notice. A batch that
-fails is retried in halves. While nothing is stored, tokens are transferred at once.
+Tokens whose copies finish at about the same time are transferred in one batch, because each new
+ring makes all nodes recompute their placement at the same moment, which clients notice. A failed
+batch is split in half and retried. If this node stores no data, its tokens are transferred
+immediately.
 
-Nothing but the new entry is stored: after a restart the transfer goes on with the copies that
-exist. docs/design/ownership-transfer.md says why each step is safe.
+The new table entry is the only state that is stored. After a restart, the transfer resumes with the
+data that has already been copied. docs/design/ownership-transfer.md explains why each step is safe.
 """
 
 from __future__ import annotations
@@ -45,45 +47,50 @@ from dynamo_py.wire.peer.replicas import ReplicaPut, ReplicaPuts
 from dynamo_py.wire.peer.transfers import ConfirmCopy, CopyPartition
 
 COPYING_TOKENS_MAX = 4
-"""Tokens whose partitions are copied at the same time."""
+"""Maximum number of tokens whose partitions are copied concurrently."""
 REPEAT_S = 0.1
-"""Pause before a receiver that has not finished is asked again; it answers when it has."""
+"""Pause before repeating `CopyPartition` to a receiver that has not finished. The receiver holds
+its reply for a while, and sends it as soon as it finishes."""
 KEEP_ALIVE_S = 3.0
-"""How often `CopyPartition` is repeated for a finished copy whose token waits for other copies.
+"""Interval at which `CopyPartition` is repeated for a finished copy, while its token is waiting for
+other copies.
 
-Well below `receiver.KEEP_S`, after which the receiver would give the copy up.
+This must be well below `receiver.KEEP_S`, after which the receiver would abandon its copy.
 """
 BATCH_TOKENS_MAX = 16
-"""As soon as this many tokens are copied, they are transferred by one change of the ring."""
+"""As soon as this many tokens have been copied, they are transferred in one change of the ring."""
 BATCH_WAIT_S = 4.0
-"""How long a copied token waits for others to join its batch; below `receiver.KEEP_S`."""
+"""How long a copied token waits for more tokens to join its batch. Must be below
+`receiver.KEEP_S`."""
 CONFIRMATIONS_MAX = 4
-"""Copies that are confirmed at the same time: each costs this node a comparison too."""
+"""Maximum number of copies confirmed concurrently. Each also costs this node a comparison."""
 MIRRORED_S = 2.0
-"""How long a receiver may take to store a mirrored write; a coordinator turns to other nodes
-sooner."""
+"""Timeout for a receiver to store a mirrored write. The write's coordinator falls back to other
+nodes before this time is up."""
 CONFIRM_S = 5.0
-"""How long a receiver may take to confirm a copy. Writes wait for it meanwhile."""
+"""Timeout for a receiver to confirm its copy. Writes wait for the receiver during this time."""
 TRANSFER_PERMITS = 10
-"""Permits of background work that a transfer counts for: all nodes store and apply a new ring."""
+"""Number of throttle permits that one transfer costs. It is more than one because every node has to
+store and apply the new ring."""
 RETRY_S = 0.5
-"""Pause before tokens that could not be transferred are tried again."""
+"""Pause before retrying the tokens that could not be transferred."""
 CHECK_S = 10.0
-"""How often the target is checked without a change of the cluster: `TargetRing` may renew it."""
+"""Interval at which the target owners are checked even if the cluster has not changed, because
+`TargetRing` may recompute them."""
 
 log = get_logger(__name__)
 
 
 class _Copied(NamedTuple):
-    """A token that can be transferred, since every node that needs a copy has one."""
+    """A token that is ready for transfer, because all future primaries have copied its data."""
 
     new_owner: bytes
     copies: frozenset[tuple[int, bytes]]
-    """The partitions that were copied for it, each with the node that has the copy."""
+    """The (partition, receiver) pairs that were copied for this token."""
 
 
 class TransferSender:
-    """The loop that transfers this node's tokens to the members that should own them."""
+    """The background loop that transfers this node's tokens to the members that should own them."""
 
     def __init__(
         self,
@@ -95,10 +102,10 @@ class TransferSender:
         is_empty: Callable[[], bool],
         on_replaced: Callable[[int], None],
     ) -> None:
-        """``is_empty`` returns whether this node has no record, hint or promise to hand over.
+        """``is_empty`` returns whether this node has no record, hint or Paxos promise to hand over.
 
-        ``on_replaced`` is called with each partition of which another node has become a primary in
-        this node's place, with everything that this node stores of it.
+        ``on_replaced`` is called with a partition when another node has replaced this node as its
+        primary, and has received all of this node's data for it.
         """
         self._membership = membership
         self._target_ring = target_ring
@@ -113,9 +120,9 @@ class TransferSender:
         self._copied: dict[int, _Copied] = {}
         self._blocked: dict[int, str] = {}
         self.tokens_left = 0
-        """Tokens that this node has still to give away."""
+        """Number of tokens that this node still has to give away."""
         self._checked_state: tuple[int, int] | None = None
-        """The digests of the cluster state at the last look at the target."""
+        """Digests of the ownership table and the members when the target was last checked."""
 
     @property
     def _state(self) -> ClusterState:
@@ -123,11 +130,11 @@ class TransferSender:
 
     @property
     def is_settled(self) -> bool:
-        """Whether this node has nothing to give away in the present state of the cluster."""
+        """Whether this node has no tokens to give away in the cluster's current state."""
         return not self.tokens_left and self._checked_state == self._state_digests()
 
     def blocked(self) -> dict[int, str]:
-        """Why tokens could not be transferred in the last round, by token."""
+        """Return, for each token that the last round could not transfer, the reason."""
         return dict(self._blocked)
 
     def _state_digests(self) -> tuple[int, int]:
@@ -136,9 +143,9 @@ class TransferSender:
     # --- the loop -------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Run a round at each change of the cluster, until cancelled."""
+        """Run a round of transfers whenever the cluster changes, until cancelled."""
         while True:
-            changed = self._membership.changed  # Taken first, so that no change is missed.
+            changed = self._membership.changed  # Get the event first, so that no change is missed.
             await self.run_round()
             with trio.move_on_after(RETRY_S if self.tokens_left else CHECK_S):
                 await changed.wait()
@@ -170,7 +177,7 @@ class TransferSender:
         owners = self._state.table.owners
         return [t for t, owner in enumerate(owners) if owner == me and target[t] != me]
 
-    def _note_blocked(self, token: int, error: DynamoError) -> None:
+    def _record_blocked(self, token: int, error: DynamoError) -> None:
         if self._blocked.get(token) != error.message:
             log.debug("token not transferred yet", token=token, reason=error.message)
         self._blocked[token] = error.message
@@ -180,12 +187,13 @@ class TransferSender:
     async def _copy_tokens(
         self, tokens: Sequence[int], target: Sequence[bytes], all_copied: trio.Event
     ) -> None:
-        """Have the partitions of all tokens copied, a few tokens at a time; set ``all_copied``."""
+        """Have the tokens' partitions copied, a few tokens at a time, then set ``all_copied``."""
         members = self._state.members
 
         async def copy(token: int) -> None:
             if self._state.members is not members:
-                return  # The target is another one now: the next round uses it.
+                # The members, and so the target owners, have changed. Leave it to the next round.
+                return
             await self._copy_token(token, target[token])
             if len(self._copied) >= BATCH_TOKENS_MAX:
                 await self._transfer_copied()
@@ -194,18 +202,21 @@ class TransferSender:
         all_copied.set()
 
     async def _copy_token(self, token: int, new_owner: bytes) -> None:
-        """Have everything copied that the token's transfer needs, or note what blocks it."""
+        """Have all partitions copied that the token's transfer needs, or record why that failed."""
         try:
             copies = await self._copy_partitions(self._membership.view, token, new_owner)
         except DynamoError as error:
-            self._note_blocked(token, error)
+            self._record_blocked(token, error)
         else:
             self._copied[token] = _Copied(new_owner, frozenset(copies))
 
     async def _copy_partitions(
         self, view: ClusterView, token: int, new_owner: bytes
     ) -> list[tuple[int, bytes]]:
-        """Wait until each new primary has a copy, which may lack the latest writes; return them."""
+        """Wait until each future primary has copied the data, except perhaps the latest writes.
+
+        Return the (partition, receiver) pairs.
+        """
         state = self._state
         if state.table.entries[token].owner != view.me:
             raise NodeUnavailable("another member has taken the token over")
@@ -220,7 +231,7 @@ class TransferSender:
             if not missing:
                 all_copied.set()
             while missing:
-                # Without further requests the receiver would give its copy up.
+                # Keep asking, because otherwise the receiver would abandon its copy.
                 with trio.move_on_after(KEEP_ALIVE_S):
                     await all_copied.wait()
                     return
@@ -230,13 +241,13 @@ class TransferSender:
         return copies
 
     async def _copy_partition(self, partition: int, receiver: bytes) -> None:
-        """Ask ``receiver`` to copy the partition until it has."""
+        """Ask ``receiver`` to copy the partition, and repeat the request until it has finished."""
         while True:
             view = self._membership.view
             if self._voting_copies.sources(partition):
                 raise NodeUnavailable("its own copy is not complete yet")
             if view.is_primary(partition, receiver):
-                return  # Another token was transferred meanwhile, and this copy with it.
+                return  # The transfer of another token has already moved this partition there.
             if not view.is_up(receiver):
                 raise NodeUnavailable(f"{view.name_of(receiver)} is down")
             await self._tree_builder.wait_built(partition)
@@ -260,7 +271,7 @@ class TransferSender:
             await self._transfer_copied()
 
     async def _transfer_copied(self) -> None:
-        """Transfer all copied tokens in one batch, or else in halves of it, and so on."""
+        """Transfer all copied tokens in one batch. Split each batch that fails, and retry."""
         async with self._transfer_lock:
             copied, self._copied = self._copied, {}
             batches = [list(copied.items())] if copied else []
@@ -271,21 +282,22 @@ class TransferSender:
                     batches += [batch[half:], batch[:half]]
 
     async def _try_transfer(self, batch: Mapping[int, _Copied]) -> bool:
-        """Transfer these tokens and return True, or note what blocks them and return False."""
+        """Transfer these tokens and return True, or record what blocks them and return False."""
         try:
             await self._transfer(batch)
         except DynamoError as error:
             for token in batch:
-                self._note_blocked(token, error)
+                self._record_blocked(token, error)
             return False
         for token in batch:
             self._blocked.pop(token, None)
-        for _ in range(TRANSFER_PERMITS):  # A failed transfer costs none: no ring has changed.
+        # A failed transfer costs no permits, because the ring did not change.
+        for _ in range(TRANSFER_PERMITS):
             await self._throttle.permit()
         return True
 
     async def _transfer(self, batch: Mapping[int, _Copied]) -> None:
-        """Have every copy confirmed, and change the owners; raises if that is not possible now."""
+        """Have every copy confirmed, then change the owners. Raise if that is not possible now."""
         state, view = self._state, self._membership.view
         entries = [
             state.table.transferred(token, view.me, copied.new_owner)
@@ -323,13 +335,14 @@ class TransferSender:
                 self._give_up_vote(view, request)
 
     def _give_up_vote(self, before: ClusterView, request: ConfirmCopy) -> None:
-        """Act on the fact that a successor has inherited this node's vote in a partition."""
+        """Handle a finished transfer in which a successor took this node's place in the quorums."""
         view, partition = self._membership.view, request.partition
         if view.placement.digest(partition) == request.next_placement:
             self._on_replaced(partition)
         elif view.is_primary(partition, view.me):
-            # Another change arrived while the entries were being stored, and keeps this node among
-            # the primaries. Its vote must not count twice, so it bootstraps like a new primary.
+            # Another change arrived while the entries were being stored, and it keeps this node
+            # among the primaries. This node and its successor must not both count as the same
+            # replica, so this node bootstraps like a new primary.
             holders = {*before.route(partition).primaries, *view.route(partition).primaries}
             self._voting_copies.hold(partition, holders - {view.me})
 
@@ -343,7 +356,7 @@ class TransferSender:
     async def _confirm_copies(
         self, view: ClusterView, requests: Sequence[tuple[bytes, ConfirmCopy]]
     ) -> None:
-        """Wait until every receiver has confirmed its copy; raises the first error."""
+        """Wait until every receiver has confirmed its copy. Raises the first error that occurs."""
 
         async def confirm(asked: tuple[bytes, ConfirmCopy]) -> None:
             await ask(self._peers, view, *asked, wait_s=CONFIRM_S)
@@ -358,7 +371,10 @@ class TransferSender:
 
 
 def _confirm_request(view: ClusterView, partition: int, after: Placement) -> ConfirmCopy:
-    """The request to a new primary, whose copy may vote immediately if it replaces this node's."""
+    """Build the `ConfirmCopy` request for a future primary.
+
+    If that primary replaces this node, the request allows it to be in sync immediately.
+    """
     old, new = view.preference_list(partition), after.preference_list(partition)
     inherits_vote = is_replacement(old.primaries, new.primaries, view.me)
     next_placement = after.digest(partition) if inherits_vote else 0
@@ -366,5 +382,5 @@ def _confirm_request(view: ClusterView, partition: int, after: Placement) -> Con
 
 
 def _new_primaries(changes: Iterable[ring.Change]) -> list[tuple[int, bytes]]:
-    """Each partition with each node that becomes a primary of it."""
+    """Return a (partition, node) pair for each node that becomes a primary of a partition."""
     return [(change.partition, node) for change in changes for node in change.gainers]

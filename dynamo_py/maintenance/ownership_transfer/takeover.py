@@ -1,14 +1,15 @@
-"""Takes over the tokens of removed members, which are dead and cannot give them away.
+"""Takes over the tokens of removed members, which are dead and cannot give their tokens away.
 
-    1. an operator removes the member, or replaces it      `dyn-cli cluster remove`
-    2. every node computes who should own its tokens       target_ring.py
-    3. each of those members stores a new table entry, with a greater term, and announces it
+1. An operator removes or replaces the member (`dyn-cli cluster remove`).
+2. Every node computes which members should own its tokens (target_ring.py).
+3. Each of those members stores a new ownership table entry with a higher term, and announces it.
 
-The greater term makes the entry win over any that the removed owner wrote. Where two members take
-the same token, because their rings differed, the greater node id wins. The new copies have no vote
-until they were compared with the remaining ones (`Bootstrap`).
+The higher term makes the entry win over any entry that the removed owner wrote. If two members take
+over the same token because their rings differed, the higher node id wins. The new replicas do not
+count towards read quorums until they have been compared with the remaining replicas (`Bootstrap`).
 
-Step 1 needs no operator where a member has joined again under another id (`duplicate_names.py`).
+Step 1 happens automatically if a member has rejoined under the same name with a new id
+(`duplicate_names.py`).
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ log = get_logger(__name__)
 
 
 class Takeover:
-    """The loop that takes over the tokens of removed members."""
+    """The background loop that takes over the tokens of removed members."""
 
     def __init__(
         self,
@@ -40,18 +41,19 @@ class Takeover:
         target_ring: TargetRing,
         answering_at: Callable[[str], bytes | None],
     ) -> None:
-        """``answering_at`` returns the node to which there is a link at an address."""
+        """``answering_at`` returns the id of the node that is connected at a given address."""
         self._answering_at = answering_at
         self._membership = membership
         self._target_ring = target_ring
 
     async def run(self) -> None:
-        """Take tokens over at each change of the cluster, until cancelled."""
+        """Check for tokens to take over whenever the cluster changes, until cancelled."""
         while True:
             changed = self._membership.changed
             await self._replace_former_ids()
             await self.take_over()
-            # A token that nobody takes over for a while may get this node as its target owner.
+            # If no node takes a token over for a while, the target is recomputed, and this node may
+            # become the token's target owner.
             state = self._membership.state
             is_done = has_only_members(state) and not state.members.duplicate_names()
             with trio.move_on_after(math.inf if is_done else ORPHANED_S):
@@ -67,14 +69,14 @@ class Takeover:
             log.warning("former id of a member removed", node=entry.name, id=entry.node.hex())
 
     async def take_over(self) -> None:
-        """Take over every token of a removed member that this node should own."""
+        """Take over every token that belongs to a removed member and that this node should own."""
         state, me = self._membership.state, self._membership.view.me
         if has_only_members(state):
             return
         present = {entry.node for entry in state.members.present}
         target = await self._target_ring.owners()
         if target is None:
-            return  # The change that came in between wakes the loop again.
+            return  # The cluster has changed meanwhile, and that change wakes the loop again.
         entries = [
             TableEntry(entry.token, entry.term + 1, 1, me)
             for entry in state.table.entries

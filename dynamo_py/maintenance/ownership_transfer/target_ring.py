@@ -1,14 +1,16 @@
-"""Computes who should own each token: `ring.claim` over the present owners and the members.
+"""Computes the *target*: the node that should own each token once all transfers have finished.
 
-All nodes compute the same target from the same ring and members. It is kept while tokens move,
-because a claim that starts in the middle of a change can have another result, and tokens would
-move twice. It is computed again when
+The target is the result of `ring.claim` for the current owners and members, so all nodes with the
+same ring and members compute the same target. A node keeps its target while tokens are moving. A
+claim that starts halfway through a change can give a different result, and some tokens would then
+move twice. The target is recomputed only in these cases:
 
-- the members have changed,
-- a token has moved to a node that is not its target owner,
-- the target is reached, or
-- nothing has moved for a while and this node has nothing to give away. Then the other nodes may
-  work towards another target: one that has restarted computes its own from the ring as it is.
+- The members have changed.
+- A token has moved to a node other than its target owner.
+- The target has been reached.
+- No token has moved for a while, and this node has no tokens to give away. The other nodes may then
+  be working towards a different target, because a node that restarts computes its target from the
+  ring as it is at that moment.
 """
 
 from __future__ import annotations
@@ -25,19 +27,20 @@ from dynamo_py.cluster.state import ClusterState
 from dynamo_py.runtime.environment import Offload
 
 STALLED_S = 60.0
-"""Time without a move after which a target that was not reached is computed again."""
+"""If no token moves for this long and the target has not been reached, the target is recomputed."""
 ORPHANED_S = 5.0
-"""The same while a token belongs to a removed member: each node may expect another to take it."""
+"""Replaces `STALLED_S` while a token belongs to a removed member. It is shorter because each node
+may be expecting a different node to take that token over."""
 
 
 class _Target(NamedTuple):
     members: int
-    """The digest of the members that it was computed for."""
+    """The digest of the member list for which this target was computed."""
     start: tuple[bytes, ...]
-    """The owners when it was computed."""
+    """The token owners at the time this target was computed."""
     owners: tuple[bytes, ...]
     claimants: frozenset[bytes]
-    """The members that wanted tokens."""
+    """The members that should get tokens, because their weight is above zero."""
 
 
 class TargetRing:
@@ -51,15 +54,15 @@ class TargetRing:
         self._offload = offload
         self._monotonic = monotonic
         self._target: _Target | None = None
-        self._present: tuple[bytes, ...] = ()
-        """The present owners at the last call."""
-        self._present_since_s = 0.0
+        self._current_owners: tuple[bytes, ...] = ()
+        """The actual token owners at the last call of `owners`."""
+        self._unchanged_since_s = 0.0
 
     @property
     def is_spare(self) -> bool:
-        """Whether this node should own tokens by its weight, but its share rounds down to none.
+        """Whether this node has a weight above zero, but its share of the tokens rounds down to 0.
 
-        That happens if the cluster has more nodes than partitions, or very unequal weights.
+        This happens if the cluster has more nodes than partitions, or very unequal weights.
         """
         me, target = self._me, self._target
         return (
@@ -70,19 +73,22 @@ class TargetRing:
         )
 
     async def owners(self) -> tuple[bytes, ...] | None:
-        """The target owner of each token; None if the cluster has changed during the computation.
+        """Return each token's target owner, or None if the cluster changed during the computation.
 
-        The present owners, if no member may own a token.
+        If no member is allowed to own tokens, return the current owners.
         """
         state = self._state
         present, members = state.table.owners, state.members
-        if present != self._present:
-            self._present, self._present_since_s = present, self._monotonic()
+        if present != self._current_owners:
+            self._current_owners, self._unchanged_since_s = present, self._monotonic()
         if self._target is None or not self._is_valid(self._target, present, members.digest):
-            wanting = frozenset(node for node, one in claimants(members).items() if one.weight)
+            wanting = frozenset(
+                node for node, claimant in claimants(members).items() if claimant.weight
+            )
             target = _Target(members.digest, present, await self._claim(present, members), wanting)
-            self._present_since_s = self._monotonic()
-            # Moves towards the same target are fine: other nodes may have computed it sooner.
+            self._unchanged_since_s = self._monotonic()
+            # Tokens may already have moved towards this target, if other nodes computed it sooner.
+            # The target is still valid then.
             if not self._is_valid(target, state.table.owners, state.members.digest):
                 return None
             self._target = target
@@ -90,21 +96,22 @@ class TargetRing:
 
     async def _claim(self, present: tuple[bytes, ...], members: MemberMap) -> tuple[bytes, ...]:
         among = claimants(members)
-        if not any(one.weight for one in among.values()):
+        if not any(claimant.weight for claimant in among.values()):
             return present
         start = owners_for_claim(present, members)
         claim = partial(ring.claim, start, among, self._state.replicas)
-        # In a thread: it can take some tenths of a second if few arrangements are possible.
+        # Use a thread, because the claim can take tenths of a second if few arrangements are
+        # possible.
         return tuple(await self._offload(claim))
 
     def _is_valid(self, target: _Target, present: tuple[bytes, ...], members: int) -> bool:
-        """Whether the cluster is still moving from ``target.start`` to ``target.owners``."""
+        """Return whether the cluster is still moving from ``target.start`` to ``target.owners``."""
         if target.members != members or (present == target.owners != target.start):
             return False
         moves = list(zip(present, target.start, target.owners, strict=True))
         if not all(owner in (before, after) for owner, before, after in moves):
             return False
-        unchanged_s = self._monotonic() - self._present_since_s
+        unchanged_s = self._monotonic() - self._unchanged_since_s
         if unchanged_s >= ORPHANED_S and not has_only_members(self._state):
             return False
         has_to_give = any(owner == self._me != after for owner, _, after in moves)
@@ -113,5 +120,5 @@ class TargetRing:
 
 
 def has_only_members(state: ClusterState) -> bool:
-    """Whether the owner of every token is a member."""
+    """Return whether every token is owned by a current member."""
     return {entry.node for entry in state.members.present}.issuperset(state.table.owners)

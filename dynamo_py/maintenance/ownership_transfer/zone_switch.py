@@ -1,19 +1,21 @@
-"""Switches the cluster to the rule that spreads replicas over fewer zones than replicas.
+"""Enables the placement rule that spreads replicas over zones even if there are fewer zones than N.
 
-Releases before 0.4 ignore zones if there are fewer of them than replicas (`ring.preference`). All
-members must place replicas by the same rule, so the rule is part of the cluster's state, and a
-cluster starts with the old one. The member with the lowest id switches it, permanently, once
+Releases before 0.4 ignore zones if there are fewer zones than replicas (`ring.preference`). All
+members must place replicas by the same rule, so the rule is part of the cluster's state, and every
+cluster starts with the old rule. The member with the lowest id switches to the new rule,
+permanently, when all of these conditions hold:
 
-- the new rule chooses other primaries for some partition. Until then the switch would gain nothing,
-  and would only lock older releases out;
-- every member supports the new rule. From then on, nodes of older releases are refused;
-- every member is up and has no copy that is bootstrapping. The new primaries cannot vote until all
-  former ones have answered, so a partition could otherwise be left without a majority of voters.
+- The new rule chooses different primaries for some partition. Until then, the switch would gain
+  nothing, and would only lock out older releases.
+- Every member supports the new rule. After the switch, nodes that run older releases are rejected.
+- Every member is up, and none has a bootstrapping replica. The new primaries are not in sync until
+  all former primaries have answered them, so a partition could otherwise be left without a majority
+  of replicas that are in sync.
 
-To each node the switch is a change of placement like any other: new primaries bootstrap before they
-vote (`Bootstrap`), and former ones drop their copies (`Cleanup`). Nodes that disagree on the rule
-have different placement digests wherever the primaries differ, so they never acknowledge the same
-write.
+Each node treats the switch like any other change of placement. New primaries bootstrap before they
+count towards quorums (`Bootstrap`), and former primaries delete their replicas (`Cleanup`). Nodes
+that disagree about the rule have different placement digests for each partition whose primaries
+differ, so they never acknowledge the same write.
 """
 
 from __future__ import annotations
@@ -36,7 +38,7 @@ log = get_logger(__name__)
 
 
 def is_switch_due(view: ClusterView) -> bool:
-    """Whether the cluster switches as soon as no member is bootstrapping."""
+    """Return whether the cluster should switch rules as soon as no member is bootstrapping."""
     return (
         bool(view.placement.unspread_partitions)
         and all(seen.state == UP for seen in view.nodes.values())
@@ -46,12 +48,12 @@ def is_switch_due(view: ClusterView) -> bool:
 
 
 async def switch_when_due(membership: Membership, peers: PeerAsking) -> None:
-    """Make the switch when it is due and this node has the lowest id; runs until cancelled."""
+    """Switch to the new zone rule when it is due, if this node has the lowest id. Never returns."""
     while not membership.state.members.spreads_over_zones:
         view = membership.view
         if min(view.nodes, default=None) != view.me or not is_switch_due(view):
             await membership.changed.wait()
-        elif await _are_all_voting(peers, view) and _is_still_due(view, membership.view):
+        elif await _are_all_in_sync(peers, view) and _is_still_due(view, membership.view):
             moved = len(view.placement.unspread_partitions)
             log.info("replicas are spread over zones from now on", partitions_to_move=moved)
             await membership.state.spread_over_zones()
@@ -64,8 +66,8 @@ def _is_still_due(before: ClusterView, now: ClusterView) -> bool:
     return now.placement is before.placement and is_switch_due(now)
 
 
-async def _are_all_voting(peers: PeerAsking, view: ClusterView) -> bool:
-    """Whether every member knows this node's ownership table, and all its copies vote."""
+async def _are_all_in_sync(peers: PeerAsking, view: ClusterView) -> bool:
+    """Return whether every member has this node's ownership table, and only in-sync replicas."""
     for node in view.nodes:
         try:
             stats = await ask(peers, view, node, GetNodeFacts())

@@ -1,1 +1,1 @@
-"""Recovery: a node that lost its disk, or was started on an old copy of it, gets its data back."""
+"""Recovery: restores a node's data after it has lost its disk or started from an old snapshot."""

@@ -1,14 +1,21 @@
-"""Fills this node's non-voting copies from the other replicas, until they may vote.
+"""Bootstraps this node's incomplete replicas from other nodes, until they are in sync.
 
-A copy becomes non-voting when this node gains a partition, when records of it are lost, and when so
-many primaries go that a majority of the rest could miss a write
-(`dynamo_py.cluster.changes.majorities`). It may vote again once it was exchanged with each of its
-*sources*, their records are committed, and that fact is on disk. After a change of the placement,
-the sources are the primaries before and after the change: all of them, since a single change may
-give the partition more than one new primary. A source that is non-voting itself counts like any
-other; records that it has lost are not waited for.
+A replica that is not in sync does not count towards read quorums. A replica has to bootstrap in
+three cases:
 
-`dynamo_py.replica.voting` keeps the list of sources.
+- This node has become a primary of the partition.
+- Some of the replica's records have been lost.
+- So many primaries have left that a majority of the remaining primaries could be missing a write
+  (`dynamo_py.cluster.changes.majorities`).
+
+The replica is in sync again when it has completed an anti-entropy exchange with each of its
+*sources*, their records are committed, and its new state is on disk. `dynamo_py.replica.voting`
+keeps the list of sources.
+
+After a change of placement, the sources are all primaries from before and after the change. All of
+them are needed, because a single change can give a partition more than one new primary. A source
+that is itself bootstrapping is treated like any other source, so this node does not wait for it to
+recover the records that it has lost.
 """
 
 from __future__ import annotations
@@ -27,16 +34,16 @@ from dynamo_py.replica.voting import VotingCopies
 from dynamo_py.runtime.lifetimes import for_each
 from dynamo_py.runtime.loop.signal import Signal
 
-FILLS_MAX = 3
-"""Partitions that are filled at the same time."""
+PARTITIONS_MAX = 3
+"""Maximum number of partitions that bootstrap concurrently."""
 RETRY_S = 0.2
-"""How soon an exchange is repeated that failed although the source was up."""
+"""Pause before retrying an exchange that failed although its source was up."""
 
 log = get_logger(__name__)
 
 
 class Bootstrap:
-    """Fills the copies of this node that may not vote yet."""
+    """The background loop that copies data to this node's replicas that are not in sync yet."""
 
     def __init__(
         self,
@@ -45,7 +52,7 @@ class Bootstrap:
         receiver: TransferReceiver,
         proposals: ProposalCopies,
     ) -> None:
-        """``receiver`` knows which copies an ownership transfer has already filled."""
+        """``receiver`` knows which replicas an ownership transfer has already copied completely."""
         self._voting_copies = voting_copies
         self._anti_entropy = anti_entropy
         self._view = anti_entropy.view
@@ -54,7 +61,7 @@ class Bootstrap:
         self._work = Signal()
 
     def on_placement(self, before: Placement) -> None:
-        """Start the copies that this node gains by a new placement, and drop those it loses."""
+        """Bootstrap the replicas that a new placement adds, and stop tracking those it removes."""
         view = self._view()
         after = view.placement
         pairs = zip(before.preference_lists, after.preference_lists, strict=True)
@@ -66,7 +73,7 @@ class Bootstrap:
                 if self._inherits_vote(partition, was, after):
                     self._voting_copies.hold(partition, ())
                 else:
-                    self._begin(partition, (*was, *now))
+                    self._start(partition, (*was, *now))
             elif view.me not in now:
                 self._voting_copies.drop(partition)
             elif must_catch_up(len(was), len(now)):
@@ -75,16 +82,18 @@ class Bootstrap:
                 self._add_sources(partition, [node for node in now if node not in was])
 
     def _inherits_vote(self, partition: int, was: tuple[bytes, ...], after: Placement) -> bool:
-        """Whether this node replaces a primary that has handed its copy over."""
-        # A giver of release 0.3 or earlier also confirms the copy of an additional primary.
+        """Return whether this node replaces a primary that has handed over its complete replica."""
+        # A sender that runs release 0.3 or earlier also confirms the replica of an additional
+        # primary, which replaces no other primary.
         is_same_count = len(was) == len(after.preference_list(partition).primaries)
         return is_same_count and self._receiver.is_confirmed(partition, after.digest(partition))
 
     def _add_sources(self, partition: int, gaining: list[bytes]) -> None:
-        """Make the partition's new primaries sources as well, if this copy still has some.
+        """If the replica is still bootstrapping, add the partition's new primaries to its sources.
 
-        A source may have handed its copy over to them and cleaned up since: this node may have an
-        old table, if it has lost its disk.
+        An existing source may already have handed its replica over to them and deleted it. This
+        node can be that far behind if it has lost its disk, and so started with an old ownership
+        table.
         """
         sources = self._voting_copies.sources(partition)
         if sources and gaining:
@@ -92,53 +101,53 @@ class Bootstrap:
             self._work.set()
 
     def on_damage(self, partition: int) -> None:
-        """A record of a copy is lost: fill it from the other primaries before it votes again."""
+        """Handle a lost record by bootstrapping its replica again from the other primaries."""
         voting_copies = self._voting_copies
         if voting_copies.is_held(partition) and not voting_copies.sources(partition):
             log.error("damaged record", partition=partition)
-            self._begin(partition, self._view().preference_list(partition).primaries)
+            self._start(partition, self._view().preference_list(partition).primaries)
 
-    def begin_again(self) -> None:
-        """The data directory was rolled back: fill all copies from all other primaries."""
+    def restart_all(self) -> None:
+        """Bootstrap all replicas from the other primaries, after the data was rolled back."""
         for partition in self._voting_copies.held():
             primaries = self._view().preference_list(partition).primaries
-            self._begin(partition, (*primaries, *self._voting_copies.sources(partition)))
+            self._start(partition, (*primaries, *self._voting_copies.sources(partition)))
 
-    def begin_what_is_missing(self) -> None:
-        """At the start: fill the partitions of this node for which no copy is recorded."""
+    def start_missing(self) -> None:
+        """At startup, bootstrap each of this node's partitions that has no recorded replica."""
         view = self._view()
         for partition in range(view.ring.partitions):
             primaries = view.preference_list(partition).primaries
             if view.me in primaries and not self._voting_copies.is_held(partition):
-                self._begin(partition, primaries)
+                self._start(partition, primaries)
 
-    def _begin(self, partition: int, holders: tuple[bytes, ...]) -> None:
+    def _start(self, partition: int, holders: tuple[bytes, ...]) -> None:
         self._wait_for(partition, holders)
         self._anti_entropy.tree_builder.trees.mark_dirty(partition)
 
     def _wait_for(self, partition: int, holders: tuple[bytes, ...]) -> None:
-        """Let the copy vote only after an exchange with each of ``holders``."""
+        """Mark the replica as not in sync until it has had an exchange with each of ``holders``."""
         view = self._view()
         others = [node for node in holders if node != view.me and not view.members.is_removed(node)]
         self._voting_copies.hold(partition, others)
         self._work.set()
 
     def notify(self) -> None:
-        """Look for work again: a copy may have got new sources, or a source may be reachable."""
+        """Wake the loop, because a replica may have new sources or a source may be reachable."""
         self._work.set()
 
     def is_bootstrapping(self, partition: int) -> bool:
-        """Whether this node's copy of ``partition`` has a source that is up."""
+        """Return whether this node's replica of ``partition`` still needs a source that is up."""
         view = self._view()
         return any(view.is_up(source) for source in self._voting_copies.sources(partition))
 
     async def run(self) -> None:
-        """Fill copies from the sources that are up, and wait for more to do, until cancelled."""
+        """Bootstrap replicas from the sources that are up, and wait for more, until cancelled."""
         while True:
             await self._drop_removed_sources()
             for source in self._reachable_sources():
                 try:
-                    await self._fill_from(source)
+                    await self._bootstrap_from(source)
                 except DynamoError as error:
                     name = self._view().name_of(source)
                     log.debug("copies not filled", source=name, reason=error.message)
@@ -148,13 +157,15 @@ class Bootstrap:
                 await self._work.wait()
 
     async def _drop_removed_sources(self) -> None:
-        """Go without the sources that were removed from the cluster."""
+        """Stop waiting for sources that have been removed from the cluster."""
         view = self._view()
         for partition in self._voting_copies.incomplete():
             for source in self._voting_copies.sources(partition):
                 if view.members.is_removed(source):
                     log.info("source removed", partition=partition, source=source.hex())
-                    await self._done(source, {partition: self._voting_copies.sources(partition)})
+                    await self._record_exchanged(
+                        source, {partition: self._voting_copies.sources(partition)}
+                    )
 
     def _reachable_sources(self) -> list[bytes]:
         view = self._view()
@@ -165,8 +176,8 @@ class Bootstrap:
         }
         return sorted(source for source in sources if view.is_up(source))
 
-    async def _fill_from(self, source: bytes) -> None:
-        """Exchange with ``source`` all partitions of which it is a source."""
+    async def _bootstrap_from(self, source: bytes) -> None:
+        """Run an exchange with ``source`` for each partition that still needs it as a source."""
         wanted = {
             partition: sources
             for partition in self._voting_copies.incomplete()
@@ -175,23 +186,29 @@ class Bootstrap:
         taken = await self._proposals.take_over(source, wanted.keys())
         wanted = {partition: wanted[partition] for partition in taken}
         roots = await self._anti_entropy.compare_roots(source, list(wanted))
-        await self._done(source, {p: wanted[p] for p in roots.equal})
+        await self._record_exchanged(source, {p: wanted[p] for p in roots.equal})
 
-        async def fill(partition: int) -> None:
+        async def exchange(partition: int) -> None:
             try:
                 await self._anti_entropy.exchange(partition, source)
-                await self._done(source, {partition: wanted[partition]})
+                await self._record_exchanged(source, {partition: wanted[partition]})
             except DynamoError as error:
                 log.debug("not exchanged", partition=partition, reason=error.message)
 
-        await for_each([p for p in wanted if p not in roots.equal], fill, at_once=FILLS_MAX)
+        await for_each(
+            [p for p in wanted if p not in roots.equal], exchange, at_once=PARTITIONS_MAX
+        )
 
-    async def _done(self, source: bytes, exchanged: dict[int, tuple[bytes, ...]]) -> None:
-        """Record that these partitions were exchanged with ``source``. Raises `StorageError`.
+    async def _record_exchanged(
+        self, source: bytes, exchanged: dict[int, tuple[bytes, ...]]
+    ) -> None:
+        """Record on disk that these partitions have completed their exchange with ``source``.
 
-        ``exchanged`` has the sources that each copy had before. If a copy has got new ones since,
-        the exchange does not count. What was received was submitted earlier, and a commit that
-        fails takes both with it.
+        ``exchanged`` maps each partition to the sources that it had before the exchange. If its
+        sources have changed since then, the exchange does not count.
+
+        The received records were submitted to the store earlier, so if their commit fails, this
+        update fails with it. Raises `StorageError`.
         """
         commits = Commits()
         for partition, sources in exchanged.items():

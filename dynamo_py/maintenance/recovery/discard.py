@@ -1,10 +1,11 @@
-"""Removes all records and hints of a store that was rolled back past a tombstone collection.
+"""Discards the records and hints of a store that was rolled back past a tombstone collection.
 
-Such a store may hold values whose tombstones were collected everywhere, and no other node could
-tell them from new ones (docs/design/tombstones.md). What it held is on the other replicas. The
-partitions of which no other node has a copy are kept: old values are better than none.
+Such a store may hold deleted values whose tombstones have been purged everywhere, and no other node
+could distinguish those values from new writes (docs/design/tombstones.md). The discarded data is
+still on the other replicas. Partitions that no other node has are kept, because old values are
+better than none.
 
-`dynamo_py.maintenance.recovery.rollback_detection` decides when this is needed.
+`dynamo_py.maintenance.recovery.rollback_detection` decides when to discard.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from dynamo_py.replica.stored_copies import StoredCopies
 from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.strong.proposals import Proposals
 
-ROWS_AT_ONCE = 500
+PAGE_ROWS = 500
 
 log = get_logger(__name__)
 
@@ -30,10 +31,10 @@ log = get_logger(__name__)
 async def discard_all(
     copies: StoredCopies, proposals: Proposals, partitions: int, kept: Collection[int]
 ) -> int:
-    """Remove every record and hint, damaged ones included; returns how many, once committed.
+    """Delete all records and hints, even damaged ones. Return their number after the commit.
 
-    The records of the partitions in ``kept`` stay. Raises `DynamoError` if the store refuses; then
-    some rows are gone, and the next call removes the rest.
+    The records of the partitions in ``kept`` are not deleted. Raises `DynamoError` if the store
+    rejects a deletion. In that case some rows are already gone, and the next call deletes the rest.
     """
     if kept:
         log.error("not discarded: no other node has a copy", partitions=len(kept))
@@ -53,7 +54,7 @@ async def discard_all(
 
 async def _discard(store: RowStore, space: Space, partition: int) -> int:
     discarded = 0
-    read = partial(store.scan, space, partition, limit=ROWS_AT_ONCE)
+    read = partial(store.scan, space, partition, limit=PAGE_ROWS)
     async for page in Pages(trio.lowlevel.checkpoint, read):
         keys = [*(key for key, _ in page.rows), *page.damaged_keys]
         discarded += len(keys)

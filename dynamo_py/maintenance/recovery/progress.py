@@ -1,14 +1,17 @@
-"""How far this node's store has come: a number that grows with each committed batch.
+"""Tracks the store's *progress*, a number that increases with each committed batch.
 
-It is the store's own count of batches plus a *base*. After a rollback the base is raised, so that
-the number goes on above everything that was ever reported: a second rollback, to a copy made
-between the two, is noticed as well. The base is a row of the store, and is rolled back with it.
+Rollback detection uses this number to recognize an old data directory. It is the store's own count
+of batches plus a *base*. After a rollback, the base is raised so that the number continues above
+every value that was ever reported. A second rollback, to a snapshot taken between the two, is
+therefore detected as well. The base is stored in a row of the store, so it is rolled back together
+with the store.
 
-While the node does not know yet whether its store was rolled back, the row also says how far the
-store had come when it was opened. What is written in that time must not make an old store look
-current at the next start.
+Until the node knows whether its store was rolled back, that row also holds the progress at the time
+the store was opened. Otherwise, writes during this period could make an old store look current at
+the next start.
 
-Knows nothing of other nodes, nor of how their records of this node are learned.
+This module knows nothing about other nodes, or about how to ask them for the progress that they
+have recorded.
 """
 
 from __future__ import annotations
@@ -23,11 +26,11 @@ _KEY = b"progress"
 
 
 class _Row(msgspec.Struct, frozen=True, array_like=True):
-    """What is stored."""
+    """The stored row."""
 
     base: int = 0
     unconfirmed: int | None = None
-    """How far the store had come when it was opened, until that is confirmed."""
+    """The progress when the store was opened, or None once the rollback check has finished."""
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -35,10 +38,10 @@ _decoder = msgspec.msgpack.Decoder(_Row)
 
 
 class OwnProgress:
-    """The progress of this node's store.
+    """The progress of this node's store: a number that increases with each committed batch.
 
-    Make it before anything is submitted to the store: it takes what is committed then for what was
-    there when the store was opened.
+    Create this object before submitting anything to the store. It assumes that everything committed
+    at that point was already there when the store was opened.
     """
 
     def __init__(self, store: RowStore) -> None:
@@ -46,58 +49,60 @@ class OwnProgress:
         self._row = _stored(store)
         unconfirmed = self._row.unconfirmed
         self.opened = self.now if unconfirmed is None else unconfirmed
-        """How far the store had come when it was opened.
+        """The progress when the store was opened.
 
-        If that is still unconfirmed from an earlier start, it is what that start had found.
+        If an earlier start ended before its rollback check finished, this is the progress that the
+        earlier start found.
         """
 
     @property
     def now(self) -> int:
-        """How far the store has come, pending changes left out."""
+        """The store's current progress, not counting changes that are not committed yet."""
         return self._row.base + self._store.sequence
 
     @property
     def is_unconfirmed(self) -> bool:
-        """Whether `opened` is stored, since this start or an earlier one is not confirmed."""
+        """Whether the rollback check of this start, or of an earlier start, is unfinished."""
         return self._row.unconfirmed is not None
 
     def mark_unconfirmed(self) -> None:
-        """Store `opened` until `confirm`. Call it before anything else is submitted.
+        """Keep `opened` on disk until `confirm` is called. Call this before any other write.
 
-        Does nothing if it is stored already. Raises what the store raises; then the store takes
-        nothing else either.
+        Does nothing if the value is already stored. Errors from the store are propagated. A store
+        that rejects this write rejects all other writes too.
         """
         if self._row.unconfirmed is not None:
             return
         before = self._row
 
-        def note(error: StorageError | None) -> None:
+        def on_stored(error: StorageError | None) -> None:
             if error is not None:
                 self._row = before
 
         marked = _Row(before.base, self.opened)
         self._row = marked
         try:
-            self._store.submit((self._change(marked),), note, durable=True)
+            self._store.submit((self._change(marked),), on_stored, durable=True)
         except DynamoError:
             self._row = before
             raise
 
     def confirm(self, recorded: int, on_commit: OnCommit) -> None:
-        """Go on above ``recorded``, the most that any node has recorded of this one.
+        """Finish the rollback check, and make the progress continue above ``recorded``.
 
-        ``on_commit`` is called once that, and all that was submitted before, is on disk; until then
-        nothing changes. Raises what the store raises.
+        ``recorded`` is the highest progress that any node has recorded for this node. The change
+        takes effect, and ``on_commit`` is called, when it is on disk together with everything that
+        was submitted before it. Errors from the store are propagated.
         """
         base = max(self._row.base, recorded + 1 - self._store.sequence)
         confirmed = _Row(base)
 
-        def note(error: StorageError | None) -> None:
+        def on_stored(error: StorageError | None) -> None:
             if error is None:
                 self._row = confirmed
             on_commit(error)
 
-        self._store.submit((self._change(confirmed),), note, durable=True)
+        self._store.submit((self._change(confirmed),), on_stored, durable=True)
 
     @staticmethod
     def _change(row: _Row) -> RowChange:
@@ -105,7 +110,7 @@ class OwnProgress:
 
 
 def _stored(store: RowStore) -> _Row:
-    """The stored row. A damaged one makes the store look as old as can be."""
+    """Return the stored row. If it is damaged, return a row that makes the store look oldest."""
     try:
         row = store.get(Space.META, 0, _KEY)
         return _Row() if row is None else _decoder.decode(row)

@@ -1,9 +1,11 @@
-"""Copies what another replica has promised and accepted for strong buckets.
+"""Copies another replica's Paxos state for strong buckets: its promises and accepted proposals.
 
-A copy may vote only if it knows that too: a majority could else accept what an earlier majority has
-ruled out. It is asked for before the records are compared, so that a proposal that is chosen
-meanwhile is found as the one or as the other. The other node has to know the same placement, since
-it then accepts nothing any more by an older one.
+A replica needs this state before it may vote. Otherwise, a majority could accept a proposal that an
+earlier majority has ruled out.
+
+The state is fetched before the records are compared, so that a proposal that is chosen in between
+is found either as a proposal or as a record. The other node must know the same placement as this
+node, because that guarantees that it accepts no more proposals under an older placement.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ from dynamo_py.wire.peer.ballots import AskPromise, GetBallots
 
 
 class ProposalCopies:
-    """Takes over promises and proposals from other nodes."""
+    """Takes over Paxos promises and proposals from other nodes."""
 
     def __init__(
         self, proposals: Proposals, peers: PeerAsking, view: Callable[[], ClusterView]
@@ -32,7 +34,8 @@ class ProposalCopies:
         self._peers = peers
         self._view = view
         self._handed_over: dict[int, Promise] = {}
-        """By partition: the promise that its primaries are known to have taken over."""
+        """For each partition, this node's promise that the primaries are known to have taken
+        over."""
 
     def holds_any(self, partition: int) -> bool:
         """Return whether this node has proposals or a promise that the primaries may lack.
@@ -48,14 +51,16 @@ class ProposalCopies:
         return not any(map(self.holds_any, range(self._view().ring.partitions)))
 
     async def drop(self, partition: int) -> None:
-        """Drop the proposals of a partition of which this node is no primary.
+        """Delete the Paxos proposals of a partition for which this node is not a primary.
 
-        Raises `DynamoError` until each primary has taken them over: its copy may vote then.
+        Raises `DynamoError` unless every primary has taken them over, which a primary shows by
+        being in sync.
         """
         view, promise = self._view(), self._proposals.promised(partition)
         digest = view.placement.digest(partition)
         for primary in view.preference_list(partition).primaries:
-            last = b"\xff"  # No key begins so: only the answer itself matters.
+            # No key starts with this byte. Only the reply's `complete` flag is needed.
+            last = b"\xff"
             page = await ask(
                 self._peers, view, primary, AskPromise(partition, digest, 0, view.me, last)
             )
@@ -67,14 +72,15 @@ class ProposalCopies:
         self._handed_over[partition] = promise
 
     async def take_over(self, source: bytes, partitions: Collection[int]) -> Collection[int]:
-        """Take over all that ``source`` has; returns the partitions of which that was possible.
+        """Copy the promises and proposals of ``partitions`` from ``source``.
 
-        Of the others it knows another placement. Raises `DynamoError`.
+        Return the partitions for which that succeeded. For the other partitions, ``source`` knows a
+        different placement. Raises `DynamoError`.
         """
         view = self._view()
         seen = view.nodes.get(source)
         if seen is not None and 0 <= seen.level < LEVEL_WITH_STRONG:
-            return partitions  # It has none.
+            return partitions  # Its release has no strong buckets, so there is nothing to copy.
         asked = [PartitionPlacement(p, view.placement.digest(p)) for p in partitions]
         held = await ask(self._peers, view, source, GetBallots(asked))
         commits, taken = Commits(), []

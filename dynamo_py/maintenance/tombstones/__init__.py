@@ -1,1 +1,1 @@
-"""Tombstone collection: a tombstone goes once no member has anything older. See `collector`."""
+"""Tombstone collection: purges a tombstone once no member has an older version. See `collector`."""

@@ -1,14 +1,18 @@
-"""A member's part in a barrier: earlier work is finished, and what it sent has arrived.
+"""Answers the tombstone collector's `Barrier` request on one member.
 
-1. Wait until all work in flight on the partition has ended: clients' requests, forwarded ones too,
-   anti-entropy, and records that were sent and that nobody waits for any more.
-2. Send `Flush` to each member that left one of those records unanswered. It answers once it has
-   handled all earlier messages, and reads nothing more from older connections of this node.
+A member passes the barrier when its earlier work has finished and the records that this work sent
+have arrived. That takes two steps:
 
-A new process has no earlier work, but the one before it may have sent something: its first barrier
-flushes all other members.
+1. Wait until all work in flight on the partition has finished. This includes client requests (also
+   forwarded requests), anti-entropy, and sent records whose acknowledgement is no longer awaited.
+2. Send `Flush` to each member that has not acknowledged one of those records. The member replies
+   when it has handled all earlier messages, and it stops reading from this node's older
+   connections.
 
-Nothing here waits: the callback of whatever ends last answers the barrier.
+A new process has no earlier work, but the previous process may have sent records. The first barrier
+after a start therefore flushes all other members.
+
+No function here blocks. The callback of the last operation to finish sends the reply.
 """
 
 from __future__ import annotations
@@ -26,7 +30,7 @@ from dynamo_py.wire.peer.tombstones import Flush
 
 
 class Barriers:
-    """Answers barriers on one node."""
+    """Answers the tombstone collector's barrier requests on one node."""
 
     def __init__(self, peers: PeerAsking, view: Callable[[], ClusterView]) -> None:
         self._in_flight = peers.in_flight
@@ -34,13 +38,17 @@ class Barriers:
         self._view = view
 
     def when_finished(self, partition: int, on_finished: Callable[[], None]) -> None:
-        """Call back once all current work on ``partition`` has ended. Raises `Overloaded`."""
+        """Call ``on_finished`` when all current work on ``partition`` has finished.
+
+        Raises `Overloaded`.
+        """
         self._in_flight.when_finished(partition, on_finished)
 
     def when_passed(self, partition: int, reply: OnReply) -> None:
-        """Reply `Done` once all current work has ended and what it sent was handled.
+        """Reply `Done` when all current work has finished and its messages have been handled.
 
-        Replies `NodeUnavailable` if a member does not answer its flush. Raises `Overloaded`.
+        The reply is `NodeUnavailable` if a member does not answer this node's `Flush`. Raises
+        `Overloaded`.
         """
         self._in_flight.when_finished(partition, partial(self._flush, reply))
 
@@ -56,7 +64,7 @@ class Barriers:
         def on_reply(node: bytes, answer: Message | DynamoError) -> None:
             nonlocal left
             if left <= 0:
-                return  # Another flush has failed, and the barrier was answered.
+                return  # Another flush has failed, so the barrier has already been answered.
             if not isinstance(answer, Done):
                 left = 0
                 reply(NodeUnavailable(f"does not reach {view.name_of(node)}"))

@@ -1,28 +1,30 @@
-"""Tombstone collection: drops the tombstones that nothing needs any more.
+"""Tombstone collection: purges the tombstones that are no longer needed.
 
-When may a tombstone go? When all of this holds:
+A tombstone may be purged when all of these conditions hold:
 
-1. It is at least ``forget_after_s`` old, so that no client repeats an older write any more.
-2. Every member is up, and agrees on who the members are and who holds the key.
-3. Every copy of the key, on any member, is this same tombstone, committed and on disk.
+1. It is at least ``forget_after_s`` old, so no client is still retrying an older write.
+2. Every member is up, and all agree on the membership and on the key's primaries.
+3. Every replica of the key, on any member, is this same tombstone, and is committed to disk.
 4. No member holds a hint for the key.
-5. Every request and message from before 3 and 4 were checked has ended, and no member has stored
-   the key or a hint for it since.
+5. Every request and message that started before conditions 3 and 4 were checked has finished, and
+   no member has stored the key or a hint for it since that check.
 
-No tombstone goes by its age alone. An expired value goes by the same rules. A record that keeps a
-value is trimmed of what only older writes could need, once all of its primaries have the same copy.
+Age alone is never enough to purge a tombstone. Expired values are purged under the same rules. A
+record that still has a value is *trimmed* when all its primaries hold the same record: the metadata
+that is needed only to recognize older writes is removed.
 
-The collector of a partition is the first of its primaries that is up. It takes up to `KEYS_MAX` of
-its candidates (`dynamo_py.replica.tombstones.collection_candidates`) at a time through four rounds;
-each begins when all answers to the one before are there:
+The *collector* of a partition is its first primary that is up. It takes up to `KEYS_MAX` candidate
+keys (`dynamo_py.replica.tombstones.collection_candidates`) at a time through four rounds. Each
+round starts when all replies to the previous round have arrived:
 
-    InspectKeys  to every member   what is on your disk? watch these keys from now on
-    Barrier      to every member   finish the work that has begun; what it sent has arrived
-    Confirm      to every member   finish once more; which keys were stored since the inspection?
-    Collect      to the holders    drop or trim the copies that are still the same
+    request      sent to        the node's task
+    InspectKeys  every member   report what is on disk, and watch these keys from now on
+    Barrier      every member   finish running work, and wait until its messages have arrived
+    Confirm      every member   finish running work again; report keys stored since the inspection
+    Collect      the holders    purge or trim the records that are still unchanged
 
-`TombstoneCollector.blocked` names whatever stands in the way. Why a deleted value cannot come back
-after that, step by step: docs/design/tombstones.md.
+`TombstoneCollector.blocked` reports what is holding up the collection. docs/design/tombstones.md
+shows step by step why a deleted value cannot come back afterwards.
 """
 
 from __future__ import annotations
@@ -68,21 +70,24 @@ from dynamo_py.wire.peer.tombstones import (
 )
 
 KEYS_MAX = 100
-"""Keys of one batch: a round takes as many messages for one key as for a hundred."""
+"""Maximum number of keys in one batch. A round needs as many messages for one key as for a
+hundred."""
 BARRIER_S = 30.0
-"""How long a member may take to finish the work that it had begun."""
-LOOK_S = 1.0
-"""How often candidates are looked for while none is due."""
+"""Timeout for a member to finish its running work at a barrier."""
+POLL_S = 1.0
+"""Interval between checks for candidate keys while no key is due for collection."""
 RETRY_S = 2.0
-"""How soon a blocked key is tried again."""
-PARTITIONS_AT_ONCE = 16
-"""Partitions looked through between two checkpoints: up to 3,000 candidates, in 0.5 ms."""
+"""Delay before the collection of a blocked key is retried."""
+PARTITIONS_PER_STEP = 16
+"""Number of partitions checked between two trio checkpoints (up to 3,000 candidates, in 0.5 ms)."""
 SCAN_ROWS = 200
-"""Rows that the scan reads with one permit."""
+"""Number of rows that the scan for candidates reads per throttle permit."""
 SCAN_PAGE_ROWS = 10
-"""To read a page costs as much as so many rows, besides those that are in it."""
-SCAN_AGAIN_S = 3600.0
-"""How often all copies are scanned for candidates that were not noted."""
+"""Fixed cost of reading a page, expressed in rows. It is added to the rows that the page
+contains."""
+SCAN_INTERVAL_S = 3600.0
+"""Interval between full scans, which find the candidate keys that were not recorded when
+written."""
 
 _BLOCKED_BY = attrgetter("blocked_by")
 
@@ -90,11 +95,11 @@ log = get_logger(__name__)
 
 
 class _RoundFailedError(Exception):
-    """A round cannot be completed now; the argument says whom it waits for."""
+    """A round of the collection cannot complete now. The argument names the nodes that block it."""
 
 
 class _Batch(msgspec.Struct):
-    """Some keys of one partition that go through the rounds together."""
+    """Keys of one partition that go through the rounds of a collection together."""
 
     partition: int
     keys: list[bytes]
@@ -102,9 +107,10 @@ class _Batch(msgspec.Struct):
     number: int
     inspections: dict[bytes, Inspection] = msgspec.field(default_factory=dict)
     rows: dict[bytes, CollectRow] = msgspec.field(default_factory=dict)
-    """What may be collected, by key, as far as the rounds have shown."""
+    """The records that are still eligible for collection after the rounds so far, by key."""
     retry_floor: int = 0
-    """The floor that all members store before the receipts in ``rows`` are removed."""
+    """The retry floor that all members must store before the receipts of strong writes in ``rows``
+    are removed. See `dynamo_py.strong.floor`."""
 
     @property
     def placement_digest(self) -> int:
@@ -116,7 +122,7 @@ class _Batch(msgspec.Struct):
 
 
 class TombstoneCollector:
-    """Collects the tombstones of the partitions for which this node is the collector."""
+    """Purges the tombstones of the partitions in which this node is the first live primary."""
 
     def __init__(
         self,
@@ -131,7 +137,8 @@ class TombstoneCollector:
         random_: random.Random,
         after_s: float,
     ) -> None:
-        """``after_s`` is that of ``candidates``; the shorter it is, the more often they are due."""
+        """``after_s`` must equal the minimum age that ``candidates`` uses. The shorter it is, the
+        more often the collector checks for keys that are due."""
         self._replica = replica
         self._candidates = candidates
         self._floor = floor
@@ -143,9 +150,9 @@ class TombstoneCollector:
         self._set_pace(after_s)
         self._scan_wanted = trio.Event()
         self.dropped = 0
-        """Keys whose copies this collector had dropped since the start."""
+        """Number of keys that this collector has purged since the node started."""
         self.trimmed = 0
-        """Keys whose copies it had trimmed."""
+        """Number of keys whose records this collector has trimmed since the node started."""
 
     def set_age(self, after_s: float) -> None:
         """Collect tombstones once they are ``after_s`` seconds old."""
@@ -154,29 +161,30 @@ class TombstoneCollector:
         self._set_pace(after_s)
 
     def _set_pace(self, after_s: float) -> None:
-        """Look as often as suits candidates that are due after ``after_s`` seconds."""
+        """Set polling intervals that suit candidates which become due after ``after_s`` seconds."""
         self._after_ms = int(after_s * 1000)
-        self._look_s = min(LOOK_S, max(0.05, after_s / 4))
-        self._retry_s = min(RETRY_S, self._look_s * 2)
+        self._poll_s = min(POLL_S, max(0.05, after_s / 4))
+        self._retry_s = min(RETRY_S, self._poll_s * 2)
 
     # --- the loop -------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Collect whatever may go, until cancelled."""
+        """Purge and trim all eligible records, until cancelled."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._scan_again_and_again)
+            nursery.start_soon(self._scan_periodically)
             while True:
                 if not await self._collect_due():
-                    await trio.sleep(self._look_s)
+                    await trio.sleep(self._poll_s)
                 if self._candidates.has_overflowed and not self._candidates.is_crowded:
-                    # Candidates were not noted for want of room, and now there is some.
+                    # Some candidates were dropped because the list was full. It has space again
+                    # now.
                     self._scan_wanted.set()
 
     async def _collect_due(self) -> bool:
-        """Collect a batch of each partition that this node collects; whether any key went."""
+        """Run one batch for each of this collector's partitions. Return True on any progress."""
         has_collected = False
         for number, partition in enumerate(self._candidates.partitions(), 1):
-            if not number % PARTITIONS_AT_ONCE:
+            if not number % PARTITIONS_PER_STEP:
                 await trio.lowlevel.checkpoint()
             view = self._view()
             if self._is_collector(view, partition):
@@ -194,13 +202,13 @@ class TombstoneCollector:
         return next(ups, None) == view.me
 
     async def _collect(self, view: ClusterView, partition: int, keys: list[bytes]) -> bool:
-        """Take some keys through the rounds; whether any of them was collected."""
+        """Take ``keys`` through the four rounds. Return whether any key was purged or trimmed."""
         batch = _Batch(partition, keys, view, self._random.getrandbits(63))
         blocked_by: dict[bytes, str] = {}
         collected = 0
         try:
             if self._replica.records.is_alone:
-                collected = self._collect_here(partition, keys)
+                collected = self._collect_locally(partition, keys)
             else:
                 await self._inspect(batch, blocked_by)
             if batch.rows:
@@ -218,10 +226,11 @@ class TombstoneCollector:
             )
         return collected > 0
 
-    def _collect_here(self, partition: int, keys: Iterable[bytes]) -> int:
-        """Collect keys of a node that is alone; returns how many.
+    def _collect_locally(self, partition: int, keys: Iterable[bytes]) -> int:
+        """Collect keys on a node that is the only member. Return the number of keys collected.
 
-        There is nobody to ask and nothing to wait for, so a process that ends soon collects too.
+        There are no other nodes to ask or to wait for, so even a short-lived process collects its
+        tombstones.
         """
         collected = 0
         for key in keys:
@@ -269,7 +278,7 @@ class TombstoneCollector:
                 batch.retry_floor = max(batch.retry_floor, floor)
 
     def _floor_for(self, partition: int, row: CollectRow) -> int | None:
-        """Return the retry floor that collecting ``row`` requires; None if it has to wait."""
+        """Return the retry floor that collecting ``row`` requires, or None if it has to wait."""
         if not is_strong(row.key):
             return 0
         copy = self._replica.copy_or_nothing(partition, row.key)
@@ -282,7 +291,7 @@ class TombstoneCollector:
     def _row(
         self, partition: int, key: bytes, states: Mapping[bytes, KeyState]
     ) -> CollectRow | None:
-        """What to collect of a key whose copies are all the same; None if there is nothing."""
+        """Decide whether to purge or trim a key whose replicas all agree. None means neither."""
         digest = max(state.digest for state in states.values())
         is_gone = all(state.is_gone for state in states.values() if state.digest)
         is_old = self._candidates.is_old(partition, key)
@@ -300,7 +309,11 @@ class TombstoneCollector:
         return CollectRow(key, digest, False)
 
     async def _confirm(self, batch: _Batch, blocked_by: dict[bytes, str]) -> None:
-        """Leave out the keys that were stored since; each member stores all watermarks first."""
+        """Run the `Confirm` round, and drop the keys that were stored after the inspection.
+
+        Before it replies, each member stores the watermarks of all members. A watermark is the
+        number of batches that a member's store had committed, and is used to detect rollbacks.
+        """
         view = batch.view
         sequences = [(node, i.sequence) for node, i in batch.inspections.items() if i.sequence]
         answers = await self._ask_each(
@@ -328,21 +341,22 @@ class TombstoneCollector:
                     blocked_by[key] = f"{view.name_of(node)}, which has just stored them"
 
     async def _collect_rows(self, batch: _Batch) -> int:
-        """Have the holders drop or trim their copies; how many keys any of them collected."""
+        """Tell the holders to purge or trim their records. Return the number of keys collected."""
         rows = list(batch.rows.values())
         index_of = {key: index for index, key in enumerate(batch.keys)}
         messages: dict[bytes, Message] = {}
         for node, inspection in batch.inspections.items():
-            its = [row for row in rows if inspection.states[index_of[row.key]].digest]
-            if its:
+            held_rows = [row for row in rows if inspection.states[index_of[row.key]].digest]
+            if held_rows:
                 messages[node] = Collect(
-                    batch.partition, batch.placement_digest, inspection.boot, its
+                    batch.partition, batch.placement_digest, inspection.boot, held_rows
                 )
         collected: dict[bytes, CollectRow] = {}
         try:
             answers = await self._ask_each(batch, messages, Collected, wait_s=ANSWER_S)
         except _RoundFailedError as error:
-            # Anti-entropy gives the copies back to those that dropped them, or all drop them later.
+            # Either anti-entropy restores the records on the nodes that purged them, or the
+            # remaining nodes purge them later.
             log.debug("tombstones not collected everywhere", reason=str(error))
             return len(rows)
         for node, answer in answers.items():
@@ -356,12 +370,15 @@ class TombstoneCollector:
         log.debug("tombstones collected", partition=batch.partition, keys=len(collected))
         return len(collected)
 
-    # --- asking ---------------------------------------------------------------------------------
+    # --- requests ---------------------------------------------------------------------------------
 
     async def _ask_all(
         self, batch: _Batch, message: Message, kind: type[M], *, wait_s: float
     ) -> dict[bytes, M]:
-        """Every member's answer. Members that are down are asked too, and fail the round."""
+        """Send ``message`` to every member, and return the replies by node.
+
+        Members that are down are asked too, which makes the round fail.
+        """
         return await self._ask_each(
             batch, dict.fromkeys(batch.members, message), kind, wait_s=wait_s
         )
@@ -387,18 +404,18 @@ class TombstoneCollector:
 
     # --- finding candidates ---------------------------------------------------------------------
 
-    async def _scan_again_and_again(self) -> None:
+    async def _scan_periodically(self) -> None:
         while True:
             self._candidates.has_overflowed = False
             self._scan_wanted = trio.Event()
             await self._scan()
-            with trio.move_on_after(SCAN_AGAIN_S):
+            with trio.move_on_after(SCAN_INTERVAL_S):
                 await self._scan_wanted.wait()
 
     async def _scan(self) -> None:
-        """Note all candidates of the partitions of which this node is a primary."""
+        """Find and record all candidate keys in the partitions of which this node is a primary."""
         count, read = self._view().ring.partitions, SCAN_ROWS
-        # Processes that end before the last partition begin with another one each time.
+        # Start at a random partition, so that short-lived processes eventually cover all of them.
         first = self._random.randrange(count)
         for partition in (*range(first, count), *range(first)):
             start: bytes | None = b""
@@ -415,12 +432,12 @@ class TombstoneCollector:
                 start = page.next_start
                 read += len(page.rows) + SCAN_PAGE_ROWS
             if self._replica.records.is_alone:
-                self._collect_here(partition, self._candidates.due(partition, KEYS_MAX))
+                self._collect_locally(partition, self._candidates.due(partition, KEYS_MAX))
 
-    # --- what is known --------------------------------------------------------------------------
+    # --- reports ----------------------------------------------------------------------------------
 
     def blocked(self) -> list[tuple[int, str]]:
-        """How many candidates wait for what, the most frequent reason first."""
+        """Return (number of keys, reason) for each obstacle to collection, most frequent first."""
         view = self._view()
         down = _down(view)
         down_are = _which_are_down(view, down) if down else ""
@@ -435,12 +452,13 @@ class TombstoneCollector:
                         for each in candidates
                     )
                 else:
-                    found.update(map(_BLOCKED_BY, candidates))  # Ten thousands in 1 ms.
+                    # This counts tens of thousands of candidates in 1 ms.
+                    found.update(map(_BLOCKED_BY, candidates))
         del found[""]
         return [(keys, reason) for reason, keys in found.most_common()]
 
     def metrics(self) -> dict[str, float]:
-        """The metrics by name."""
+        """Return the metrics by name."""
         return {
             "tombstones_collected_total": self.dropped,
             "trimmed_total": self.trimmed,
@@ -452,11 +470,11 @@ class TombstoneCollector:
 
 
 def _ignore(error: StorageError | None) -> None:
-    """The removal that follows is committed no earlier than the floor."""
+    """Ignore the floor's commit result. The removal that follows cannot commit before the floor."""
 
 
 def _down(view: ClusterView) -> list[bytes]:
-    """The members that are down, by name."""
+    """Return the members that are down, sorted by name."""
     down = [node for node in view.nodes if not view.is_up(node)]
     return sorted(down, key=view.name_of)
 
@@ -467,7 +485,7 @@ def _which_are_down(view: ClusterView, down: Iterable[bytes]) -> str:
 
 
 def _obstacle(view: ClusterView, partition: int, states: Mapping[bytes, KeyState]) -> str:
-    """Why a key cannot be collected by these states; empty if it can."""
+    """Return the reason that the members' ``states`` block collecting a key, or "" if none do."""
     for node, state in states.items():
         if state.obstacle:
             return f"{view.name_of(node)}, which {state.obstacle}"
@@ -479,10 +497,10 @@ def _obstacle(view: ClusterView, partition: int, states: Mapping[bytes, KeyState
         names = sorted(view.name_of(node) for node in digests.values())
         return f"{' and '.join(names)}, whose copies differ"
     if all(state.is_gone for state in states.values()):
-        return ""  # A member without a copy has nothing older either.
-    # A member that was just removed stays a primary until others have its tokens.
+        return ""  # A member that has no record of the key has no older version either.
+    # A member that was just removed remains a primary until other nodes take over its tokens.
     primaries = view.route(partition).primaries
-    lacking = [n for n in primaries if n not in states or not states[n].digest]
-    if lacking:
-        return f"{view.name_of(lacking[0])}, which has no copy of them yet"
+    missing = [n for n in primaries if n not in states or not states[n].digest]
+    if missing:
+        return f"{view.name_of(missing[0])}, which has no copy of them yet"
     return ""

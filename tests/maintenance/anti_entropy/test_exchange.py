@@ -31,7 +31,7 @@ from dynamo_py.maintenance.anti_entropy.exchange import (
     SETTLE_S,
     SMALL_RECORDS,
     RootComparison,
-    _portions,
+    _chunks,
 )
 from dynamo_py.replica.replica import Replica
 from dynamo_py.replica.trees.range_digests import LARGE_COPY_KEYS
@@ -415,7 +415,7 @@ def test_to_copy_a_large_partition_takes_one_permit_for_many_records():
 
 def test_large_records_are_merged_with_a_permit_each():
     rows = [(b"%d" % number, bytes(MERGED_BYTES_MAX if number < 2 else 1)) for number in range(5)]
-    assert list(_portions(rows)) == [rows[:1], rows[1:2], rows[2:]]
+    assert list(_chunks(rows)) == [rows[:1], rows[1:2], rows[2:]]
 
 
 def test_bytes_are_counted_while_an_exchange_runs():

@@ -20,7 +20,7 @@ from dynamo_py.maintenance.hinted_handoff.flow_control import (
 def round_of(window: Window, latency_s: float) -> None:
     """Fill the window, and acknowledge everything."""
     count = 0
-    while window.has_room(1):
+    while window.can_send(1):
         window.sent(1)
         count += 1
     for _ in range(count):
@@ -49,9 +49,9 @@ def test_a_failure_halves_the_window_down_to_one_request():
         window.sent(1)
         window.failed(1)
         assert window.size == expected
-    assert window.has_room(1)
+    assert window.can_send(1)
     window.sent(1)
-    assert not window.has_room(1)
+    assert not window.can_send(1)
 
 
 def test_a_released_request_makes_room_and_leaves_the_size():
@@ -64,9 +64,9 @@ def test_a_released_request_makes_room_and_leaves_the_size():
 def test_bytes_in_flight_are_bounded_and_a_large_record_goes_alone():
     window = Window()
     window.sent(BYTES_MAX)
-    assert not window.has_room(1)
+    assert not window.can_send(1)
     window.acked(BYTES_MAX, 0)
-    assert window.has_room(BYTES_MAX * 4)
+    assert window.can_send(BYTES_MAX * 4)
 
 
 @given(
@@ -90,16 +90,16 @@ def test_the_window_stays_within_its_bounds(steps):
 
 def test_a_rate_is_right_from_its_first_seconds_and_after_a_pause():
     rate = Rate()
-    for began_s in (0, 1000):
+    for started_s in (0, 1000):
         for step in range(200):
-            rate.note(began_s + step * 0.01)
-        assert rate.per_second(began_s + 1.99) == pytest.approx(100, rel=0.05)
+            rate.record(started_s + step * 0.01)
+        assert rate.per_second(started_s + 1.99) == pytest.approx(100, rel=0.05)
 
 
 def test_a_rate_decays_to_zero_once_events_stop():
     rate = Rate()
     assert rate.per_second(0) == 0
     for step in range(1000):
-        rate.note(step * 0.1)
+        rate.record(step * 0.1)
     assert rate.per_second(99.9) == pytest.approx(10, rel=0.05)
     assert rate.per_second(99.9 + RATE_S * 10) < 0.01

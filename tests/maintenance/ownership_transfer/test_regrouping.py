@@ -80,7 +80,7 @@ async def test_a_partition_is_searched_again_once_another_node_brought_such_a_co
     key = b"sorted/x\0a/1"
     wrong = (searching.home.view.partition_of(key) + 1) % PARTITIONS
     searching.put(wrong, key)
-    searching.regrouping.note(wrong, key)
+    searching.regrouping.on_sorted_key(wrong, key)
     assert searching.is_regrouping()
     await trio.testing.wait_all_tasks_blocked()
     assert searching.copies(wrong) == []

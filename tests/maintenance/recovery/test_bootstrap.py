@@ -10,7 +10,7 @@ import trio
 
 from dynamo_py.errors import Damaged, DynamoError, NodeUnavailable
 from dynamo_py.maintenance.anti_entropy.exchange import RootComparison
-from dynamo_py.maintenance.recovery.bootstrap import FILLS_MAX, RETRY_S, Bootstrap
+from dynamo_py.maintenance.recovery.bootstrap import PARTITIONS_MAX, RETRY_S, Bootstrap
 from dynamo_py.replica.voting import VotingCopies
 from proposals import NO_PROPOSALS
 
@@ -121,7 +121,7 @@ async def test_some_partitions_are_filled_at_the_same_time(start, node_id, autoj
     found.bootstrap.on_placement(before)
     for partition in range(4):
         await wait_voting(found, partition)
-    assert 1 < found.anti_entropy.at_once_max <= FILLS_MAX
+    assert 1 < found.anti_entropy.at_once_max <= PARTITIONS_MAX
 
 
 async def test_an_exchange_does_not_count_if_the_copy_begins_again_meanwhile(
@@ -129,11 +129,11 @@ async def test_an_exchange_does_not_count_if_the_copy_begins_again_meanwhile(
 ):
     found = start([1, 2, 1, 2])
 
-    def begin_again() -> None:
+    def restart_all() -> None:
         found.anti_entropy.meanwhile = lambda: None
         found.voting_copies.hold(0, [node_id(1), node_id(3)])
 
-    found.anti_entropy.meanwhile = begin_again
+    found.anti_entropy.meanwhile = restart_all
     gain(found)
     await wait_voting(found, 0)
     asked = [node for partition, node in found.anti_entropy.exchanged if partition == 0]
@@ -277,7 +277,7 @@ async def test_after_a_rollback_all_copies_are_filled_again(start, node_id, auto
     found = start([0, 1, 2, 3])
     found.voting_copies.hold(0, ())
     found.voting_copies.hold(3, [node_id(2)])
-    found.bootstrap.begin_again()
+    found.bootstrap.restart_all()
     assert found.voting_copies.sources(0) == (node_id(1),)
     assert found.voting_copies.sources(3) == (node_id(2), node_id(3)), "its old source stays one"
     assert not found.voting_copies.is_held(1)
@@ -288,7 +288,7 @@ async def test_after_a_rollback_all_copies_are_filled_again(start, node_id, auto
 async def test_at_the_start_partitions_without_a_recorded_copy_are_filled(start, autojump_clock):
     found = start([0, 1, 2, 3])
     found.voting_copies.hold(0, ())
-    found.bootstrap.begin_what_is_missing()
+    found.bootstrap.start_missing()
     assert found.voting_copies.is_voting(0)
     assert found.voting_copies.incomplete() == [3]
     await wait_voting(found, 3)

@@ -9,7 +9,7 @@ from typing import Any, cast
 import pytest
 
 from dynamo_py.errors import StorageError
-from dynamo_py.maintenance.recovery.discard import ROWS_AT_ONCE, discard_all
+from dynamo_py.maintenance.recovery.discard import PAGE_ROWS, discard_all
 from dynamo_py.replica.trees.trees import Trees
 from dynamo_py.storage.engine import RowChange, RowPage, Space
 from indexes import empty_index
@@ -73,7 +73,7 @@ async def test_records_and_hints_of_all_partitions_are_removed_and_counted(home)
 
 @pytest.mark.parametrize("more", [-1, 0, 1])
 async def test_all_pages_of_a_partition_are_removed_and_committed(home, more):
-    keys = [b"%06d" % number for number in range(2 * ROWS_AT_ONCE + more)]
+    keys = [b"%06d" % number for number in range(2 * PAGE_ROWS + more)]
     await fill(home, Space.RECORDS, 1, keys)
     await fill(home, Space.HINTS, 3, keys)
     assert await discard(home, ()) == 2 * len(keys)
@@ -82,7 +82,7 @@ async def test_all_pages_of_a_partition_are_removed_and_committed(home, more):
 
 
 async def test_damaged_rows_are_removed_as_well(home):
-    keys = [b"%06d" % number for number in range(ROWS_AT_ONCE + 10)]
+    keys = [b"%06d" % number for number in range(PAGE_ROWS + 10)]
     await fill(home, Space.RECORDS, 0, keys)
     await fill(home, Space.HINTS, 0, keys[:5])
     store = Rotting(home.committer, [keys[0], keys[3], keys[-1]])
@@ -108,7 +108,7 @@ async def test_records_of_kept_partitions_stay_and_their_hints_do_not(home):
 
 
 async def test_the_next_call_removes_what_a_refusing_store_has_kept(home):
-    keys = [b"%06d" % number for number in range(ROWS_AT_ONCE + 1)]
+    keys = [b"%06d" % number for number in range(PAGE_ROWS + 1)]
     await fill(home, Space.RECORDS, 0, keys)
     committer = home.committer
     committer.disk.refuse(StorageError("no room"))

@@ -14,10 +14,10 @@ from dynamo_py.cluster.view import DOWN, UP
 from dynamo_py.errors import DiskFull, NodeUnavailable, StorageError
 from dynamo_py.maintenance.recovery.progress import OwnProgress
 from dynamo_py.maintenance.recovery.rollback_detection import (
-    AGAIN_S,
     ASK_S,
     REPORT_S,
     REPORTS_PER_S_MAX,
+    RETRY_S,
     STRAGGLERS_S,
     RollbackDetection,
 )
@@ -120,7 +120,7 @@ def start(make_home, nursery, autojump_clock):
             last_copies.extend(kept)
             return DISCARDED
 
-        def begin_again() -> None:
+        def restart_bootstrap() -> None:
             begun.append(voting_copies.is_suspended)
             voting_copies.hold(0, [members.ids[1]])
 
@@ -129,7 +129,7 @@ def start(make_home, nursery, autojump_clock):
             voting_copies,
             cast(Any, members),
             cast(Any, members),
-            begin_again=begin_again,
+            restart_bootstrap=restart_bootstrap,
             discard=discard,
         )
         voting_copies.hold(0, ())
@@ -166,7 +166,7 @@ async def test_a_node_that_is_alone_by_now_confirms_its_last_start(start):
         before.voting_copies,
         before.members,
         before.members,
-        begin_again=lambda: None,
+        restart_bootstrap=lambda: None,
         discard=before.rollback_detection._discard,
     )
     assert progress.is_unconfirmed
@@ -205,7 +205,7 @@ async def test_without_a_majority_a_node_neither_votes_nor_reports(start, autoju
     assert not found.rollback_detection.confirmed.is_set()
     assert found.members.reports == []
     found.members.see(1, 2)
-    await trio.sleep(AGAIN_S + 0.1)
+    await trio.sleep(RETRY_S + 0.1)
     assert found.voting_copies.is_voting(0)
     assert found.members.reports != []
 
@@ -217,7 +217,7 @@ async def test_a_member_that_fails_to_answer_is_asked_again(start, autojump_cloc
     await trio.sleep(5)
     assert not found.voting_copies.is_voting(0)
     found.members.recorded.clear()
-    await trio.sleep(AGAIN_S + 0.1)
+    await trio.sleep(RETRY_S + 0.1)
     assert found.voting_copies.is_voting(0)
 
 
@@ -253,7 +253,7 @@ async def test_only_unanswered_questions_are_asked_again(start, autojump_clock):
     assert len(members.asked) == 1
     assert len(members.asked_watermark) > 1
     members.watermarks.clear()
-    await trio.sleep(AGAIN_S + 0.1)
+    await trio.sleep(RETRY_S + 0.1)
     assert found.voting_copies.is_voting(0)
 
 
@@ -340,7 +340,7 @@ async def test_a_store_that_has_reached_its_watermark_is_kept(start, autojump_cl
         found.voting_copies,
         cast(Any, found.members),
         cast(Any, found.members),
-        begin_again=lambda: found.begun.append(True),
+        restart_bootstrap=lambda: found.begun.append(True),
         discard=found.rollback_detection._discard,
     )
     opened = again._progress.opened
