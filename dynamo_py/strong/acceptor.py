@@ -1,13 +1,14 @@
-"""The acceptor of Paxos: what one replica has promised and accepted for one partition. Pure.
+"""The Paxos acceptor: the promise and the accepted proposals of one replica of one partition.
 
-Each decision returns an `AcceptorUpdate` and changes nothing. The caller hands the update to its
-disk, calls `Acceptor.apply`, and answers only after the commit.
+This module does no I/O. Each decision returns an `AcceptorUpdate` and changes nothing. The caller
+submits the update to its store, calls `Acceptor.apply`, and replies only after the commit.
 
-Invariants:
+A key can have a *proposal*, which is accepted but possibly not chosen, and a *regular record*,
+which readers see. The invariants are:
 
 - The promised ballot never decreases.
-- The newest number of a key, in its proposal or its copy, never decreases.
-- A key has at most one proposal, and only while its copy is older.
+- A key's newest record number, from its proposal or its regular record, never decreases.
+- A key has at most one proposal, and only while its regular record is older than the proposal.
 """
 
 from __future__ import annotations
@@ -18,20 +19,20 @@ from typing import NamedTuple
 from dynamo_py.strong.ballots import Promise, Proposal
 
 CopyNumber = Callable[[bytes], int]
-"""Returns the number of this replica's copy of a key; 0 if it has none."""
+"""A function that returns the number of a key's regular record on this replica, or 0 if none."""
 
 
 class AcceptorUpdate(NamedTuple):
-    """A change of an acceptor's state, to be stored in one commit."""
+    """A change to an acceptor's state, which must be stored in a single commit."""
 
     promise: Promise | None
-    """The new promise; None if it stays."""
+    """The new promise, or None if the promise does not change."""
     proposals: Mapping[bytes, Proposal]
     """New proposals, by key."""
 
 
 class Acceptor:
-    """The promise and the proposals of one partition."""
+    """The Paxos acceptor state of one partition: its promise and its accepted proposals."""
 
     def __init__(self, copy_number: CopyNumber) -> None:
         self._copy_number = copy_number
@@ -40,27 +41,29 @@ class Acceptor:
         """Accepted records that may or may not have been chosen, by key."""
 
     def grant(self, promise: Promise, *, is_established: bool) -> AcceptorUpdate | None:
-        """Promise a ballot (phase 1b); return None to refuse.
+        """Promise a ballot (Paxos phase 1b). Return None to reject the request.
 
         A ballot is promised only once, even to the same node, because that node may have lost its
-        disk and would issue the same numbers again. The exception is a ballot that
-        ``is_established``: a majority has promised it already, so no other proposer can win it.
+        disk and would then issue the same record numbers again. The exception is
+        ``is_established``, which means that a majority has already promised the ballot, so no other
+        proposer can win it.
         """
         lowest = self.promise.ballot if is_established else self.promise.ballot + 1
         return AcceptorUpdate(promise, {}) if promise.ballot >= lowest else None
 
     def accepts(self, name: int) -> bool:
-        """Return whether the promise ``name`` is the current one, for proposals and for reads.
+        """Return whether ``name`` identifies the current promise, as proposals and reads require.
 
-        A higher ballot is refused too. Its proposer has to ask for a promise first, because it must
-        learn what was accepted here.
+        A higher ballot is rejected too. Its proposer has to ask for a promise first, because it
+        must learn which proposals this acceptor has accepted.
         """
         return self.promise.name == name
 
     def accept(self, proposals: Iterable[tuple[bytes, Proposal]]) -> AcceptorUpdate | None:
-        """Accept proposals (phase 2b); return None if one is older than what its key has here.
+        """Accept proposals (Paxos phase 2b). Return None to reject them all.
 
-        The caller has checked their ballot with `accepts`.
+        They are rejected if any proposal is older than its key's newest record here. The caller
+        must already have checked their ballot with `accepts`.
         """
         accepted: dict[bytes, Proposal] = {}
         for key, proposal in proposals:
@@ -72,16 +75,19 @@ class Acceptor:
         return AcceptorUpdate(None, accepted)
 
     def adopt(self, ballot: int, proposals: Iterable[tuple[bytes, Proposal]]) -> AcceptorUpdate:
-        """Take over what another replica has promised and accepted, as far as that is newer."""
+        """Take over another replica's ballot and proposals, if newer than the local state."""
         newer = {key: each for key, each in proposals if each.number > self.newest_number(key)}
         return AcceptorUpdate(Promise(ballot) if ballot > self.promise.ballot else None, newer)
 
     def inherit(self, ballot: int, proposals: Iterable[tuple[bytes, Proposal]]) -> AcceptorUpdate:
-        """As `adopt`, while this replica bootstraps. Its promise may have to be asked for again.
+        """Like `adopt`, but for a bootstrapping replica, which may have to revoke its own promise.
 
-        The holder of the promise has not seen the new proposals, and would miss them in its reads.
-        And if the other replica knows the same ballot, this one may have promised it to another
-        proposer before it lost its disk, so it must not count as a promise to itself now.
+        The holder of a revoked promise has to ask for it again. There are two reasons to revoke it:
+
+        - New proposals have arrived. The holder has not seen them, and would miss them in its
+          reads.
+        - The other replica knows the same ballot. This replica may have promised that ballot to a
+          different proposer before it lost its disk, so its current promise must not count.
         """
         newer = self.adopt(ballot, proposals).proposals
         is_outdated = bool(newer) or ballot >= self.promise.ballot
@@ -89,18 +95,21 @@ class Acceptor:
         return AcceptorUpdate(None if promise == self.promise else promise, newer)
 
     def apply(self, update: AcceptorUpdate) -> None:
-        """Make an update take effect."""
+        """Apply ``update`` to the state in memory."""
         if update.promise is not None:
             self.promise = update.promise
         self.proposals.update(update.proposals)
 
     def chosen(self, key: bytes, number: int) -> Proposal | None:
-        """Return the proposal that becomes the key's copy, now that ``number`` was chosen."""
+        """Return the key's proposal if it has the chosen ``number``, and otherwise None."""
         proposal = self.proposals.get(key)
         return proposal if proposal is not None and proposal.number == number else None
 
     def on_copy(self, key: bytes, number: int) -> bool:
-        """Drop the key's proposal if its new copy is at least as new; return whether it was."""
+        """Drop the key's proposal and return True if its regular record has caught up with it.
+
+        ``number`` is the number of the regular record that has just been stored.
+        """
         proposal = self.proposals.get(key)
         if proposal is None or number < proposal.number:
             return False
@@ -108,6 +117,6 @@ class Acceptor:
         return True
 
     def newest_number(self, key: bytes) -> int:
-        """Return the number of the key's proposal, or otherwise of its copy; 0 without either."""
+        """Return the number of the key's proposal, or failing that of its regular record, or 0."""
         proposal = self.proposals.get(key)
         return self._copy_number(key) if proposal is None else proposal.number

@@ -1,9 +1,9 @@
-"""Ballots, and the numbers that order the records of a key. Pure.
+"""Paxos ballots, and the numbers that order the records of a key. Does no I/O.
 
-A record's *number* consists of the ballot under which it was proposed, in the upper bits, and a
-count. Of two records of a key, the one with the higher number replaces the other
-(`dynamo_py.causality.Record.merge`). Numbers rise for the whole partition, so they also serve as
-the fencing tokens of locks.
+A record's *number* has the ballot under which the record was proposed in its upper bits, and a
+counter in its lower bits. If two records of a key meet, the record with the higher number replaces
+the other (`dynamo_py.causality.Record.merge`). Numbers increase across the whole partition, so they
+also serve as the fencing tokens of locks.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 COUNT_BITS: Final = 40
-"""Width of the count in a record's number, and of the node's tag in a ballot's name."""
+"""Number of bits for the counter in a record's number, and for the node's tag in `Promise.name`."""
 
 
 class Promise(NamedTuple):
@@ -19,31 +19,36 @@ class Promise(NamedTuple):
 
     ballot: int = 0
     node: bytes = b""
-    """Empty if the acceptor has only heard of the ballot: then it accepts nothing under it."""
+    """The node's id, or empty if the acceptor has only heard of the ballot. In that case, it
+    accepts nothing under this ballot."""
 
     @property
     def name(self) -> int:
-        """Identifies the promise in requests. Two nodes may ask for one ballot concurrently."""
+        """The integer that identifies this promise in requests.
+
+        It includes part of the node's id, because two nodes may ask for the same ballot
+        concurrently.
+        """
         return (self.ballot << COUNT_BITS) + tag_of(self.node)
 
 
 class Proposal(NamedTuple):
-    """An encoded record that was accepted, and its number."""
+    """An encoded record that an acceptor has accepted, and the record's number."""
 
     number: int
     record: bytes
 
 
 def ballot_of(number: int) -> int:
-    """Return the ballot in a record's number, or in the name of a promise."""
+    """Extract the ballot from a record's number or from a `Promise.name`."""
     return number >> COUNT_BITS
 
 
 def tag_of(node: bytes) -> int:
-    """Return the part of a node's id that appears in the names of its ballots."""
+    """Return a node's *tag*, which is the part of its id that is included in `Promise.name`."""
     return int.from_bytes(node[: COUNT_BITS // 8], "big")
 
 
 def tag_in(name: int) -> int:
-    """Return the tag of the node to which the promise ``name`` was given."""
+    """Extract the tag of the promise's holder from a `Promise.name`."""
     return name % (1 << COUNT_BITS)

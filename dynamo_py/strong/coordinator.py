@@ -1,12 +1,13 @@
-"""Takes gets and puts of strong keys through their rounds.
+"""Coordinates gets and puts on strong buckets, by taking them through the rounds of Paxos.
 
-    admit     refuse a first attempt whose write id is too old, or from the future
+    admit     reject a first attempt whose write id is too old or lies in the future
     plan      ask the partition's proposer for the next step (`Proposer.plan`)
-    read      read the copies of a majority; that answers most gets
-    propose   apply the requests of each key in order, and propose the one resulting record
-    choose    when a majority has accepted it: make it a copy, answer, and tell the others
+    read      read the records of a majority, which is enough to answer most gets
+    propose   apply each key's requests in order, and propose the single resulting record
+    choose    when a majority has accepted the proposal, store it as the regular record, reply to
+              the clients, and tell the other primaries
 
-All requests of a key go to its first primary that is up, so concurrent requests share a round.
+All requests for a key go to its first primary that is up, so concurrent requests share a round.
 """
 
 from __future__ import annotations
@@ -53,15 +54,16 @@ from dynamo_py.wire.peer.ballots import Chosen, ChosenRecord
 from dynamo_py.wire.peer.replicas import BATCH_BYTES_MAX, ReplicaPut
 
 CHOSEN_S = 0.05
-"""How long chosen numbers are collected before the other primaries are told."""
+"""How long notifications of chosen proposals are batched before they are sent to other
+primaries."""
 SETTLE_S = 2.0
-"""Interval at which this node looks for proposals that have stayed undecided."""
+"""Interval at which this node checks for proposals that have remained undecided."""
 LATE_S_MIN = 0.5
-"""A write that was delayed for less than this is never refused as late."""
+"""A write that was delayed by less than this is never rejected for arriving late."""
 
 
 class _Operation(NamedTuple):
-    """A request, and the ballot under which it has started."""
+    """A client's request, and the proposer under whose ballot the request has started."""
 
     request: StrongRequest
     proposer: Proposer
@@ -69,11 +71,12 @@ class _Operation(NamedTuple):
 
 
 _Result = Applied | bytes | DynamoError
-"""The result of a put, the record for a get, or a refusal. It holds once the proposal is chosen."""
+"""The result of a put, the record for a get, or an error. It is valid once the proposal is
+chosen."""
 
 
 class StrongCoordinator:
-    """Coordinates strong keys on one node. Implements `dynamo_py.coordinator.consensus`."""
+    """Coordinates requests for strong keys. Implements `dynamo_py.coordinator.consensus`."""
 
     def __init__(
         self,
@@ -87,7 +90,7 @@ class StrongCoordinator:
         is_voting: Callable[[int], bool],
         config: CoordinatorConfig,
     ) -> None:
-        """``is_voting`` says whether this node's copy of a partition is in sync."""
+        """``is_voting`` returns whether this node's replica of a partition is in sync."""
         self.terms = terms
         self.config = config
         self._proposals = proposals
@@ -99,14 +102,14 @@ class StrongCoordinator:
         self._is_voting = is_voting
         self._context = RoundContext(terms.on_refusal, set(), dependencies.clock.wall_ms)
         self._chosen: dict[bytes, dict[Place, ChosenRecord]] = {}
-        """The chosen records that other primaries have not been told of, by node."""
+        """For each other primary, the chosen records that it has not been told about yet."""
 
     def can_begin(self, view: ClusterView, partition: int) -> bool:
-        """As `Consensus.can_begin`."""
+        """See `Consensus.can_begin`."""
         return self.terms.held(view, partition) is not None
 
     def begin(self, view: ClusterView, requests: Iterable[StrongRequest], *, wait_s: float) -> None:
-        """As `Consensus.begin`."""
+        """See `Consensus.begin`."""
         limits, operations = self._limits(view), []
         for request in requests:
             proposer, write = self.terms.held(view, request.partition), request.write
@@ -122,7 +125,7 @@ class StrongCoordinator:
     async def carry_out(
         self, request: StrongRequest, *, deadline: float, unable: Collection[bytes]
     ) -> Message:
-        """As `Consensus.carry_out`."""
+        """See `Consensus.carry_out`."""
         begun_ms, rounds_left = self._dependencies.clock.wall_ms(), BEGINNINGS_MAX
         while True:
             write, reply = request.write, AwaitedReply()
@@ -151,13 +154,16 @@ class StrongCoordinator:
     def _is_admitted(
         self, request: StrongRequest, write: Write, limits: Limits, wait_s: float
     ) -> bool:
-        """Return whether the write's sequence number is acceptable.
+        """Return whether the sequence number in the write's id is neither too old nor too new.
 
-        That number also shows whether an attempt was delayed until its client gave up, however idle
-        the connection was. Refusing such an attempt spares other clients a surprise.
+        The sequence number is the time at which the client started the write. It therefore also
+        shows whether an attempt was delayed until after its client gave up, even on an otherwise
+        idle connection. Such an attempt is rejected, so that other clients do not see a late write
+        appear unexpectedly.
         """
         sequence = strong_sequence_of(write.write_id)
-        # An older member cannot forward the refusal, and the floor is not complete without it.
+        # A member with an older release cannot forward the rejection, and the retry floor is
+        # incomplete as long as there is such a member.
         if not sequence or limits.has_older_members:
             return True
         delay_ms = (write.begun_ms or limits.now_ms) - sequence // TICKS_PER_MS
@@ -166,7 +172,7 @@ class StrongCoordinator:
         floor = self._proposals.floor
         if floor.admits(sequence, limits.now_ms):
             return True
-        # A wrong clock may have left the key's own floor in the future. Writes have to exceed it.
+        # A wrong clock may have put the key's own floor in the future. Writes must exceed it.
         newest = self._proposals.newest(request.partition, request.key)
         own_floor = 0 if newest is None else Receipts(decode_outline(newest).retired).floor
         return floor.admits(sequence, own_floor // TICKS_PER_MS)
@@ -265,7 +271,11 @@ class StrongCoordinator:
         compared: list[_Operation],
         found: Message | DynamoError,
     ) -> None:
-        """Store a newer copy. Then answer through ``on_found``, or add to ``compared``."""
+        """Handle the result of a read round, and store the record if it is newer than ``own``.
+
+        If ``on_found`` is given, it receives the result. Otherwise the operation is added to
+        ``compared``, to be planned again.
+        """
         partition, key, _, answer = operation.request
         if not isinstance(found, Fetched):
             answer(found)
@@ -274,11 +284,12 @@ class StrongCoordinator:
             if found.record is not None and found.record != own:
                 self._replica.merge([ReplicaPut(partition, key, 0, found.record)], _ignore)
         except DynamoError as error:
-            # A proposal that is at least as new serves as well, so deletes work on a full disk.
+            # A local proposal that is at least as new is enough. This lets deletes work on a full
+            # disk.
             if on_found is None and not self._proposals.covers(partition, key, found.record):
                 answer(without_frames(error))
                 return
-        if operation.proposer.is_over:  # For instance, because this node's copy was damaged.
+        if operation.proposer.is_over:  # For example, because this node's record was damaged.
             answer(BallotNeeded(outcome="not_applied"))
         elif on_found is None:
             compared.append(operation)
@@ -299,7 +310,9 @@ class StrongCoordinator:
         open_rounds: dict[Hashable, AcceptRound] = {}
         for (partition, key), (newest, operations) in changes.items():
             proposer, route = operations[0].proposer, view.route(partition)
-            if proposer.is_over:  # Planning has found a damaged record, or one that outbids it.
+            # Planning has found a damaged record, or a record whose number is too high for this
+            # ballot.
+            if proposer.is_over:
                 _fail(operations, BallotNeeded(outcome="not_applied"))
                 continue
             try:
@@ -351,7 +364,7 @@ class StrongCoordinator:
         now_ms: int,
         decision: Message | DynamoError,
     ) -> None:
-        """Answer the operations of one key."""
+        """Answer the operations on one key, after their proposal was chosen or has failed."""
         if isinstance(decision, DynamoError):
             _fail(operations, decision)
             return
@@ -368,7 +381,10 @@ class StrongCoordinator:
                 request.answer(result)
 
     def _choose(self, others: Iterable[bytes], chosen: ChosenRecord) -> None:
-        """Make a copy here. The others can wait, because all requests come to this node."""
+        """Store the chosen proposal as the regular record, and queue a message to the others.
+
+        The other primaries can be told later, because all requests for the key come to this node.
+        """
         self._proposals.choose((chosen,))
         for node in others:
             if not self._chosen:
@@ -381,10 +397,10 @@ class StrongCoordinator:
             self._dependencies.peers.tell(self._view(), node, Chosen(list(chosen.values())))
 
     async def settle(self, get: Callable[[bytes], Awaitable[object]]) -> None:
-        """Decide on proposals whose coordinator has failed or given up, until cancelled.
+        """Resolve proposals whose coordinator has failed or given up. Runs until cancelled.
 
-        ``get`` reads a key through its coordinator, which decides on it. Until then the record is
-        not listed or repaired.
+        ``get`` reads a key through its current coordinator, which forces a decision on the
+        proposal. Until then, the proposed record is neither listed nor repaired.
         """
         earlier: set[Place] = set()
         while True:
@@ -417,4 +433,4 @@ def _too_late() -> DeadlineExceeded:
 
 
 def _ignore(error: StorageError | None) -> None:
-    """The proposal that follows is committed no earlier, and is waited for."""
+    """Ignore the commit result. The proposal that follows is awaited, and commits no earlier."""

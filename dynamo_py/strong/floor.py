@@ -1,8 +1,10 @@
-"""The retry floor of the cluster: the highest sequence number whose receipt may be gone.
+"""The cluster's *retry floor*: the highest sequence number whose receipt may have been removed.
 
-Every member stores the floor before the tombstone collector removes a receipt anywhere. A new
-member gets it together with the promises of its partitions. So a coordinator that finds no receipt
-for a write above the floor knows that the write was never applied (`dynamo_py.strong.receipts`).
+A receipt records the result of a write to a strong key, so that a retry is not applied twice
+(`dynamo_py.strong.receipts`). Every member stores the floor before the tombstone collector removes
+a receipt on any node, and a new member receives the floor together with the promises of its
+partitions. So if a write is above the floor and has no receipt, its coordinator knows that it was
+never applied.
 """
 
 from __future__ import annotations
@@ -15,41 +17,42 @@ from dynamo_py.replica.store import OnCommit, RowStore
 from dynamo_py.storage.engine import RowChange, Space
 
 AHEAD_TICKS = 5000 * TICKS_PER_MS
-"""How far a sequence number may be ahead of the cluster's time, or of the floor: five seconds."""
+"""Maximum lead of a sequence number over the cluster's time, or over the floor (five seconds)."""
 _KEY = b"retry-floor"
 
 
 class RetryFloor:
-    """This node's copy of the floor. It never decreases while the process runs."""
+    """The cluster's retry floor as stored on this node. A running node never lowers it."""
 
     def __init__(self, store: RowStore) -> None:
         self._store = store
         self.value = 0
         self._stored = 0
-        with suppress(Damaged):  # Then the next promise of another primary restores it.
+        with suppress(Damaged):  # The next promise from another primary restores a lost floor.
             row = store.get(Space.META, 0, _KEY)
             self.value = self._stored = int.from_bytes(row or b"", "big")
 
     def raise_to(self, floor: int, on_commit: OnCommit) -> None:
-        """Raise the floor, and call back when it is on disk. Raises what the store raises."""
+        """Raise the floor, and call ``on_commit`` when it is on disk. Propagates store errors."""
         if floor <= self._stored:
             on_commit(None)
             return
         value = self.value = max(self.value, floor)
 
-        def note(error: StorageError | None) -> None:
+        def on_stored(error: StorageError | None) -> None:
             if error is None:
                 self._stored = max(self._stored, value)
             on_commit(error)
 
         row = RowChange(Space.META, 0, _KEY, value.to_bytes(STRONG_SEQUENCE_BYTES, "big"))
-        self._store.submit((row,), note, durable=True)
+        self._store.submit((row,), on_stored, durable=True)
 
     def may_rise_to(self, floor: int, *, now_ms: int, age_ms: int) -> bool:
-        """Return whether a collection may raise the floor this far.
+        """Return whether tombstone collection may raise the retry floor to ``floor``.
 
-        The floor applies to all keys, so it stays ``age_ms`` behind the present, where no client is
-        still retrying. If a wrong clock has put it into the future, it moves on in small steps.
+        The floor applies to all keys, so it must stay ``age_ms`` behind the current time. No client
+        is still retrying a write that old. If a wrong clock has already put the floor in the
+        future, it may advance in small steps.
         """
         if self.value > now_ms * TICKS_PER_MS:
             return floor <= self.value + AHEAD_TICKS

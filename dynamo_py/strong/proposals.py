@@ -1,7 +1,9 @@
-"""Stores the acceptors of all partitions, and turns chosen proposals into copies.
+"""Stores the Paxos acceptor state of all partitions, and turns chosen proposals into records.
 
-Promises and proposals are rows of their own in `Space.META`. A proposal's row is removed once the
-key has a copy that is at least as new. Only copies are listed, indexed or spread by repair.
+Promises and proposals have their own rows in `Space.META`. A chosen proposal becomes the key's
+*regular record*, which is stored like a record of any other bucket. Only regular records are
+listed, indexed or spread by repair. A proposal's row is deleted once the key has a regular record
+that is at least as new.
 """
 
 from __future__ import annotations
@@ -27,15 +29,16 @@ from dynamo_py.wire.peer.replicas import BATCH_BYTES_MAX, ReplicaPut
 LOAD_ROWS = 500
 """Number of rows that are read from the store at a time."""
 
-_BALLOT = b"ballot"  # A name on disk: it does not change.
+_BALLOT = b"ballot"  # This name is stored on disk, so it must not change.
 _encode = msgspec.msgpack.Encoder().encode
 _decoder = msgspec.msgpack.Decoder(tuple[int, bytes])
 
 
 class Proposals:
-    """The promises and proposals of one node. Belongs to the event loop's thread.
+    """The Paxos promises and proposals of one node. Use it only on the event loop's thread.
 
-    Methods that store something raise what the store raises, and then change nothing.
+    If the store rejects a write, the method that attempted it raises the store's error and changes
+    nothing.
     """
 
     def __init__(
@@ -47,10 +50,10 @@ class Proposals:
         before_fields: Callable[[], None],
         on_accepted: Callable[[int, bytes], None],
     ) -> None:
-        """``replica`` holds the copies.
+        """``replica`` holds the regular records.
 
-        ``before_fields`` is as in `Replica`. ``on_accepted`` gets the partition and the key of each
-        new proposal.
+        See `Replica` for ``before_fields``. ``on_accepted`` is called with the partition and the
+        key of each new proposal.
         """
         self._store = store
         self._replica = replica
@@ -60,17 +63,18 @@ class Proposals:
         self.floor = RetryFloor(store)
         self._acceptors: list[Acceptor] = []
         self._obsolete: list[RowChange] = []
-        """Removals of rows whose proposals have become copies. They go with the next commit."""
+        """Pending deletions of the rows of proposals that have become regular records. They are
+        added to the next commit."""
         self.load()
         replica.on_strong.subscribe(self._on_copy)
 
     def load(self) -> None:
-        """Read everything from the store. Call it again after a commit has failed."""
+        """Load all promises and proposals from the store. Call it again after a failed commit."""
         self._obsolete = []
         self._acceptors = [self._loaded(partition) for partition in range(self._partitions)]
 
     def _loaded(self, partition: int) -> Acceptor:
-        """Read the rows of a partition. A damaged row is lost, like a damaged copy."""
+        """Load one partition's acceptor. A damaged row is lost, and is reported as damage."""
         acceptor = Acceptor(partial(self._copy_number, partition))
         try:
             row = self._store.get(Space.META, partition, _BALLOT)
@@ -100,31 +104,32 @@ class Proposals:
     # --- reading --------------------------------------------------------------------------------
 
     def promised(self, partition: int) -> Promise:
-        """Return the highest promise of ``partition``."""
+        """Return the highest promise that this node has made for ``partition``."""
         return self._acceptors[partition].promise
 
     def accepts(self, partition: int, name: int) -> bool:
-        """Return whether proposals and reads under the promise ``name`` count here."""
+        """Return whether this node accepts proposals and reads under the promise ``name``."""
         return self._acceptors[partition].accepts(name) and not self.is_given_away(partition)
 
     def is_given_away(self, partition: int) -> bool:
-        """Return whether another node is replacing this one among the primaries.
+        """Return whether this node is handing the partition over to a new primary.
 
-        This node promises and accepts nothing meanwhile, because its successor would miss it.
+        During the handover, this node makes no promises and accepts no proposals, because its
+        successor would miss them.
         """
         return self._replica.mirror.covers(partition)
 
     def is_undecided(self, partition: int, key: bytes) -> bool:
-        """Return whether the key has a proposal here."""
+        """Return whether this node holds a proposal for the key that is not known to be chosen."""
         return key in self._acceptors[partition].proposals
 
     def covers(self, partition: int, key: bytes, record: bytes | None) -> bool:
-        """Return whether the key has a proposal here that is at least as new as ``record``."""
+        """Return whether this node has a proposal for the key at least as new as ``record``."""
         proposal = self._acceptors[partition].proposals.get(key)
         return proposal is not None and proposal.number >= number_of(record)
 
     def holds_any(self, partition: int) -> bool:
-        """Return whether any key of ``partition`` has a proposal here."""
+        """Return whether this node holds a proposal for any key of ``partition``."""
         return bool(self._acceptors[partition].proposals)
 
     def undecided(self) -> list[Place]:
@@ -132,12 +137,12 @@ class Proposals:
         return [(at, key) for at, each in enumerate(self._acceptors) for key in each.proposals]
 
     def among(self, keys: KeyRange, partition: int | None) -> list[tuple[bytes, Proposal]]:
-        """Return the proposals of these keys, in one partition or in all."""
+        """Return the proposals for ``keys`` in one partition, or in all if given None."""
         acceptors = self._acceptors if partition is None else (self._acceptors[partition],)
         return [item for each in acceptors for item in each.proposals.items() if item[0] in keys]
 
     def page(self, partition: int, start: bytes) -> tuple[list[tuple[bytes, bytes]], bytes | None]:
-        """Return the proposed records of keys after ``start``, and the start of the next page."""
+        """Return a page of proposed records after the key ``start``, and the next page's start."""
         found: list[tuple[bytes, bytes]] = []
         size_bytes = 0
         for key, proposal in sorted(self._acceptors[partition].proposals.items()):
@@ -149,7 +154,7 @@ class Proposals:
         return found, None
 
     def newest(self, partition: int, key: bytes) -> bytes | None:
-        """Return the key's proposed record, or otherwise its copy."""
+        """Return the key's proposed record if it has any, and otherwise its regular record."""
         proposal = self._acceptors[partition].proposals.get(key)
         if proposal is None:
             return self._replica.copy_or_nothing(partition, key)
@@ -157,7 +162,7 @@ class Proposals:
 
     @property
     def refusal(self) -> StorageError | None:
-        """The reason why this node stores no values, if its disk is full or broken."""
+        """The error with which the store rejects values if the disk is full or broken, or None."""
         return self._store.refusal
 
     # --- promising and accepting ----------------------------------------------------------------
@@ -165,7 +170,10 @@ class Proposals:
     def promise(
         self, partition: int, promise: Promise, on_commit: OnCommit, *, is_established: bool
     ) -> bool:
-        """Promise a ballot, as `Acceptor.grant`. After False, ``on_commit`` is not called."""
+        """Promise a ballot and store the promise. See `Acceptor.grant`.
+
+        Return False if the ballot is rejected, in which case ``on_commit`` is not called.
+        """
         update = self._acceptors[partition].grant(promise, is_established=is_established)
         if update is not None:
             self._store_updates([(partition, update)], on_commit)
@@ -189,14 +197,15 @@ class Proposals:
         records: Iterable[tuple[bytes, bytes]],
         on_commit: OnCommit,
     ) -> None:
-        """As `adopt`, for a copy that bootstraps (`Acceptor.inherit`)."""
+        """Like `adopt`, but for a bootstrapping replica. See `Acceptor.inherit`."""
         update = self._acceptors[partition].inherit(ballot, _numbered(records))
         self._store_updates([(partition, update)], on_commit)
 
     def accept(self, puts: Sequence[ReplicaPut], on_commit: OnCommit) -> bool:
-        """Accept all proposals or none, as `Acceptor.accept`. The caller has checked the ballots.
+        """Accept and store either all of the proposals or none. See `Acceptor.accept`.
 
-        After False, ``on_commit`` is not called.
+        The caller must already have checked their ballots. Return False if they are rejected, in
+        which case ``on_commit`` is not called.
         """
         by_partition: dict[int, list[tuple[bytes, Proposal]]] = {}
         for put in puts:
@@ -212,9 +221,10 @@ class Proposals:
         return True
 
     def adopt_ballot_of_record(self, partition: int, key: bytes) -> None:
-        """Raise the promise to the ballot of the key's newest record, if that is higher.
+        """Raise the promise to the ballot of the key's newest record, if that ballot is higher.
 
-        Records outlive promises after a forced removal, or after a transfer under release 0.2.
+        A record can survive while its promise is lost, after a forced removal of a member or after
+        an ownership transfer under release 0.2.
         """
         ballot = ballot_of(self._acceptors[partition].newest_number(key))
         if ballot > self.promised(partition).ballot:
@@ -232,7 +242,8 @@ class Proposals:
                     self._before_fields()
                 rows.append(RowChange(Space.META, partition, PROPOSAL + key, proposal.record))
         self._submit(rows, on_commit)
-        # Only now: if the store refuses, a repeated proposal must not look as if it were on disk.
+        # Update the memory only after the store has taken the rows. If it rejects them, a retried
+        # proposal must not look as if it were already on disk.
         for partition, update in updates:
             self._acceptors[partition].apply(update)
             for key in update.proposals:
@@ -245,10 +256,10 @@ class Proposals:
     # --- decisions ------------------------------------------------------------------------------
 
     def choose(self, chosen: Iterable[tuple[int, bytes, int]]) -> None:
-        """Turn proposals into copies, given the partition, key and number of each chosen record.
+        """Store chosen proposals as regular records. Each item is (partition, key, number).
 
-        The copies need no commit of their own, because the proposals are on disk. If the store
-        refuses them they stay proposals, and are decided again.
+        There is no need to wait for a commit, because the proposals are already on disk. If the
+        store rejects the records, they remain proposals and are decided again later.
         """
         puts = []
         for partition, key, number in chosen:
@@ -260,7 +271,7 @@ class Proposals:
                 puts.append(ReplicaPut(partition, key, 0, proposal.record, base=base))
         if puts:
             with suppress(DynamoError):
-                self._replica.merge(puts, None)  # This leads to `_on_copy`.
+                self._replica.merge(puts, None)  # This calls `_on_copy`.
 
     def _on_copy(
         self, partition: int, key: bytes, before: bytes | None, after: bytes | None
@@ -270,19 +281,20 @@ class Proposals:
             self._obsolete.append(RowChange(Space.META, partition, PROPOSAL + key, None))
 
     def flush(self, on_commit: OnCommit) -> None:
-        """Call back when all copies that have replaced proposals are on disk."""
+        """Call ``on_commit`` when all regular records that have replaced proposals are on disk."""
         try:
             self._store.submit((), on_commit, durable=True)
         except StorageError:
-            on_commit(None)  # A failed store has dropped its pending copies, and can still be read.
+            # A failed store has dropped its pending records, and can still be read.
+            on_commit(None)
 
     def tidy(self) -> None:
-        """Remove the rows of proposals that have become copies, if no other commit has done so."""
+        """Delete the rows of obsolete proposals, if no other commit has deleted them yet."""
         if self._obsolete:
             self._submit([], _ignore)
 
     def drop(self, partition: int) -> None:
-        """Drop the proposals of a partition. The promise stays, so that it never decreases."""
+        """Delete a partition's proposals. Keep its promise, so that the promise never decreases."""
         proposals = self._acceptors[partition].proposals
         if proposals:
             rows = [RowChange(Space.META, partition, PROPOSAL + key, None) for key in proposals]
@@ -295,4 +307,4 @@ def _numbered(records: Iterable[tuple[bytes, bytes]]) -> list[tuple[bytes, Propo
 
 
 def _ignore(error: StorageError | None) -> None:
-    """After a failed commit the node calls `Proposals.load`."""
+    """Ignore the commit result, because the node calls `Proposals.load` after a failed commit."""

@@ -1,16 +1,17 @@
-"""The proposer of Paxos: one ballot of one coordinator, for one partition. Pure.
+"""The Paxos proposer: the state of one coordinator's ballot for one partition. Does no I/O.
 
-The coordinator is also an acceptor. It adds the proposals that come with each promise to its own,
-and then calls `Proposer.on_promise`. From then on a chosen record is always found in one of two
-places: among the coordinator's proposals, or among the copies of any majority that has promised.
+The coordinator is also an acceptor. Each promise arrives together with the sender's proposals. The
+coordinator adds them to its own proposals, and then calls `Proposer.on_promise`. From then on, a
+chosen record is always in one of two places: among the coordinator's proposals, or among the
+regular records of any majority that has promised.
 
-A request takes one of these routes, which `Proposer.plan` selects:
+`Proposer.plan` selects one of these routes for each request:
 
-    READ                a get reads the copies of a majority
-    PROPOSE             the key was last written under this ballot, so its newest record is here
-    COMPARE, PROPOSE    the key is new to this ballot: read the copies of a majority first
+    READ                a get reads the records of a majority
+    PROPOSE             the key was last written under this ballot, so its newest record is local
+    COMPARE, PROPOSE    the key is new to this ballot, so the records of a majority are read first
 
-Only replicas that are in sync have a vote. The caller does not report the others.
+Only replicas that are in sync may vote. The caller must not report replies from other replicas.
 """
 
 from __future__ import annotations
@@ -22,24 +23,24 @@ from dynamo_py.coordinator.replicas.quorum import majority
 from dynamo_py.strong.ballots import COUNT_BITS, Promise
 
 COUNT_MAX = (1 << COUNT_BITS) - (1 << 20)
-"""Highest count under one ballot, with room for the batch that reaches it."""
+"""Highest counter value under one ballot. It leaves a margin for the batch that reaches it."""
 
 
 class PlannedStep(Enum):
     """The next step of a get or put."""
 
     READ = auto()
-    """Read the copies of a majority, and answer with the newest."""
+    """Read the records of a majority, and reply with the newest record."""
     COMPARE = auto()
-    """Read the copies of a majority, store the newest, and plan again."""
+    """Read the records of a majority, store the newest record, and plan again."""
     PROPOSE = auto()
     """Apply the request to the newest record, and propose the result."""
     OUTBID = auto()
-    """Give up the ballot and ask for a higher one: this one cannot issue a high enough number."""
+    """Ask for a higher ballot, because this ballot cannot issue a high enough record number."""
 
 
 class Proposer:
-    """One ballot, from the first request for a promise until it is given up."""
+    """The state of one ballot, from the first request for a promise until it is given up."""
 
     def __init__(
         self,
@@ -49,7 +50,7 @@ class Proposer:
         placement_digest: int,
         first_count: int,
     ) -> None:
-        """A ballot is valid for one placement. Its numbers count up from ``first_count`` + 1."""
+        """The ballot is valid for one placement. Its counter starts at ``first_count`` + 1."""
         self.placement_digest = placement_digest
         self.ballot = promise.ballot
         self.name = promise.name
@@ -58,35 +59,38 @@ class Proposer:
         self.promised_by = frozenset[bytes]()
         """The primaries that have promised, and whose proposals the coordinator has adopted."""
         self.is_established = False
-        """Whether a majority has promised at some time."""
+        """Whether a majority has ever promised this ballot."""
         self.is_over = False
-        """Whether the ballot was given up. That is final."""
+        """Whether the ballot has been given up. This cannot be undone."""
         self._first = self._last = (promise.ballot << COUNT_BITS) + first_count
         self._last_max = (promise.ballot << COUNT_BITS) + COUNT_MAX
 
     # --- phase 1 --------------------------------------------------------------------------------
 
     def on_promise(self, node: bytes) -> None:
-        """``node`` has promised, and its proposals are adopted. It may come late, or again."""
+        """Record a promise from ``node``, whose proposals the caller has already adopted.
+
+        A promise may arrive late, or more than once.
+        """
         self.promised_by |= {node}
         self.is_established |= len(self.promised_by) >= self.needed
 
     def on_refusal(self, node: bytes) -> None:
-        """``node`` has refused a read or a proposal, so it has to be asked for a promise again."""
+        """Record that ``node`` rejected a read or a proposal, and has to promise again."""
         self.promised_by -= {node}
 
     def give_up(self) -> None:
-        """Start nothing more under this ballot."""
+        """Give up the ballot, so that no more requests start under it."""
         self.is_over = True
 
     @property
     def has_majority(self) -> bool:
-        """Whether requests can start."""
+        """Whether the ballot is active and a majority has promised, so that requests can start."""
         return not self.is_over and len(self.promised_by) >= self.needed
 
     @property
     def is_complete(self) -> bool:
-        """Whether all primaries have promised, so that none has an unknown proposal."""
+        """Whether all primaries have promised, so that no primary holds an unknown proposal."""
         return len(self.promised_by) == len(self.primaries)
 
     # --- phase 2 --------------------------------------------------------------------------------
@@ -94,17 +98,18 @@ class Proposer:
     def plan(
         self, newest: int, *, is_get: bool, is_undecided: bool, is_compared: bool
     ) -> PlannedStep:
-        """Return the next step for a key whose newest record here has the number ``newest``.
+        """Return the next step for a key whose newest local record has the number ``newest``.
 
-        ``is_undecided`` says that this record is a proposal. ``is_compared`` says that the request
-        has taken the step `PlannedStep.COMPARE` under this ballot.
+        ``is_undecided`` means that this record is a proposal that is not known to be chosen.
+        ``is_compared`` means that the request has already taken the step `PlannedStep.COMPARE`
+        under this ballot.
         """
-        # Records outlive promises after a forced removal or a downgrade.
+        # After a forced removal or a downgrade, a record can survive although its promise was lost.
         if newest > self._last or self._last >= self._last_max:
             return PlannedStep.OUTBID
         is_own = self.has_issued(newest)
-        # A silent primary may hold a proposal that would surface after the get. Proposing the
-        # present record under this ballot makes that proposal obsolete.
+        # A primary that has not promised may hold a proposal that could surface after the get.
+        # Proposing the current record under this ballot makes that proposal obsolete.
         if is_get and not is_undecided and (is_own or self.is_complete):
             return PlannedStep.READ
         return PlannedStep.PROPOSE if is_own or is_compared else PlannedStep.COMPARE
@@ -114,24 +119,25 @@ class Proposer:
         return self._first < number <= self._last
 
     def issue(self) -> int:
-        """Return a number that is higher than all earlier ones."""
+        """Return a new record number that is higher than all numbers issued before."""
         self._last += 1
         return self._last
 
     def read_votes(self) -> Votes:
-        """Return the tally for a read that starts now.
+        """Return a new vote tally for a read that starts now.
 
-        A later promise does not count. It may bring a proposal that `plan` has not seen.
+        Only the primaries that have already promised may vote. A later promise could bring a
+        proposal that `plan` has not seen.
         """
         return Votes(self.promised_by, self.needed)
 
     def accept_votes(self) -> Votes:
-        """Return the tally for a proposal. Every primary that accepts it counts."""
+        """Return a new vote tally for a proposal, in which every primary may vote."""
         return Votes(self.primaries, self.needed)
 
 
 class Votes:
-    """The tally of one read or proposal."""
+    """Counts the votes for one read or one proposal."""
 
     def __init__(self, voters: Iterable[bytes], needed: int) -> None:
         self.needed = needed
@@ -140,13 +146,13 @@ class Votes:
         self.agreed: list[bytes] = []
 
     def agree(self, node: bytes) -> None:
-        """Count ``node`` if it is a voter that has not voted yet."""
+        """Count a vote from ``node``, if it is a voter and has not voted yet."""
         if node in self.open:
             self.open.remove(node)
             self.agreed.append(node)
 
     def fail(self, node: bytes) -> None:
-        """``node`` is not going to agree."""
+        """Record that ``node`` will not agree."""
         self.open.discard(node)
 
     @property

@@ -1,17 +1,22 @@
-"""Receipts: the results of earlier writes to a strong key, so that no retry is applied twice. Pure.
+"""Receipts store the results of writes to a strong key, so that no retry is applied twice.
 
-The key's record keeps one receipt for each lane (`dynamo_py.causality.write_ids`), so receipts are
-chosen together with the value. A receipt says either what the write returned, or that the write is
-*void*: it was refused, and no attempt that arrives later may apply it. The write that stored the
-present value needs no receipt until a write of another lane replaces it.
+A *lane* is a series of writes by one client, of which only the last can be retried
+(`dynamo_py.causality.write_ids`). A key's record keeps one receipt for each lane, so Paxos chooses
+the receipts together with the value. A receipt either holds the write's result, or marks the write
+as *void*. A void write was rejected, and no attempt that arrives later may apply it. The write that
+stored the current value needs no receipt until a write from another lane replaces that value.
 
-Receipts are not kept for ever. Removing one raises a *floor* to its sequence number, and a write at
-or below the floor is refused unless its receipt is found. A busy key has a floor of its own. The
-tombstone collector removes the receipts of idle keys, and raises the floor of the cluster
-(`dynamo_py.strong.floor`). Clocks only decide when this happens, so safety does not depend on them.
+Receipts are not kept forever. Removing a receipt raises a *floor* to the write's sequence number,
+and a write at or below the floor is rejected unless its receipt is found. A busy key has its own
+floor. The tombstone collector removes the receipts of idle keys, and raises the floor of the whole
+cluster (`dynamo_py.strong.floor`). Clocks only determine when receipts are removed, so safety does
+not depend on them.
 
-Receipts and floor are stored in ``Record.retired``. They differ in length from the write ids that
-earlier releases keep there, so those releases carry them along unread.
+The receipts and the key's floor are stored in ``Record.retired``. Their length differs from the
+write ids that earlier releases store there, so those releases preserve them without interpreting
+them.
+
+This module does no I/O.
 
 Source: Liskov, Shrira and Wroclawski 1991 (at-most-once messages with a lower bound).
 """
@@ -33,25 +38,25 @@ from dynamo_py.causality.write_ids import (
 )
 
 RECEIPTS_MAX = 4096
-"""Maximum number of receipts in a record, about 35 bytes each."""
+"""Maximum number of receipts in a record. Each takes about 35 bytes."""
 FEW_RECEIPTS = 16
-"""Up to this number of receipts stay in a record until the tombstone collector removes them."""
+"""Number of receipts that a record keeps regardless of age, until tombstone collection trims it."""
 KEPT_TICKS = 60_000 * TICKS_PER_MS
-"""How long a busy key keeps further receipts: one minute."""
+"""How long a busy key keeps the receipts beyond `FEW_RECEIPTS` (one minute)."""
 
 _FIXED = struct.Struct(">16sQQ")
 _ID_BYTES = 16
 
 
 class WriteReceipt(NamedTuple):
-    """The result of one write."""
+    """The stored result of one write, which is returned again if the write is retried."""
 
     write_id: bytes
     timestamp: int
     number: int = 0
-    """The number of the record that the write stored; 0 if the write is void."""
+    """The number of the record that the write stored, or 0 if the write was rejected for good."""
     amount: int = 0
-    """The value of a counter after the write."""
+    """The counter's value after the write, if the key is a counter."""
 
     def encoded(self) -> bytes:
         """Return the receipt as an entry of ``Record.retired``."""
@@ -61,10 +66,10 @@ class WriteReceipt(NamedTuple):
 
 
 class Receipts:
-    """The receipts and the floor of one key."""
+    """The write receipts and the retry floor of one key."""
 
     def __init__(self, retired: tuple[bytes, ...]) -> None:
-        """``retired`` is that field of the key's record."""
+        """Parse ``retired``, which is the field of that name in the key's record."""
         self.floor = 0
         """The highest sequence number whose receipt may have been removed from this key."""
         self._by_lane: dict[bytes, bytes] = {}
@@ -78,7 +83,7 @@ class Receipts:
                 self._plain_ids.append(entry)
 
     def last_of_lane(self, write_id: bytes) -> WriteReceipt | None:
-        """Return the receipt that is kept for the lane of ``write_id``."""
+        """Return the stored receipt for the lane that ``write_id`` belongs to, if there is any."""
         entry = self._by_lane.get(lane_of(write_id))
         if entry is None:
             return None
@@ -87,16 +92,16 @@ class Receipts:
         return WriteReceipt(write_id, timestamp, number, amount)
 
     def add(self, receipt: WriteReceipt) -> None:
-        """Keep ``receipt``, unless its lane has a later one."""
+        """Store ``receipt``, unless its lane already has a receipt for a later write."""
         lane, entry = lane_of(receipt.write_id), receipt.encoded()
         self._by_lane[lane] = max(entry, self._by_lane.get(lane, entry))
 
     def discard_lane(self, write_id: bytes) -> None:
-        """Remove the receipt of a lane that has gone on to the write ``write_id``."""
+        """Remove the receipt of a lane that has moved on to a new write, ``write_id``."""
         self._by_lane.pop(lane_of(write_id), None)
 
     def evict(self, now_ticks: int) -> None:
-        """Remove receipts that are old, or too many, and raise the floor accordingly."""
+        """Remove old or excess receipts, and raise the key's floor to cover them."""
         if len(self._by_lane) <= FEW_RECEIPTS:
             return
         by_age = sorted((_ticks_of(entry), lane) for lane, entry in self._by_lane.items())
@@ -107,32 +112,32 @@ class Receipts:
             self.floor = max(self.floor, strong_sequence_of(entry[:_ID_BYTES]))
 
     def encoded(self) -> tuple[bytes, ...]:
-        """Return the field ``Record.retired``."""
+        """Return the receipts and the floor, encoded for ``Record.retired``."""
         entries = [*self._by_lane.values(), *self._plain_ids]
         if self.floor:
             entries.append(self.floor.to_bytes(STRONG_SEQUENCE_BYTES, "big"))
         return tuple(sorted(entries))
 
     def highest_sequence(self) -> int:
-        """Return the floor that replaces all receipts of this key, and its own floor."""
+        """Return the lowest floor that covers all receipts of this key and the key's own floor."""
         sequences = (strong_sequence_of(entry[:_ID_BYTES]) for entry in self._by_lane.values())
         return max((self.floor, *sequences))
 
 
 def lane_of(write_id: bytes) -> bytes:
-    """Return the lane of a write id, or of a receipt. An id without a lane is its own."""
+    """Return the lane of a write id or a receipt. An id that has no lane acts as its own lane."""
     has_lane = write_id.startswith(MARKER) and write_id.startswith(STRONG_MARKER, LANE_BYTES)
     return write_id[: LANE_BYTES if has_lane else _ID_BYTES]
 
 
 def floor_after_collection(record: Record, *, is_dropped: bool) -> int:
-    """Return the floor that all members need before ``record`` is trimmed or dropped."""
+    """Return the retry floor that all members must store before ``record`` is trimmed or purged."""
     floor = Receipts(record.retired).highest_sequence()
     dropped = record.siblings if is_dropped else ()
     return max((floor, *(strong_sequence_of(sibling.write_id) for sibling in dropped)))
 
 
 def _ticks_of(entry: bytes) -> int:
-    """Return when a write began, or when it was stored if its id does not say."""
+    """Return the time at which a write started, or was stored if its id contains no time."""
     write_id, timestamp, _ = _FIXED.unpack_from(entry)
     return strong_sequence_of(write_id) or milliseconds(timestamp) * TICKS_PER_MS

@@ -1,16 +1,19 @@
-"""The effect of gets and puts on the record of one strong key. Pure.
+"""Computes the effect of gets and puts on the record of one strong key. Does no I/O.
 
-A `StrongRegister` starts from the key's newest record, and takes the requests of one batch in
-order. Its `proposal` then contains the effect of all. No result may reach a client before that
-proposal is chosen, not even a refusal, which could otherwise report what only a minority accepted.
+A `StrongRegister` starts from the key's newest record, and applies the requests of one batch in
+order. Its `proposal` then contains their combined effect. No result may reach a client before that
+proposal is chosen. This includes rejections, which could otherwise reveal a value that only a
+minority has accepted.
 
-A put is decided by the first rule that applies:
+The first of these rules that applies decides a put:
 
-1. An earlier attempt was applied, or is void: repeat that result (`dynamo_py.strong.receipts`).
-2. An earlier attempt may have been applied and forgotten: the outcome is unknown.
-3. The put is refused, for instance by its condition. If it is a retry it becomes void, because an
-   earlier attempt may still be on its way, and may find the condition true.
-4. The put is applied.
+1. If an earlier attempt was applied or is *void* (rejected for good), the put gets the same result
+   again (`dynamo_py.strong.receipts`).
+2. If an earlier attempt may have been applied without a remaining trace, the outcome is unknown.
+3. If the put is rejected, for example because its condition fails, it gets that error. If it is a
+   retry, it also becomes void, because an earlier attempt may still be in transit and could find
+   the condition true.
+4. Otherwise, the put is applied.
 """
 
 from __future__ import annotations
@@ -57,9 +60,11 @@ from dynamo_py.strong.proposer import Proposer
 from dynamo_py.strong.receipts import Receipts, WriteReceipt, lane_of
 
 AGE_ERROR_MS = 5000
-"""Allowance for errors in the age of a retry whose id has no lane. Nothing else uses that age."""
+"""Margin for error in the age that a retry reports if its write id has no lane. Only
+`StrongRegister._may_be_forgotten` uses that age."""
 ACTOR = 1
-"""The actor of all changes to counters, sets and maps. One suffices, because they are ordered."""
+"""The actor id for all changes to strong counters, sets and maps. A single actor is enough, because
+Paxos orders the changes."""
 
 
 class Applied(NamedTuple):
@@ -67,20 +72,21 @@ class Applied(NamedTuple):
 
     context: Context
     amount: int
-    """The value of a counter after the put."""
+    """The counter's value after the put, if the key is a counter."""
 
 
 class Limits(NamedTuple):
-    """The facts outside the record that decide whether a write is admitted."""
+    """The state outside a key's record that determines whether a write is admitted."""
 
     now_ms: int
     floor: int
-    """The floor of the cluster (`dynamo_py.strong.floor`)."""
+    """The cluster's retry floor (`dynamo_py.strong.floor`)."""
     has_older_members: bool
-    """Whether a member of release 0.3, which writes no receipts, may have coordinated the key."""
+    """Whether a member that runs release 0.3, and so writes no receipts, may have coordinated the
+    key."""
 
     def expired(self, *, own_floor: int = 0) -> WriteExpired:
-        """Return the refusal of a write id, with the time from which the client takes a new one."""
+        """Return the error for an expired write id. It has the time to use for a new id."""
         floor_ms = max(self.floor, own_floor) // TICKS_PER_MS
         return WriteExpired(
             "the write is too old to be applied: send it again",
@@ -89,12 +95,13 @@ class Limits(NamedTuple):
 
 
 class StrongRegister:
-    """One key, while a batch of requests is applied to it."""
+    """The state of one strong key while a batch of requests is applied to it."""
 
     def __init__(
         self, held: bytes | None, proposer: Proposer, clock: HybridClock, limits: Limits
     ) -> None:
-        """``held`` is the newest record. ``proposer`` issues numbers, ``clock`` timestamps."""
+        """``held`` is the key's newest record. ``proposer`` issues the record numbers, and
+        ``clock`` issues the timestamps."""
         self._held = held
         self._record = EMPTY if held is None else decode_record(held)
         self._receipts = Receipts(self._record.retired)
@@ -104,12 +111,16 @@ class StrongRegister:
         self._is_changed = False
 
     def get(self) -> bytes:
-        """Return the present record, as clients see it."""
-        self._claim()
+        """Return the current record as clients see it."""
+        self._ensure_own_number()
         return encode_record(_visible(self._record, self._limits.now_ms))
 
     def put(self, write: Write, *, is_admitted: bool) -> Applied | DynamoError:
-        """Decide on a put. If it is not admitted, only look for an earlier attempt's result."""
+        """Apply or reject a put, and return its result.
+
+        A put that is not admitted is never applied, but it still gets the result of an earlier
+        attempt.
+        """
         earlier = self._earlier_result(write)
         if earlier is not None:
             return earlier
@@ -128,8 +139,8 @@ class StrongRegister:
             return self._make_void(write, refusal) if write.retried else refusal
 
     def proposal(self) -> Proposal:
-        """Return the record to propose. It is the held one if nothing had to change."""
-        self._claim()
+        """Return the record to propose. If nothing had to change, this is the original record."""
+        self._ensure_own_number()
         number = self._record.vector.number
         if not self._is_changed and self._held is not None:
             return Proposal(number, self._held)
@@ -158,7 +169,7 @@ class StrongRegister:
         return Applied(unmatchable_context(write.write_id), 0)
 
     def _repeat_refusal(self, write: Write) -> DynamoError:
-        """Refuse a void write again. Its condition may hold by now, so the client starts anew."""
+        """Reject a void write again. Its condition may hold now, so the client starts over."""
         if strong_sequence_of(write.write_id):
             return settled(self._expired())
         return settled(self._condition_failed())
@@ -181,7 +192,7 @@ class StrongRegister:
     def _refuse_below_floor(self, write: Write) -> DynamoError:
         sequence = strong_sequence_of(write.write_id)
         if write.retried and self._receipts.floor < sequence <= self._limits.floor:
-            # Other members may have a lower floor, and would apply an attempt that comes later.
+            # Other members may have a lower floor, and would then apply a delayed attempt.
             self._receipts.floor = sequence
             self._renumber()
         return self._expired()
@@ -189,13 +200,14 @@ class StrongRegister:
     def _may_be_forgotten(self, write: Write, seen: Context) -> bool:
         """Return whether an earlier attempt may have been applied without leaving a trace.
 
-        That needs a client or a coordinator of release 0.3, and is estimated by the retry's age.
+        This can happen only with a client or a coordinator of release 0.3. The answer is estimated
+        from the age of the retry.
         """
         has_receipts = strong_sequence_of(write.write_id) and not self._limits.has_older_members
         if has_receipts or not write.retried or seen == unmatchable_context(write.write_id):
             return False
         if seen.seen and _is_conditional(write) and self._matches(seen):
-            return False  # Nothing was written since the client's read.
+            return False  # Nothing has been written since the client's read.
         return self._record.may_lack_since(timestamp_at(write.begun_ms - AGE_ERROR_MS))
 
     def _make_void(self, write: Write, refusal: DynamoError) -> DynamoError:
@@ -214,16 +226,16 @@ class StrongRegister:
             raise self._condition_failed()
 
     def _matches(self, seen: Context) -> bool:
-        """Return whether the key is as the client saw it.
+        """Return whether the key is unchanged since the client read the context ``seen``.
 
-        A context that saw no value matches exactly when there is none. A context that saw a value
-        matches while that value is there, and has not expired.
+        If the client saw no value, the context matches exactly when the key has no value. If the
+        client saw a value, the context matches as long as that value is stored and has not expired.
         """
         now_ms, siblings = self._limits.now_ms, self._record.siblings
         has_value = any(each.is_value_at(now_ms) for each in siblings)
         if not seen.seen:
             return not has_value
-        # Release 0.3 gave out contexts that name a tombstone.
+        # Release 0.3 returned contexts that refer to a tombstone.
         is_deleted = bool(siblings) and all(each.value is None for each in siblings)
         return (has_value or is_deleted) and all(each.attempt in seen.seen for each in siblings)
 
@@ -240,10 +252,10 @@ class StrongRegister:
     # --- changes --------------------------------------------------------------------------------
 
     def _apply(self, write: Write, seen: Context) -> Applied:
-        """Replace all siblings by the write's value. Raises before anything has changed."""
+        """Replace all siblings with the write's value. If this raises, nothing has changed."""
         held, before = self._record, self._record.context()
         latest = max(seen.timestamp, before.timestamp)
-        # A value that only gets another expiry time stays as old as it is.
+        # A write that only changes the expiry time does not make the value newer.
         timestamp = later(0, latest) if write.data_type == END else self._clock.after(latest)
         if write.data_type:
             write = with_change_applied(
@@ -264,8 +276,8 @@ class StrongRegister:
         self._is_changed = True
         return _applied(self._receipt_of(sibling), write)
 
-    def _claim(self) -> None:
-        """Give the record a number of this ballot, so that no older proposal can replace it."""
+    def _ensure_own_number(self) -> None:
+        """Give the record a number from this ballot, so that no older proposal can replace it."""
         if not self._proposer.has_issued(self._record.vector.number):
             self._renumber()
 
@@ -286,10 +298,10 @@ def visible(record: bytes | None, now_ms: int) -> bytes | None:
 
 
 def _visible(record: Record, now_ms: int) -> Record:
-    """Leave out the receipts, and everything but the number if the key has no value.
+    """Return the record without its receipts. If it has no value, keep only its number.
 
-    Clients derive their context from this record. So a context that saw no value names no write,
-    and matches whether or not the tombstone has been collected since.
+    Clients derive their context from this record. A context for a missing key therefore refers to
+    no write, and matches whether or not the tombstone has been purged since.
     """
     if not record.values(now_ms):
         return Record(record.vector)
@@ -297,7 +309,7 @@ def _visible(record: Record, now_ms: int) -> Record:
 
 
 def _applied(receipt: WriteReceipt, write: Write) -> Applied:
-    """Return the result of an applied write. It is the same for every attempt."""
+    """Build the result of an applied write from its receipt, the same for every attempt."""
     vector = VersionVector((Dot(ORDERED, 0, receipt.number),))
     seen = () if write.value is None else (attempt_of(receipt.timestamp, receipt.write_id),)
     return Applied(Context(vector, receipt.timestamp, seen), receipt.amount)

@@ -1,4 +1,4 @@
-"""Answers the messages that other coordinators send to this node's acceptors.
+"""Answers the Paxos messages that other coordinators send to this node's acceptors.
 
 `dynamo_py.server.peers.replica_requests` has already checked the placement digest of each request.
 """
@@ -27,7 +27,7 @@ from dynamo_py.wire.peer.replicas import ReplicaGet, ReplicaPut
 
 
 class AcceptorRequests:
-    """The acceptors of one node, as other nodes see them."""
+    """Handles other nodes' requests to this node's Paxos acceptors."""
 
     def __init__(
         self,
@@ -36,25 +36,26 @@ class AcceptorRequests:
         is_voting: Callable[[int], bool],
         monotonic: Callable[[], float],
     ) -> None:
-        """``is_voting`` says whether this node's copy of a partition is in sync."""
+        """``is_voting`` returns whether this node's replica of a partition is in sync."""
         self.proposals = proposals
         self._is_voting = is_voting
         self._monotonic = monotonic
         self._heard_s: dict[int, float] = {}
-        """When each coordinator last sent something, by its tag."""
+        """The time of each coordinator's last request, by the coordinator's tag (`tag_of`)."""
         self.handlers: dict[type[Message], Callable[[Any, OnReply], None]] = {
             AskPromise: self._promise,
             Chosen: self._choose,
         }
 
     def silent_for_s(self, node: bytes) -> float:
-        """Return the seconds since ``node`` last acted as a coordinator towards this node."""
+        """Return the seconds since ``node`` last sent this node a request as a coordinator."""
         return self._monotonic() - self._heard_s.get(tag_of(node), -math.inf)
 
     def _promise(self, asked: AskPromise, reply: OnReply) -> None:
         partition, proposals = asked.partition, self.proposals
-        # The page is read before the commit. It omits proposals that have become copies, and a
-        # crash would turn such a copy back into a proposal unless the commit includes it.
+        # Read the page before the commit. The page omits proposals that have become regular
+        # records, and a crash would turn such a record back into a proposal unless the commit
+        # includes it.
         page, was_voting = proposals.page(partition, asked.start), self._is_voting(partition)
 
         def answer(error: StorageError | None) -> None:
@@ -70,13 +71,17 @@ class AcceptorRequests:
         if proposals.is_given_away(partition):
             reply(NodeUnavailable("another node is replacing this one"))
         elif not (asked.is_established or was_voting):
-            # The promise would not count, and could not be repeated once this copy is in sync.
+            # The promise would not count now, and could not be repeated once this replica is in
+            # sync.
             reply(Promised(proposals.promised(partition).ballot, False, [], None))
         elif not proposals.promise(partition, promise, answer, is_established=asked.is_established):
             reply(OtherBallot(proposals.promised(partition).ballot))
 
     def ballots(self, asked: GetBallots, is_current: Callable[[int, int], bool]) -> Ballots:
-        """Return the promised ballots. ``is_current`` checks a partition's placement digest."""
+        """Return the promised ballot of each requested partition.
+
+        The entry is None if ``is_current`` rejects the partition's placement digest.
+        """
         promised = self.proposals.promised
         ballots = [promised(each[0]).ballot if is_current(*each) else None for each in asked.asked]
         return Ballots(ballots, self.proposals.floor.value)
@@ -86,7 +91,10 @@ class AcceptorRequests:
         reply(Done())
 
     def accept(self, puts: Sequence[ReplicaPut], on_commit: OnCommit) -> OtherBallot | None:
-        """Accept proposals and call back after the commit, or return the refusal."""
+        """Accept the proposals, and call ``on_commit`` once they are stored. Return None if so.
+
+        If the proposals are rejected, return the `OtherBallot` reply instead.
+        """
         refusal = self.refusal_of(puts)
         if refusal is not None or self.proposals.accept(puts, on_commit):
             return refusal
@@ -95,7 +103,7 @@ class AcceptorRequests:
         return OtherBallot(self.proposals.promised(puts[0].partition).ballot)
 
     def refusal_of(self, requests: Sequence[ReplicaGet | ReplicaPut]) -> OtherBallot | None:
-        """Return the answer to reads or proposals under a ballot that is not the promised one."""
+        """Return a rejection unless all reads and proposals use the promised ballot."""
         self._heard_s[tag_in(requests[0].ballot)] = self._monotonic()
         for each in requests:
             if each.ballot and not self.proposals.accepts(each.partition, each.ballot):

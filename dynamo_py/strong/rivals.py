@@ -1,12 +1,13 @@
-"""Decides whether this node may take a partition from another coordinator.
+"""Decides whether this node may take over a partition from another Paxos coordinator.
 
-Taking the ballot interrupts the other node's requests. If both keep doing that, neither makes
-progress. So before a node competes, it probes the other primaries, much like Raft's pre-vote:
+Taking over the ballot interrupts the other node's requests. If two nodes keep doing that to each
+other, neither makes progress. So before a node competes for the ballot, it probes the other
+primaries, much like Raft's pre-vote. It yields in two cases:
 
-- It yields to an earlier primary that is coordinating and answers promptly.
-- It yields to the holder of the partition's ballot if a majority does not answer promptly, because
-  then this node is probably the slow one, and could not use the ballot in time. All links may be
-  slow, so a partition without a holder is always taken.
+- A primary that comes earlier in the preference list is coordinating, and answers promptly.
+- Another node holds the partition's ballot, and no majority answers promptly. This node is then
+  probably the slow one, and could not use the ballot in time. If no other node holds the ballot,
+  the node always proceeds, because all links may be slow.
 
 Safety does not depend on these rules.
 """
@@ -30,9 +31,11 @@ from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.ballots import Ballots, GetBallots
 
 YIELD_S = 2.0
-"""A node counts as coordinating for this long after its last read, proposal or ballot."""
-PROMPT_S = 0.5
-"""Timeout of a probe. Its result is reused for the same time, so concurrent requests share it."""
+"""A node counts as an active coordinator for this long after its last read, proposal or request for
+a promise."""
+PROBE_S = 0.5
+"""Timeout for a probe. A probe's result is reused for the same length of time, so that concurrent
+requests share it."""
 
 
 @dataclass(slots=True)
@@ -42,7 +45,7 @@ class _Probe:
 
 
 class Rivals:
-    """The other coordinators, as one node sees them."""
+    """Probes the other primaries, to decide whether this node should leave a partition to them."""
 
     def __init__(
         self,
@@ -52,7 +55,7 @@ class Rivals:
         is_connected: Callable[[str], bool],
         monotonic: Callable[[], float],
     ) -> None:
-        """``is_connected`` says whether there is a link to a peer address."""
+        """``is_connected`` returns whether this node has a connection to a given peer address."""
         self._acceptors = acceptors
         self._peers = peers
         self._is_connected = is_connected
@@ -61,9 +64,10 @@ class Rivals:
         self._changed = trio.Event()
 
     async def check(self, view: ClusterView, partition: int, unable: Collection[bytes]) -> None:
-        """Raise `OtherCoordinator` if this node has to yield. Without a rival it does not wait.
+        """Raise `OtherCoordinator` if another primary should coordinate the partition.
 
-        ``unable`` names primaries that have declined to coordinate.
+        Returns immediately if there is no competing coordinator. ``unable`` lists the primaries
+        that have declined to coordinate.
         """
         primaries = view.route(partition).primaries
         others = [node for node in primaries if node != view.me]
@@ -74,7 +78,7 @@ class Rivals:
         active = [node for node in reachable if self._acceptors.silent_for_s(node) < YIELD_S]
         earlier = [node for node in active if node in before_me]
         holder = self._acceptors.proposals.promised(partition).node
-        # A later primary that needs this node for its majority would be just as slow.
+        # A later primary that needs this node for its majority would be just as slow as this node.
         has_holder = holder in reachable and (holder in before_me or len(reachable) >= needed)
         if not (earlier or has_holder):
             return
@@ -97,10 +101,10 @@ class Rivals:
 
     def _probe(self, view: ClusterView, node: bytes) -> _Probe:
         probe = self._probes.get(node)
-        if probe is None or self._monotonic() - probe.ended_s > PROMPT_S:
+        if probe is None or self._monotonic() - probe.ended_s > PROBE_S:
             probe = self._probes[node] = _Probe()
             on_reply = partial(self._on_reply, probe)
-            self._peers.ask(view, node, GetBallots([]), wait_s=PROMPT_S, on_reply=on_reply)
+            self._peers.ask(view, node, GetBallots([]), wait_s=PROBE_S, on_reply=on_reply)
         return probe
 
     def _on_reply(self, probe: _Probe, reply: Message | DynamoError) -> None:

@@ -1,7 +1,7 @@
 """Sends reads and proposals to the replicas, and collects their votes (phase 2 of Paxos).
 
-A round serves all keys of a batch that have the same replicas. Every key of a round has the same
-outcome, so a round that fails because of one key makes each key retry alone.
+One round handles all keys of a batch that have the same replicas. These keys succeed or fail
+together, so if a round fails because of a single key, each key is retried separately.
 """
 
 from __future__ import annotations
@@ -38,14 +38,14 @@ class RoundContext(NamedTuple):
     """The parts of the coordinator that all rounds use."""
 
     on_refusal: Callable[[int, Proposer, bytes], None]
-    """Gets the partition, the proposer and the node when a replica refuses a ballot."""
+    """Called with the partition, the proposer and the node when a replica rejects a ballot."""
     lagging: set[bytes]
     """The nodes that were too slow for their last round. Reads ask them last."""
     wall_ms: Callable[[], int]
 
 
 class VotingRound(Group):
-    """One message to the replicas, until a majority has agreed or cannot agree any more."""
+    """Sends one request to the replicas, and counts votes until the result is certain."""
 
     outcome_of_failure: Outcome
 
@@ -75,7 +75,7 @@ class VotingRound(Group):
 
     @abstractmethod
     def _is_vote(self, node: bytes, reply: Message | DynamoError) -> bool:
-        """Return whether ``reply`` agrees for all keys of the round."""
+        """Return whether ``reply`` counts as a vote in favour for all keys of the round."""
 
     def _on_reply(self, node: bytes, reply: Message | DynamoError) -> None:
         if isinstance(reply, OtherBallot):
@@ -94,15 +94,19 @@ class VotingRound(Group):
             self.votes.fail(node)
             self._context.lagging.add(node)
             self.timeline.mark("failed", node)
-        self._go_on()
+        self._advance()
 
-    def _go_on(self) -> None:
+    def _advance(self) -> None:
         if self.votes.is_won or self.votes.is_lost or self._has_other_placement:
             self._context.lagging.update(self._waiting)
             self.decide()
 
     def stop_if_refused(self) -> None:
-        """Stop waiting for a silent replica if one that has refused may agree in a new round."""
+        """Stop waiting for silent replicas if another replica has rejected the ballot.
+
+        The replica that rejected it may agree in a new round, after it has been asked for its
+        promise again.
+        """
         if self._is_refused:
             self.decide()
 
@@ -135,9 +139,9 @@ class VotingRound(Group):
 
 
 class ReadRound(VotingRound):
-    """Reads the copies of a majority that still honours the ballot.
+    """Reads the records of a majority of replicas that still honour the coordinator's ballot.
 
-    The outcome of each key is a `Fetched` with the newest record.
+    On success, each key's outcome is a `Fetched` with its newest record.
     """
 
     outcome_of_failure = "not_applied"
@@ -152,58 +156,59 @@ class ReadRound(VotingRound):
         *,
         then: Callable[[], None],
     ) -> None:
-        """``then`` is called after all keys have got their outcome."""
+        """``then`` is called after all keys have received their outcomes."""
         super().__init__(batch, timeline, route, votes, context)
         self._then = then
         self._gets: list[ReplicaGet] = []
         self._records: list[list[bytes | None]] = [[]]
-        """The records of this node, and then of each node that has answered."""
+        """This node's records, followed by the records from each node that has answered."""
         others = (node for node in route.nearest_first[1:] if node in votes.open)
         self._to_ask = sorted(others, key=context.lagging.__contains__)
 
     def add(
         self, partition: int, key: bytes, proposer: Proposer, own: bytes | None, answer: OnOutcome
     ) -> None:
-        """Add a key, of which this node holds the copy ``own``. Call it before `start`."""
+        """Add a key whose record on this node is ``own``. Call this before `start`."""
         self._add(partition, key, proposer, answer)
         self._gets.append(ReplicaGet(partition, key, proposer.placement_digest, proposer.name))
         self._records[0].append(own)
 
     def start(self) -> None:
-        """Ask as many replicas as votes are needed."""
+        """Count this node's vote, and ask just enough other replicas to reach a majority."""
         self.votes.agree(self._view.me)
-        self._go_on()
+        self._advance()
 
     def ask_remaining(self) -> None:
-        """Ask all other voters, because one that was asked is slow."""
+        """Ask all remaining voters, because a replica that was already asked is slow."""
         nodes, self._to_ask = self._to_ask, []
         self._ask(nodes, ReplicaGets(self._gets))
 
-    def _go_on(self) -> None:
-        super()._go_on()
-        lacking = self.votes.needed - len(self.votes.agreed) - len(self._waiting)
-        if lacking > 0 and not self.is_decided:
-            nodes, self._to_ask = self._to_ask[:lacking], self._to_ask[lacking:]
+    def _advance(self) -> None:
+        super()._advance()
+        missing = self.votes.needed - len(self.votes.agreed) - len(self._waiting)
+        if missing > 0 and not self.is_decided:
+            nodes, self._to_ask = self._to_ask[:missing], self._to_ask[missing:]
             self._ask(nodes, ReplicaGets(self._gets))
 
     def _is_vote(self, node: bytes, reply: Message | DynamoError) -> bool:
         if not isinstance(reply, ReplicaRecords):
             return False
         usable = [each.record for each in reply.records if each is not None and each.complete]
-        if len(usable) < len(self._gets):  # Damaged, not in sync, or too large for one message.
+        # A record is damaged, not in sync, or too large for one message.
+        if len(usable) < len(self._gets):
             self._has_unusable_key = True
             return False
         self._records.append(usable)
         return True
 
     def decide(self) -> None:
-        """As `Group.decide`."""
+        """See `Group.decide`."""
         if not self.is_decided:
             super().decide()
             self._then()
 
     def outcomes(self) -> Sequence[Message | DynamoError]:
-        """As `Group.outcomes`."""
+        """See `Group.outcomes`."""
         if not self.votes.is_won:
             return [self._failure() for _ in self.keys]
         now_ms, names = self._context.wall_ms(), self.agreed
@@ -214,7 +219,7 @@ class ReadRound(VotingRound):
 
 
 class AcceptRound(VotingRound):
-    """Has a majority accept proposals. The outcome of each key is `Done` if it was chosen."""
+    """Asks the primaries to accept proposals. A key's outcome is `Done` if a majority does."""
 
     outcome_of_failure = "unknown"
 
@@ -228,19 +233,19 @@ class AcceptRound(VotingRound):
     def add(
         self, partition: int, key: bytes, proposer: Proposer, proposal: Proposal, answer: OnOutcome
     ) -> None:
-        """Add the proposal of a key. Call it before `start`."""
+        """Add the proposal for one key. Call this before `start`."""
         self._add(partition, key, proposer, answer)
         digest, record = proposer.placement_digest, proposal.record
         self.puts.append(ReplicaPut(partition, key, digest, record, ballot=proposer.name))
         self.size_bytes += len(record)
 
     def start(self) -> None:
-        """Send the proposals to all other primaries. This node has handed them to its disk."""
+        """Send the proposals to the other primaries, after submitting them to the local store."""
         self.timeline.mark("proposed", self._view.me)
         self._ask(self.route.nearest_first[1:], ReplicaPuts(self.puts))
 
     def on_own_commit(self, is_voting: Callable[[int], bool], error: StorageError | None) -> None:
-        """The proposals are on this node's disk, or have failed to get there."""
+        """Count this node's own vote, once its commit of the proposals has succeeded or failed."""
         non_voting = [at for at, put in enumerate(self.puts) if not is_voting(put.partition)]
         self._on_reply(self._view.me, error or ReplicaAcks(True, non_voting))
 
@@ -251,7 +256,7 @@ class AcceptRound(VotingRound):
         return not reply.non_voting
 
     def outcomes(self) -> Sequence[Message | DynamoError]:
-        """As `Group.outcomes`."""
+        """See `Group.outcomes`."""
         return [_CHOSEN if self.votes.is_won else self._failure() for _ in self.keys]
 
 
@@ -259,7 +264,10 @@ _CHOSEN = Done()
 
 
 def _newest(records: tuple[bytes | None, ...]) -> bytes | None:
-    """Merge the copies of one key. Only records from before the bucket was strong can conflict."""
+    """Merge the replicas' records of one key.
+
+    They can conflict only if they were written before the bucket became strong.
+    """
     if records.count(records[0]) == len(records):
         return records[0]
     return encode_record(merge_all(decode_record(each) for each in records if each is not None))

@@ -1,15 +1,15 @@
 """Obtains and keeps the ballots under which this node coordinates partitions (phase 1 of Paxos).
 
-A *term* is the life of one ballot on this node. It goes through these steps:
+A *term* is the lifetime of one ballot on this node. It goes through these steps:
 
-    start     this node promises a new ballot to itself, on disk
+    start     this node promises a new ballot to itself, and stores the promise on disk
     ask       it asks the other primaries for promises, and adopts their proposals
     use       requests run under the ballot as soon as a majority has promised
     complete  primaries that are late, or have lost their promise, are asked for the same ballot
-    end       another node has a higher ballot, the placement has changed, or data was lost here
+    end       another node has a higher ballot, the placement has changed, or this node lost data
 
 There is no election and no lease. A node starts a term whenever it has to coordinate a request,
-unless it yields to another (`rivals`). Time only affects progress here, never safety.
+unless it yields to another coordinator (`rivals`). Timing affects only progress, never safety.
 """
 
 from __future__ import annotations
@@ -39,21 +39,27 @@ from dynamo_py.wire.peer.ballots import AskPromise, OtherBallot, Promised
 PROMISE_S = 1.0
 """How long a request waits for a majority of promises before it fails."""
 ASK_S = 5.0
-"""Timeout of a request for a promise. A promise that comes after `PROMISE_S` still counts."""
+"""Timeout for asking a primary for a promise. A promise that arrives after `PROMISE_S` still counts
+for later requests."""
 GRACE_S = 0.05
-"""How long a request waits for the remaining promises after a majority. They make gets cheaper."""
+"""How long a request waits for the remaining promises once it has a majority. Gets are cheaper if
+all primaries have promised."""
 ASK_AGAIN_S = 1.0
-"""Interval at which a primary is asked again while it has not promised."""
+"""Interval at which a primary that has not promised is asked again."""
 ASK_REFUSER_S = 0.1
-"""The same interval for a primary that is known to answer, because it refuses proposals."""
+"""Replaces `ASK_AGAIN_S` for a primary that is rejecting proposals, and so is known to be
+reachable."""
 BACKOFF_S = 0.02
 BACKOFF_S_MAX = 0.5
-"""After a lost ballot, requests back off exponentially from `BACKOFF_S` to `BACKOFF_S_MAX`."""
+"""After losing a ballot, requests back off exponentially from `BACKOFF_S` to `BACKOFF_S_MAX`."""
 TRANSFER_POLL_S = 0.01
-"""Interval at which a request checks whether its partition is still being given away."""
+"""Interval at which a waiting request checks whether its partition is still being handed over."""
 COUNTS_PER_S = 128
-"""A term's first count grows with the time. If promises were lost and a ballot is used a second
-time, the new term then does not mistake the records of the old one for its own."""
+"""Rate at which the initial counter value of a term grows with wall time.
+
+If promises were lost and a ballot is used a second time, the new term starts with a higher counter,
+so it does not mistake the old term's records for its own.
+"""
 
 
 class _Term:
@@ -65,7 +71,7 @@ class _Term:
         self.is_stored = False
         """Whether this node's own promise is on disk."""
         self.asking: dict[bytes, int] = {}
-        """The nodes whose promise is awaited, each with its ticket in `InFlight`."""
+        """The nodes whose promise is awaited, each with its ticket from `InFlight`."""
         self.asked_s = -math.inf
         self.changed = trio.Event()
 
@@ -75,7 +81,7 @@ class _Term:
 
 
 class BallotTerms:
-    """The terms of one node, by partition."""
+    """Manages the ballot under which this node coordinates each partition."""
 
     def __init__(
         self,
@@ -88,7 +94,7 @@ class BallotTerms:
         clock: Clock,
         random_: random.Random,
     ) -> None:
-        """``is_voting`` says whether this node's copy of a partition is in sync."""
+        """``is_voting`` returns whether this node's replica of a partition is in sync."""
         self._proposals = proposals
         self._rivals = rivals
         self._peers = peers
@@ -101,7 +107,7 @@ class BallotTerms:
     # --- using a term ---------------------------------------------------------------------------
 
     def held(self, view: ClusterView, partition: int) -> Proposer | None:
-        """Return the proposer of ``partition`` if requests can start under it now."""
+        """Return the partition's proposer if a majority has promised its ballot, otherwise None."""
         term = self._current(view, partition)
         if term is None or not term.proposer.has_majority:
             return None
@@ -110,10 +116,11 @@ class BallotTerms:
         return term.proposer
 
     async def hold(self, partition: int, *, deadline: float, unable: Collection[bytes]) -> None:
-        """Wait until `held` returns a proposer. Start a term if there is none.
+        """Wait until `held` returns a proposer, starting a new term if necessary.
 
-        ``unable`` names earlier primaries that have declined to coordinate. Raises `QuorumNotMet`
-        without a majority, and `OtherCoordinator` if the request belongs to another primary.
+        ``unable`` lists the earlier primaries that have declined to coordinate. Raises
+        `QuorumNotMet` if no majority promises, and `OtherCoordinator` if another primary should
+        handle the request.
         """
         backoff_s = BACKOFF_S
         with trio.move_on_after(max(0.0, deadline - self._clock.monotonic())):
@@ -151,9 +158,10 @@ class BallotTerms:
                 await term.changed.wait()
 
     def on_refusal(self, partition: int, proposer: Proposer, node: bytes) -> None:
-        """``node`` has refused a message that contained a request under this proposer.
+        """Ask ``node`` for its promise again, after it rejected a message sent under ``proposer``.
 
-        The refusal does not say which partition it is about, or why. Asking again clarifies both.
+        A message can cover several partitions, and the rejection says neither which partition was
+        at fault nor why. The new request for a promise reveals both.
         """
         term = self._terms.get(partition)
         if term is None or term.proposer is not proposer:
@@ -165,7 +173,7 @@ class BallotTerms:
     # --- starting and ending --------------------------------------------------------------------
 
     def _current(self, view: ClusterView, partition: int) -> _Term | None:
-        """Return the term of ``partition``, after ending it if it is no longer valid."""
+        """Return the partition's current term. If it is no longer valid, end it and return None."""
         term = self._terms.get(partition)
         if term is None:
             return None
@@ -182,7 +190,10 @@ class BallotTerms:
         return term
 
     def _disk_refusal(self, view: ClusterView, partition: int) -> StorageError | None:
-        """Return why a later primary should coordinate. The last one can still answer gets."""
+        """Return the disk error because of which a later primary should coordinate, if any.
+
+        The last primary keeps coordinating despite such an error, because it can still answer gets.
+        """
         refusal = self._proposals.refusal
         if refusal is None or view.me == view.route(partition).primaries[-1]:
             return None
@@ -208,8 +219,8 @@ class BallotTerms:
         return term
 
     def _on_own_promise(self, term: _Term, error: StorageError | None) -> None:
-        # The others are asked only now. If one of them loses its disk, it gets the ballot back
-        # from this node.
+        # Ask the other primaries only after this node's promise is on disk. If one of them then
+        # loses its disk, it can recover the ballot from this node.
         view = self._view()
         if error is None:
             term.is_stored = True
@@ -219,19 +230,19 @@ class BallotTerms:
         self._stop_expecting(term, view.me)
 
     def end(self, partition: int) -> None:
-        """End the term of ``partition``, if there is one."""
+        """End the current term of ``partition``, if there is any."""
         term = self._terms.pop(partition, None)
         if term is not None:
             term.proposer.give_up()
             term.notify()
 
     def end_all(self) -> None:
-        """End all terms, because proposals or copies of this node may be lost."""
+        """End all terms, because this node may have lost proposals or records."""
         for partition in list(self._terms):
             self.end(partition)
 
     def on_placement(self, view: ClusterView) -> None:
-        """End the terms of partitions whose placement has changed. It may change back later."""
+        """End the terms whose placement has changed, now, because it could change back later."""
         for partition, term in list(self._terms.items()):
             if term.proposer.placement_digest != view.placement.digest(partition):
                 self.end(partition)
@@ -239,7 +250,7 @@ class BallotTerms:
     # --- asking for promises --------------------------------------------------------------------
 
     def _ask_missing(self, view: ClusterView, term: _Term, nodes: Collection[bytes]) -> None:
-        """Ask those of ``nodes`` that are primaries, have not promised and are not being asked."""
+        """Request a promise from each primary in ``nodes`` that has no promise given or pending."""
         proposer = term.proposer
         if not term.is_stored or proposer.is_over:
             return
@@ -255,7 +266,7 @@ class BallotTerms:
         return self._clock.monotonic() - term.asked_s
 
     def _expect(self, term: _Term, node: bytes) -> None:
-        # The answer may bring old proposals, so the tombstone collector has to wait for it.
+        # The reply may contain old proposals, so the tombstone collector has to wait for it.
         term.asking[node] = self._peers.in_flight.register(term.partition)
 
     def _stop_expecting(self, term: _Term, node: bytes) -> None:
@@ -301,7 +312,8 @@ class BallotTerms:
 
 def _no_majority(view: ClusterView, term: _Term) -> QuorumNotMet:
     proposer = term.proposer
-    # `down` is empty if enough primaries are up. Then one is bootstrapping, and clients retry.
+    # `down` is empty if enough primaries are up. In that case a primary is bootstrapping, and
+    # clients retry.
     down = missing_nodes(view, term.partition, Needs(proposer.needed, proposer.needed))
     return QuorumNotMet(
         f"{proposer.needed} of this key's {len(proposer.primaries)} replicas are needed, but only"
@@ -314,4 +326,4 @@ def _no_majority(view: ClusterView, term: _Term) -> QuorumNotMet:
 
 
 def _ignore(error: StorageError | None) -> None:
-    """A failed commit ends all terms, and the next term hears the same again."""
+    """Ignore the commit result. A failure ends all terms, and the next term gets the data again."""

@@ -19,7 +19,7 @@ from dynamo_py.runtime.lifetimes import in_parallel
 from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.strong.ballots import ballot_of
 from dynamo_py.strong.coordinator import SETTLE_S
-from dynamo_py.strong.rivals import PROMPT_S, YIELD_S
+from dynamo_py.strong.rivals import PROBE_S, YIELD_S
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.scenarios import testbed
 from dynamo_py.testing.scenarios.members import replace_all_nodes
@@ -213,8 +213,8 @@ def test_an_unused_partition_gets_a_coordinator_while_all_links_are_slow(nodes: 
                 nursery.start_soon(add_steadily, key)
             await trio.sleep(1)
             for link in combinations(sim.nodes, 2):
-                sim.slow(link, delay_s=0.6 * PROMPT_S)
-            await trio.sleep(2 * PROMPT_S)
+                sim.slow(link, delay_s=0.6 * PROBE_S)
+            await trio.sleep(2 * PROBE_S)
             assert await seats.counter(unused).add(1, timeout=10) == 1
             nursery.cancel_scope.cancel()
 

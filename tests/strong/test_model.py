@@ -720,7 +720,7 @@ BROKEN = {
         lambda self, newest, **facts: _plan(self, newest, **facts | {"is_undecided": False}),
     ),
     "a get ignores a silent primary": (Proposer, "is_complete", True),
-    "a get keeps an old number": (StrongRegister, "_claim", lambda self: None),
+    "a get keeps an old number": (StrongRegister, "_ensure_own_number", lambda self: None),
     "one vote wins": (Votes, "is_won", property(lambda self: bool(self.agreed))),
     "shrinking needs no bootstrap": (majorities, "must_catch_up", lambda before, after: False),
 }
