@@ -1,1 +1,1 @@
-"""Storage: engines behind one interface, group commit in front of them, and the data directory."""
+"""Storage: the engines and their interface, group commit, and the data directory."""

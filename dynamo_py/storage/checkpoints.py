@@ -1,20 +1,20 @@
-"""Decides when the engine's log is moved into its tables, and how fast.
+"""Scheduling of checkpoints, which move rows from the engine's commit log into its tables.
 
-Many changes of one row cost the tables as much as one, and neighbouring rows little more than one
-of them. So a checkpoint waits until much has gathered, or for a minute. What it writes then holds
-up the commits of every process that writes to the same disk: so it takes small steps, with long
-rests between them. The more the log grows meanwhile, the shorter the rests and the longer the
-steps:
+Many changes to the same row cost the tables no more than a single change, and adjacent rows cost
+little more than a single row. A checkpoint therefore waits until the log is large, or for a minute.
+Its writes delay the commits of every process that uses the same disk, so it works in small steps
+with long pauses between them. As the log grows, the pauses get shorter and the steps get larger:
 
-    MiB in the log   begins       a step takes   rest after a step     commits
-    up to 16         after 60 s   some 8 ms      10 times as long      go on
-    16 to 32         at once      some 8 ms      shorter and shorter   go on
-    32 to 48         at once      some 8 ms      none                  go on
-    48 to 64         at once      4,096 rows     none                  go on
-    64 and more      at once      4,096 rows     none                  wait for the next step
+    log size (MiB)   starts        step size     pause after a step     commits
+    up to 16         after 60 s    about 8 ms    10 times the step      continue
+    16 to 32         immediately   about 8 ms    shrinks to zero        continue
+    32 to 48         immediately   about 8 ms    none                   continue
+    48 to 64         immediately   4,096 rows    none                   continue
+    64 and more      immediately   4,096 rows    none                   wait for the next step
 
-A step syncs twice. Where that alone takes longer than a step is meant to, steps have hardly any
-rows, so it is their number and not their time that counts once the log has to become shorter.
+Each step syncs twice. If those syncs alone take longer than the target time, steps that are sized
+by time move hardly any rows. So once the log urgently has to shrink, a step moves a fixed number of
+rows instead.
 """
 
 from __future__ import annotations
@@ -29,35 +29,36 @@ from dynamo_py.runtime.environment import Offload
 from dynamo_py.storage.engine import STEP_ROWS, Engine
 
 CHECKPOINT_LOG_BYTES = 16 * 1024 * 1024
-"""At this size a checkpoint begins at once. A restart reads about twice as much, as a rule."""
+"""Log size at which a checkpoint starts immediately. A restart typically reads twice this much."""
 
 BEHIND_LOG_BYTES = 2 * CHECKPOINT_LOG_BYTES
-"""From this size on a checkpoint does not rest."""
+"""Log size from which a checkpoint no longer pauses between steps."""
 
-HURRY_LOG_BYTES = 3 * CHECKPOINT_LOG_BYTES
-"""From this size on its steps are as long as they may be, whatever they hold up."""
+URGENT_LOG_BYTES = 3 * CHECKPOINT_LOG_BYTES
+"""Log size from which checkpoint steps have the maximum size, even if that delays commits."""
 
 LOG_BYTES_MAX = 4 * CHECKPOINT_LOG_BYTES
-"""At this size commits wait for the next step. All of the log is in memory, and a restart reads up
-to twice as much."""
+"""Log size at which commits wait for the next checkpoint step. The log is limited because all of it
+is also in memory, and a restart reads up to twice this much."""
 
 CHECKPOINT_AFTER_S = 60.0
-"""How long a short log waits for a checkpoint."""
+"""Maximum time that a small log waits before a checkpoint starts."""
 
 STEP_S = 0.008
-"""How long a step is meant to take, the disk included."""
+"""Target duration of one checkpoint step, including the time spent waiting for the disk."""
 STEP_ROWS_MIN, STEP_ROWS_MAX = 64, 4096
 
-REST_FACTOR = 10.0
-"""How many times as long as the step the rest after it is, while the log is short."""
-IDLE_REST_FACTOR = 1.0
-"""The same while nothing is committed."""
+PAUSE_FACTOR = 10.0
+"""The pause after a step, as a multiple of the step's duration, while the log is small."""
+IDLE_PAUSE_FACTOR = 1.0
+"""Replaces `PAUSE_FACTOR` while nothing is being committed."""
 
 
 class Checkpoints:
-    """Checkpoints one engine.
+    """Runs one engine's checkpoints, which move its commit log into its tables.
 
-    ``on_failure`` is called with an error; the next checkpoint then waits for a `note`.
+    If a checkpoint fails, ``on_failure`` is called with the error, and the next checkpoint waits
+    until `on_commit` is called.
     """
 
     def __init__(
@@ -67,49 +68,49 @@ class Checkpoints:
         self._offload = offload
         self._on_failure = on_failure
         self._is_due = trio.Event()
-        """Set once the log is not empty."""
-        self._is_long = trio.Event()
-        """Set once it has `CHECKPOINT_LOG_BYTES`."""
+        """Set when the log is not empty."""
+        self._is_urgent = trio.Event()
+        """Set when the log reaches `CHECKPOINT_LOG_BYTES`, or `start_now` is called."""
         self._step_rows = STEP_ROWS
         self._stepped = trio.Event()
-        self._is_waited_for = trio.Event()
-        """Set once a commit waits for the next step."""
+        self._commit_waiting = trio.Event()
+        """Set when a commit is waiting for the next step."""
         self.count = 0
-        """Checkpoints that were completed."""
-        self.start_now()  # What an earlier process has left need not wait once more.
+        """Number of completed checkpoints."""
+        self.start_now()  # Rows that an earlier process left in the log have waited long enough.
 
-    def note(self) -> None:
-        """Note that something may have been added to the log."""
+    def on_commit(self) -> None:
+        """Check the log's size, and schedule a checkpoint if needed. Call this after a commit."""
         log_bytes = self._engine.log_bytes
         if log_bytes:
             self._is_due.set()
             if log_bytes >= CHECKPOINT_LOG_BYTES:
-                self._is_long.set()
+                self._is_urgent.set()
 
     def start_now(self) -> None:
-        """Begin the next checkpoint at once, if the log is not empty."""
-        self.note()
+        """Start the next checkpoint immediately, unless the log is empty."""
+        self.on_commit()
         if self._engine.log_bytes:
-            self._is_long.set()
+            self._is_urgent.set()
 
     @property
-    def has_room(self) -> bool:
-        """Whether a commit may add to the log."""
+    def is_below_limit(self) -> bool:
+        """Whether the log is below its size limit, so that a commit may append to it."""
         return self._engine.log_bytes < LOG_BYTES_MAX
 
     async def wait_step(self) -> None:
-        """Wait until the next step is done or has failed. It begins without a rest."""
-        self.note()
-        self._is_waited_for.set()
+        """Skip the current pause, and wait until the next step has finished or failed."""
+        self.on_commit()
+        self._commit_waiting.set()
         await self._stepped.wait()
 
     async def run(self) -> None:
-        """Make checkpoints until cancelled; a step that has begun is waited for."""
+        """Run checkpoints until cancelled. Cancellation waits for a running step to finish."""
         while True:
             await self._is_due.wait()
             with trio.move_on_after(CHECKPOINT_AFTER_S):
-                await self._is_long.wait()
-            self._is_due, self._is_long = trio.Event(), trio.Event()
+                await self._is_urgent.wait()
+            self._is_due, self._is_urgent = trio.Event(), trio.Event()
             try:
                 await self._checkpoint()
             except StorageError as error:
@@ -118,27 +119,27 @@ class Checkpoints:
     async def _checkpoint(self) -> None:
         sequence = self._engine.sequence
         while True:
-            began = trio.current_time()
+            started = trio.current_time()
             if not await self._step():
                 break
-            took_s = trio.current_time() - began
+            took_s = trio.current_time() - started
             log_bytes = self._engine.log_bytes
-            if log_bytes >= HURRY_LOG_BYTES:
+            if log_bytes >= URGENT_LOG_BYTES:
                 self._step_rows = STEP_ROWS_MAX
             elif took_s < STEP_S / 2:
                 self._step_rows = min(STEP_ROWS_MAX, self._step_rows * 2)
             elif took_s > 2 * STEP_S:
                 self._step_rows = max(STEP_ROWS_MIN, self._step_rows // 2)
-            room = (BEHIND_LOG_BYTES - log_bytes) / CHECKPOINT_LOG_BYTES
-            self._is_waited_for = trio.Event()
+            headroom = (BEHIND_LOG_BYTES - log_bytes) / CHECKPOINT_LOG_BYTES
+            self._commit_waiting = trio.Event()
             last, sequence = sequence, self._engine.sequence
-            factor = IDLE_REST_FACTOR if sequence == last else REST_FACTOR
-            with trio.move_on_after(took_s * factor * min(1.0, max(0.0, room))):
-                await self._is_waited_for.wait()
+            factor = IDLE_PAUSE_FACTOR if sequence == last else PAUSE_FACTOR
+            with trio.move_on_after(took_s * factor * min(1.0, max(0.0, headroom))):
+                await self._commit_waiting.wait()
         self.count += 1
 
     async def _step(self) -> bool:
-        """Take one step; returns whether another one follows."""
+        """Run one checkpoint step, and return whether more steps are needed."""
         try:
             return await self._offload(partial(self._engine.checkpoint, self._step_rows))
         finally:

@@ -1,28 +1,31 @@
-"""Group commit: whatever is submitted while one commit runs is written and synced by the next.
+"""Group commit: all changes submitted during one commit are written and synced by the next commit.
 
-Nothing waits for a batch to fill: a lone submission is committed at once, and under load the pace
-of the disk makes the batches. Reads see pending changes at once
-(`dynamo_py.storage.visible_rows`). These are the steps of a commit, in their order:
+The committer never waits for a batch to fill. A single submission is committed immediately, and
+under load the speed of the disk determines the size of the batches. Reads see pending changes
+immediately (`dynamo_py.storage.visible_rows`). These are the steps of a commit, in order:
 
     submit       Add changes to the newest batch.
-    _schedule    Wait until everything that has arrived on the connections was read.
+    _schedule    Wait until all data that has arrived on the connections has been read.
     _commit      Take the oldest batch.
-    _write       Write it to the log and sync that, in a thread only if that is necessary.
-    _end         Call the callbacks of the batch, in their order, and schedule the next one.
+    _write       Write it to the log and sync the log, in a thread only if necessary.
+    _end         Call the batch's callbacks in order, and schedule the next batch.
 
-They call each other, so that no task is woken for a commit. `Committer.run` is a task for all that
-needs one: a thread, a wait, a time at which something is due. It also begins commits while nothing
-is being read.
+The steps call each other directly, so a commit does not have to wake a task. The `Committer.run`
+task handles everything that does need a task: using a thread, waiting, and timers. It also starts
+commits while no connection is being read.
 
-After a failure no pending change can be trusted, since a later one may build on the one that
-failed. So all of them are dropped, first ``on_failure`` is called and then the callback of each
-submission, and new submissions are refused until the disk takes writes again
+After a failure, no pending change can be trusted, because a later change may depend on the change
+that failed. All pending changes are therefore dropped. ``on_failure`` is called first, and then the
+callback of each submission. New submissions are rejected until the disk accepts writes again
 (`dynamo_py.storage.disk_health`).
 
-Invariants: every callback is called exactly once, cancellation included, as long as `Committer.run`
-runs or `Committer.aclose` is called; one commit is in flight at a time, with checkpoints beside it
-(`dynamo_py.storage.checkpoints`); no `await` stands between reading and writing what `run` and the
-steps share.
+Invariants:
+
+- Every callback is called exactly once, even after cancellation, provided that `Committer.run` runs
+  or `Committer.aclose` is called.
+- Only one commit is in flight at a time. Checkpoints run concurrently with it
+  (`dynamo_py.storage.checkpoints`).
+- There is no `await` between reading and writing the state that `run` and the steps share.
 """
 
 from __future__ import annotations
@@ -47,20 +50,21 @@ from dynamo_py.storage.row_cache import RowCache
 from dynamo_py.storage.visible_rows import VisibleRows
 
 PENDING_BYTES_MAX = 64 * 1024 * 1024
-"""Submissions are refused while this much is pending, the batch in flight included."""
+"""Size of the pending changes, including the batch in flight, at which submissions are rejected."""
 
-SHORT_BYTES_MAX = 1024 * 1024
-"""The same bound while memory is short."""
+LOW_MEMORY_BYTES_MAX = 1024 * 1024
+"""Replaces `PENDING_BYTES_MAX` while the node is low on memory."""
 
-HERE_BYTES_MAX = 256 * 1024
-"""A longer batch is applied by a thread: it would hold up the event loop."""
+INLINE_BATCH_BYTES_MAX = 256 * 1024
+"""Maximum size of a batch that the event loop writes itself. A larger batch would block the loop,
+so a thread writes it."""
 
 SYNC_INTERVAL_S = 1.0
-"""With ``durability=interval``, how long an applied batch waits for its fsync at most."""
+"""With ``durability=interval``, the maximum time that an applied batch waits for its fsync."""
 
 
 class CommitterStatistics(msgspec.Struct, frozen=True):
-    """Counts since the start, and what is pending now."""
+    """Commit counters since the node started, and the amount of data that is currently pending."""
 
     commits: int
     changes: int
@@ -72,17 +76,18 @@ class CommitterStatistics(msgspec.Struct, frozen=True):
 
 
 def _ignore(error: StorageError | None) -> None:
-    """For callers who have nothing to do then."""
+    """A commit callback that does nothing."""
 
 
 class Committer(VisibleRows):
-    """An engine behind an event loop. Call everything from the event loop's thread.
+    """Batches changes and commits them to an engine. Use it only from the event loop's thread.
 
-    ``offload`` runs the engine's writing side in a thread: a commit, or a step of a checkpoint. No
-    thread is needed for a commit if there is ``sync_file`` and the engine can begin one without.
-    ``on_failure`` is called with each failure, before any callback of a submission, and must not
-    raise. ``is_delete`` says which changes are accepted while the disk is nearly full. The engine
-    remains its owner's, who closes it after `aclose`.
+    ``offload`` runs a commit or a checkpoint step in a thread. A commit needs no thread if
+    ``sync_file`` is given and the engine can start a commit without blocking. ``on_failure`` is
+    called with each failure before any submission's callback, and must not raise. ``is_delete``
+    returns True for the changes that are still accepted while the disk is nearly full.
+
+    The caller still owns the engine, and must close it after `aclose`.
     """
 
     def __init__(
@@ -109,46 +114,48 @@ class Committer(VisibleRows):
         self.disk = DiskHealth(
             engine,
             is_delete=is_delete,
-            begin_checkpoint=self._checkpoints.start_now,
+            start_checkpoint=self._checkpoints.start_now,
             now=trio.current_time,
         )
         self._closed: StorageError | None = None
         self._is_running = False
         self._ended = trio.Event()
         self._wake: trio.Event | None = None
-        """What `run` waits for, while it does."""
+        """The event that wakes `run`, or None if `run` is not waiting."""
         self._is_in_flight = False
-        """Whether a commit has begun or was scheduled."""
+        """Whether a commit is running or scheduled."""
         self._for_thread: tuple[Callable[[], None], Callable[[Exception | None], None]] | None
         self._for_thread = None
-        """What the commit in flight needs a thread for, and what to call with the outcome."""
+        """The current commit's work for a thread, and the callback that receives its outcome."""
         self._bug: Exception | None = None
-        """An exception that was raised in a commit, for `run` to raise."""
+        """An unexpected exception from a commit, which `run` will re-raise."""
         self._is_unsynced = False
         self._synced_at = -math.inf
         self._changes = self._failures = 0
         self.durations = Histogram()
-        """Of the commits since the start."""
+        """A histogram of the commit durations since the node started."""
 
     @property
     def refusal(self) -> StorageError | None:
-        """Why values are refused, if they are."""
+        """The error with which values are currently rejected, or None if they are accepted."""
         return self.disk.refusal
 
-    # --- the steps of a commit ------------------------------------------------------------
+    # --- the steps of a commit --------------------------------------------------------------------
 
     def submit(
         self, changes: Sequence[RowChange], on_commit: OnCommit | None, *, durable: bool = False
     ) -> None:
-        """Make ``changes`` visible now, and commit them together, all or nothing.
+        """Make ``changes`` visible to readers immediately, and commit them atomically.
 
-        ``on_commit`` is called once, by the event loop, with None when they are committed, else
-        with the error. It must not raise, and may submit again. With ``durable`` it waits for the
-        fsync even if the engine's durability does not. Without any changes it waits for everything
-        that was submitted before. Changes without a callback wait for the next ones that have one,
-        so that they cost no commit of their own.
+        The event loop calls ``on_commit`` once: with None when the changes are committed, or with
+        the error. The callback must not raise, but may submit more changes. With ``durable``, it is
+        called only after an fsync, regardless of the engine's durability setting. If ``changes`` is
+        empty, it is called once all earlier submissions are committed. Changes without a callback
+        are deferred until a submission has a callback, so that they do not need a commit of their
+        own.
 
-        Raises `Overloaded`, or the error of the last failure; then nothing was submitted.
+        Raises `Overloaded` if too much is pending, or the error of the last failure if the disk is
+        not accepting writes. In both cases, nothing was submitted.
         """
         if self._closed is not None:
             raise copied(self._closed, is_applied=False)
@@ -162,15 +169,15 @@ class Committer(VisibleRows):
             self._schedule()
 
     def _schedule(self) -> None:
-        """Have what is pending committed once everything that has arrived was read."""
+        """Schedule the next commit for when all data that has arrived has been read."""
         if self._wake is None:
-            return  # `run` is busy, and goes on with it.
+            return  # `run` is busy, and will start the commit itself.
         if (  # `run` has something to do before the next commit.
             self._closed is not None
             or self.disk.refusal is not None
             or self._failed_checkpoint is not None
             or self._bug is not None
-            or not self._checkpoints.has_room
+            or not self._checkpoints.is_below_limit
         ):
             self._wake_run()
         elif self._pending.is_awaited:
@@ -179,7 +186,7 @@ class Committer(VisibleRows):
                 self._wake_run()
 
     def _commit(self) -> None:
-        """Commit the oldest batch: `_end` gets the outcome, perhaps before this returns."""
+        """Commit the oldest batch. `_end` gets the outcome, possibly before this returns."""
         self._is_in_flight = True
         batch = self._pending.take()
         is_synced = self._is_sync_needed(batch)
@@ -201,73 +208,78 @@ class Committer(VisibleRows):
         elif (
             sync_file is None
             or not isinstance(engine, LoggedEngine)
-            or batch.size_bytes > HERE_BYTES_MAX
+            or batch.size_bytes > INLINE_BATCH_BYTES_MAX
             or is_synced
         ):
             self._for_thread = partial(_apply, engine, changes, is_synced), end
             self._wake_run()
-        else:  # A thread would have to wait for the interpreter, which the event loop holds.
+        else:  # A thread would have to wait for the GIL, which the event loop holds.
             engine.begin_commit(changes, sync_file, end)
 
     def _is_sync_needed(self, batch: PendingBatch) -> bool:
-        """Whether the engine is to sync the batch, which it does by itself with `commit`."""
+        """Return whether the batch needs an explicit sync.
+
+        It never does with ``durability=commit``, because the engine then syncs every batch itself.
+        """
         if self.engine.durability == "commit":
             return False
         is_due = trio.current_time() >= self._synced_at + self._sync_interval_s
         return (self._is_unsynced or bool(batch.changes)) and (batch.is_durable or is_due)
 
     def _end(
-        self, batch: PendingBatch, began: float, is_synced: bool, error: Exception | None
+        self, batch: PendingBatch, started: float, is_synced: bool, error: Exception | None
     ) -> None:
-        """Call the callbacks of the batch, and schedule the next one."""
+        """Call the batch's callbacks, and schedule the next batch."""
         was_unsynced = self._is_unsynced
         try:
             if error is None:
-                self._succeed(batch, trio.current_time(), began, is_synced=is_synced)
+                self._succeed(batch, trio.current_time(), started, is_synced=is_synced)
             elif isinstance(error, StorageError):
                 self._fail(error)
             else:
                 raise error
-        except Exception as bug:  # `run` raises it: whoever called this is not at fault.
+        except Exception as bug:  # `run` re-raises it, because our caller is not at fault.
             self._bug = bug
         self._is_in_flight = False
         if self._is_unsynced != was_unsynced:
-            self._wake_run()  # To sync within the interval.
+            self._wake_run()  # `run` must schedule or cancel the periodic sync.
         else:
             self._schedule()
 
-    def _succeed(self, batch: PendingBatch, now: float, began: float, *, is_synced: bool) -> None:
+    def _succeed(self, batch: PendingBatch, now: float, started: float, *, is_synced: bool) -> None:
         if is_synced:
             self._synced_at = now
         if batch.changes or is_synced:
             self._is_unsynced = not is_synced and self.engine.durability != "commit"
             self._changes += len(batch.changes)
-            self.durations.count(now - began)
+            self.durations.count(now - started)
         self._pending.drop(batch)
         renew = self._cache.renew
         for change in batch.changes.values():
             if change.space is Space.RECORDS:
                 renew(change.partition, change.key, change.value)
         call_back([batch], None)
-        self._checkpoints.note()
-        self.disk.note_written(batch.size_bytes)
+        self._checkpoints.on_commit()
+        self.disk.count_written(batch.size_bytes)
 
     def _fail(self, error: StorageError) -> None:
         self._failures += 1
         dropped = self._pending.drop_all()
         is_known = self.disk.is_full and isinstance(error, DiskFull)
         self.disk.refuse(error)
-        if dropped or not is_known:  # A full disk is tried each second, and nothing is lost then.
+        # A full disk is retried every second. Such a failure loses nothing, so it is not reported
+        # again.
+        if dropped or not is_known:
             self._on_failure(error)
         call_back(dropped, error)
 
-    # --- what needs a task ----------------------------------------------------------------
+    # --- work that needs a task -------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Commit until `aclose`. When cancelled, it waits for the commit in flight.
+        """Commit batches until `aclose` is called. Cancellation waits for the commit in flight.
 
-        If it ends for another reason, all pending submissions fail, and `submit` refuses from then
-        on.
+        If this ends for any reason other than `aclose`, all pending submissions fail, and `submit`
+        rejects new submissions.
         """
         assert not self._is_running, "one loop"
         assert not self._ended.is_set(), "one loop"
@@ -282,7 +294,7 @@ class Committer(VisibleRows):
             self._close("the storage of this node was stopped")
             with trio.CancelScope(shield=True):
                 while self._is_in_flight:
-                    await self._go_on_with_commit()
+                    await self._continue_commit()
             self._is_running = False
             self._ended.set()
             self._drop_pending()
@@ -293,13 +305,13 @@ class Committer(VisibleRows):
         while (self._pending or self._closed is None) and self._bug is None:
             await trio.lowlevel.checkpoint_if_cancelled()
             if self._is_in_flight:
-                await self._go_on_with_commit()
+                await self._continue_commit()
             elif self._failed_checkpoint is not None:
                 error, self._failed_checkpoint = self._failed_checkpoint, None
                 self._fail(error)
             elif not self._pending:
                 await self._wait_idle()
-            elif not self._checkpoints.has_room:
+            elif not self._checkpoints.is_below_limit:
                 await self._checkpoints.wait_step()
             else:
                 self._commit()
@@ -309,8 +321,8 @@ class Committer(VisibleRows):
             except StorageError as error:
                 self._fail(error)
 
-    async def _go_on_with_commit(self) -> None:
-        """Do what the commit in flight needs a thread for, or wait until something has changed."""
+    async def _continue_commit(self) -> None:
+        """Run the current commit's work in a thread if needed, or wait to be woken."""
         if self._for_thread is None:
             await self._wait_woken()
             return
@@ -319,14 +331,14 @@ class Committer(VisibleRows):
             await self._offload(write)
         except Exception as error:
             end(error)
-        except BaseException:  # Cancelled before it began.
+        except BaseException:  # Cancelled before the thread started.
             self._is_in_flight = False
             raise
         else:
             end(None)
 
     async def _wait_idle(self) -> None:
-        """Wait for a submission, or until the disk is to be probed or synced, and do that."""
+        """Wait for a submission. If a disk probe or a periodic sync is due first, start it."""
         if self.disk.refusal is not None:
             if not await self._wait_woken(self.disk.probe_at):
                 await self.disk.probe(self._offload)
@@ -336,10 +348,10 @@ class Committer(VisibleRows):
             self._pending.add((), _ignore, durable=True)
 
     async def _wait_woken(self, until: float = math.inf) -> bool:
-        """Wait for `_wake_run`; returns False if ``until`` comes first."""
+        """Wait for `_wake_run`. Return False if the time ``until`` is reached first."""
         wake = self._wake = trio.Event()
         try:
-            if until == math.inf:  # A cancel scope would cost a lone write some percent.
+            if until == math.inf:  # A cancel scope would slow a single write by a few percent.
                 await wake.wait()
             else:
                 with trio.move_on_at(until):
@@ -354,27 +366,31 @@ class Committer(VisibleRows):
             self._wake = None
 
     def _on_failed_checkpoint(self, error: StorageError) -> None:
-        """Have `run` handle it, once no commit is in flight."""
+        """Pass a checkpoint's error to `run`, which handles it once no commit is in flight."""
         self._failed_checkpoint = error
         self._wake_run()
 
-    # --- for the owner --------------------------------------------------------------------
+    # --- methods for the owner --------------------------------------------------------------------
 
     def save_memory(self, *, is_short: bool) -> None:
-        """While memory is short, accept little at a time, and free the row cache and the log."""
-        self._bytes_max = SHORT_BYTES_MAX if is_short else PENDING_BYTES_MAX
+        """Enter or leave low-memory mode.
+
+        Entering it lowers the limit on pending changes, clears the row cache, and starts a
+        checkpoint to free the memory that the log's rows use.
+        """
+        self._bytes_max = LOW_MEMORY_BYTES_MAX if is_short else PENDING_BYTES_MAX
         if is_short:
             self._cache = RowCache()
             self._checkpoints.start_now()
 
     def number_batches(self, row_of: Callable[[int], RowChange]) -> None:
-        """Store with each further batch what ``row_of`` returns for the batch's number."""
+        """Add a row to every later batch, which ``row_of`` creates from the batch's number."""
         self._number_row = row_of
 
     async def drain(self, *, durable: bool = False) -> None:
-        """Wait until everything submitted so far is committed; raises if that fails.
+        """Wait until everything submitted so far is committed, and raise the error if that fails.
 
-        With ``durable``, until it is on disk, whatever the engine's durability.
+        With ``durable``, wait until it is on disk, regardless of the engine's durability setting.
         """
         is_called = trio.Event()
         outcomes: list[StorageError | None] = []
@@ -389,9 +405,10 @@ class Committer(VisibleRows):
             raise outcomes[0]
 
     async def aclose(self) -> None:
-        """Take no more, commit and sync what is pending, and wait until `run` has ended.
+        """Stop accepting submissions, commit and sync the pending changes, and wait for `run` to
+        end.
 
-        Raises nothing: callbacks get the error of what could not be committed.
+        This does not raise. If changes cannot be committed, their callbacks receive the error.
         """
         self._close("the storage of this node is closed")
         if not self._is_running:
@@ -408,7 +425,7 @@ class Committer(VisibleRows):
         call_back(self._pending.drop_all(), self._closed)
 
     def statistics(self) -> CommitterStatistics:
-        """What was done since the start, and what is pending now."""
+        """Return the commit counters since the node started, and the amount currently pending."""
         return CommitterStatistics(
             commits=self.durations.total,
             changes=self._changes,
@@ -426,7 +443,7 @@ class Committer(VisibleRows):
 
 
 def _apply(engine: Engine, changes: list[RowChange], is_synced: bool) -> None:
-    """One commit, in a thread."""
+    """Apply one batch, and sync it if requested. This runs in a thread."""
     if changes:
         engine.apply(changes)
     if is_synced:

@@ -1,17 +1,19 @@
-"""The data directory: which node it belongs to, and a lock that lets one process use it.
+"""The data directory: the identity of its node, and a lock that restricts it to one process.
 
     LOCK             locked while a process uses the directory; holds its process id
-    node.json        the node's id, and its cluster's
-    store.sqlite3    the engine's file; the engine has others beside it, whose names begin so
+    node.json        the ids of the node and of its cluster
+    store.sqlite3    the engine's main file; the names of its other files have this prefix
 
-    store.sqlite3.damaged-20261220T101500Z    a store that was set aside, with its other files
+    store.sqlite3.damaged-20261220T101500Z    a damaged store that was set aside, with its files
 
-    admin.token      with security: opens this node to whoever can read it
-    audit.log        with security: who did what
+    admin.token      with security enabled: gives access to this node to anyone who can read it
+    audit.log        with security enabled: records who did what
 
-Invariants: ``node.json`` is replaced as a whole, so that after a crash it is the old or the new
-one; once it has a cluster's id, neither that nor the node's id changes; a file that could not be
-read is never overwritten.
+Invariants:
+
+- ``node.json`` is replaced atomically, so after a crash it has either the old or the new content.
+- Once ``node.json`` has a cluster id, neither the cluster id nor the node id changes.
+- A file that could not be read is never overwritten.
 """
 
 from __future__ import annotations
@@ -37,41 +39,43 @@ from dynamo_py.storage.durable_files import (
 
 FORMAT_VERSION = 1
 FORMAT_WITH_FIELDS = 2
-"""The format once the store may hold records with named fields, which release 0.1 cannot read."""
+"""The format of a directory that may hold records with named fields. Release 0.1 cannot read it."""
 NODE_FILE = "node.json"
 LOCK_FILE = "LOCK"
 DATABASE_FILE = "store.sqlite3"
 _OWN_FILES = (LOCK_FILE, NODE_FILE, DATABASE_FILE, "admin.token", "audit.log")
-"""How the names of a node's files begin."""
+"""The name prefixes of the files that belong to a node."""
 _ASIDE = ".damaged-"
 
 _NOT_FOREIGN = frozenset({LOCK_FILE, NODE_FILE + TEMPORARY_SUFFIX, "lost+found"})
-"""What a directory may hold before there is a ``node.json``; the last is a new file system's."""
+"""Files that a new directory without ``node.json`` may contain. A new file system has the last."""
 
 Id = Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{32}$")]
 
 
 def data_directory(named: str, beside: Path | None = None) -> str:
-    """The directory that ``named`` stands for, where ``~`` is the user's home.
+    """Resolve a configured data directory path, and expand ``~`` to the user's home directory.
 
-    A relative path counts from ``beside``, the directory of a configuration file; None: from the
-    working directory. Release 0.1 took any path as it is, from the working directory: a node's
-    directory that lies there is used, unless there is one in the right place.
+    A relative path is resolved against ``beside``, which is the directory of the configuration
+    file, or against the working directory if ``beside`` is None.
+
+    Release 0.1 took the path literally, relative to the working directory. For compatibility, that
+    location is used if it holds a node's data and the resolved location does not.
     """
-    earlier = Path(named)
+    literal = Path(named)
     try:
-        place = (beside or Path()) / earlier.expanduser()
+        directory = (beside or Path()) / literal.expanduser()
     except RuntimeError as error:
         raise InvalidRequest(f"data_dir: {named}: {error}") from None
-    if place != earlier and _holds_node(earlier) and not _holds_node(place):
-        place = earlier
-    return str(place)
+    if directory != literal and _holds_node(literal) and not _holds_node(directory):
+        directory = literal
+    return str(directory)
 
 
-def _holds_node(place: Path) -> bool:
+def _holds_node(directory: Path) -> bool:
     try:
-        return (place / NODE_FILE).exists()
-    except OSError:  # It may not be entered. `DataDirectory.open` says so.
+        return (directory / NODE_FILE).exists()
+    except OSError:  # The directory is not accessible, which `DataDirectory.open` reports.
         return False
 
 
@@ -86,18 +90,18 @@ class NodeIdentity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class _Format(msgspec.Struct):
-    """The field of ``node.json`` that all versions of its format have."""
+    """The only field that ``node.json`` has in every version of its format."""
 
     format: int
 
 
 class DataDirectory:
-    """A directory that this process has locked. Close it, or use it in a ``with`` statement."""
+    """A data directory that this process has locked. Close it, or use it as a context manager."""
 
     def __init__(
         self, path: Path, files: Files, *, unlock: Callable[[], None], identity: NodeIdentity
     ) -> None:
-        """Called by `open`."""
+        """Use `open` to create an instance."""
         self.path = path
         self._files = files
         self._unlock: Callable[[], None] | None = unlock
@@ -113,19 +117,21 @@ class DataDirectory:
         now_ms: int,
         files: Files = SYSTEM_FILES,
     ) -> DataDirectory:
-        """Lock the directory, which is created with mode 0700 if there is none.
+        """Open and lock a data directory, creating it with mode 0700 if it does not exist.
 
-        ``random`` makes the id of a new node, ``now_ms`` is stored as the time of its creation, and
-        ``files`` is the directory's file system. Raises `WrongState` if another process uses the
-        directory, or if it belongs to another cluster or holds something else, and `StorageError`
-        if it cannot be read or written. Nothing was changed then but the lock file.
+        For a new node, ``random`` generates the node id, and ``now_ms`` is stored as the creation
+        time. ``files`` is the file system to use.
+
+        Raises `WrongState` if the directory is in use by another process, belongs to another
+        cluster, or contains unrelated files. Raises `StorageError` if it cannot be read or written.
+        After an error, nothing but the lock file has changed.
         """
-        place = Path(path)
-        _make(place, files)
-        _refuse_foreign_files(place, files)
-        unlock = _lock(place, files)
+        directory = Path(path)
+        _create_directory(directory, files)
+        _refuse_foreign_files(directory, files)
+        unlock = _lock(directory, files)
         try:
-            identity = _read(place / NODE_FILE, files)
+            identity = _read(directory / NODE_FILE, files)
             if identity is None:
                 identity = NodeIdentity(
                     format=FORMAT_VERSION,
@@ -134,26 +140,26 @@ class DataDirectory:
                     cluster_name=cluster_name,
                     created_ms=now_ms,
                 )
-                replace_file(place / NODE_FILE, _encoded(identity), files=files)
+                replace_file(directory / NODE_FILE, _encoded(identity), files=files)
             if identity.cluster_id is None and identity.cluster_name != cluster_name:
-                # It has joined none yet: the first name may have been a mistake.
+                # The node has not joined a cluster yet, so the first name may have been a mistake.
                 identity = msgspec.structs.replace(identity, cluster_name=cluster_name)
-                replace_file(place / NODE_FILE, _encoded(identity), files=files)
+                replace_file(directory / NODE_FILE, _encoded(identity), files=files)
             if identity.cluster_name != cluster_name:
                 raise WrongState(
-                    f"{place} belongs to the cluster {identity.cluster_name!r},"
+                    f"{directory} belongs to the cluster {identity.cluster_name!r},"
                     f" not to {cluster_name!r}"
                 )
         except BaseException:
             unlock()
             raise
-        # Earlier releases made them with the modes that the umask left.
-        files.make_private(place, _OWN_FILES)
-        return cls(place, files, unlock=unlock, identity=identity)
+        # Earlier releases created these files with the permissions that the umask allowed.
+        files.make_private(directory, _OWN_FILES)
+        return cls(directory, files, unlock=unlock, identity=identity)
 
     @property
     def is_real(self) -> bool:
-        """Whether it lies in the operating system's file system."""
+        """Whether the directory is on the real file system, rather than a simulated one."""
         return self._files is SYSTEM_FILES
 
     @property
@@ -167,31 +173,32 @@ class DataDirectory:
         return self._identity.format == FORMAT_WITH_FIELDS
 
     def allow_fields(self) -> None:
-        """Note, on disk on return, that the store may hold records with named fields.
+        """Durably record in ``node.json`` that the store may hold records with named fields.
 
-        Release 0.1 refuses the directory from then on. Raises `StorageError` if the file cannot be
-        written.
+        After this, release 0.1 refuses to open the directory. Raises `StorageError` if the file
+        cannot be written.
         """
         if not self.has_fields:
-            noted = msgspec.structs.replace(self._identity, format=FORMAT_WITH_FIELDS)
-            replace_file(self.path / NODE_FILE, _encoded(noted), files=self._files)
-            self._identity = noted
+            upgraded = msgspec.structs.replace(self._identity, format=FORMAT_WITH_FIELDS)
+            replace_file(self.path / NODE_FILE, _encoded(upgraded), files=self._files)
+            self._identity = upgraded
 
     @property
     def database_path(self) -> Path:
-        """The path of the engine's file."""
+        """The path of the engine's main file."""
         return self.path / DATABASE_FILE
 
     def set_store_aside(self, now_ms: int) -> Path:
-        """Rename the engine's files, to begin with an empty store; returns the store's new path.
+        """Rename the engine's files, so that the node can start with an empty store.
 
-        Raises `StorageError`; then the next call renames the rest.
+        Returns the new path of the main file. Raises `StorageError` if a rename fails. The next
+        call then renames the remaining files.
         """
         time = datetime.fromtimestamp(now_ms // 1000, UTC).strftime("%Y%m%dT%H%M%SZ")
         aside = f"{DATABASE_FILE}{_ASIDE}{time}"
         try:
             names = self._files.names(self.path)
-            # The store itself last: it shows that there is something to be set aside.
+            # Rename the main file last, because its presence shows that there is more to do.
             for name in sorted(names, reverse=True):
                 if name.startswith(DATABASE_FILE) and not name.startswith(DATABASE_FILE + _ASIDE):
                     new_name = aside + name.removeprefix(DATABASE_FILE)
@@ -204,10 +211,10 @@ class DataDirectory:
         return self.path / aside
 
     def join_cluster(self, cluster_id: str, node_id: str) -> None:
-        """Store the ids of the cluster and of the node, on disk on return.
+        """Durably store the ids of the cluster and of the node.
 
-        Does nothing if both are stored already. Raises `WrongState` if another cluster's id is
-        stored, or another node's, and `StorageError` if the file cannot be written.
+        Does nothing if both are already stored. Raises `WrongState` if a different cluster id or
+        node id is stored, and `StorageError` if the file cannot be written.
         """
         assert self._unlock is not None, "closed"
         if self._identity.cluster_id not in (None, cluster_id):
@@ -228,7 +235,7 @@ class DataDirectory:
     def close(self) -> None:
         """Unlock the directory. Safe to call more than once."""
         if self._unlock is not None:
-            # The file stays: another process may have locked it before it could be removed.
+            # Keep the lock file, because another process could lock it just before its removal.
             self._unlock()
             self._unlock = None
 
@@ -244,53 +251,57 @@ class DataDirectory:
         self.close()
 
 
-def _make(place: Path, files: Files) -> None:
+def _create_directory(directory: Path, files: Files) -> None:
     try:
-        missing = [each for each in (place, *place.parents) if not files.is_directory(each)]
-        if place in missing:
-            files.make_directory(place)
-            # Parents that were created too: a lost one would take the directory with it.
-            for made in missing:
-                sync_directory(made.parent, files=files)
+        missing = [each for each in (directory, *directory.parents) if not files.is_directory(each)]
+        if directory in missing:
+            files.make_directory(directory)
+            # Sync newly created parents too, because losing a parent would lose the directory.
+            for created in missing:
+                sync_directory(created.parent, files=files)
     except (FileExistsError, NotADirectoryError) as error:
         raise StorageError(
-            f"the directory {place} cannot be made: a file has that name, or stands above it"
+            f"the directory {directory} cannot be made: a file has that name, or stands above it"
         ) from error
     except OSError as error:
-        raise StorageError(f"the directory {place} cannot be made ({error.strerror})") from error
+        raise StorageError(
+            f"the directory {directory} cannot be made ({error.strerror})"
+        ) from error
 
 
-def _refuse_foreign_files(place: Path, files: Files) -> None:
+def _refuse_foreign_files(directory: Path, files: Files) -> None:
     try:
-        names = set(files.names(place))
+        names = set(files.names(directory))
     except OSError as error:
-        raise StorageError(f"the directory {place} cannot be read ({error.strerror})") from error
+        raise StorageError(
+            f"the directory {directory} cannot be read ({error.strerror})"
+        ) from error
     foreign = sorted(names - _NOT_FOREIGN)
     if foreign and NODE_FILE not in names:
         raise WrongState(
-            f"{place} is not a data directory and not empty (it holds {foreign[0]!r}):"
+            f"{directory} is not a data directory and not empty (it holds {foreign[0]!r}):"
             " choose another one"
         )
 
 
-def _lock(place: Path, files: Files) -> Callable[[], None]:
-    """Lock the directory; returns a function that unlocks it."""
-    file = place / LOCK_FILE
+def _lock(directory: Path, files: Files) -> Callable[[], None]:
+    """Lock the directory, and return a function that unlocks it."""
+    file = directory / LOCK_FILE
     try:
         return files.lock(file)
     except BlockingIOError as error:
         holder = _holder(file, files)
-        is_own = holder == str(os.getpid())  # As in a notebook whose cell is run again.
+        is_own = holder == str(os.getpid())  # For example, if a notebook cell is run twice.
         advice = ", this one: close the node that has it" if is_own else ": stop that one first"
         raise WrongState(
-            f"the data directory {place} is in use by process {holder}{advice}"
+            f"the data directory {directory} is in use by process {holder}{advice}"
         ) from error
     except OSError as error:
         raise StorageError(f"{file} cannot be locked ({error.strerror})") from error
 
 
 def _holder(file: Path, files: Files) -> str:
-    """The process id that the lock file holds."""
+    """Return the process id in the lock file, or "unknown" if it cannot be read."""
     try:
         content = files.read(file)
     except OSError:
@@ -299,7 +310,7 @@ def _holder(file: Path, files: Files) -> str:
 
 
 def _read(file: Path, files: Files) -> NodeIdentity | None:
-    """The file's content; None if there is no file. Raises `StorageError` if it is damaged."""
+    """Read ``node.json``, or return None if it is missing. Raises `StorageError` if damaged."""
     try:
         content = files.read(file)
     except FileNotFoundError:

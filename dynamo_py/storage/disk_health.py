@@ -1,10 +1,10 @@
-"""Whether the disk takes writes, and which ones are refused while it is full or broken.
+"""Tracking of whether the disk accepts writes, and which writes to reject if it is full or broken.
 
     accepting --a write fails-------------> refusing --a probe succeeds--> accepting
     accepting --an fsync fails------------> refusing until the process is restarted
 
-A full disk is noticed before a write fails, while there still is a reserve. What makes room is
-accepted until that is used up.
+A full disk is detected before a write fails, while some reserved space is still free. Changes that
+free disk space, such as deletes, are accepted until that reserve is used up.
 """
 
 from __future__ import annotations
@@ -20,13 +20,14 @@ from dynamo_py.storage.engine import DiskSpace, Engine, RowChange, Space
 from dynamo_py.storage.pending import copied
 
 PROBE_INTERVAL_S = 1.0
-"""While writes are refused, how often to try whether the disk takes them again."""
+"""Time between test writes that check whether a failed disk accepts writes again."""
 
 MEASURED_BYTES = 256 * 1024
-"""After how many written bytes the room on the disk is measured again."""
+"""Number of bytes written between two checks of the free disk space."""
 
 PROBE_BYTES = 1024 * 1024
-"""How much room a full disk must have again. With less, a node would go back and forth."""
+"""Size of a test write. A full disk must have several times this much space free again, so that the
+node does not alternate between accepting and rejecting writes."""
 
 _PROBE_PARTITION = -1  # No partition of the ring has this number.
 
@@ -34,10 +35,11 @@ log = get_logger(__name__)
 
 
 class DiskHealth:
-    """Of the disk below one engine.
+    """Decides which writes to accept while an engine's disk is full or failing.
 
-    ``is_delete`` says which changes are accepted while it is nearly full. ``begin_checkpoint`` may
-    give back what deletes have freed. ``now`` is a clock in seconds.
+    ``is_delete`` returns True for the changes that are still accepted while the disk is nearly
+    full. ``start_checkpoint`` starts a checkpoint, which may release the space of deleted values.
+    ``now`` returns the time in seconds.
     """
 
     def __init__(
@@ -45,57 +47,61 @@ class DiskHealth:
         engine: Engine,
         *,
         is_delete: Callable[[RowChange], bool],
-        begin_checkpoint: Callable[[], None],
+        start_checkpoint: Callable[[], None],
         now: Callable[[], float],
     ) -> None:
         self._engine = engine
         self._now = now
         self._is_delete = is_delete
-        self._begin_checkpoint = begin_checkpoint
+        self._start_checkpoint = start_checkpoint
         self.refusal: StorageError | None = None
-        """Why writes are refused, if they are."""
+        """The error with which writes are rejected, or None if they are accepted."""
         self._takes_deletes = False
-        """Whether those that make room are accepted all the same."""
+        """Whether changes that free disk space are accepted while other writes are rejected."""
         self._refused_at = -math.inf
         self._unmeasured_bytes = 0
-        """How much was written since the room was measured."""
+        """Number of bytes written since the free disk space was last checked."""
 
     @property
     def is_full(self) -> bool:
-        """Whether writes are refused because the disk is full, or nearly so."""
+        """Whether writes are rejected because the disk is full or nearly full."""
         return isinstance(self.refusal, DiskFull)
 
     @property
     def why_broken(self) -> str:
-        """Why all writes are refused, though there may be room; empty if they are not."""
+        """The error message if all writes are rejected for a reason other than a full disk.
+
+        Otherwise, an empty string.
+        """
         return "" if self.refusal is None or self.is_full else self.refusal.message
 
     def check(self, changes: Sequence[RowChange]) -> None:
-        """Raise the error of the last failure if ``changes`` are refused.
+        """Raise the last storage error if ``changes`` cannot be accepted at the moment.
 
-        Those are accepted that make room, and the few small ones that a node needs to go on.
+        A nearly full disk still accepts changes that free space, and the few small changes that a
+        node needs to keep running.
         """
         if self.refusal is not None and not (
             self._takes_deletes and all(map(self._is_delete, changes))
         ):
             raise copied(self.refusal, is_applied=False)
 
-    def note_written(self, size_bytes: int) -> None:
-        """Note that so much was written, which may have filled the disk."""
+    def count_written(self, size_bytes: int) -> None:
+        """Count written bytes, and check the free disk space after every `MEASURED_BYTES`."""
         self._unmeasured_bytes += size_bytes
         if self._unmeasured_bytes >= MEASURED_BYTES:
             self.measure_space()
 
     def measure_space(self) -> None:
-        """Accept only what makes room, if there is little of it."""
+        """Check the free disk space, and accept only deletes from now on if it is low."""
         self._unmeasured_bytes = 0
         if self.refusal is None and self._engine.disk_space() is not DiskSpace.ALL:
             log.error("disk nearly full: writes are refused but for deletes; free some space on it")
             self.refuse(DiskFull("the disk is nearly full, so only deletes are taken"))
 
     def refuse(self, error: StorageError) -> None:
-        """Refuse writes after ``error``, until a probe succeeds."""
-        # A failed fsync is final, even if a checkpoint fails for another reason after it.
+        """Reject writes with ``error`` until a test write (`probe`) succeeds."""
+        # A failed fsync is permanent, even if a checkpoint later fails for another reason.
         if not isinstance(self.refusal, SyncFailed):
             self.refusal = without_frames(error)
         self._takes_deletes = self.is_full and self._engine.disk_space() is not DiskSpace.NOTHING
@@ -103,18 +109,18 @@ class DiskHealth:
 
     @property
     def probe_at(self) -> float:
-        """When to `probe`; infinite if that is not needed or would not help."""
+        """The time of the next `probe`, or infinity if a probe is unnecessary or cannot help."""
         if self.refusal is None or isinstance(self.refusal, SyncFailed):
             return math.inf
         return self._refused_at + PROBE_INTERVAL_S
 
     async def probe(self, offload: Offload) -> None:
-        """Try whether the disk takes writes again. Nothing else may write meanwhile."""
+        """Test whether the disk accepts writes again. No other write may run concurrently."""
         if (
             isinstance(self.refusal, DiskFull)
             and self._engine.disk_space(4 * PROBE_BYTES) is not DiskSpace.ALL
         ):
-            self._begin_checkpoint()
+            self._start_checkpoint()
             self.refuse(self.refusal)
             return
         try:
@@ -127,9 +133,10 @@ class DiskHealth:
 
 
 def _write_and_remove(engine: Engine) -> None:
-    """Write something into the log and the tables, and remove it. Raises as `Engine.apply` does."""
+    """Write a test row to the log and the tables, then remove it. Raises like `Engine.apply`."""
     key = b"probe"
     engine.apply([RowChange(Space.META, _PROBE_PARTITION, key, bytes(PROBE_BYTES))])
-    while engine.checkpoint() and engine.log_bytes:  # What follows may take long.
+    # Stop once the log is empty, because the later steps can take a long time.
+    while engine.checkpoint() and engine.log_bytes:
         pass
     engine.apply([RowChange(Space.META, _PROBE_PARTITION, key, None)])

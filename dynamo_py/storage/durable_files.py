@@ -1,8 +1,8 @@
-"""Replaces small files so that they survive a power failure: write, sync, rename, sync the name.
+"""Crash-safe replacement of small files: write a new file, sync it, rename it, sync the directory.
 
-`Files` is the interface of a file system, one method a step: the simulator's disk sees the same
-steps in the same order as a real one. Its implementations raise `OSError`; the functions here raise
-`StorageError` and its kinds.
+`Files` is a file system interface with one method for each step, so that the simulator's disk sees
+the same steps in the same order as a real disk. Its implementations raise `OSError`. The functions
+that take a `Files` raise `StorageError` or a subclass instead.
 """
 
 from __future__ import annotations
@@ -23,27 +23,27 @@ from dynamo_py.storage import process_lock
 TEMPORARY_SUFFIX = ".new"
 
 _FULL_SYNC: int | None = getattr(fcntl, "F_FULLFSYNC", None)
-"""On macOS, fsync leaves the content in the drive's cache; this command does not."""
+"""On macOS, fsync leaves the data in the drive's cache. This fcntl command flushes that too."""
 
 
 def sync_file(file: int) -> None:
-    """Wait until a file, its length included, is on disk. Raises `OSError`."""
+    """Wait until a file's content and length are on disk. Raises `OSError`."""
     if _FULL_SYNC is not None:
         try:
             fcntl.fcntl(file, _FULL_SYNC)
             return
         except OSError as error:
             if error.errno not in (errno.ENOTSUP, errno.EINVAL, errno.ENOTTY):
-                raise  # Another sync would perhaps succeed in vain.
+                raise  # A second sync could report success without writing the data.
     os.fsync(file)
 
 
 def rewrite(path: Path, size_bytes: int | None = None) -> None:
-    """Write what a file has, or its first bytes, once more; on disk on return. Raises `OSError`.
+    """Write a file's content (or its first ``size_bytes``) again, and sync it. Raises `OSError`.
 
-    After a failed sync Linux goes on to show what it could not write, and the next sync succeeds
-    without writing it (Rebello et al. 2020). So what an earlier process has left may not be on disk
-    until it was written again.
+    After a failed sync, Linux keeps returning the unwritten data from its cache, and the next sync
+    succeeds without writing it (Rebello et al. 2020). Data that an earlier process left behind is
+    therefore not certain to be on disk until it has been written again.
     """
     with path.open("r+b", buffering=0) as file:
         content = memoryview(file.read()[:size_bytes])
@@ -54,14 +54,14 @@ def rewrite(path: Path, size_bytes: int | None = None) -> None:
 
 
 class WritableFile(Protocol):
-    """A file that is being written."""
+    """A file that is open for writing."""
 
     def write(self, content: bytes) -> None:
-        """Append. A power failure may lose it until `sync` has returned."""
+        """Append ``content``. A power failure may lose it until `sync` has returned."""
         ...
 
     def sync(self) -> None:
-        """Wait until the content is on disk. The file's name may still be lost."""
+        """Wait until the content is on disk. The file's directory entry may still be lost."""
         ...
 
 
@@ -69,48 +69,49 @@ class Files(Protocol):
     """A file system. Each method raises `OSError` if it fails."""
 
     def is_directory(self, path: Path) -> bool:
-        """Whether there is a directory at this path."""
+        """Return whether ``path`` is an existing directory."""
         ...
 
     def make_directory(self, path: Path) -> None:
-        """Create a directory and missing parents, all for their owner only. Syncs none of them."""
+        """Create a directory and its missing parents, accessible only to the owner. No sync."""
         ...
 
-    def make_private(self, path: Path, beginnings: tuple[str, ...]) -> None:
-        """Take the files in a directory whose names begin so from all users but their owner.
+    def make_private(self, path: Path, prefixes: tuple[str, ...]) -> None:
+        """Remove group and other permissions from a directory's files with these name prefixes.
 
-        Does nothing where that cannot be, as on file systems without modes.
+        Does nothing if that is not possible, for example on a file system without permissions.
         """
         ...
 
     def names(self, path: Path) -> list[str]:
-        """The names in the directory, in any order."""
+        """Return the names of the directory's entries, in any order."""
         ...
 
     def read(self, path: Path) -> bytes:
-        """The file's content."""
+        """Return the file's content."""
         ...
 
     def writing(self, path: Path) -> AbstractContextManager[WritableFile]:
-        """Open a file to be written from its start; closes it at the end.
+        """Return a context manager that opens a file for writing from the start, and closes it.
 
-        One that is missing is created for its owner only.
+        A missing file is created with permissions for its owner only.
         """
         ...
 
     def rename(self, path: Path, new_path: Path) -> None:
-        """Rename a file, in place of any that had the new name. Atomic."""
+        """Rename a file atomically, replacing any existing file with the new name."""
         ...
 
     def sync_directory(self, path: Path) -> None:
-        """Wait until the names in the directory are on disk."""
+        """Wait until the directory's entries are on disk."""
         ...
 
     def lock(self, path: Path) -> Callable[[], None]:
-        """Lock a file, created if needed, and write the process id into it.
+        """Lock a file, creating it if needed, and write the process id into it.
 
-        Returns a function that unlocks it; the end of the process does so too, whatever was forked
-        from it. Raises `BlockingIOError` if the file is locked already.
+        Returns a function that releases the lock. The lock is also released when the process exits,
+        even if forked children are still running. Raises `BlockingIOError` if the file is already
+        locked.
         """
         ...
 
@@ -123,12 +124,12 @@ class SystemFiles:
 
     def make_directory(self, path: Path) -> None:
         for missing in reversed([each for each in (path, *path.parents) if not each.is_dir()]):
-            missing.mkdir(mode=0o700, exist_ok=True)  # Another process may have made a parent.
+            missing.mkdir(mode=0o700, exist_ok=True)  # Another process may have just created it.
 
-    def make_private(self, path: Path, beginnings: tuple[str, ...]) -> None:
+    def make_private(self, path: Path, prefixes: tuple[str, ...]) -> None:
         with suppress(OSError), os.scandir(path) as entries:
             for entry in entries:
-                if entry.name.startswith(beginnings) and entry.is_file():
+                if entry.name.startswith(prefixes) and entry.is_file():
                     take_from_others(entry.path)
 
     def names(self, path: Path) -> list[str]:
@@ -158,12 +159,12 @@ class SystemFiles:
 
 
 def create_private(path: Path) -> None:
-    """Create an empty file for its owner only, unless there is a file. Raises `OSError`."""
+    """Create an empty file that only its owner can access, unless it exists. Raises `OSError`."""
     os.close(_open_private(path, os.O_RDWR | os.O_CREAT))
 
 
 def take_from_others(file: str | int) -> None:
-    """Leave a file, given by its path or descriptor, to its owner alone. Raises `OSError`."""
+    """Remove group and other permissions from a file path or descriptor. Raises `OSError`."""
     mode = stat.S_IMODE(os.stat(file).st_mode)
     if mode & (stat.S_IRWXG | stat.S_IRWXO):
         os.chmod(file, mode & stat.S_IRWXU)
@@ -189,7 +190,7 @@ SYSTEM_FILES: Files = SystemFiles()
 
 
 def sync_directory(path: Path, *, files: Files = SYSTEM_FILES) -> None:
-    """Wait until the names in a directory are on disk. Raises `SyncFailed`."""
+    """Wait until a directory's entries are on disk. Raises `SyncFailed`."""
     try:
         files.sync_directory(path)
     except OSError as error:
@@ -197,7 +198,7 @@ def sync_directory(path: Path, *, files: Files = SYSTEM_FILES) -> None:
 
 
 def replace_file(path: Path, content: bytes, *, files: Files = SYSTEM_FILES) -> None:
-    """Replace a file's content, all or nothing, on disk on return."""
+    """Replace a file's content atomically. The new content is on disk when this returns."""
     temporary = path.with_name(path.name + TEMPORARY_SUFFIX)
     try:
         with files.writing(temporary) as file:

@@ -1,17 +1,18 @@
-"""The interface of storage engines: a durable, ordered map of bytes in spaces and partitions.
+"""The storage engine interface: a durable, ordered map of bytes, split into spaces and partitions.
 
-Knows nothing of records, hints, threads or event loops: keys and values are bytes, and every call
-is synchronous. `dynamo_py.storage.committer` puts an event loop in front of an engine.
+An engine knows nothing about records, hints, threads or event loops. Keys and values are bytes, and
+every call is synchronous. `dynamo_py.storage.committer` connects an engine to the event loop.
 
 Threads: `Engine.apply` and `Engine.sync` are called from one thread at a time, and
-`Engine.checkpoint` from another one at the same time. Everything else is called from the event
-loop's thread, also while those run. `Engine.close` is called when none of them runs.
+`Engine.checkpoint` may run concurrently in another thread. All other methods are called from the
+event loop's thread, possibly while those three are running. `Engine.close` is called only when none
+of them is running.
 
-Invariants of each engine, which ``tests/conformance`` checks:
+Every engine has these invariants, which ``tests/conformance`` checks:
 
-* a batch is atomic: a reader, or a restart, sees all of it or nothing;
-* reads see a batch from the moment at which `Engine.apply` returns;
-* keys are not empty, so that ``b""`` can stand for "before the first key" in a scan.
+- A batch is atomic. A reader sees either all of it or none of it, even after a restart.
+- Reads see a batch as soon as `Engine.apply` returns.
+- Keys are never empty, so ``b""`` can mean "before the first key" in a scan.
 """
 
 from __future__ import annotations
@@ -25,24 +26,26 @@ import msgspec
 from dynamo_py.errors import StorageError
 
 SCAN_BYTES_MAX = 4 * 1024 * 1024
-"""A page of a scan ends once its values add up to this, whatever the limit of rows."""
+"""Total size of values at which a page of a scan ends, even if its row limit is not reached."""
 
 STEP_ROWS = 256
-"""Rows of a checkpoint's step while it is not known how many take a few milliseconds."""
+"""Initial number of rows in a checkpoint step, used until the speed of the steps is known."""
 
 Durability: TypeAlias = Literal["commit", "interval", "none"]
-"""When applied batches are on disk: on return, at each `Engine.sync`, or at some time."""
+"""The point at which an applied batch is on disk: when `Engine.apply` returns (``commit``), after
+the next `Engine.sync` (``interval``), or at an unspecified time (``none``)."""
 
 
 class DamagedStore(StorageError):
-    """The engine cannot be opened: what a file of it holds is damaged, or gone.
+    """The engine cannot be opened, because one of its files is damaged or missing.
 
-    Only raised on opening, so no client gets it. The files were left as they are.
+    This is raised only while the engine is being opened, so clients never see it. The files are
+    left unchanged.
     """
 
 
 class Space(IntEnum):
-    """The kinds of rows, each in a table of its own. The numbers are on disk."""
+    """The kinds of rows. Each has its own table, and the numbers are part of the disk format."""
 
     RECORDS = 1
     HINTS = 2
@@ -50,19 +53,19 @@ class Space(IntEnum):
 
 
 class DiskSpace(IntEnum):
-    """What the disk has room for."""
+    """The kinds of writes for which the disk has enough free space."""
 
     NOTHING = 0
     DELETES = 1
-    """Only what is kept back for changes that make room."""
+    """Only the reserve is left, which is kept for changes that free disk space."""
     ALL = 2
 
 
 class RowChange(msgspec.Struct, frozen=True, gc=False):
     """One row to store, or to remove if ``value`` is None.
 
-    A msgspec Struct and not a dataclass: a node makes one for every write, and this kind is cheaper
-    to make, and never visited by the garbage collector.
+    This is a msgspec Struct rather than a dataclass, because a node creates one for every write. A
+    Struct is cheaper to create, and this one is not tracked by the garbage collector.
     """
 
     space: Space
@@ -72,26 +75,29 @@ class RowChange(msgspec.Struct, frozen=True, gc=False):
 
 
 Address: TypeAlias = tuple[Space, int, bytes]
-"""Identifies a row: space, partition, key."""
+"""The address of a row: its space, partition and key."""
 
 
 ABOVE_ALL: Final = b"\xff" * 17
-"""Greater than every key: keys begin with a text, or with the 16 random bytes of a node's id."""
+"""A bound that is greater than every key. Keys start with text or with a random 16-byte node id."""
 
 
 class KeyRange(msgspec.Struct, frozen=True, gc=False):
-    """The keys from ``low`` on that are less than ``high``, read upwards or downwards."""
+    """A range of keys from ``low`` (inclusive) to ``high`` (exclusive), and a scan direction."""
 
     low: bytes = b""
     high: bytes = ABOVE_ALL
     is_reversed: bool = False
 
     def __contains__(self, key: bytes) -> bool:
-        """Whether the range has this key."""
+        """Return whether ``key`` is in the range."""
         return self.low <= key < self.high
 
     def after(self, last: bytes) -> KeyRange:
-        """What follows the key that was read last; all if that is empty."""
+        """Return the part of the range that follows the key ``last`` in scan order.
+
+        If ``last`` is empty, the whole range is returned.
+        """
         if not last:
             return self
         if self.is_reversed:
@@ -99,7 +105,10 @@ class KeyRange(msgspec.Struct, frozen=True, gc=False):
         return KeyRange(max(self.low, last + b"\0"), self.high)
 
     def until(self, last: bytes | None) -> KeyRange:
-        """What is read up to this key, which is included; all if it is None."""
+        """Return the part of the range up to and including the key ``last``, in scan order.
+
+        If ``last`` is None, the whole range is returned.
+        """
         if last is None:
             return self
         if self.is_reversed:
@@ -111,17 +120,17 @@ ALL_KEYS: Final = KeyRange()
 
 
 def with_prefix(prefix: bytes) -> KeyRange:
-    """The keys that begin so."""
+    """Return the range of all keys that start with ``prefix``."""
     stem = prefix.rstrip(b"\xff")
     return KeyRange(prefix, stem[:-1] + bytes([stem[-1] + 1]) if stem else ABOVE_ALL)
 
 
 class RowPage(msgspec.Struct, frozen=True):
-    """One page of a scan, in the order in which the range is read.
+    """One page of a scan, with its rows in scan order.
 
-    ``next_start`` is the ``start`` of the next page, and None at the end of the range. Only it
-    tells whether more rows follow: ``rows`` may be shorter than the limit, or empty, before the
-    end.
+    ``next_start`` is the ``start`` argument for the next page, or None at the end of the range. It
+    is the only reliable sign that more rows follow, because ``rows`` can be shorter than the limit,
+    or even empty, before the end.
     """
 
     rows: tuple[tuple[bytes, bytes], ...]
@@ -130,10 +139,10 @@ class RowPage(msgspec.Struct, frozen=True):
 
 
 class EngineStats(msgspec.Struct, frozen=True):
-    """How much is stored; ``bytes`` counts keys and values only.
+    """The amount of data in an engine. ``bytes`` counts only keys and values.
 
-    Of rows that wait in a log for a checkpoint all but the hints are estimated, within some
-    percent.
+    For rows that are still in the commit log, the numbers are estimates that are accurate to a few
+    percent. The number of hints is always exact.
     """
 
     records: int
@@ -142,43 +151,47 @@ class EngineStats(msgspec.Struct, frozen=True):
 
 
 class Engine(Protocol):
-    """Stores rows. See the module's docstring for threads and invariants."""
+    """A storage engine. See the module docstring for its threading rules and invariants."""
 
     @property
     def durability(self) -> Durability:
-        """When an applied batch is on disk."""
+        """The setting that determines when an applied batch is on disk."""
         ...
 
     @property
     def log_bytes(self) -> int:
-        """How much waits in a write-ahead log for a checkpoint."""
+        """The number of bytes in the write-ahead log that are waiting for a checkpoint."""
         ...
 
     def disk_space(self, more_bytes: int = 0) -> DiskSpace:
-        """What the disk has room for, if ``more_bytes`` are left free. Takes some microseconds."""
+        """Return the kinds of writes that fit on the disk if ``more_bytes`` must also stay free.
+
+        This takes a few microseconds.
+        """
         ...
 
     @property
     def sequence(self) -> int:
-        """How many batches were ever applied. The number is stored with each of them.
+        """The number of batches applied over the store's lifetime. It is stored with each batch.
 
-        If it is lower than it once was, the store has lost some. Opening and syncing do not count.
+        If it ever decreases, the store has lost batches. Opening and syncing do not increase it.
         """
         ...
 
     @property
     def hint_bytes(self) -> int:
-        """How much the hints take, keys and values only."""
+        """The total size of the hints in bytes, counting only their keys and values."""
         ...
 
     def get(self, space: Space, partition: int, key: bytes) -> bytes | None:
-        """The value, or None. Raises `Damaged` if the row fails its checksum."""
+        """Return a row's value, or None. Raises `Damaged` if the row fails its checksum."""
         ...
 
     def stored_among(self, space: Space, partition: int, keys: Sequence[bytes]) -> set[bytes]:
-        """Those of ``keys`` that may have a row, perhaps a damaged one; none of the others has one.
+        """Return the subset of ``keys`` that may have a row. The others certainly have none.
 
-        For many keys this takes a third of what `get` does.
+        Damaged rows are included. For many keys, this takes a third of the time of calling `get`
+        for each key.
         """
         ...
 
@@ -190,49 +203,50 @@ class Engine(Protocol):
         limit: int,
         within: KeyRange = ALL_KEYS,
     ) -> RowPage:
-        """Rows of one partition that follow ``start``; ``b""`` begins with the first.
+        """Return a page of a partition's rows after the key ``start`` (``b""`` for the first page).
 
-        Damaged rows are named in `RowPage.damaged_keys`, and count towards ``limit``.
+        Damaged rows are listed in `RowPage.damaged_keys`, and count towards ``limit``.
         """
         ...
 
     def is_empty(self, space: Space) -> bool:
-        """Whether the space has no row in any partition. O(rows removed since a checkpoint)."""
+        """Return whether the space has no rows. O(rows removed since the last checkpoint)."""
         ...
 
     def stats(self) -> EngineStats:
-        """How much is stored; takes a millisecond or two at most."""
+        """Return the row counts and the total size. This takes at most one or two milliseconds."""
         ...
 
     def apply(self, batch: Sequence[RowChange]) -> None:
-        """Store and remove, all or nothing; of two changes of one row the later one counts.
+        """Apply a batch of changes atomically. If a row changes twice, the later change wins.
 
-        On return the batch is readable, and as durable as `durability` says. Raises `DiskFull`,
-        `SyncFailed` or another `StorageError`; then the batch is not readable, but after a failed
-        sync it may be there when the engine is opened again.
+        When this returns, the batch is readable, and as durable as `durability` specifies. Raises
+        `DiskFull`, `SyncFailed` or another `StorageError` on failure. The batch is then not
+        readable, but after a failed sync it may reappear when the engine is next opened.
         """
         ...
 
     def sync(self) -> None:
-        """Wait until all that was applied so far is on disk, whatever the durability.
+        """Wait until all applied batches are on disk, regardless of the durability setting.
 
-        Raises as `apply` does.
+        Raises the same errors as `apply`.
         """
         ...
 
     def checkpoint(self, rows: int = STEP_ROWS) -> bool:
-        """Move part of the log into the tables: about as much as ``rows`` small rows.
+        """Run one checkpoint step, which moves part of the log into the tables.
 
-        Returns whether further steps belong to the same checkpoint. Raises as `apply` does; nothing
-        that was applied is lost then, and the next call repeats the step.
+        The step does about as much work as moving ``rows`` small rows. Returns whether the
+        checkpoint needs more steps. Raises the same errors as `apply`. No applied batch is lost in
+        that case, and the next call repeats the step.
         """
         ...
 
     def close(self) -> None:
-        """Release files and memory. Nothing else may be called afterwards."""
+        """Release the engine's files and memory. No other method may be called afterwards."""
         ...
 
 
 def last_changes(batch: Iterable[RowChange]) -> dict[Address, RowChange]:
-    """The last change of each row, which is the one that counts. O(n)."""
+    """Return the last change to each row in ``batch``, which is the change that wins. O(n)."""
     return {(change.space, change.partition, change.key): change for change in batch}

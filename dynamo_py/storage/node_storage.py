@@ -1,6 +1,6 @@
-"""Opens a node's storage: the identity in its data directory, and its engine.
+"""Opening of a node's storage: the identity in its data directory, and its storage engine.
 
-The simulator uses this too, with a file system and an engine of its own.
+The simulator uses this module too, with its own file system and engine.
 """
 
 from __future__ import annotations
@@ -26,21 +26,21 @@ log = get_logger(__name__)
 
 
 class NodeStorage(Protocol):
-    """What a node needs from its disk."""
+    """The interface through which a node uses its persistent storage."""
 
     @property
     def engine(self) -> Engine:
-        """Stores records, hints and metadata."""
+        """The engine that stores records, hints and metadata."""
         ...
 
     @property
     def sync_file(self) -> SyncFile | None:
-        """Syncs the engine's files without a thread; None if that is not possible."""
+        """A function that syncs the engine's files without a thread, or None if unavailable."""
         ...
 
     @property
     def own_directory(self) -> Path | None:
-        """A directory where the node may keep further files; None in the simulator."""
+        """A directory in which the node may keep additional files, or None in the simulator."""
         ...
 
     @property
@@ -50,7 +50,7 @@ class NodeStorage(Protocol):
 
     @property
     def cluster_id(self) -> bytes | None:
-        """The id of the node's cluster; None before it has joined one."""
+        """The id of the node's cluster, or None if the node has not joined a cluster yet."""
         ...
 
     @property
@@ -59,20 +59,20 @@ class NodeStorage(Protocol):
         ...
 
     def join_cluster(self, cluster_id: bytes, node_id: bytes) -> None:
-        """Store the ids of the cluster and of the node, on disk on return."""
+        """Durably store the ids of the cluster and of the node."""
         ...
 
     def allow_fields(self) -> None:
-        """Note, on disk on return, that the engine may hold records with named fields."""
+        """Durably record that the engine may hold records with named fields."""
         ...
 
     def allow_large_table(self) -> None:
-        """Let the engine use a format for large values that release 0.1 cannot read."""
+        """Allow the engine to store large values in a format that release 0.1 cannot read."""
         ...
 
 
 class DirectoryStorage(msgspec.Struct, frozen=True):
-    """Storage in a data directory."""
+    """A `NodeStorage` that is backed by a data directory."""
 
     directory: DataDirectory
     engine: Engine
@@ -80,35 +80,35 @@ class DirectoryStorage(msgspec.Struct, frozen=True):
 
     @property
     def own_directory(self) -> Path | None:
-        """The data directory, if it is one of this system."""
+        """The path of the data directory, or None if its file system is simulated."""
         return self.directory.path if self.directory.is_real else None
 
     @property
     def node_id(self) -> bytes:
-        """As in ``node.json``."""
+        """The node's id, from ``node.json``."""
         return bytes.fromhex(self.directory.identity.node_id)
 
     @property
     def cluster_id(self) -> bytes | None:
-        """As in ``node.json``."""
+        """The cluster's id from ``node.json``, or None if the node has not joined a cluster."""
         found = self.directory.identity.cluster_id
         return None if found is None else bytes.fromhex(found)
 
     @property
     def has_fields(self) -> bool:
-        """As in ``node.json``."""
+        """Whether ``node.json`` says that the store may hold records with named fields."""
         return self.directory.has_fields
 
     def join_cluster(self, cluster_id: bytes, node_id: bytes) -> None:
-        """Store both ids in ``node.json``."""
+        """Store the ids of the cluster and of the node in ``node.json``."""
         self.directory.join_cluster(cluster_id.hex(), node_id.hex())
 
     def allow_fields(self) -> None:
-        """Store the directory's new format in ``node.json``."""
+        """Record in ``node.json`` that the store may hold records with named fields."""
         self.directory.allow_fields()
 
     def allow_large_table(self) -> None:
-        """Let the engine use it, if it has one."""
+        """Allow the engine to use its separate table for large values, if it has such a table."""
         if isinstance(self.engine, LoggedEngine):
             self.engine.allow_large_table()
 
@@ -121,14 +121,14 @@ def open_storage(
     files: Files = SYSTEM_FILES,
     open_engine: Callable[[Path, Durability], Engine] = LoggedEngine,
 ) -> Iterator[DirectoryStorage]:
-    """Open the data directory that ``config`` names, and close it when the body ends.
+    """Open the data directory in ``config`` and its engine, for the duration of a ``with`` block.
 
-    ``files`` is its file system; ``open_engine`` gets the path of the engine's file. Raises
-    `WrongState` for a directory of another cluster, or in use by another process, and
-    `StorageError` for one that cannot be read or written.
+    ``files`` is the file system to use, and ``open_engine`` is called with the path of the engine's
+    main file. Raises `WrongState` if the directory belongs to another cluster or is in use by
+    another process, and `StorageError` if it cannot be read or written.
 
-    A damaged store is set aside if there are seeds: the node begins with an empty one, which is
-    filled from the other nodes.
+    If the store is damaged and the node has seeds, the store is set aside. The node then starts
+    with an empty store, and bootstraps from the other nodes.
     """
     with DataDirectory.open(
         config.data_dir,
@@ -153,7 +153,7 @@ def open_storage(
 def _set_store_aside(
     directory: DataDirectory, config: NodeConfig, error: DamagedStore, now_ms: int
 ) -> None:
-    """Make room for an empty store. Raises `StorageError` if no other node is known to fill it."""
+    """Move a damaged store aside. Raises `StorageError` if there is no seed to bootstrap from."""
     if not set(config.seeds) - {config.peer_listen}:
         raise StorageError(
             f"{error.message}. Nothing was changed. If the cluster has other nodes, start this one"

@@ -1,4 +1,4 @@
-"""Newer rows, of pending commits or of a log, laid over a page of older ones. Pure."""
+"""Pure functions that overlay a page of stored rows with newer pending or logged changes."""
 
 from __future__ import annotations
 
@@ -11,38 +11,40 @@ from dynamo_py.storage.engine import ALL_KEYS, SCAN_BYTES_MAX, KeyRange, RowPage
 
 
 class Newer(NamedTuple):
-    """The last changes of rows, in any order."""
+    """The latest changes to some rows, in any order, to be overlaid on older rows."""
 
     rows: Mapping[bytes, bytes | None]
-    """None: removed."""
+    """The new value of each key, or None if its row was removed."""
     end: bytes | None = None
-    """The key up to which they were looked for; None: all of them are here."""
+    """The last key up to which `rows` is complete, or None if it covers the whole range."""
 
 
 NOTHING_NEWER: Final = Newer({})
 
 
 def overlaid(page: RowPage, newer: Newer, left: KeyRange) -> RowPage:
-    """``page``, the first one of ``left``, with the newer rows.
+    """Return ``page``, which is the first page of the range ``left``, with ``newer`` applied.
 
-    It ends where the first of both does, and may have more rows than the page had.
+    The result ends where ``page`` or ``newer`` ends, whichever comes first. It may have more rows
+    than ``page``.
     """
     if not newer.rows:
         return page
     ends = [end for end in (page.next_start, newer.end) if end is not None]
     end = (max if left.is_reversed else min)(ends, default=None)
-    seen, news = left.until(end), newer.rows
-    rows = [row for row in page.rows if row[0] not in news and row[0] in seen]
-    rows += [(key, value) for key, value in news.items() if value is not None and key in seen]
+    seen, changed = left.until(end), newer.rows
+    rows = [row for row in page.rows if row[0] not in changed and row[0] in seen]
+    rows += [(key, value) for key, value in changed.items() if value is not None and key in seen]
     rows.sort(reverse=left.is_reversed)
-    damaged = tuple(key for key in page.damaged_keys if key not in news and key in seen)
+    damaged = tuple(key for key in page.damaged_keys if key not in changed and key in seen)
     return RowPage(tuple(rows), damaged, end)
 
 
 def cut(page: RowPage, limit: int, within: KeyRange = ALL_KEYS) -> RowPage:
-    """``page`` with at most ``limit`` rows and damaged keys, and about `SCAN_BYTES_MAX` bytes.
+    """Truncate ``page`` to at most ``limit`` rows and about `SCAN_BYTES_MAX` bytes.
 
-    ``next_start`` moves accordingly.
+    Damaged keys count as rows. ``next_start`` is adjusted so that the next page continues after the
+    last key that was kept.
     """
     sizes = [(key, len(value)) for key, value in page.rows]
     if page.damaged_keys:

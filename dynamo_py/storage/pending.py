@@ -1,11 +1,13 @@
-"""Changes that were submitted and are not committed yet, in batches, laid over reads.
+"""Batches of changes that were submitted but are not yet committed.
 
-Pure: knows no engine, no event loop and no thread. `dynamo_py.storage.committer` fills and empties
-it, `dynamo_py.storage.visible_rows` reads through it.
+This module is pure, and knows nothing about engines, event loops or threads.
+`dynamo_py.storage.committer` adds and removes the batches, and `dynamo_py.storage.visible_rows`
+overlays them on reads.
 
-The oldest batch may be in flight, which is on its way to the disk; the newest one takes what
-arrives. A submission is never split between batches, so that it stays atomic. Reads look at the
-batches themselves: a batch that is dropped, committed or not, takes all of its changes with it.
+The oldest batch may be *in flight*, which means that it is being written to disk. New submissions
+go into the newest batch. A submission is never split between batches, so it stays atomic. Reads
+search the batches directly, so dropping a batch removes all of its changes from view, whether or
+not it was committed.
 """
 
 from __future__ import annotations
@@ -19,20 +21,20 @@ from dynamo_py.storage.engine import Address, KeyRange, RowChange, Space
 from dynamo_py.storage.overlay import Newer
 
 BATCH_CHANGES_MAX = 4096
-"""A batch with this many changes takes no further submission."""
+"""Number of changes at which a batch is closed to further submissions."""
 
 BATCH_BYTES_MAX = 4 * 1024 * 1024
-"""A batch of this size takes no further submission."""
+"""Size at which a batch is closed to further submissions."""
 
 CHANGE_OVERHEAD_BYTES = 200
-"""What a pending change takes in memory beside its key and value, about."""
+"""Approximate memory overhead of a pending change, in addition to its key and value."""
 
 OnCommit: TypeAlias = Callable[[StorageError | None], None]
-"""Called once: with None when the changes are committed, else with the error."""
+"""A callback that is called once: with None if the commit succeeded, or with the error."""
 
 
 class PendingBatch:
-    """Submissions that are committed together. Only the last change of each row is kept."""
+    """Submissions that are committed together. Only the last change to each row is kept."""
 
     __slots__ = ("callbacks", "changes", "is_durable", "is_in_flight", "size_bytes")
 
@@ -41,11 +43,11 @@ class PendingBatch:
         self.callbacks: list[OnCommit] = []
         self.size_bytes = 0
         self.is_durable = False
-        """Whether a callback waits for the fsync."""
+        """Whether any submission in the batch must wait for an fsync."""
         self.is_in_flight = False
 
     def is_open(self) -> bool:
-        """Whether it may take a further submission."""
+        """Return whether the batch can accept another submission."""
         return (
             not self.is_in_flight
             and self.size_bytes < BATCH_BYTES_MAX
@@ -54,12 +56,12 @@ class PendingBatch:
 
 
 class PendingChanges:
-    """Batches from the oldest to the newest, and reads that see through them."""
+    """The queue of uncommitted batches, oldest first, with methods to look up their changes."""
 
     def __init__(self) -> None:
         self._batches: deque[PendingBatch] = deque()
         self.size_bytes = 0
-        """An upper bound: a row that changed twice in one batch counts twice."""
+        """An upper bound on the size of all batches. A row that changed twice counts twice."""
 
     def __bool__(self) -> bool:
         return bool(self._batches)
@@ -90,38 +92,38 @@ class PendingChanges:
 
     @property
     def is_awaited(self) -> bool:
-        """Whether anybody waits for them, or they are more than one batch."""
+        """Whether a commit should start: a callback is waiting, or there are several batches."""
         batches = self._batches
         return len(batches) > 1 or (bool(batches) and bool(batches[0].callbacks))
 
     @property
     def oldest(self) -> PendingBatch:
-        """The batch that is committed next, or is in flight. There must be one."""
+        """The batch that is in flight, or will be committed next. The queue must not be empty."""
         return self._batches[0]
 
     def take(self) -> PendingBatch:
-        """The oldest batch, now in flight. Reads see it until it is dropped."""
+        """Mark the oldest batch as in flight, and return it. Reads see it until it is dropped."""
         batch = self._batches[0]
         assert not batch.is_in_flight, "one batch is in flight at a time"
         batch.is_in_flight = True
         return batch
 
     def drop(self, batch: PendingBatch) -> None:
-        """Remove the batch in flight, which is committed."""
+        """Remove the in-flight batch, after it has been committed."""
         assert batch is self._batches[0]
         assert batch.is_in_flight
         self._batches.popleft()
         self.size_bytes -= batch.size_bytes
 
     def drop_all(self) -> list[PendingBatch]:
-        """Remove all batches, and return them, the oldest first."""
+        """Remove all batches, and return them, oldest first."""
         dropped = list(self._batches)
         self._batches.clear()
         self.size_bytes = 0
         return dropped
 
     def find(self, address: Address) -> RowChange | None:
-        """The newest pending change of a row, if any. O(batches), of which there are few."""
+        """Return the newest pending change to a row, or None. O(batches), which are few."""
         for batch in reversed(self._batches):
             change = batch.changes.get(address)
             if change is not None:
@@ -129,7 +131,7 @@ class PendingChanges:
         return None
 
     def keys_among(self, space: Space, partition: int, keys: Sequence[bytes]) -> set[bytes]:
-        """Those of ``keys`` that some pending change stores or removes. O(keys * batches)."""
+        """Return the subset of ``keys`` that have a pending change. O(keys * batches)."""
         return {
             key
             for batch in self._batches
@@ -138,7 +140,7 @@ class PendingChanges:
         }
 
     def among(self, space: Space, partition: int, keys: KeyRange) -> Newer:
-        """The newest pending changes of a partition's rows with such keys. O(pending changes)."""
+        """Return the newest pending change to each row in a key range. O(pending changes)."""
         return Newer(
             {
                 key: change.value
@@ -149,7 +151,7 @@ class PendingChanges:
         )
 
     def stores_into(self, space: Space) -> bool:
-        """Whether some pending change stores a row of this space. O(pending changes)."""
+        """Return whether any pending change stores a row in ``space``. O(pending changes)."""
         return any(
             change.space == space and change.value is not None
             for batch in self._batches
@@ -157,7 +159,7 @@ class PendingChanges:
         )
 
     def changes_count(self) -> int:
-        """How many changes are pending; a row counts once in each batch. O(batches)."""
+        """Return the number of pending changes, counting a row once per batch. O(batches)."""
         return sum(len(batch.changes) for batch in self._batches)
 
     def _check(self) -> None:
@@ -169,7 +171,11 @@ class PendingChanges:
 
 
 def call_back(batches: Sequence[PendingBatch], error: StorageError | None) -> None:
-    """Call every callback, then raise the first exception, which is a bug of a callback."""
+    """Call every commit callback of ``batches`` with ``error``, which is None for success.
+
+    A callback that raises has a bug. The first such exception is re-raised after all callbacks have
+    been called.
+    """
     bugs: list[Exception] = []
     for batch in batches:
         for on_commit in batch.callbacks:
@@ -182,9 +188,9 @@ def call_back(batches: Sequence[PendingBatch], error: StorageError | None) -> No
 
 
 def copied(error: StorageError, *, is_applied: bool = True) -> StorageError:
-    """An equal error for one more receiver: an exception that was raised keeps its frames.
+    """Return a fresh copy of ``error``, so that several callers do not share one traceback.
 
-    Without ``is_applied`` its outcome is that nothing was written.
+    If ``is_applied`` is False, the copy's outcome says that nothing was written.
     """
     outcome = error.outcome if is_applied else "not_applied"
     return type(error)(error.message, outcome=outcome)

@@ -1,12 +1,12 @@
-"""Locks a file for this process alone: none that is forked from it keeps the lock.
+"""A file lock that belongs to this process only, and that forked children do not inherit.
 
-`flock` locks an open file, and a forked process has that open as well: it would keep the lock after
-its parent has ended. A file also stays open while a part of it is mapped into memory, and a mapping
-need not be inherited. So the file is mapped, and its descriptor closed.
+`flock` locks an open file, and a forked child has the same file open. The child would therefore
+keep the lock after its parent has exited. However, a memory mapping also keeps a file open, and a
+mapping can be excluded from forks. So this module maps the file, and closes its descriptor.
 
-Some file systems map another file than the one that was opened, as overlayfs does. There the
-descriptor stays open, and Python closes it in the processes that it forks. One that C code has
-forked keeps the lock of a parent that was killed.
+Some file systems, such as overlayfs, map a different underlying file from the file that was opened.
+On those, the descriptor stays open, and a fork hook closes it in children that Python forks. A
+child that C code forks skips the hook, and keeps the lock if its parent is killed.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from dynamo_py.runtime.process_id import process_id
 
 _PROT_NONE = 0
 _DONT_FORK = 10
-"""``MADV_DONTFORK`` of Linux; `mmap` names it only from Python 3.13 on."""
+"""Linux's ``MADV_DONTFORK``. The `mmap` module defines it only in Python 3.13 and later."""
 _FAILED = ctypes.c_void_p(-1).value
 
 _descriptors: set[int] = set()
-"""Those that keep a lock."""
+"""The open file descriptors that hold a lock."""
 
 _libc = ctypes.CDLL(None)
 _map = _libc.mmap
@@ -46,10 +46,10 @@ _unmap.argtypes = (ctypes.c_void_p, ctypes.c_size_t)
 
 
 def lock(path: Path) -> Callable[[], None]:
-    """Lock a file, created if needed, and write the id of this process into it.
+    """Lock a file, creating it if needed, and write this process's id into it.
 
-    Returns a function that unlocks it, to be called once; in a forked process it does nothing.
-    Raises `BlockingIOError` if the file is locked already.
+    Returns a function that releases the lock. Call it only once. In a forked child, it does
+    nothing. Raises `BlockingIOError` if the file is already locked.
     """
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
     try:
@@ -73,7 +73,7 @@ def lock(path: Path) -> Callable[[], None]:
             _unmap(mapped, mmap.PAGESIZE)
         else:
             _descriptors.remove(descriptor)
-            fcntl.flock(descriptor, fcntl.LOCK_UN)  # Also for the processes that were forked.
+            fcntl.flock(descriptor, fcntl.LOCK_UN)  # This also releases it in forked children.
             os.close(descriptor)
 
     return unlock
@@ -88,7 +88,7 @@ os.register_at_fork(after_in_child=_close_in_fork)
 
 
 def _held_by_mapping(descriptor: int) -> int | None:
-    """Map a file, for this process only; returns the address, None if that fails."""
+    """Map a file so that forks do not inherit it. Return the address, or None on failure."""
     address: int = _map(None, mmap.PAGESIZE, _PROT_NONE, mmap.MAP_PRIVATE, descriptor, 0)
     if address == _FAILED:
         return None
@@ -99,21 +99,21 @@ def _held_by_mapping(descriptor: int) -> int | None:
 
 
 def _can_hold_by_mapping(directory: Path) -> bool:
-    """Whether a mapping keeps a lock there: tried with a file that has no name."""
+    """Test with an unnamed temporary file whether a mapping can hold a lock in ``directory``."""
     with ExitStack() as cleanup:
         try:
             first = os.open(directory, os.O_RDWR | os.O_TMPFILE, 0o600)
             cleanup.callback(os.close, first)
             second = os.open(f"/proc/self/fd/{first}", os.O_RDWR)
             cleanup.callback(os.close, second)
-        except (OSError, AttributeError):  # AttributeError: macOS has no such files.
+        except (OSError, AttributeError):  # AttributeError: macOS has no O_TMPFILE.
             return False
         fcntl.flock(first, fcntl.LOCK_EX)
         mapped = _held_by_mapping(first)
         if mapped is None:
             return False
         cleanup.callback(_unmap, mapped, mmap.PAGESIZE)
-        os.dup2(second, first, inheritable=False)  # Closes the first one.
+        os.dup2(second, first, inheritable=False)  # This closes the first open file.
         try:
             fcntl.flock(second, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:

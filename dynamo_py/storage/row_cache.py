@@ -1,7 +1,7 @@
-"""An LRU cache of committed records: a hit costs a thirtieth of a read from SQLite.
+"""An LRU cache of committed records. A cache hit is 30 times cheaper than a read from SQLite.
 
-Pure. A change gets here once it is committed, so nothing has to be taken back when a commit fails;
-readers look at pending changes first (`dynamo_py.storage.pending`).
+This module is pure. A change reaches the cache only after it is committed, so nothing has to be
+undone if a commit fails. Readers check the pending changes first (`dynamo_py.storage.pending`).
 """
 
 from __future__ import annotations
@@ -10,26 +10,29 @@ from collections import OrderedDict
 
 CACHE_BYTES_MAX = 32 * 1024 * 1024
 ROW_OVERHEAD_BYTES = 250
-"""What a row takes beside its key and value: the entry, and the objects' headers."""
+"""Memory overhead of a cached row beyond its key and value: the dict entry and object headers."""
 ROW_BYTES_MAX = 256 * 1024
-"""A larger row is not kept: it would push out thousands of others."""
+"""Maximum size of a cached value. A larger value would evict thousands of other rows."""
 
 
 class RowCache:
-    """Evicts the least recently used row of one partition after the other. Each call is O(1)."""
+    """A cache with one LRU list per partition. The partitions take turns to evict a row.
+
+    Each call is O(1).
+    """
 
     def __init__(self, *, bytes_max: int = CACHE_BYTES_MAX) -> None:
         self._bytes_max = bytes_max
         self._partitions: dict[int, OrderedDict[bytes, bytes]] = {}
-        """The rows of each partition, by key. Keys are spread evenly, so that the oldest row of a
-        partition is about the oldest of all; and one table of all would take 30 ms to grow."""
+        """The rows of each partition, by key. Keys are spread evenly, so a partition's oldest row
+        is roughly as old as the oldest row overall. A single dict would take 30 ms to resize."""
         self._evicting: list[int] = []
-        """The partitions that evict a row next, in turn."""
+        """The partitions that are next in turn to evict a row."""
         self.size_bytes = 0
-        """About how much memory all rows take."""
+        """The approximate memory use of all cached rows."""
 
     def get(self, partition: int, key: bytes) -> bytes | None:
-        """The row's value; None if it is not in the cache."""
+        """Return the row's value, or None if it is not in the cache."""
         rows = self._partitions.get(partition)
         if rows is None or key not in rows:
             return None
@@ -37,7 +40,7 @@ class RowCache:
         return rows[key]
 
     def put(self, partition: int, key: bytes, value: bytes) -> None:
-        """Add a row that was read, since it is not here."""
+        """Add a row that was read after a cache miss. The row must not be cached already."""
         if len(value) <= ROW_BYTES_MAX:
             rows = self._partitions.setdefault(partition, OrderedDict())
             rows[key] = value
@@ -46,9 +49,10 @@ class RowCache:
                 self._evict(rows)
 
     def renew(self, partition: int, key: bytes, value: bytes | None) -> None:
-        """Set the value of a row that has changed, if it is here; None if the row was removed.
+        """Update a changed row if it is cached. A ``value`` of None removes it.
 
-        Others stay out until they are read: a load would push out all that is.
+        A row that is not cached is not added until it is read. Otherwise, a bulk load would evict
+        all the rows that are being read.
         """
         rows = self._partitions.get(partition)
         held = None if rows is None else rows.get(key)
@@ -64,7 +68,7 @@ class RowCache:
             self._evict(rows)
 
     def _evict(self, growing: OrderedDict[bytes, bytes]) -> None:
-        """Evict a row of the next partition, or of the one that is ``growing`` if that has more."""
+        """Evict a row from the next partition in turn, or from ``growing`` if it has more rows."""
         if not self._evicting:
             self._evicting = list(self._partitions)
         rows = max(growing, self._partitions[self._evicting.pop()], key=len)

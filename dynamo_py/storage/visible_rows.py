@@ -1,7 +1,7 @@
-"""The rows of an engine as they are read: with the changes that are not committed yet.
+"""The rows that readers see: an engine's committed rows, overlaid with the pending changes.
 
-Records that were read or written lately are in a cache. It also heals: a row that is damaged on
-disk and still in the cache is written again.
+Recently used records are kept in a cache. The cache also repairs damage: if a row is damaged on
+disk but still cached, it is written again.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ from dynamo_py.storage.row_cache import RowCache
 
 
 class VisibleRows(ABC):
-    """Pending changes over a cache over an engine."""
+    """Reads rows from the pending changes first, then from the cache, and then from the engine."""
 
     def __init__(self, engine: Engine) -> None:
         self.engine = engine
-        """For reads of committed state only."""
+        """The underlying engine. Use it directly only to read committed state."""
         self._pending = PendingChanges()
         self._cache = RowCache()
 
@@ -38,10 +38,10 @@ class VisibleRows(ABC):
     def submit(
         self, changes: Sequence[RowChange], on_commit: OnCommit, *, durable: bool = False
     ) -> None:
-        """Make ``changes`` visible now, and commit them."""
+        """Make ``changes`` visible to readers immediately, and commit them later."""
 
     def get(self, space: Space, partition: int, key: bytes) -> bytes | None:
-        """As `Engine.get`, with pending changes seen."""
+        """Return a row's value, including pending changes. See `Engine.get`."""
         change = self._pending.find((space, partition, key))
         if change is not None:
             return change.value
@@ -55,7 +55,7 @@ class VisibleRows(ABC):
         return value
 
     def stored_among(self, space: Space, partition: int, keys: Sequence[bytes]) -> set[bytes]:
-        """As `Engine.stored_among`, with pending changes seen."""
+        """Return the keys that may have a committed or pending row. See `Engine.stored_among`."""
         pending = self._pending.keys_among(space, partition, keys)
         if pending:
             keys = [key for key in keys if key not in pending]
@@ -69,9 +69,10 @@ class VisibleRows(ABC):
         limit: int,
         within: KeyRange = ALL_KEYS,
     ) -> RowPage:
-        """As `Engine.scan`, with pending changes seen.
+        """Return a page of rows, including pending changes. See `Engine.scan`.
 
-        A row that is damaged on disk and still in the cache is written again, and is not damaged.
+        If a row is damaged on disk but still cached, it is written again, and is not reported as
+        damaged.
         """
         page = self.engine.scan(space, partition, start, limit, within)
         if page.damaged_keys and space is Space.RECORDS:
@@ -84,7 +85,7 @@ class VisibleRows(ABC):
         return page
 
     def _rewrite_cached(self, partition: int, damaged_keys: Sequence[bytes]) -> None:
-        """Write damaged rows again, except those that a pending change replaces anyway."""
+        """Rewrite damaged rows from the cache, unless a pending change already replaces them."""
         changes = [
             RowChange(Space.RECORDS, partition, key, value)
             for key in damaged_keys
@@ -92,23 +93,23 @@ class VisibleRows(ABC):
             and (value := self._cache.get(partition, key)) is not None
         ]
         if changes:
-            with suppress(StorageError, Overloaded):  # Then the rows stay damaged.
+            with suppress(StorageError, Overloaded):  # If this fails, the rows stay damaged.
                 self.submit(changes, lambda error: None)
 
     def is_empty(self, space: Space) -> bool:
-        """As `Engine.is_empty`; a row whose removal is still pending counts as a row."""
+        """Return whether the space has no rows. A row whose removal is pending still counts."""
         return self.engine.is_empty(space) and not self._pending.stores_into(space)
 
     @property
     def sequence(self) -> int:
-        """As `Engine.sequence`."""
+        """The number of committed batches. See `Engine.sequence`."""
         return self.engine.sequence
 
     @property
     def hint_bytes(self) -> int:
-        """As `Engine.hint_bytes`: of what is committed."""
+        """The total size of the committed hints. See `Engine.hint_bytes`."""
         return self.engine.hint_bytes
 
     def stats(self) -> EngineStats:
-        """As `Engine.stats`: of what is committed."""
+        """Return the counts and total size of the committed rows. See `Engine.stats`."""
         return self.engine.stats()

@@ -24,7 +24,7 @@ from dynamo_py.storage.engine import (
 )
 from dynamo_py.storage.engines.logged import LoggedEngine
 from dynamo_py.storage.engines.memory import MemoryEngine
-from dynamo_py.storage.engines.sqlite import APART_BYTES
+from dynamo_py.storage.engines.sqlite import INLINE_BYTES_MAX
 from dynamo_py.testing.machines.disk import Disk
 from dynamo_py.testing.machines.engine import SimulatedEngine
 from dynamo_py.testing.machines.trace_hash import TraceHash
@@ -248,7 +248,9 @@ partitions = st.integers(0, 2)
 keys = st.sampled_from([b"\x00", b"a", b"a\x00", b"b", b"\xff", b"\xff\x00"])
 ranges = st.builds(KeyRange, st.just(b"") | keys, st.just(ABOVE_ALL) | keys, st.booleans())
 starts = st.just(b"") | keys
-values = st.binary(max_size=8) | st.binary(max_size=1).map(lambda value: value + bytes(APART_BYTES))
+values = st.binary(max_size=8) | st.binary(max_size=1).map(
+    lambda value: value + bytes(INLINE_BYTES_MAX)
+)
 changes = st.builds(RowChange, spaces, partitions, keys, st.none() | values)
 
 

@@ -14,12 +14,12 @@ from dynamo_py.errors import DiskFull, StorageError
 from dynamo_py.storage.checkpoints import (
     CHECKPOINT_AFTER_S,
     CHECKPOINT_LOG_BYTES,
-    HURRY_LOG_BYTES,
-    IDLE_REST_FACTOR,
-    REST_FACTOR,
+    IDLE_PAUSE_FACTOR,
+    PAUSE_FACTOR,
     STEP_ROWS_MAX,
     STEP_ROWS_MIN,
     STEP_S,
+    URGENT_LOG_BYTES,
     Checkpoints,
 )
 from dynamo_py.storage.engine import STEP_ROWS
@@ -84,7 +84,7 @@ async def test_a_long_log_is_checkpointed_at_once_and_a_short_one_later(
         assert not engine.done_s, "there is nothing to do"
         engine.log_bytes = log_bytes
         noted_s = trio.current_time()
-        checkpoints.note()
+        checkpoints.on_commit()
         await trio.sleep(1000)
         assert engine.done_s[0] - noted_s == pytest.approx(begins_s + STEP_S)
         assert (len(engine.done_s), checkpoints.count) == (3, 1)
@@ -102,10 +102,10 @@ async def test_a_log_that_a_restart_has_found_is_checkpointed_at_once(
 @pytest.mark.parametrize(
     ("log_bytes", "is_busy", "rests"),
     [
-        (CHECKPOINT_LOG_BYTES, True, REST_FACTOR),
-        (1.5 * CHECKPOINT_LOG_BYTES, True, REST_FACTOR / 2),
+        (CHECKPOINT_LOG_BYTES, True, PAUSE_FACTOR),
+        (1.5 * CHECKPOINT_LOG_BYTES, True, PAUSE_FACTOR / 2),
         (3 * CHECKPOINT_LOG_BYTES, True, 0),
-        (CHECKPOINT_LOG_BYTES, False, IDLE_REST_FACTOR),
+        (CHECKPOINT_LOG_BYTES, False, IDLE_PAUSE_FACTOR),
     ],
 )
 async def test_the_rest_after_a_step_is_short_if_the_log_is_long_or_nothing_is_committed(
@@ -125,8 +125,8 @@ async def test_the_rest_after_a_step_is_short_if_the_log_is_long_or_nothing_is_c
         (1, STEP_S / 10, STEP_ROWS_MAX),
         (1, STEP_S, STEP_ROWS),
         (1, STEP_S * 4, STEP_ROWS_MIN),
-        (HURRY_LOG_BYTES, STEP_S * 4, STEP_ROWS_MAX),
-        (HURRY_LOG_BYTES, 1.0, STEP_ROWS_MAX),
+        (URGENT_LOG_BYTES, STEP_S * 4, STEP_ROWS_MAX),
+        (URGENT_LOG_BYTES, 1.0, STEP_ROWS_MAX),
     ],
 )
 async def test_a_step_has_as_many_rows_as_fit_into_its_time(
@@ -157,6 +157,6 @@ async def test_after_a_failure_the_next_checkpoint_waits_for_a_note(
     async with running(engine, failures) as checkpoints:
         await trio.sleep(1000)
         assert (len(failures), len(engine.done_s)) == (1, 1)
-        checkpoints.note()
+        checkpoints.on_commit()
         await trio.sleep(1000)
         assert (len(failures), checkpoints.count) == (1, 1)

@@ -123,7 +123,7 @@ async def test_a_callback_may_submit_again(engine, world):
 
 
 async def test_a_large_batch_is_committed_by_a_thread(engine, world, monkeypatch):
-    monkeypatch.setattr(committer_module, "HERE_BYTES_MAX", 1000)
+    monkeypatch.setattr(committer_module, "INLINE_BATCH_BYTES_MAX", 1000)
     async with running(engine, world) as committer:
         committer.submit([put(b"a", b"v" * 1000)], lambda error: None)
         world.read_all()

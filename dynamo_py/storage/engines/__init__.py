@@ -1,1 +1,1 @@
-"""The storage engines: a commit log in front of SQLite tables, and an engine in memory."""
+"""The storage engines: a commit log in front of SQLite tables, and an in-memory engine."""

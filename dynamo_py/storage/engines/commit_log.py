@@ -1,26 +1,27 @@
-"""The commit log: makes a batch durable long before a checkpoint moves it into the tables.
+"""The commit log, which makes a batch durable long before a checkpoint moves it into the tables.
 
-A commit appends its batch to the end of one file, and that is synced. The log has several files,
-its *segments*. One takes the new batches; another one is *full*, which is to say that a checkpoint
-moves its batches into the tables; the others are spare. When the checkpoint is done, its segment
-is spare as well.
+A commit appends its batch to a file, and syncs that file. The log consists of several files, called
+*segments*. The current segment receives new batches. A second segment may be *full*, which means
+that a checkpoint is moving its batches into the tables. The remaining segments are spares. When the
+checkpoint finishes, the full segment becomes a spare too.
 
 A segment is a sequence of records:
 
     sequence (8 bytes) | length (4) | CRC-32 of both and of the payload (4) | payload: the changes
 
-Batches are numbered without gaps, through all segments. A segment is emptied when its batches are
-in the tables, and filled with zeros before it takes others. So a sound record behind one that is
-not sound shows what has happened:
+Batches are numbered consecutively across all segments. A segment is emptied once its batches are in
+the tables, and filled with zeros before it is reused. The data that follows an invalid record
+therefore shows what happened:
 
-    sound, sound, torn, zeros             the last write was cut off: it was never acknowledged
-    sound, damaged, sound, sound, zeros   a batch is lost; recovery reports it, and reads on
+    valid, valid, torn, zeros             the last write was interrupted, and never acknowledged
+    valid, damaged, valid, valid, zeros   a batch is lost; recovery reports it and continues
 
-Zeros are there ahead of the records because a sync that has to store a new file length takes half
-as long again.
+Zeros are written ahead of the records, because a sync takes 50% longer if it also has to store a
+new file length.
 
-`CommitLog.append` does not sync: it returns the file that its caller has to sync, in a thread or by
-io_uring. Calls must not overlap, but `CommitLog.drop_full` may run beside any other.
+`CommitLog.append` does not sync. It returns the file descriptor, which the caller must sync in a
+thread or through io_uring. Calls must not overlap, except that `CommitLog.drop_full` may run
+concurrently with any other call.
 """
 
 from __future__ import annotations
@@ -48,37 +49,38 @@ from dynamo_py.storage.durable_files import sync_file as sync_whole_file
 from dynamo_py.storage.engine import DamagedStore, RowChange
 
 AHEAD_BYTES = 256 * 1024
-"""How far zeros are written ahead, in a new segment and in one that has become too short."""
+"""Number of zero bytes that are preallocated in a new segment, or when a segment has to grow."""
 
 PREPARED_BYTES_MAX = 16 * 1024 * 1024
-"""For how much a segment has zeros at most before it takes batches."""
+"""Maximum number of zero bytes that are preallocated in a segment before it receives batches."""
 
 SPARE_MAX = 2
-"""Empty segments that are kept: the next one, and one more."""
+"""Number of empty segments that are kept: the next segment, and one more."""
 
 FOUND_MAX = 4
-"""From more segments than these, each of a process that was killed, all batches should be moved
-into the tables at the start: a process that ends soon makes no checkpoint."""
+"""Maximum number of segments that killed processes may leave behind. If there are more, all batches
+should be moved into the tables at startup, because a short-lived process never runs a checkpoint.
+"""
 
 ZEROS_PER_BATCH = 64 * 1024
-"""A segment gets no more zeros for a batch, however large its values are: they would take longer to
-write than syncing the new length does."""
+"""Maximum number of zero bytes preallocated per batch, however large its values are. Writing more
+zeros would take longer than syncing the new file length."""
 
 PAGE_BYTES = 4096
-"""Zeros are written page by page. Linux keeps what one call writes in one piece, and syncing some
-bytes of a large piece takes longer, and counts as writing all of it."""
+"""Zeros are written one page at a time. Linux caches the data of one write call as a single unit.
+Syncing a few bytes of a large unit is slower, and counts as writing the whole unit."""
 
 _NUMBERS = Struct("<QI")
 _SUM = Struct("<I")
 _ARRAY = Struct(">BI")
-"""The head of an array in MessagePack: 0xDD, and how many items follow."""
+"""The header of a MessagePack array: the byte 0xDD, followed by the number of items."""
 _HEAD_BYTES = _NUMBERS.size + _SUM.size
 
 # macOS has no fdatasync.
 sync_file: Callable[[int], None] = getattr(os, "fdatasync", sync_whole_file)
 
 _LOST_BATCHES_MAX = 1 << 24
-"""How far ahead the number behind a damaged place may be: more batches than a segment can hold."""
+"""Maximum gap in batch numbers after a damaged region. No segment can hold this many batches."""
 
 _encode = msgpack_encode()
 _decode = msgspec.msgpack.Decoder(list[RowChange]).decode
@@ -87,21 +89,21 @@ log = get_logger(__name__)
 
 
 class LoggedBatch(NamedTuple):
-    """A batch that recovery has read."""
+    """A batch that was read from the log during recovery."""
 
     sequence: int
     changes: list[RowChange]
-    is_behind_damage: bool
-    """Whether what is in front of it in its file is not sound."""
+    follows_damage: bool
+    """Whether the batch directly follows a damaged region of its file."""
 
 
 class _Record(NamedTuple):
-    """A sound record of a segment."""
+    """A record in a segment whose checksum is valid."""
 
     sequence: int
     payload: memoryview
     end: int
-    """Where the next record begins."""
+    """The offset of the next record."""
 
 
 class _Segment:
@@ -111,14 +113,14 @@ class _Segment:
         self.path = path
         self.file = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
         self.size_bytes = 0
-        """Where the next record goes."""
+        """The offset at which the next record will be written."""
         self.length_bytes = os.fstat(self.file).st_size
-        """The file's length, with the zeros after the records."""
+        """The length of the file, including the zeros after the records."""
         self.batches_count = 0
-        """How many batches were appended."""
+        """The number of batches that were appended."""
 
     def append(self, parts: Sequence[bytes]) -> None:
-        """Write a record at the end, which moves only once all of it is written."""
+        """Append a record. The end offset advances only after the whole record is written."""
         if not os.fstat(self.file).st_nlink:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT))
         record_bytes = sum(map(len, parts))
@@ -130,7 +132,8 @@ class _Segment:
                 self._write_zeros(end, end + ahead_bytes)
                 self.length_bytes = end + ahead_bytes
         except OSError:
-            # What was written takes room, and would look like damage behind a shorter record.
+            # Erase the partial record. It takes disk space, and would look like damage if a shorter
+            # record were written over it.
             with suppress(OSError):
                 os.ftruncate(self.file, self.length_bytes)
                 self._write_zeros(self.size_bytes, min(end, self.length_bytes))
@@ -139,79 +142,80 @@ class _Segment:
         self.batches_count += 1
 
     def lengthen(self, length_bytes: int) -> None:
-        """Write zeros up to this length, synced on return."""
-        # Piece by piece: a commit that is synced meanwhile waits for one piece at most.
+        """Extend the file with zeros to ``length_bytes``, and sync it."""
+        # Work in pieces, so that a concurrent commit's sync waits for at most one piece.
         while self.length_bytes < length_bytes:
             end = min(self.length_bytes + AHEAD_BYTES, length_bytes)
             self._write_zeros(self.length_bytes, end)
             sync_whole_file(self.file)
             self.length_bytes = end
 
-    def _write_zeros(self, begin: int, end: int) -> None:
-        while begin < end:
-            size_bytes = min(PAGE_BYTES - begin % PAGE_BYTES, end - begin)
-            _write(self.file, (bytes(size_bytes),), begin)
-            begin += size_bytes
+    def _write_zeros(self, start: int, end: int) -> None:
+        while start < end:
+            size_bytes = min(PAGE_BYTES - start % PAGE_BYTES, end - start)
+            _write(self.file, (bytes(size_bytes),), start)
+            start += size_bytes
 
     def empty(self) -> None:
-        """Remove all records, synced on return."""
+        """Remove all records, and sync the file."""
         os.ftruncate(self.file, 0)
         sync_whole_file(self.file)
         self.size_bytes = self.length_bytes = self.batches_count = 0
 
     def batches(self, after: int) -> Iterator[LoggedBatch]:
-        """The sound batches from the front. Those that are damaged are left out.
+        """Yield the segment's valid batches in order, skipping damaged batches.
 
-        Behind a damaged place, only numbers above ``after`` count.
+        After a damaged region, only batches with a number above ``after`` are accepted.
         """
         content = self.path.read_bytes()
         record = _record_at(content, 0)
         at = last = 0
         while True:
-            is_behind_damage = record is None
+            follows_damage = record is None
             record = record or _next_record(content, at, max(last, after))
             if record is None:
                 return
             last, payload, at = record
             self.size_bytes = at
-            yield LoggedBatch(last, _decode(payload), is_behind_damage)
+            yield LoggedBatch(last, _decode(payload), follows_damage)
             record = _record_at(content, at)
             if record is not None and record.sequence <= last:
                 record = None
 
 
 def _record_at(content: bytes, at: int) -> _Record | None:
-    """The record that begins here, if it is sound."""
-    begin = at + _HEAD_BYTES
-    if begin > len(content):
+    """Return the record at the offset ``at``, or None if there is no valid record there."""
+    start = at + _HEAD_BYTES
+    if start > len(content):
         return None
     sequence, length = _NUMBERS.unpack_from(content, at)
-    if not sequence or begin + length > len(content):
+    if not sequence or start + length > len(content):
         return None
-    payload = memoryview(content)[begin : begin + length]
+    payload = memoryview(content)[start : start + length]
     (sum_,) = _SUM.unpack_from(content, at + _NUMBERS.size)
     if sum_ != crc32(payload, crc32(content[at : at + _NUMBERS.size])):
         return None
-    return _Record(sequence, payload, begin + length)
+    return _Record(sequence, payload, start + length)
 
 
 def _next_record(content: bytes, at: int, after: int) -> _Record | None:
-    """The first sound record behind a place that is not sound, with a number above ``after``."""
+    """Find the first valid record after the damage at offset ``at``, numbered above ``after``."""
 
-    def record_at(begin: int) -> _Record | None:
-        record = _record_at(content, begin)
+    def record_at(start: int) -> _Record | None:
+        record = _record_at(content, start)
         return record if record and after < record.sequence <= after + _LOST_BATCHES_MAX else None
 
     end = len(content.rstrip(b"\0"))
     if at >= end:
         return None
     if at + _HEAD_BYTES <= len(content):
-        # Most often the length is sound. A value may hold what looks like a record, so nothing
-        # within the damaged one is looked at then.
+        # The length field is usually intact. If it is, do not search inside the damaged record,
+        # because a value can contain bytes that look like a record.
         _, length = _NUMBERS.unpack_from(content, at)
         if record := record_at(at + _HEAD_BYTES + length):
             return record
-    # The numbers that may come differ in their lowest three bytes, and perhaps in one of the rest.
+    # Search for a plausible batch number: any three low bytes, followed by one of at most two
+    # possible values for the five high bytes.
     highs = {(number >> 24).to_bytes(5, "little") for number in (after, after + _LOST_BATCHES_MAX)}
     numbers = re.compile(rb"(?s)(?!\0{8})(?=...(?:%s))" % b"|".join(map(re.escape, sorted(highs))))
     for found in numbers.finditer(content, at + 1, end + _NUMBERS.size):
@@ -221,26 +225,29 @@ def _next_record(content: bytes, at: int, after: int) -> _Record | None:
 
 
 class CommitLog:
-    """The log of one store, in files beside it. Raises `StorageError` and its kinds."""
+    """The commit log of one store, kept in files next to the store's main file.
+
+    Its methods raise `StorageError` or a subclass.
+    """
 
     def __init__(self, store: Path, *, is_synced: bool) -> None:
-        """Opens the files that are there. Call `recover` before anything else.
+        """Open the existing segment files. Call `recover` before any other method.
 
-        With ``is_synced`` each batch has to be synced when it is appended.
+        If ``is_synced`` is True, the caller must sync each batch after appending it.
         """
         self._store = store
         self._is_synced = is_synced
         self._end_before = 0
-        """Where the last batch begins, for `take_back`."""
+        """The offset of the last appended batch, for `take_back`."""
         self._files: list[int] = []
         self._found: list[_Segment] = []
-        """Segments of an earlier process whose batches are not in the tables yet."""
+        """Segments left by an earlier process, whose batches are not in the tables yet."""
         self._full: _Segment | None = None
-        """The segment that a checkpoint moves into the tables."""
+        """The segment that the current checkpoint is moving into the tables."""
         self._spare: list[_Segment] = []
         """Empty segments."""
         self.complete_until: int | None = None
-        """After `recover`: the last batch before the first one that is lost; None if none is."""
+        """The number of the last batch before the first loss that `recover` found, or None."""
         with self._translating():
             names = sorted(path.name for path in store.parent.iterdir())
             prefix = self._path("").name
@@ -249,13 +256,13 @@ class CommitLog:
                     self._found.append(self._opened(store.with_name(name)))
 
     def recover(self, after: int) -> Iterator[LoggedBatch]:
-        """The batches with numbers above ``after``, in order. Read all of them.
+        """Yield the batches with numbers above ``after``, in order. You must consume all of them.
 
-        Raises `DamagedStore` if the tables have no batch, and the log goes on at a later one: then
-        the tables are lost. Nothing was changed then.
+        Raises `DamagedStore`, without changing anything, if the tables contain no batch but the log
+        starts at a later batch. That means that the tables were lost.
 
-        Damaged ones are left out, and reported. If there are any, `complete_until` is set: the
-        caller then has to move all batches into the tables, and `drop_full`, before it appends.
+        Damaged batches are skipped and logged, and `complete_until` is set. In that case, the
+        caller must move all batches into the tables and call `drop_full` before it appends.
         """
         with self._translating():
             firsts = [(next(segment.batches(after), None), segment) for segment in self._found]
@@ -263,23 +270,23 @@ class CommitLog:
                 ((first.sequence, segment) for first, segment in firsts if first),
                 key=lambda each: each[0],
             )
-            begins = {sequence for sequence, _ in in_order}
+            first_sequences = {sequence for sequence, _ in in_order}
             has_tables = after > 0
             needed: list[_Segment] = []
             for _, segment in in_order:
                 for batch in segment.batches(after):
                     if batch.sequence <= after:
-                        continue  # It is in the tables.
+                        continue  # This batch is already in the tables.
                     if batch.sequence > after + 1:
-                        if after + 1 in begins:
-                            break  # An earlier start has ended here, and given the numbers again.
-                        if not (has_tables or batch.is_behind_damage):
+                        if after + 1 in first_sequences:
+                            break  # An earlier recovery stopped here, and reused the numbers.
+                        if not (has_tables or batch.follows_damage):
                             raise DamagedStore(
                                 f"{self._store} is lost, or was emptied: it has no batch, and its"
                                 f" log goes on at {batch.sequence}"
                             )
-                        is_here = batch.is_behind_damage or not needed
-                        damaged = segment if is_here else needed[-1]
+                        is_in_this_segment = batch.follows_damage or not needed
+                        damaged = segment if is_in_this_segment else needed[-1]
                         self._report_lost(damaged, after, batch.sequence - after - 1)
                     after = batch.sequence
                     if segment not in needed:
@@ -300,12 +307,14 @@ class CommitLog:
 
     @property
     def is_scattered(self) -> bool:
-        """Whether `recover` has found batches in more than `FOUND_MAX` segments."""
+        """Whether `recover` found batches in more than `FOUND_MAX` segments."""
         return len(self._found) > FOUND_MAX
 
     def _remove_surplus(self) -> None:
-        """Remove empty segments that killed processes have left. Their files close with the rest:
-        another thread may be syncing them."""
+        """Delete surplus empty segments, which killed processes have left behind.
+
+        Their descriptors stay open until `close`, because another thread may be syncing them.
+        """
         while len(self._spare) > SPARE_MAX:
             self._spare.pop(0).path.unlink(missing_ok=True)
 
@@ -340,22 +349,22 @@ class CommitLog:
         return [*self._full_segments(), self._segment]
 
     def _full_segments(self) -> list[_Segment]:
-        """The segments that `drop_full` will drop."""
-        full = self._full  # Read once: a checkpoint may drop it at any time.
+        """Return the segments that `drop_full` will drop."""
+        full = self._full  # Read it once, because a checkpoint may drop it at any time.
         return self._found if full is None else [*self._found, full]
 
     @property
     def size_bytes(self) -> int:
-        """Size of all batches that are not in the tables yet."""
+        """The total size of the batches that are not in the tables yet."""
         return self.full_bytes + self._segment.size_bytes
 
     @property
     def full_bytes(self) -> int:
-        """Size of the part that the current checkpoint moves into the tables."""
+        """The total size of the segments that the current checkpoint is moving into the tables."""
         return sum(segment.size_bytes for segment in self._full_segments())
 
     def append(self, sequence: int, changes: Sequence[RowChange]) -> int | None:
-        """Append a batch. Returns the file to be synced, if the log is synced with each batch.
+        """Append a batch, and return the file descriptor to sync, or None if no sync is required.
 
         If this raises, the batch is not in the log.
         """
@@ -369,14 +378,17 @@ class CommitLog:
         except MemoryError as error:
             raise StorageError(f"not written: {explanation(error)}") from error
         self._end_before = self._segment.size_bytes
-        try:  # Not by `_translating`, whose context would cost time: each commit waits for this.
+        try:  # `_translating` is avoided here, because a context manager would slow every commit.
             self._segment.append(parts)
         except OSError as error:
             raise self._translated(error) from error
         return self._segment.file if self._is_synced else None
 
     def take_back(self, error: OSError) -> SyncFailed:
-        """Remove the last batch, which could not be synced. A restart may still find it."""
+        """Remove the last batch after its sync failed, and return the error to report.
+
+        The batch may still reappear after a restart.
+        """
         self._segment.size_bytes = self._end_before
         return self._not_synced(self._segment, error)
 
@@ -386,23 +398,23 @@ class CommitLog:
             self._sync(segment)
 
     def prepare_segment(self) -> None:
-        """Give the next segment zeros for as much as the current one has. This may take a while."""
+        """Preallocate the next segment to about the size of the current one. This can be slow."""
         needed_bytes = min(self._segment.size_bytes, self._segment.batches_count * ZEROS_PER_BATCH)
         length_bytes = min(max(AHEAD_BYTES, needed_bytes), PREPARED_BYTES_MAX)
         with self._translating():
             self._spare[-1].lengthen(length_bytes)
 
     def begin_segment(self) -> None:
-        """Make the current segment the full one, and append to the next."""
+        """Mark the current segment as full, and switch to the next segment for new batches."""
         assert self._full is None, "one at a time"
         self._full, self._segment = self._segment, self._spare.pop()
 
     def drop_full(self) -> None:
-        """Drop what `recover` found and what `begin_segment` set apart: it is in the tables now."""
+        """Empty the full segment and the recovered segments, once the tables have their batches."""
         with self._translating():
             while self._found:
-                # The oldest first: if the process ends meanwhile, and the tables do not know yet
-                # that they have these batches, the newest still count.
+                # Empty the oldest first. If the process exits midway, before the tables have
+                # recorded that they contain these batches, recovery still finds the newest batches.
                 self._found[0].empty()
                 self._spare.insert(0, self._found.pop(0))
             if self._full is not None:
@@ -412,7 +424,7 @@ class CommitLog:
             self._remove_surplus()
 
     def close(self) -> None:
-        """Close the files."""
+        """Close all segment files."""
         while self._files:
             os.close(self._files.pop())
 
@@ -444,9 +456,9 @@ class CommitLog:
 
 
 def _encode_in_parts(changes: Sequence[RowChange]) -> list[bytes]:
-    """The encoded changes. Large values are parts of their own, and not copied.
+    """Encode changes as a list of buffers, in which each large value is included without copying.
 
-    A copy would hold up the event loop, also when a thread makes it.
+    Copying a large value would block the event loop, even if another thread made the copy.
     """
     if max([len(change.value or b"") for change in changes], default=0) < LARGE_VALUE_BYTES:
         return [_encode(changes)]
@@ -471,8 +483,11 @@ def _with_value(change: RowChange, value: Any) -> RowChange:
 
 
 def _write(file: int, parts: Sequence[bytes], at: int) -> None:
-    """Write all parts in a row: a disk that is nearly full takes only some of it at first."""
-    # Not joined beforehand: that would copy large values, and keep the event loop waiting.
+    """Write all parts consecutively at offset ``at``, continuing after a short write.
+
+    Short writes occur if the disk is nearly full.
+    """
+    # Joining the parts first would copy large values, and block the event loop.
     written = os.pwritev(file, parts, at)
     size_bytes = sum(map(len, parts))
     while written < size_bytes:

@@ -1,15 +1,17 @@
 """The default engine: a commit log in front of SQLite tables, as in Bigtable and Cassandra.
 
-Syncing a row into a B-tree writes its whole page, and others: 27 KB and 0.3 ms of CPU for a single
-put. A log takes the row only. So a batch is appended to the log and kept in a memtable, from which
-it is read; later a checkpoint moves all that has gathered into the tables, each row once and in the
-tables' order. docs/design/storage.md has the figures.
+Syncing one row into a B-tree writes its whole page and several others, which costs 27 KB and 0.3 ms
+of CPU time for a single put. A log writes only the row. So each batch is appended to the log, and
+also kept in a memtable (an in-memory table) that serves reads. Later, a checkpoint moves the
+accumulated rows into the tables, writing each row once and in table order. docs/design/storage.md
+has the measurements.
 
-    apply --> log, synced --> recent memtable --a checkpoint begins--> full memtable --> tables
-                                                its segments of the log are full, too, and dropped
-                                                once all of it is in the tables
+    apply --> log, synced --> recent memtable --a checkpoint starts--> full memtable --> tables
 
-Knows nothing of event loops. Threads: see `dynamo_py.storage.engine`.
+When a memtable becomes full, so do its log segments. They are dropped once all of its rows are in
+the tables.
+
+This module knows nothing about event loops. See `dynamo_py.storage.engine` for the threading rules.
 """
 
 from __future__ import annotations
@@ -44,52 +46,53 @@ from dynamo_py.storage.engines.sqlite import ROW_BYTES, SqliteTables
 from dynamo_py.storage.overlay import cut, overlaid
 
 COUNTED_ROWS = {Space.RECORDS: 200, Space.HINTS: 25, Space.META: 25}
-"""About how many rows of the log `LoggedEngine.stats` looks up in the tables. Of hints and of the
-node's own rows only the bytes are estimated."""
+"""Approximate number of logged rows per space that `LoggedEngine.stats` looks up in the tables as a
+sample. For hints and metadata, only the size is estimated from the sample."""
 
 DROPPED_ROWS = 128
-"""Rows that leave the memory at a time: a tenth of a millisecond, for which scans wait."""
+"""Number of rows removed from the memtable at a time. This blocks scans for about 0.1 ms."""
 
 IDLE_PAGES = 1024
-"""The least number of pages that a step moves, to give space back, while nothing is committed."""
+"""Minimum number of pages that one step of shrinking the file moves while there are no commits."""
 
-TIDYING_LOG_BYTES_MAX = 16 * 1024 * 1024
-"""With more than this in the log, its rows are moved into the tables first."""
+COMPACTING_LOG_BYTES_MAX = 16 * 1024 * 1024
+"""Log size from which moving the log into the tables takes priority over compacting the file."""
 
 RESERVE_BYTES_MAX = 64 * 1024 * 1024
-"""How much of the disk is kept back for deletes, and for moving the log into the tables; of a small
-disk a sixteenth."""
+"""Disk space reserved for deletes and for moving the log into the tables. On a small disk, the
+reserve is a sixteenth of the disk instead."""
 
 
 class LoggedEngine:
-    """Rows in a SQLite file and a log beside it, which are made if there are none.
+    """An engine that stores rows in a SQLite file and a commit log, creating both if needed.
 
-    Raises `DamagedStore` if the tables are damaged or gone, and `StorageError` if they are of
-    another program, or of another format; they are left as they are then.
+    The constructor raises `DamagedStore` if the tables are damaged or missing, and `StorageError`
+    if the file belongs to another program or has an unsupported format. In both cases, the file is
+    left unchanged.
     """
 
     def __init__(self, path: Path | str, durability: Durability = "commit") -> None:
         self._durability = durability
         self._directory = Path(path).parent
-        # Held by each commit, and while a checkpoint changes segment and memtable together.
-        self._writing = threading.Lock()
-        # Held while rows move between memtables and tables, and by reads that look at several rows.
-        self._showing = threading.Lock()
+        # Held by each commit, and while a checkpoint switches the segment and the memtable.
+        self._write_lock = threading.Lock()
+        # Held while rows move between memtables and tables, and by reads of several rows.
+        self._visibility_lock = threading.Lock()
         # Held by each step of a checkpoint.
-        self._checkpointing = threading.Lock()
+        self._checkpoint_lock = threading.Lock()
         self._recent, self._full = Memtable(), Memtable()
         self._to_move: Iterator[RowChange] = iter(())
-        """What of `_full` no step has taken yet."""
+        """The rows of `_full` that no checkpoint step has taken yet."""
         self._step: list[RowChange] = []
-        """What a step has taken, until it is in the tables."""
+        """The rows of the current checkpoint step, until they are in the tables."""
         self._full_sequence = 0
         """The number of the last batch in `_full`."""
         self._full_rows = self._moved_rows = 0
-        """How many rows `_full` had, and how many of them are in the tables."""
-        self._is_tidying = False
-        """Whether the next steps are `_tidy`."""
-        self._shortened_at = -1
-        """The number of the last batch when the last such step was taken."""
+        """The original number of rows in `_full`, and the number already moved to the tables."""
+        self._is_compacting = False
+        """Whether the next checkpoint steps compact the file instead of moving rows."""
+        self._shrunk_at = -1
+        """The sequence number at the last step that shrank the file, to detect an idle store."""
         with ExitStack() as opened:
             self._tables = SqliteTables(path)
             opened.callback(self._tables.close)
@@ -99,16 +102,16 @@ class LoggedEngine:
             self._log = CommitLog(Path(path), is_synced=durability == "commit")
             opened.callback(self._log.close)
             for batch in self._log.recover(self._sequence):
-                self._show(batch.changes, self._hint_growth(batch.changes))
+                self._make_visible(batch.changes, self._hint_growth(batch.changes))
             if self._log.complete_until is not None:
-                # The store has come no further, so other nodes notice what it lacks.
+                # Rewind to the last batch before the loss, so that other nodes notice the loss.
                 self._sequence = self._log.complete_until
             self._set_full()
             if self._log.complete_until is not None:
-                # The numbers of these batches are given once more.
+                # Empty the log now, because the numbers of its batches will be reused.
                 self._move_all()
             elif self._log.is_scattered:
-                with suppress(StorageError):  # A full disk: a later start does it.
+                with suppress(StorageError):  # If the disk is full, a later start does it.
                     self._move_all()
             opened.pop_all()
 
@@ -118,7 +121,7 @@ class LoggedEngine:
             pass
 
     def allow_large_table(self) -> None:
-        """From now on large values may be stored in a way that release 0.1 cannot read."""
+        """Allow large values to be stored in a separate table, which release 0.1 cannot read."""
         self._tables.allows_large_table = True
 
     @property
@@ -129,10 +132,10 @@ class LoggedEngine:
         try:
             disk = os.statvfs(self._directory)
         except OSError:
-            return DiskSpace.ALL  # The next commit meets the error, and reports it.
+            return DiskSpace.ALL  # The next commit will hit the same error, and report it.
         free_bytes = disk.f_bavail * disk.f_frsize
         reserve_bytes = min(RESERVE_BYTES_MAX, disk.f_blocks * disk.f_frsize // 16)
-        # What is in the log needs as much once more in the tables, and so does the next segment.
+        # The log's rows need the same space again in the tables, and so does the next segment.
         if free_bytes >= reserve_bytes + 2 * self._log.size_bytes + more_bytes:
             return DiskSpace.ALL
         return DiskSpace.DELETES if free_bytes >= reserve_bytes // 4 else DiskSpace.NOTHING
@@ -159,7 +162,7 @@ class LoggedEngine:
         return self._tables.get(space, partition, key) if value is MISSING else value
 
     def _newer(self, space: Space, partition: int, key: bytes) -> bytes | Missing | None:
-        # In this order: meanwhile rows may move from recent to full, and from full to the tables.
+        # The order matters: rows can concurrently move from recent to full, then to the tables.
         value = self._recent.find(space, partition, key)
         return self._full.find(space, partition, key) if value is MISSING else value
 
@@ -179,7 +182,7 @@ class LoggedEngine:
         within: KeyRange = ALL_KEYS,
     ) -> RowPage:
         left = within.after(start)
-        with self._showing:
+        with self._visibility_lock:
             page = self._tables.scan(space, partition, start, limit, within)
             for newer in (self._full, self._recent):
                 page = overlaid(page, newer.next_rows(space, partition, left, limit), left)
@@ -188,7 +191,7 @@ class LoggedEngine:
     def is_empty(self, space: Space) -> bool:
         if space is Space.HINTS:
             return not self._hints
-        with self._showing:
+        with self._visibility_lock:
             stored = chain(
                 self._recent.stored(space), self._full.stored(space), self._tables.keys(space)
             )
@@ -199,13 +202,15 @@ class LoggedEngine:
         return replace(self._tables.stats_after(newer, weights), hints=self._hints)
 
     def _newer_changes(self) -> tuple[list[RowChange], dict[Space, float]]:
-        """A sample of the changes that the tables may lack, and by space how many each stands for.
+        """Return a sample of the changes that may not be in the tables yet, and the sample weights.
 
-        Each space has a sample of its own: one put is one key more, whatever else is in the log.
+        A space's weight is the number of changes that each of its sampled changes represents. Each
+        space is sampled separately, so that one put adds one to the key count, regardless of the
+        other rows in the log.
         """
         sampled: list[RowChange] = []
         weights = {}
-        with self._showing:
+        with self._visibility_lock:
             for space, counted in COUNTED_ROWS.items():
                 rows = self._recent.count(space) + self._full.count(space)
                 step = max(1, math.ceil(rows / counted))
@@ -225,7 +230,7 @@ class LoggedEngine:
     def apply(self, batch: Sequence[RowChange]) -> None:
         if batch:
             outcomes: list[StorageError | None] = []
-            self.begin_commit(batch, _sync_here, outcomes.append)
+            self.begin_commit(batch, _sync_blocking, outcomes.append)
             if outcomes[0] is not None:
                 raise outcomes[0]
 
@@ -235,50 +240,51 @@ class LoggedEngine:
         sync: SyncFile,
         on_end: Callable[[StorageError | None], None],
     ) -> None:
-        """As `apply`, without waiting: ``sync`` syncs the log, then ``on_end`` gets the outcome.
+        """Start to apply a batch, like `apply`, but do not wait for the disk.
 
-        ``on_end`` is not called if this raises. A checkpoint that begins meanwhile waits in its
-        thread.
+        ``sync`` is called to sync the log, and then ``on_end`` is called with None or the error. If
+        this method raises, ``on_end`` is not called. A checkpoint that starts in the meantime
+        blocks in its own thread until the commit has finished.
         """
 
         def end(error: OSError | None) -> None:
             failure = None
             if error is None:
-                self._show(batch, hint_growth)
+                self._make_visible(batch, hint_growth)
             else:
                 failure = self._log.take_back(error)
-            self._writing.release()
+            self._write_lock.release()
             on_end(failure)
 
-        self._writing.acquire()
+        self._write_lock.acquire()
         try:
             unsynced, hint_growth = self._append(batch)
             if unsynced is not None:
                 sync(unsynced, end)
         except BaseException:
-            self._writing.release()
+            self._write_lock.release()
             raise
         if unsynced is None:
             end(None)
 
     def _append(self, batch: Sequence[RowChange]) -> tuple[int | None, tuple[int, int]]:
-        """Append to the log. Returns the file to be synced, and the growth in hints."""
+        """Append a batch to the log. Return the file to sync, and the result of `_hint_growth`."""
         assert all(change.key for change in batch), "keys are not empty"
-        # Counted first, as that can fail: a batch that is in the log has to be shown.
+        # Count first, because counting can fail, and a logged batch must become visible.
         hint_growth = self._hint_growth(batch)
         return self._log.append(self._sequence + 1, batch), hint_growth
 
-    def _show(self, batch: Sequence[RowChange], hint_growth: tuple[int, int]) -> None:
+    def _make_visible(self, batch: Sequence[RowChange], hint_growth: tuple[int, int]) -> None:
         hints, hint_bytes = hint_growth
-        with self._showing:
+        with self._visibility_lock:
             self._recent.put(batch)
             self._sequence += 1
             self._hints += hints
             self._hint_bytes += hint_bytes
 
     def _hint_growth(self, batch: Sequence[RowChange]) -> tuple[int, int]:
-        """How many hints the batch adds, and how many bytes of them."""
-        # Each is looked up: there are few of them, as a rule.
+        """Return the net change in the number of hints and in their size that the batch causes."""
+        # Looking up every hint is affordable, because there are usually few of them.
         if not any(change.space is Space.HINTS for change in batch):
             return 0, 0
         count = size_bytes = 0
@@ -301,67 +307,71 @@ class LoggedEngine:
 
     def sync(self) -> None:
         if self._durability != "commit":
-            with self._writing:
+            with self._write_lock:
                 self._log.sync()
 
     # --- checkpoints: any thread ------------------------------------------------------------
 
     def checkpoint(self, rows: int = STEP_ROWS) -> bool:
-        with self._checkpointing:
-            if self._is_tidying and self._log.size_bytes < TIDYING_LOG_BYTES_MAX:
-                self._tidy(rows)
-                return self._is_tidying
+        with self._checkpoint_lock:
+            if self._is_compacting and self._log.size_bytes < COMPACTING_LOG_BYTES_MAX:
+                self._compact(rows)
+                return self._is_compacting
             if not self._full.batches:
                 if not self._recent.batches:
                     return False
                 if self.disk_space() is DiskSpace.ALL:
                     self._log.prepare_segment()
-                with self._writing:
+                with self._write_lock:
                     self._log.begin_segment()
                     self._set_full()
-            if not self._step:  # Else the last step has failed, and is repeated.
+            if not self._step:  # Otherwise, the previous step failed and is retried.
                 self._step = _next_step(self._to_move, rows)
             if self._step:
                 self._tables.apply(self._step)
                 self._moved_rows += len(self._step)
                 for first in range(0, len(self._step), DROPPED_ROWS):
-                    with self._showing:
+                    with self._visibility_lock:
                         self._full.drop_moved(self._step[first : first + DROPPED_ROWS])
                 self._step = []
-                # SQLite's own log has whole pages, up to 8 KB for a row. If it grew, syncing it
-                # would hold up the commits of every process that writes to this disk.
+                # SQLite's own log stores whole pages, up to 8 KB per row. If it grew large, syncing
+                # it would delay the commits of every process that writes to this disk.
                 self._tables.checkpoint()
                 return True
-            # Stored last: a restart before this moves all of it once more.
+            # Store the sequence number last. A restart before this point moves all rows again.
             self._tables.sync(self._full_sequence)
             self._log.drop_full()
             self._moved_rows = 0
-            with self._showing:
+            with self._visibility_lock:
                 self._full = Memtable()
-            self._is_tidying = self._has_large_to_move or self._tables.is_too_long
-            return self._is_tidying
+            self._is_compacting = self._has_large_to_move or self._tables.should_shrink
+            return self._is_compacting
 
     @property
     def _has_large_to_move(self) -> bool:
-        # Until its old place is free again, a value takes room twice.
+        # A moved value takes twice its size on disk until its old pages are freed.
         return self._tables.has_large_to_move and self.disk_space() is DiskSpace.ALL
 
-    def _tidy(self, rows: int) -> None:
-        """Move large values of an earlier release, then give space back to the file system."""
+    def _compact(self, rows: int) -> None:
+        """Run one step of compacting the SQLite file.
+
+        The first steps move large values that an earlier release stored inline into their own
+        table. Later steps return free pages to the file system.
+        """
         if self._has_large_to_move:
             self._tables.move_large(rows)
         else:
-            is_idle = self._sequence == self._shortened_at
-            self._shortened_at = self._sequence
-            # To move a page takes about as long as a row.
-            self._tables.shorten(max(rows, IDLE_PAGES) if is_idle else rows)
+            is_idle = self._sequence == self._shrunk_at
+            self._shrunk_at = self._sequence
+            # Moving a page takes about as long as writing a row.
+            self._tables.shrink(max(rows, IDLE_PAGES) if is_idle else rows)
         self._tables.checkpoint()
-        self._is_tidying = self._has_large_to_move or self._tables.is_too_long
+        self._is_compacting = self._has_large_to_move or self._tables.should_shrink
 
     def _set_full(self) -> None:
-        """Make the recent memtable the full one, for the next checkpoint."""
-        with self._showing:
-            # In this order: `get` takes no lock, and looks at the recent one first.
+        """Hand the recent memtable to the next checkpoint, and start an empty recent memtable."""
+        with self._visibility_lock:
+            # The order matters, because `get` takes no lock and reads the recent memtable first.
             self._full = self._recent
             self._recent = Memtable()
         self._full_sequence = self._sequence
@@ -369,12 +379,12 @@ class LoggedEngine:
         self._full_rows, self._moved_rows = len(self._full), 0
 
     def close(self) -> None:
-        """Close the files. What the log holds is moved once the engine is opened again."""
+        """Close the files. Rows in the log are moved to the tables after the engine is reopened."""
         self._log.close()
         self._tables.close()
 
     def _check(self) -> None:
-        """Check the counts. O(rows), and only while the log is empty: for tests."""
+        """Check the counts, for tests. This takes O(rows), and requires an empty log."""
         self._tables._check()
         assert not self._full.batches + self._recent.batches, "some is in the log"
         stored = self._tables.stats()
@@ -382,8 +392,8 @@ class LoggedEngine:
         assert self._tables.sequence == self._sequence
 
 
-def _sync_here(file: int, on_end: Callable[[OSError | None], None], /) -> None:
-    """A `SyncFile` for threads: it waits for the disk."""
+def _sync_blocking(file: int, on_end: Callable[[OSError | None], None], /) -> None:
+    """Sync a file by blocking the calling thread. This is the `SyncFile` for worker threads."""
     failure = None
     try:
         sync_file(file)
@@ -393,7 +403,10 @@ def _sync_here(file: int, on_end: Callable[[OSError | None], None], /) -> None:
 
 
 def _next_step(changes: Iterator[RowChange], rows: int) -> list[RowChange]:
-    """Changes that take as long as ``rows`` small ones; none once there are no more."""
+    """Take the next changes from the iterator, as much work as writing ``rows`` small rows.
+
+    Returns an empty list if no changes remain.
+    """
     step = []
     for change in changes:
         step.append(change)

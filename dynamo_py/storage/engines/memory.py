@@ -1,4 +1,4 @@
-"""An engine in memory, for tests and simulations. Closing it drops everything."""
+"""An in-memory engine for tests and simulations. Closing it discards all data."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ from dynamo_py.storage.engine import (
 
 
 class MemoryEngine:
-    """Rows in sorted dictionaries, one for each space."""
+    """An engine that keeps rows in memory, in one sorted dictionary per space."""
 
     log_bytes = 0
-    """There is no log."""
+    """Always 0, because this engine has no log."""
 
     def __init__(self) -> None:
-        # The writer thread changes what the event loop's thread reads, and a sorted dictionary
+        # The writer thread changes data that the event loop's thread reads, and a sorted dictionary
         # cannot be read in the middle of an insertion.
         self._lock = threading.Lock()
         self._rows: dict[Space, SortedDict[tuple[int, bytes], bytes]] = {
@@ -117,10 +117,10 @@ class MemoryEngine:
             self._bytes[change.space] += len(change.key) + len(change.value)
 
     def sync(self) -> None:
-        """Nothing to do: no row survives the process."""
+        """Do nothing, because no row outlives the process."""
 
     def checkpoint(self, rows: int = STEP_ROWS) -> bool:
-        """Nothing to do: there is no log."""
+        """Return False, because there is no log to move."""
         return False
 
     def close(self) -> None:

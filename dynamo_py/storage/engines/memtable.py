@@ -1,7 +1,7 @@
-"""The rows that are in the log and not in the tables yet, in memory.
+"""The memtable: an in-memory table of the rows that are in the commit log but not yet in SQLite.
 
-(Chang et al. 2006, "Bigtable", 5.3.) `dynamo_py.storage.engines.logged` keeps readers and writers
-apart.
+See Chang et al. 2006, "Bigtable", section 5.3. A memtable is not thread-safe by itself.
+`dynamo_py.storage.engines.logged` synchronizes its readers and writers.
 """
 
 from __future__ import annotations
@@ -19,66 +19,66 @@ from dynamo_py.storage.overlay import NOTHING_NEWER, Newer
 
 
 class Missing(Enum):
-    """For a row that a memtable does not have; None is for one that was removed."""
+    """The lookup result for a row that is not in a memtable. None means that it was removed."""
 
     MISSING = "missing"
 
 
 MISSING: Final = Missing.MISSING
 
-SAMPLED_AMONG = 64
-"""The sparsest sample takes one row in this many, from both ends of a partition."""
+SAMPLE_STRIDE_MAX = 64
+"""Maximum distance between sampled rows. A sparser sample covers only a partition's two ends."""
 
 _NONE: Final[Mapping[bytes, bytes | None]] = {}
 
 
 class Memtable:
-    """The last change of each row, by partition."""
+    """The latest change to each logged row, grouped by space and partition."""
 
     def __init__(self) -> None:
         self._rows: dict[tuple[Space, int], dict[bytes, bytes | None]] = {}
         self._in_order: dict[tuple[Space, int], SortedList[bytes]] = {}
-        """The keys of partitions that were scanned, but for those that came in since."""
+        """The sorted keys of each scanned partition. Keys added since its last scan are missing."""
         self.batches = 0
-        """How many batches were put in."""
+        """The number of batches that were added."""
 
     def __len__(self) -> int:
-        """The number of rows. O(partitions)."""
+        """Return the number of rows. O(partitions)."""
         return sum(map(len, self._rows.values()))
 
     def count(self, space: Space) -> int:
-        """The number of rows of one space. O(partitions)."""
+        """Return the number of rows in one space. O(partitions)."""
         return sum(len(rows) for (its_space, _), rows in self._rows.items() if its_space is space)
 
     def put(self, batch: Sequence[RowChange]) -> None:
-        """Add a batch. O(its changes)."""
+        """Add a batch of changes. O(len(batch))."""
         rows = self._rows
         for change in batch:
-            place = (change.space, change.partition)
-            keys = rows.get(place)
+            address = (change.space, change.partition)
+            keys = rows.get(address)
             if keys is None:
-                keys = rows[place] = {}
+                keys = rows[address] = {}
             keys[change.key] = change.value
         self.batches += 1
 
     def find(self, space: Space, partition: int, key: bytes) -> bytes | Missing | None:
-        """The row's value; None if it was removed, `MISSING` if it is not here."""
+        """Return the row's value, None if it was removed, or `MISSING` if it has no change here."""
         return self._rows.get((space, partition), _NONE).get(key, MISSING)
 
     def rows_of(self, space: Space, partition: int) -> Mapping[bytes, bytes | None]:
-        """All rows of a partition, removed ones included, in any order."""
+        """Return all rows of a partition in any order. Removed rows have the value None."""
         return self._rows.get((space, partition), _NONE)
 
     def next_rows(self, space: Space, partition: int, keys: KeyRange, limit: int) -> Newer:
-        """The next ``limit`` rows with such keys. O(limit + new rows since the last call)."""
-        place = (space, partition)
-        rows = self._rows.get(place)
+        """Return the first ``limit`` rows in a key range. O(limit + rows added since last call)."""
+        address = (space, partition)
+        rows = self._rows.get(address)
         if rows is None:
             return NOTHING_NEWER
-        in_order = self._in_order.get(place)
+        in_order = self._in_order.get(address)
         if in_order is None:
-            in_order = self._in_order[place] = SortedList()
-        # A dictionary keeps its keys in the order in which they came.
+            in_order = self._in_order[address] = SortedList()
+        # A dictionary preserves insertion order, so the new keys are at its end.
         in_order.update(islice(reversed(rows), len(rows) - len(in_order)))
         found = in_order.irange(keys.low, keys.high, (True, False), keys.is_reversed)
         wanted = list(islice(found, limit))
@@ -86,7 +86,7 @@ class Memtable:
         return Newer({key: rows[key] for key in wanted}, end)
 
     def stored(self, space: Space) -> Iterator[tuple[int, bytes]]:
-        """Partition and key of each row that has a value. O(removed rows)."""
+        """Yield the partition and key of each row that has a value. Skipping is O(removed rows)."""
         return (
             (partition, key)
             for (its_space, partition), rows in self._rows.items()
@@ -96,47 +96,49 @@ class Memtable:
         )
 
     def sample(self, space: Space, step: int) -> list[RowChange]:
-        """One in ``step`` rows: from each partition its share, of its first and its last rows.
+        """Return a sample of one in ``step`` rows, with a proportional share from each partition.
 
-        Many rows of one partition, as after a load in order, are not all visited: a sparse sample
-        leaves out the middle. O(partitions + sample).
+        A partition's share is taken from its first and last rows. A sparse sample skips the middle,
+        so that it does not visit all rows of a large partition, such as after a bulk load in key
+        order. Takes O(partitions + sample size).
         """
         taken: list[RowChange] = []
         seen = 0
-        among = min(step, SAMPLED_AMONG)
-        for place, rows in self._rows.items():
-            if place[0] is not space:
+        stride = min(step, SAMPLE_STRIDE_MAX)
+        for address, rows in self._rows.items():
+            if address[0] is not space:
                 continue
             count = (seen + len(rows)) // step - seen // step
             seen += len(rows)
-            first = islice(rows, 0, (count - count // 2) * among, among)
-            last = islice(reversed(rows), 0, count // 2 * among, among)
-            taken += [RowChange(*place, key, rows[key]) for key in chain(first, last)]
+            first = islice(rows, 0, (count - count // 2) * stride, stride)
+            last = islice(reversed(rows), 0, count // 2 * stride, stride)
+            taken += [RowChange(*address, key, rows[key]) for key in chain(first, last)]
         return taken
 
     def changes(self) -> Iterator[RowChange]:
-        """One change for each row, in the order of the tables: space, partition, key.
+        """Yield one change per row, in table order: by space, partition and key.
 
-        Nothing may be put in before the last one was taken.
+        Do not call `put` until the iterator is exhausted.
         """
-        for place in sorted(self._rows):
-            rows = self._rows[place]
+        for address in sorted(self._rows):
+            rows = self._rows[address]
             keys = sorted(rows, reverse=True)
-            while keys:  # Each is dropped with its row.
+            while keys:  # Pop each key, so that it is freed together with its row.
                 key = keys.pop()
-                yield RowChange(*place, key, rows[key])
+                yield RowChange(*address, key, rows[key])
 
     def drop_moved(self, moved: Sequence[RowChange]) -> None:
-        """Drop the next rows of `changes`, which are in the tables now. O(their number).
+        """Remove rows that `changes` has yielded and that are now in the tables. O(len(moved)).
 
-        A partition's rows may be a million: none of them is kept until the last one was moved.
+        Rows are removed incrementally, because a partition can have a million rows, and their
+        memory should be freed before the last row has been moved.
         """
-        for place, changes in groupby(moved, attrgetter("space", "partition")):
-            rows, in_order = self._rows[place], self._in_order.get(place)
+        for address, changes in groupby(moved, attrgetter("space", "partition")):
+            rows, in_order = self._rows[address], self._in_order.get(address)
             for change in changes:
                 del rows[change.key]
                 if in_order is not None:
                     in_order.discard(change.key)
             if not rows:
-                del self._rows[place]
-                self._in_order.pop(place, None)
+                del self._rows[address]
+                self._in_order.pop(address, None)

@@ -1,22 +1,23 @@
-"""The tables in which rows stay: one SQLite file, with a write-ahead log of its own.
+"""The tables that store rows permanently: one SQLite file, with its own write-ahead log.
 
-Exactly one connection writes and checkpoints, and one reads: older versions of SQLite can corrupt
-the file when two connections reset the log at once. A commit is not synced, but checkpoints are
-(``synchronous = NORMAL``). With ``OFF`` a power failure could corrupt the whole file, and with it
-rows that `SqliteTables.sync` had reported as safe.
+Exactly one connection writes and checkpoints, and one other connection reads, because older
+versions of SQLite can corrupt the file if two connections reset the log concurrently. Commits are
+not synced, but checkpoints are (``synchronous = NORMAL``). With ``OFF``, a power failure could
+corrupt the whole file, including rows that `SqliteTables.sync` had reported as safe.
 
-A batch is one call of the sqlite3 module: one statement, in which triggers do all the work, the
-totals included. The writer thread shares the interpreter with the event loop. Each call releases
-it, and then waits for up to the switch interval while the loop is busy: six calls took four times
-as long.
+A batch is written with a single call into the sqlite3 module. It is one statement, whose triggers
+do all the work, including the update of the totals. The reason is that the writer thread shares the
+global interpreter lock (GIL) with the event loop. Each call releases the GIL, and may wait for a
+whole switch interval to get it back if the loop is busy. Six calls per batch take four times as
+long as one.
 
-SQLite reads all of a row to compare its key, unless the row lies in one page. So a value of more
-than `APART_BYTES` goes into a table of its own, and its row refers to it. Rows that an earlier
-release has stored whole are moved in steps, by `SqliteTables.move_large`.
+To compare a row's key, SQLite reads the entire row, unless the row fits in one page. So a value of
+more than `INLINE_BYTES_MAX` bytes is stored in a separate table, and its row refers to it.
+`SqliteTables.move_large` gradually moves the large values that an earlier release stored inline.
 
-Each row has a CRC-32 of its space, partition, key and value. It misses one damaged row in four
-thousand million, and costs a third of a microsecond. The 64-bit digests of the standard library
-cost three times that, under the interpreter's lock.
+Each row has a CRC-32 of its space, partition, key and value. This misses one damaged row in four
+billion, and costs a third of a microsecond. The 64-bit digests in the standard library cost three
+times as much, while holding the GIL.
 """
 
 from __future__ import annotations
@@ -60,34 +61,34 @@ from dynamo_py.storage.engines.sqlite_file import (
 from dynamo_py.storage.engines.sqlite_reader import Row, SnapshotReader
 
 CHANGES_PER_STATEMENT_MAX = 4096
-"""SQLite takes 32,766 variables in one statement, and a change has five."""
+"""Maximum number of changes per statement. Each needs 5 of the 32,766 variables SQLite allows."""
 INSERTED_MIN = 64
-"""So many new records are inserted without a look at each."""
+"""Minimum number of new records for a bulk insert, which does not look up existing rows."""
 RANGES_MAX = 64
-"""The same, if they lie in no more partitions."""
+"""Maximum number of partitions that the records of a bulk insert may span."""
 LARGE_BYTES = 16 * 1024
-"""A value of more bytes gets a statement of its own. There is a prepared one for each number of
-changes, and each keeps a copy of the values that it was given last."""
+"""Size above which a value is written with its own statement. There is a prepared statement for
+each number of changes, and each keeps a copy of its most recent parameters in memory."""
 
-PLACED = 100
-"""Is added to the space of a change whose value was written by `SqliteTables._write_apart`."""
+PREWRITTEN_OFFSET = 100
+"""Offset added to a change's space number if `SqliteTables._write_large` has written its value."""
 WRITTEN_BYTES = 1024 * 1024
-"""So much of a large value is written at a time."""
+"""Number of bytes of a large value that are written at a time."""
 
-APART_BYTES = 1900
-"""A value of more bytes goes into the table of large values. With its key and 8 KiB pages, SQLite
-stores a row of up to 2,030 bytes in one piece."""
+INLINE_BYTES_MAX = 1900
+"""Maximum size of a value that is stored in its own row, rather than in the table of large values.
+With 8 KiB pages, SQLite keeps a row of up to 2,030 bytes, including its key, in one page."""
 ROW_BYTES = 1024
-"""To write this much of a value takes about as long as one more row."""
+"""Number of value bytes that take about as long to write as one additional row."""
 
 FREE_PAGES = 128
-"""The file keeps so many pages without content, and an eighth: they are soon needed again."""
+"""Number of free pages that the file keeps for reuse, in addition to an eighth of all its pages."""
 
-_KEYS_AT_ONCE = 256
+_KEYS_PER_PAGE = 256
 _TOTAL = "SELECT rows, bytes FROM totals WHERE space = ?"
 
-# A row has its value, or the id of a large one. SQLite finds the length of a value without reading
-# all of it.
+# A row holds either its value or the id of a large value. SQLite can get the length of a value
+# without reading all of it.
 _VALUE, _VALUE_BYTES = (
     f"""
     CASE typeof(value) WHEN 'integer' THEN
@@ -147,17 +148,24 @@ _REMOVE = "DELETE FROM {table} WHERE partition = NEW.partition AND key = NEW.key
 
 
 def _triggers(space: Space, table: str) -> Iterator[str]:
-    """What a change does.
+    """Yield the statements that create the triggers which apply changes to one table.
 
-    One with the negative number of its space has a large value; one with `PLACED` more has the id
-    of a value that is in its table already.
+    A change's ``space`` column selects the trigger. The plain space number stores or removes a row.
+    The negated number stores a large value. The number plus `PREWRITTEN_OFFSET` means that the
+    change holds the id of a value that is already in the table of large values.
     """
     new_bytes = "length(NEW.key) + length(NEW.value)"
     placed_bytes = f"(SELECT length(value) FROM {LARGE_TABLE} WHERE id = NEW.value)"
     for name, condition, rows, bytes_, steps in (
         ("store", f"{space} AND NEW.value IS NOT NULL", 1, new_bytes, _STORE),
         ("store_large", f"-{space}", 1, new_bytes, _STORE_LARGE + _STORE),
-        ("store_placed", f"{PLACED + space}", 1, f"length(NEW.key) + {placed_bytes}", _STORE),
+        (
+            "store_placed",
+            f"{PREWRITTEN_OFFSET + space}",
+            1,
+            f"length(NEW.key) + {placed_bytes}",
+            _STORE,
+        ),
         ("remove", f"{space} AND NEW.value IS NULL", 0, 0, _REMOVE),
     ):
         value = "NEW.value" if steps is _STORE else "last_insert_rowid()"
@@ -174,7 +182,7 @@ _CHECKSUM_HEADER = Struct(">BqI")
 
 
 class _Totals(NamedTuple):
-    """What the tables hold, as of a batch."""
+    """The tables' row counts and sizes, and the number of the last batch that they contain."""
 
     sequence: int
     rows: dict[Space, int]
@@ -182,10 +190,10 @@ class _Totals(NamedTuple):
 
 
 class SqliteTables:
-    """Rows in a SQLite file, which is made if there is none.
+    """Tables of rows in a SQLite file, which is created if it does not exist.
 
-    Raises `DamagedStore` if the file is damaged, and `StorageError` if it is of another program, or
-    of another format; it is left as it is then.
+    The constructor raises `DamagedStore` if the file is damaged, and `StorageError` if it belongs
+    to another program or has an unsupported format. In both cases, the file is left unchanged.
     """
 
     def __init__(self, path: Path | str) -> None:
@@ -198,7 +206,7 @@ class SqliteTables:
                 for trigger in _triggers(space, table):
                     self._writer.execute(trigger)
             self._write_mark(None)
-            # The file and its log may be new: their names must survive a power failure too.
+            # The file and its log may be new, so their directory entries must be synced too.
             sync_directory(self._path.parent)
             self._writer.execute("PRAGMA synchronous = NORMAL")
             self._reader = SnapshotReader(self._path)
@@ -207,41 +215,41 @@ class SqliteTables:
             self._is_known = True
             self._has_large_table = version_of(self._writer) == FORMAT_WITH_LARGE_TABLE
             self.allows_large_table = self._has_large_table
-            """Whether a large value may give the file format 4, which release 0.1 cannot read."""
+            """Whether a large value may upgrade the file to format 4, unreadable by release 0.1."""
             (moving,) = self._writer.execute(
                 "SELECT count(*) FROM sqlite_master WHERE name = ?", (MOVED_TABLE,)
             ).fetchone()
             self.has_large_to_move = bool(moving)
-            """Whether records from before may still have large values in their own rows."""
+            """Whether older records may still have large values stored inline in their rows."""
             opened.pop_all()
 
     @property
     def sequence(self) -> int:
-        """The number that `sync` was given last: all batches up to it are in the tables."""
+        """The batch number last passed to `sync`. All batches up to it are in the tables."""
         return self._totals().sequence
 
     @property
     def hint_bytes(self) -> int:
-        """As `Engine.hint_bytes`."""
+        """The total size of the hints in the tables. See `Engine.hint_bytes`."""
         return self._totals().bytes[Space.HINTS]
 
     # --- reading: the event loop's thread -------------------------------------------------
 
     def get(self, space: Space, partition: int, key: bytes) -> bytes | None:
-        """As `Engine.get`."""
+        """Return a row's value, or None. See `Engine.get`."""
         row = self._reader.row(_SELECT[space], (partition, key), has_value=True)
-        return None if row is None else _sound_value(space, partition, key, row)
+        return None if row is None else _checked_value(space, partition, key, row)
 
     def stored_among(self, space: Space, partition: int, keys: Sequence[bytes]) -> set[bytes]:
-        """As `Engine.stored_among`."""
-        # After a load in order there is nothing between new keys, which is found at once.
+        """Return the subset of ``keys`` that have a row. See `Engine.stored_among`."""
+        # During a bulk load in key order, no row is between the new keys. One query shows that.
         ends = (partition, min(keys), max(keys))
         if self._reader.row(_ANY_BETWEEN[space], ends) is None:
             return set()
-        # So that there are few different statements, which are kept prepared.
-        places = 1 << (len(keys) - 1).bit_length()
-        asked = [*keys, *[keys[-1]] * (places - len(keys))]
-        marks = ",".join("?" * places)
+        # Pad to a power of two, so that only a few distinct statements have to stay prepared.
+        padded_count = 1 << (len(keys) - 1).bit_length()
+        asked = [*keys, *[keys[-1]] * (padded_count - len(keys))]
+        marks = ",".join("?" * padded_count)
         query = f"SELECT key, 0 FROM {TABLES[space]} WHERE partition = ? AND key IN ({marks})"
         found = self._reader.rows_up_to(query, (partition, *asked), total_max=1)
         return {key for key, _ in found}
@@ -254,7 +262,7 @@ class SqliteTables:
         limit: int,
         within: KeyRange = ALL_KEYS,
     ) -> RowPage:
-        """As `Engine.scan`."""
+        """Return a page of a partition's rows. See `Engine.scan`."""
         assert limit >= 1
         left = within.after(start)
         stored = self._reader.rows_up_to(
@@ -265,7 +273,7 @@ class SqliteTables:
         rows: list[tuple[bytes, bytes]] = []
         damaged: list[bytes] = []
         for key, value, stored_checksum, _ in stored:
-            if _is_sound(value, space, partition, key, stored_checksum):
+            if _is_intact(value, space, partition, key, stored_checksum):
                 rows.append((key, value))
             else:
                 damaged.append(key)
@@ -273,39 +281,39 @@ class SqliteTables:
         return RowPage(tuple(rows), tuple(damaged), stored[-1][0] if is_cut else None)
 
     def value_bytes(self, space: Space, partition: int, key: bytes) -> int | None:
-        """The length of a row's value, damaged or not; None if there is no such row."""
+        """Return the length of a row's value, even if it is damaged, or None if there is no row."""
         row = self._reader.row(_LENGTH[space], (partition, key))
         return None if row is None else row[0]
 
     def keys(self, space: Space) -> Iterator[tuple[int, bytes]]:
-        """Partition and key of each row, from the last to the first; a new snapshot per page."""
+        """Yield the partition and key of each row, last first. Each page uses a new snapshot."""
         last: tuple[int, bytes] = (2**32, b"")
         while True:
             page = self._reader.rows_up_to(
                 f"SELECT partition, key, 1 FROM {TABLES[space]}"
                 " WHERE (partition, key) < (?, ?) ORDER BY partition DESC, key DESC",
                 last,
-                total_max=_KEYS_AT_ONCE,
+                total_max=_KEYS_PER_PAGE,
             )
             for partition, key, _ in page:
                 last = partition, key
                 yield last
-            if len(page) < _KEYS_AT_ONCE:
+            if len(page) < _KEYS_PER_PAGE:
                 return
 
     def stats(self) -> EngineStats:
-        """How much is stored."""
+        """Return the row counts and the total size of the tables."""
         return self.stats_after((), {})
 
     def stats_after(
         self, changes: Sequence[RowChange], weights: Mapping[Space, float]
     ) -> EngineStats:
-        """What `stats` would be after these changes, each of which stands for several of its space.
+        """Estimate the result of `stats` after a set of changes, of which ``changes`` is a sample.
 
-        ``weights`` says for how many.
+        ``weights`` gives, for each space, the number of changes that one sampled change represents.
         """
         lengths = [(_LENGTH[change.space], (change.partition, change.key)) for change in changes]
-        # From one snapshot: the changes may be on their way into the tables.
+        # Use one snapshot, because a checkpoint may be writing these changes concurrently.
         found = self._reader.each_row([*((_TOTAL, (space.value,)) for space in Space), *lengths])
         rows, sizes = {}, {}
         for space, total in zip(Space, found, strict=False):
@@ -319,7 +327,7 @@ class SqliteTables:
             if change.value is not None:
                 rows[change.space] += weight
                 sizes[change.space] += weight * (len(change.key) + len(change.value))
-        # A sample of many deletes may stand for more rows than there are.
+        # A sample with many deletes can represent more rows than exist.
         return EngineStats(
             records=max(0, round(rows[Space.RECORDS])),
             hints=max(0, round(rows[Space.HINTS])),
@@ -327,10 +335,10 @@ class SqliteTables:
         )
 
     def _totals(self) -> _Totals:
-        """The totals, read again if a batch has changed them since the last call."""
+        """Return the cached totals, after rereading them if a batch has changed them."""
         if not self._is_known:
-            self._is_known = True  # Before the read: a batch that comes now outdates it again.
-            with suppress(StorageError):  # Figures may be old; reads of rows report the error.
+            self._is_known = True  # Set before the read, so a concurrent batch can reset it.
+            with suppress(StorageError):  # Stale stats are fine. Row reads report the error.
                 self._known = self._read_totals()
         return self._known
 
@@ -344,13 +352,13 @@ class SqliteTables:
     # --- writing: the writer thread -------------------------------------------------------
 
     def apply(self, changes: Sequence[RowChange]) -> None:
-        """Store and remove, all or nothing; of two changes of one row the later one counts.
+        """Apply changes atomically. If a row changes twice, the later change wins.
 
-        Takes 1 to `CHANGES_PER_STATEMENT_MAX` changes. They are on disk once `sync` returns.
+        Accepts 1 to `CHANGES_PER_STATEMENT_MAX` changes. They are on disk once `sync` returns.
         """
         assert 1 <= len(changes) <= CHANGES_PER_STATEMENT_MAX
         longest = max(len(change.value or b"") for change in changes)
-        if self.allows_large_table and not self._has_large_table and longest > APART_BYTES:
+        if self.allows_large_table and not self._has_large_table and longest > INLINE_BYTES_MAX:
             with self._transaction():
                 begin_large_table(self._writer)
             self._has_large_table = self.has_large_to_move = True
@@ -364,15 +372,16 @@ class SqliteTables:
         else:
             with self._translating():
                 self._store(changes)
-        self._outdate()
+        self._invalidate()
 
     def _are_new(self, changes: Sequence[RowChange], longest: int) -> bool:
-        """Whether all are records for keys among which the table has none, as after a load.
+        """Return whether the changes are all new records, so that a bulk insert can store them.
 
-        Such rows take half the time: there is nothing to be looked up or replaced. Only many of
-        them are worth the further calls.
+        This requires that the table has no rows in the key ranges of the changes, which is typical
+        of a bulk load. A bulk insert takes half the time, because it has nothing to look up or
+        replace. The extra queries pay off only for many rows.
         """
-        if len(changes) < INSERTED_MIN or (longest > APART_BYTES and self._has_large_table):
+        if len(changes) < INSERTED_MIN or (longest > INLINE_BYTES_MAX and self._has_large_table):
             return False
         rows = [(change.partition, change.key) for change in changes]
         if not all(map(lt, rows, rows[1:])):
@@ -390,7 +399,7 @@ class SqliteTables:
             return self._writer.execute(query, ranges).fetchone() is None
 
     def _insert(self, changes: Sequence[RowChange]) -> None:
-        """Store new records, in the order of the table."""
+        """Bulk-insert new records, which must be in table order."""
         parameters: list[object] = []
         size_bytes = 0
         for change in changes:
@@ -408,7 +417,7 @@ class SqliteTables:
 
     def _store(self, changes: Sequence[RowChange]) -> None:
         parameters: list[object] = []
-        apart_bytes = APART_BYTES if self._has_large_table else math.inf
+        inline_bytes_max = INLINE_BYTES_MAX if self._has_large_table else math.inf
         for change in changes:
             space, partition, key, value = change.space, change.partition, change.key, change.value
             assert key, "keys are not empty"
@@ -417,49 +426,50 @@ class SqliteTables:
                 continue
             sum_ = checksum(space, partition, key, value)
             if len(value) >= LARGE_VALUE_BYTES and self._has_large_table:
-                place = PLACED + space
-                parameters += (place, partition, key, self._write_apart(value), sum_)
+                selector = PREWRITTEN_OFFSET + space
+                parameters += (selector, partition, key, self._write_large(value), sum_)
             else:
-                place = space if len(value) <= apart_bytes else -space
-                parameters += (place, partition, key, value, sum_)
+                selector = space if len(value) <= inline_bytes_max else -space
+                parameters += (selector, partition, key, value, sum_)
         rows = ",".join(["(?,?,?,?,?)"] * len(changes))
         self._writer.execute(f"INSERT INTO changes VALUES {rows}", parameters)
 
-    def _write_apart(self, value: bytes) -> int:
-        """Write a value into the table of large ones, within a transaction; returns its id.
+    def _write_large(self, value: bytes) -> int:
+        """Write a value to the table of large values, and return its id. Needs a transaction.
 
-        The sqlite3 module copies a parameter while no other thread can run: 20 ms for 16 MiB.
+        The value is written in chunks instead of being passed as a parameter, because the sqlite3
+        module blocks all other threads while it copies a parameter (20 ms for 16 MiB).
         """
         into = f"INSERT INTO {LARGE_TABLE} (value) VALUES (zeroblob(?))"
-        place = self._writer.execute(into, (len(value),)).lastrowid
-        assert place is not None, "a row was inserted"
+        value_id = self._writer.execute(into, (len(value),)).lastrowid
+        assert value_id is not None, "a row was inserted"
         rest = memoryview(value)
-        with self._writer.blobopen(LARGE_TABLE, "value", place) as blob:
+        with self._writer.blobopen(LARGE_TABLE, "value", value_id) as blob:
             while rest:
                 blob.write(rest[:WRITTEN_BYTES])
                 rest = rest[WRITTEN_BYTES:]
-        return place
+        return value_id
 
     def move_large(self, rows: int) -> None:
-        """Move large values of the next records from their own rows into the table for them.
+        """Move the next few inline large values into the table of large values.
 
-        Takes about as long as storing ``rows`` small records. How far it has come is stored in the
-        same transaction, so a restart goes on from there.
+        This takes about as long as storing ``rows`` small records. The progress is stored in the
+        same transaction, so the move resumes from there after a restart.
         """
         with self._transaction():
-            place = self._writer.execute(f"SELECT partition, key FROM {MOVED_TABLE}").fetchone()
+            cursor = self._writer.execute(f"SELECT partition, key FROM {MOVED_TABLE}").fetchone()
             large: list[tuple[int, bytes]] = []
-            # To look at a row costs a tenth of storing it.
+            # Examining a row costs a tenth as much as storing it.
             left = 10 * rows
             for partition, key, is_large, size_bytes in self._writer.execute(
                 "SELECT partition, key, typeof(value) = 'blob' AND length(value) > ?, length(value)"
                 " FROM records WHERE (partition, key) > (?, ?) ORDER BY partition, key",
-                (APART_BYTES, *place),
+                (INLINE_BYTES_MAX, *cursor),
             ):
-                place = partition, key
+                cursor = partition, key
                 left -= 1
                 if is_large:
-                    large.append(place)
+                    large.append(cursor)
                     left -= 10 * (1 + size_bytes // ROW_BYTES)
                 if left <= 0:
                     break
@@ -472,60 +482,60 @@ class SqliteTables:
             if left > 0:
                 self._writer.execute(f"DROP TABLE {MOVED_TABLE}")
             else:
-                self._writer.execute(f"UPDATE {MOVED_TABLE} SET partition = ?, key = ?", place)
+                self._writer.execute(f"UPDATE {MOVED_TABLE} SET partition = ?, key = ?", cursor)
         self.has_large_to_move = left <= 0
-        self._outdate()
+        self._invalidate()
 
     def sync(self, sequence: int | None = None) -> None:
-        """Wait until all that was applied is on disk, and store ``sequence`` with it, if given."""
-        # One synced commit syncs the log, and with it all earlier commits.
+        """Wait until all applied changes are on disk, and store ``sequence`` too if it is given."""
+        # One synced commit syncs SQLite's log, which includes all earlier commits.
         with self._translating():
             self._writer.execute("PRAGMA synchronous = FULL")
             try:
                 self._write_mark(sequence)
             finally:
                 self._writer.execute("PRAGMA synchronous = NORMAL")
-        self._outdate()
+        self._invalidate()
 
-    def _outdate(self) -> None:
-        self._reader.outdate()
+    def _invalidate(self) -> None:
+        self._reader.invalidate()
         self._is_known = False
 
     def _write_mark(self, sequence: int | None) -> None:
         number = "rows / 2" if sequence is None else str(sequence)
         with self._transaction():
-            # The lowest bit changes each time: without a change SQLite would sync nothing.
+            # Flip the lowest bit each time, because SQLite syncs nothing if nothing has changed.
             self._writer.execute(
                 f"UPDATE totals SET rows = {number} * 2 + 1 - rows % 2 WHERE space = {BATCHES}"
             )
 
     def checkpoint(self) -> None:
-        """Let SQLite's log start over from its front, unless another program reads from it."""
-        with self._translating(), self._reader.let_go():
-            # Any other kind waits for such a program, which may be a backup of an hour.
+        """Checkpoint SQLite's own log so that it can be reused, unless another program reads it."""
+        with self._translating(), self._reader.without_snapshot():
+            # Any other mode would wait for that program, which could be an hour-long backup.
             self._writer.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
 
     @property
-    def is_too_long(self) -> bool:
-        """Whether the file has so many pages without content that `shorten` is worth its while."""
+    def should_shrink(self) -> bool:
+        """Whether the file has enough free pages to make `shrink` worthwhile."""
         with self._translating():
             (free,) = self._writer.execute("PRAGMA freelist_count").fetchone()
             (pages,) = self._writer.execute("PRAGMA page_count").fetchone()
             (setting,) = self._writer.execute("PRAGMA auto_vacuum").fetchone()
         return bool(setting) and free > FREE_PAGES + pages // 8
 
-    def shorten(self, pages: int) -> None:
-        """Give pages without content back to the file system, which takes `checkpoint` as well."""
+    def shrink(self, pages: int) -> None:
+        """Return up to ``pages`` free pages to the file system, effective after `checkpoint`."""
         with self._translating():
-            # `execute` would end after the first page, as there is no row to be fetched.
+            # `execute` would stop after the first page, because the pragma returns no rows.
             self._writer.executescript(f"PRAGMA incremental_vacuum({pages})")
-        self._outdate()
+        self._invalidate()
 
     def close(self) -> None:
         """Release files and memory."""
         with self._translating():
             self._reader.close()
-            self._writer.close()  # The last connection checkpoints, and removes the log.
+            self._writer.close()  # Closing the last connection checkpoints and removes the log.
 
     @contextmanager
     def _translating(self) -> Iterator[None]:
@@ -548,14 +558,14 @@ class SqliteTables:
             raise
 
     def _roll_back(self) -> None:
-        # If this fails too, the first error is the one to raise; a transaction that stays open is
-        # reported by the next BEGIN.
+        # If the rollback fails too, the original error is the one to raise. The next BEGIN reports
+        # a transaction that has stayed open.
         with suppress(sqlite3.Error):
             if self._writer.in_transaction:
                 self._writer.execute("ROLLBACK")
 
     def _check(self) -> None:
-        """Check that the totals are those of the tables. O(rows): for tests."""
+        """Check that the totals match the tables, for tests. O(rows)."""
         totals = self._totals()
         for space in TABLES:
             counted = self._reader.row(_COUNT[space], ())
@@ -568,19 +578,19 @@ class SqliteTables:
 
 
 def checksum(space: Space, partition: int, key: bytes, value: bytes) -> int:
-    """The CRC-32 that is stored with a row."""
+    """Return the CRC-32 that is stored with a row."""
     header = crc32(_CHECKSUM_HEADER.pack(space, partition, len(key)))
     return crc32(value, crc32(key, header))
 
 
-def _is_sound(
+def _is_intact(
     value: object, space: Space, partition: int, key: bytes, stored_checksum: object
 ) -> TypeGuard[bytes]:
     return isinstance(value, bytes) and checksum(space, partition, key, value) == stored_checksum
 
 
-def _sound_value(space: Space, partition: int, key: bytes, row: Row) -> bytes:
+def _checked_value(space: Space, partition: int, key: bytes, row: Row) -> bytes:
     value, stored_checksum = row
-    if not _is_sound(value, space, partition, key, stored_checksum):
+    if not _is_intact(value, space, partition, key, stored_checksum):
         raise Damaged(f"a row of {space.name.lower()} fails its checksum: {key!r:.80}")
     return value

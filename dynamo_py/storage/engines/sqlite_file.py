@@ -1,18 +1,19 @@
-"""The SQLite file: how it is opened, which formats it has had, and what its errors mean.
+"""The SQLite file: opening it, upgrading its format, and translating its errors.
 
-The format is the pair (application id, user version), which SQLite keeps in the file's header. A
-file of another program, or of a newer version of this one, is refused before anything in it is
-changed; an older version is upgraded when the file is opened. A file without any table and with
-neither number is new, or the process ended while it was being made: its tables are created in one
+The format is identified by the application id and the user version in the file's header. A file
+from another program, or from a newer release, is rejected before anything in it is changed. A file
+in an older format is upgraded when it is opened. A file with no tables and neither number is either
+new, or was left by a process that exited while creating it. Its tables are then created in one
 transaction.
 
-    format 1  the number of batches is in a table of its own
-    format 2  it is in the table of totals
-    format 3  newer rows may be in a log beside the file, where older programs would not look
-    format 4  large values may be in a table of their own, to which their rows refer
+    format 1  the number of batches is in a separate table
+    format 2  the number of batches is in the table of totals
+    format 3  newer rows may be in a commit log, which older releases would not read
+    format 4  large values may be in a separate table, to which their rows refer
 
-A new file has format 3, and gets format 4 with the first value in that table. So a node can be put
-back to release 0.1 as long as it has not stored one (`NodeStorage.allow_large_table`).
+A new file has format 3, and is upgraded to format 4 when the first value is stored in the table of
+large values. Until then, the node can be downgraded to release 0.1
+(`NodeStorage.allow_large_table`).
 """
 
 from __future__ import annotations
@@ -32,23 +33,23 @@ FORMAT_VERSION = 3
 FORMAT_WITH_LARGE_TABLE = 4
 PAGE_BYTES = 8192
 CACHE_BYTES = 16 * 1024 * 1024
-"""For each of the two connections; beyond it the operating system's cache serves."""
+"""Page cache size of each of the two connections. The operating system's cache serves the rest."""
 
 LOG_FILE_BYTES = 64 * 1024 * 1024
-"""The size to which SQLite's log is cut when it starts over; up to there it is overwritten."""
+"""Size to which SQLite's log file is truncated when it is reset. A smaller file is overwritten."""
 
 BUSY_TIMEOUT_S = 1.0
 """How long to wait for another program that has locked the file, such as a backup."""
 
 REWRITTEN_BYTES_MAX = 64 * 1024 * 1024
-"""How much a file may hold that is written as a whole when it is opened."""
+"""Maximum amount of data in an older file that is rewritten on opening, so that it can shrink."""
 
 STATEMENTS_CACHED = 256
 SQLITE_VERSION_MIN = (3, 32, 0)
-"""The first version that allows 32,766 variables in a statement."""
+"""The first SQLite version that allows 32,766 variables in a statement."""
 
 BATCHES = 0
-"""The row of the table of totals that counts batches: no space has this number."""
+"""The key of the row in the ``totals`` table that counts batches. No space has this number."""
 
 TABLES: dict[Space, str] = {
     Space.RECORDS: "records",
@@ -56,14 +57,14 @@ TABLES: dict[Space, str] = {
     Space.META: "meta",
 }
 LARGE_TABLE = "large_values"
-"""Holds the values of rows of all spaces; each such row has the id in place of its value."""
+"""The table of large values for all spaces. A row with a large value holds its id instead."""
 MOVED_TABLE = "moved_until"
-"""Has the last record that was looked at while large values are moved into their table."""
+"""The table that records the last key examined while large values are moved out of their rows."""
 
 
 @contextmanager
 def opening(path: Path) -> Iterator[None]:
-    """Raise `DamagedStore` if the file turns out to be damaged while it is opened."""
+    """Translate errors while the file is being opened. Corruption becomes `DamagedStore`."""
     try:
         yield
     except sqlite3.Error as error:
@@ -77,7 +78,7 @@ def opening(path: Path) -> Iterator[None]:
 
 
 def open_writer(path: Path) -> sqlite3.Connection:
-    """The one connection that writes. Creates or upgrades the file where needed."""
+    """Open the only connection that writes, creating or upgrading the file if needed."""
     if sqlite3.sqlite_version_info < SQLITE_VERSION_MIN:
         needed = ".".join(map(str, SQLITE_VERSION_MIN))
         raise StorageError(
@@ -86,12 +87,12 @@ def open_writer(path: Path) -> sqlite3.Connection:
         )
     _check_header(path)
     try:
-        with suppress(FileNotFoundError):  # After a clean end there is no log.
+        with suppress(FileNotFoundError):  # There is no log after a clean shutdown.
             rewrite(path.with_name(f"{path.name}-wal"))
     except OSError as error:
         raise StorageError(f"{path}-wal could not be written ({error.strerror})") from error
-    with suppress(OSError):  # SQLite meets the same error.
-        create_private(path)  # SQLite gives the files beside it the same mode.
+    with suppress(OSError):  # SQLite will report the same error.
+        create_private(path)  # SQLite gives its auxiliary files the same permissions.
     try:
         writer = _connect(path, mode="rwc")
         try:
@@ -105,21 +106,21 @@ def open_writer(path: Path) -> sqlite3.Connection:
 
 
 def _check_header(path: Path) -> None:
-    """Raise `DamagedStore` for damage that SQLite would take for a newer format of its own."""
+    """Raise `DamagedStore` for header damage that SQLite would mistake for a newer format."""
     try:
         with path.open("rb") as file:
             header = file.read(100)
     except OSError:
-        return  # There is no file yet, or SQLite meets the same error.
+        return  # The file does not exist yet, or SQLite will report the same error.
     if len(header) == 100 and (max(header[18:20]) > 2 or int.from_bytes(header[44:48]) > 4):
         raise DamagedStore(f"{path} is damaged: its header is not sound")
 
 
 def open_reader(path: Path) -> sqlite3.Connection:
-    """The one connection that reads. It is opened read-only."""
+    """Open the only connection that reads, in read-only mode."""
     try:
         reader = _connect(path, mode="ro")
-        # A damaged row may claim to be text: it must fail its checksum, not its decoding.
+        # A damaged value may appear to be text. It must fail its checksum, not UTF-8 decoding.
         reader.text_factory = bytes
         return reader
     except sqlite3.Error as error:
@@ -131,8 +132,8 @@ def _connect(path: Path, *, mode: str) -> sqlite3.Connection:
         f"{path.absolute().as_uri()}?mode={mode}",
         uri=True,
         timeout=BUSY_TIMEOUT_S,
-        isolation_level=None,  # Transactions are begun and committed explicitly.
-        check_same_thread=False,  # Each batch may be written by another thread.
+        isolation_level=None,  # Transactions are started and committed explicitly.
+        check_same_thread=False,  # Each batch may be written by a different thread.
         cached_statements=STATEMENTS_CACHED,
     )
     connection.execute(f"PRAGMA cache_size = {-CACHE_BYTES // 1024}")
@@ -150,33 +151,33 @@ def _prepare(writer: sqlite3.Connection, path: Path) -> None:
     writer.execute("PRAGMA wal_autocheckpoint = 0")
     writer.execute(f"PRAGMA journal_size_limit = {LOG_FILE_BYTES}")
     writer.execute("PRAGMA fullfsync = ON")  # For macOS: see `durable_files.sync_file`.
-    # Some builds write zeros over what is deleted, so that this takes as long as storing it.
+    # Some SQLite builds overwrite deleted data with zeros, which is as slow as storing it.
     writer.execute("PRAGMA secure_delete = OFF")
-    # SQLite copies the pages that a statement changes, in case it fails half-way. By default the
-    # copies go into a file, which is made and removed for each batch.
+    # SQLite copies the pages that a statement changes, in case it fails midway. By default, the
+    # copies go into a temporary file, which would be created and removed for each batch.
     writer.execute("PRAGMA temp_store = MEMORY")
     if is_new:
         _create_tables(writer)
     else:
-        _check_if_noted(writer, path)
+        _check_if_marked(writer, path)
         if version_of(writer) < FORMAT_VERSION:
             _upgrade(writer)
         _allow_shrinking(writer)
-    # Release 0.1 ignores this table, and can read the file as long as it is empty.
+    # Release 0.1 ignores this table, and can read the file as long as the table is empty.
     writer.execute(
         f"CREATE TABLE IF NOT EXISTS {LARGE_TABLE} (id INTEGER PRIMARY KEY, value BLOB NOT NULL)"
     )
 
 
 def version_of(writer: sqlite3.Connection) -> int:
-    """The file's format."""
+    """Return the file's format number."""
     (version,) = writer.execute("PRAGMA user_version").fetchone()
     assert isinstance(version, int)
     return version
 
 
 def _is_new(writer: sqlite3.Connection, path: Path) -> bool:
-    """Whether the file has no tables yet. Raises `StorageError` for a format not known here."""
+    """Return whether the file has no tables yet. Raises `StorageError` for an unknown format."""
     (application_id,) = writer.execute("PRAGMA application_id").fetchone()
     version = version_of(writer)
     tables = {name for (name,) in writer.execute("SELECT name FROM sqlite_master")}
@@ -203,9 +204,10 @@ def _create_tables(writer: sqlite3.Connection) -> None:
             " value BLOB NOT NULL, checksum INTEGER NOT NULL,"
             " PRIMARY KEY (partition, key)) WITHOUT ROWID"
         )
-    # How much each table holds, updated in the transactions that change the tables. The row of
-    # batches has twice their number: its lowest bit gives a transaction without a batch something
-    # to write, and so a reason to sync. All of it is in one page, which each commit writes.
+    # The size of each table, updated in the same transactions as the tables. The `BATCHES` row
+    # holds twice the number of batches. Flipping its lowest bit gives an otherwise empty
+    # transaction something to write, which forces a sync. All totals fit in one page, which every
+    # commit writes.
     writer.execute("CREATE TABLE totals (space INTEGER PRIMARY KEY, rows INTEGER, bytes INTEGER)")
     numbers = [BATCHES, *(space.value for space in Space)]
     writer.executemany("INSERT INTO totals VALUES (?, 0, 0)", [(number,) for number in numbers])
@@ -215,7 +217,7 @@ def _create_tables(writer: sqlite3.Connection) -> None:
 
 
 def _upgrade(writer: sqlite3.Connection) -> None:
-    """Bring a file of format 1 or 2 to format 3."""
+    """Upgrade a file from format 1 or 2 to format 3."""
     writer.execute("BEGIN IMMEDIATE")
     if version_of(writer) == 1:
         writer.execute(f"INSERT INTO totals SELECT {BATCHES}, count, 0 FROM syncs")
@@ -225,38 +227,41 @@ def _upgrade(writer: sqlite3.Connection) -> None:
 
 
 def begin_large_table(writer: sqlite3.Connection) -> None:
-    """Give the file format 4, within a transaction. Large values of before are moved later."""
+    """Upgrade the file to format 4, within a transaction. Existing large values are moved later."""
     writer.execute(f"CREATE TABLE {MOVED_TABLE} (partition INTEGER, key BLOB)")
     writer.execute(f"INSERT INTO {MOVED_TABLE} VALUES (-1, x'')")
     writer.execute(f"PRAGMA user_version = {FORMAT_WITH_LARGE_TABLE}")
 
 
-def _damage_note(path: Path) -> Path:
-    """An empty file that is there once the store was found damaged while it was in use."""
+def _damage_marker(path: Path) -> Path:
+    """Return the path of the empty marker file that records damage found while in use."""
     return path.with_name(f"{path.name}-damaged")
 
 
-def _check_if_noted(writer: sqlite3.Connection, path: Path) -> None:
-    """Raise `DamagedStore` if damage was noted and is still there.
+def _check_if_marked(writer: sqlite3.Connection, path: Path) -> None:
+    """If the damage marker exists, check the whole file, and raise `DamagedStore` if it is damaged.
 
-    Only then is all of the file read: that takes a second or more for each GB.
+    The full check runs only in that case, because it takes at least a second per GB.
     """
-    note = _damage_note(path)
-    if note.exists():
+    marker = _damage_marker(path)
+    if marker.exists():
         (found,) = writer.execute("PRAGMA quick_check(1)").fetchone()
         if found != "ok":
             reason = found.splitlines()[-1]
             raise DamagedStore(f"{path} is damaged: check its disk ({reason})")
-        note.unlink()  # It was repaired.
+        marker.unlink()  # The file has been repaired.
 
 
 def translated_in_use(error: sqlite3.Error | MemoryError, path: Path) -> StorageError:
-    """As `translated`; notes damage for the next start, which cannot look for it everywhere."""
+    """Convert an error like `translated` does, and create the damage marker if it is corruption.
+
+    The marker makes the next start check the whole file, which is too slow to do at every start.
+    """
     if isinstance(error, MemoryError):
         return StorageError(f"{path} was not read or written: {explanation(error)}")
     if _is_damage(error):
         with suppress(OSError):
-            _damage_note(path).touch()
+            _damage_marker(path).touch()
     return translated(error, path)
 
 
@@ -266,9 +271,9 @@ def _is_damage(error: sqlite3.Error) -> bool:
 
 
 def _allow_shrinking(writer: sqlite3.Connection) -> None:
-    """Write a file of an earlier version once more, if that takes no longer than a second.
+    """Rewrite a file from an earlier release so that it can shrink, if that takes at most a second.
 
-    Only a file that was made with this setting, or is written as a whole, can become shorter.
+    A file can shrink only if it was created with ``auto_vacuum``, or completely rewritten with it.
     """
     (setting,) = writer.execute("PRAGMA auto_vacuum").fetchone()
     (used_bytes,) = writer.execute("SELECT sum(bytes) FROM totals").fetchone()
@@ -279,11 +284,11 @@ def _allow_shrinking(writer: sqlite3.Connection) -> None:
 
 
 def translated(error: sqlite3.Error, path: Path) -> StorageError:
-    """An error of SQLite as one of ours, in one line, with what to do about it."""
+    """Convert a SQLite error into a `StorageError` whose one-line message says what to do."""
     code = getattr(error, "sqlite_errorcode", 0)
     if code in (sqlite3.SQLITE_IOERR_FSYNC, sqlite3.SQLITE_IOERR_DIR_FSYNC):
         return SyncFailed(f"{path} could not be synced to disk: restart the node ({error})")
-    primary = code & 0xFF  # The rest of an extended code is detail.
+    primary = code & 0xFF  # The higher bits of an extended error code only add detail.
     if primary == sqlite3.SQLITE_FULL:
         return DiskFull(f"no room left to write {path}: free some space on its disk")
     if _is_damage(error):

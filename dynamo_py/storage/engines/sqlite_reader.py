@@ -1,12 +1,12 @@
-"""The one connection that reads the SQLite file. It keeps its snapshot from one read to the next.
+"""The only connection that reads the SQLite file. It reuses its snapshot between reads.
 
-Beginning and ending a read transaction takes SQLite longer than finding a row, since it locks and
-unlocks a shared file each time. So the snapshot is kept until the writer has committed something
-newer. A kept snapshot would hold back a checkpoint: during one, each read has a short snapshot of
-its own.
+Starting and ending a read transaction takes SQLite longer than finding a row, because it locks and
+unlocks a shared file each time. The snapshot is therefore kept until the writer commits something
+newer. An open snapshot would block a SQLite checkpoint, so during a checkpoint each read uses its
+own short snapshot.
 
-Threads: `SnapshotReader.outdate` and `SnapshotReader.let_go` are for the writer thread; any thread
-may read.
+Threads: only the writer thread calls `SnapshotReader.invalidate` and
+`SnapshotReader.without_snapshot`. Any thread may read.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ _LARGE = (
     f"SELECT CASE WHEN length(value) < {LARGE_VALUE_BYTES} THEN value END FROM {LARGE_TABLE}"
     " WHERE id = ?"
 )
-"""A large value, unless it is very large."""
+"""Selects a large value, or NULL if it is so large that it should be read as a blob instead."""
 
 Row: TypeAlias = tuple[Any, ...]
 
 
 class SnapshotReader:
-    """Each read sees everything that was committed before it."""
+    """Reads the SQLite file. Each read sees everything that was committed before the read."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -45,12 +45,12 @@ class SnapshotReader:
     def row(
         self, statement: str, parameters: Sequence[object], *, has_value: bool = False
     ) -> Row | None:
-        """The statement's only row, or None.
+        """Execute a query, and return its only row, or None.
 
-        With ``has_value`` a number in the first column is the id of a large value, which is
-        returned in its place.
+        With ``has_value``, an integer in the first column is the id of a large value, and is
+        replaced with that value.
         """
-        # Not by `_snapshot`, whose context would cost time: no other call is made as often.
+        # This inlines `_snapshot` to save time, because it is the most frequent call.
         with self._lock:
             try:
                 if not self._is_current:
@@ -65,17 +65,17 @@ class SnapshotReader:
                 raise translated_in_use(error, self._path) from error
         return found
 
-    def _large(self, place: int) -> object:
-        """The large value with this id, within a read; None if there is none."""
-        found = self._cursor.execute(_LARGE, (place,)).fetchone()
+    def _large(self, value_id: int) -> object:
+        """Return the large value with this id, or None. Call this only during a read."""
+        found = self._cursor.execute(_LARGE, (value_id,)).fetchone()
         if found is None or found[0] is not None:
             return None if found is None else found[0]
-        # A statement copies what it returns twice more.
-        with self._connection.blobopen(LARGE_TABLE, "value", place, readonly=True) as blob:
+        # Read it as a blob, because a query would copy the value two more times.
+        with self._connection.blobopen(LARGE_TABLE, "value", value_id, readonly=True) as blob:
             return blob.read()
 
     def each_row(self, queries: Iterable[tuple[str, Sequence[object]]]) -> list[Row | None]:
-        """As `row`, for many statements with their parameters, all from one snapshot."""
+        """Execute several queries on one snapshot, and return each query's only row, or None."""
         with self._snapshot():
             execute = self._cursor.execute
             return [execute(statement, parameters).fetchone() for statement, parameters in queries]
@@ -83,7 +83,7 @@ class SnapshotReader:
     def rows_up_to(
         self, statement: str, parameters: Sequence[object], *, total_max: int
     ) -> list[Row]:
-        """Rows until their last columns, which are numbers, add up to ``total_max``."""
+        """Return a query's rows until the sum of their last column reaches ``total_max``."""
         found: list[Row] = []
         total = 0
         with self._snapshot():
@@ -95,16 +95,16 @@ class SnapshotReader:
                     if total >= total_max:
                         break
             finally:
-                cursor.close()  # An unfinished statement would keep its read transaction.
+                cursor.close()  # An unfinished statement would keep its read transaction open.
         return found
 
-    def outdate(self) -> None:
-        """Something was committed: have the next read take a new snapshot."""
+    def invalidate(self) -> None:
+        """Make the next read take a new snapshot. Call this after each commit."""
         self._is_current = False
 
     @contextmanager
-    def let_go(self) -> Iterator[None]:
-        """Keep no snapshot from one read to the next within this context."""
+    def without_snapshot(self) -> Iterator[None]:
+        """End the current snapshot, and keep none between reads during the ``with`` block."""
         with self._lock:
             self._may_keep = False
             self._end()
@@ -131,7 +131,7 @@ class SnapshotReader:
                 raise translated_in_use(error, self._path) from error
 
     def _renew(self) -> None:
-        # Set before the snapshot is taken: a commit from here on outdates it again.
+        # Set this before taking the snapshot, so that a concurrent commit invalidates it again.
         self._is_current = True
         if self._connection.in_transaction:
             self._connection.execute("COMMIT")

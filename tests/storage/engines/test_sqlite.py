@@ -18,7 +18,7 @@ from dynamo_py.errors import Damaged, DiskFull, DynamoError, StorageError, SyncF
 from dynamo_py.storage.engine import DamagedStore, RowChange, Space
 from dynamo_py.storage.engines import sqlite as sqlite_module
 from dynamo_py.storage.engines.sqlite import (
-    APART_BYTES,
+    INLINE_BYTES_MAX,
     INSERTED_MIN,
     WRITTEN_BYTES,
     SqliteTables,
@@ -262,7 +262,7 @@ def format_and_large_values(path: Path) -> tuple[int, int]:
 
 
 def test_the_file_keeps_the_format_of_release_0_1_until_a_large_value_may_change_it(path: Path):
-    large = bytes(APART_BYTES + 1)
+    large = bytes(INLINE_BYTES_MAX + 1)
     with closing(SqliteTables(path)) as engine:
         engine.apply([put(b"before", large)])
         engine.allows_large_table = True
@@ -289,7 +289,7 @@ def test_large_values_of_release_0_1_are_moved_in_steps_that_a_restart_does_not_
         counts.append(format_and_large_values(path)[1])
     assert len(set(counts)) > 3, "not all at once"
     assert counts == sorted(counts)
-    assert counts[-1] == 1 + sum(len(value) > APART_BYTES for value in rows.values())
+    assert counts[-1] == 1 + sum(len(value) > INLINE_BYTES_MAX for value in rows.values())
 
 
 def test_very_large_values_are_written_in_pieces_and_replaced_like_others(path: Path):
@@ -489,7 +489,7 @@ def test_a_log_that_a_killed_process_has_left_is_rewritten(
 def test_a_read_during_a_checkpoint_does_not_hold_it_back(path: Path, read):
     with closing(SqliteTables(path)) as engine:
         engine.apply([put(b"a", b"1"), put(b"b", b"2")])
-        with engine._reader.let_go():
+        with engine._reader.without_snapshot():
             read(engine)
             checkpointed = engine._writer.execute("PRAGMA wal_checkpoint(RESTART)").fetchone()
         assert checkpointed[0] == 0, "busy"
