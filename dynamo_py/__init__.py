@@ -4,9 +4,9 @@
         carts = store.bucket("carts")
         done = await carts.put("alice", b"apples")
 
-`connect` reaches a cluster, `open_node` runs a node in this process; both give a `Store`. Here they
-are for trio programs; `dynamo_py.sync` has the same for programs without an event loop, and
-`dynamo_py.aio` for asyncio.
+`connect` connects to a cluster, and `open_node` runs a node inside your process. Both provide a
+`Store`. The functions in this module are for trio. Use `dynamo_py.sync` in synchronous programs,
+and `dynamo_py.aio` with asyncio.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ _MODULES = {
 
 
 def __getattr__(name: str) -> object:
-    """Import a name or a module on its first use: no program needs all, and trio takes long."""
+    """Import a name or submodule on first use, because few are needed and trio loads slowly."""
     module = f"{__name__}.{_MODULES.get(name, name)}"
     try:
         found = import_module(module)

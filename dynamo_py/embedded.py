@@ -1,6 +1,6 @@
-"""`open_node`: a node in the caller's own process, used like a cluster.
+"""`open_node`: runs a node inside the caller's process, with the same API as a cluster.
 
-`NodeThread` is the same for programs that do not run trio.
+`NodeThread` runs such an embedded node for programs that do not use trio.
 """
 
 from __future__ import annotations
@@ -45,19 +45,20 @@ from dynamo_py.wire.messages import Message
 @answers(OF_A_NODE)
 @dataclass(frozen=True, slots=True)
 class EmbeddedNode:
-    """A running node, and the store it serves."""
+    """A node that runs inside your process. Use its ``store`` to read and write data."""
 
     node: Node
     store: Store
 
     @property
     def addresses(self) -> dict[str, str]:
-        """The addresses at which it listens, by role; empty for a node that is alone."""
+        """The addresses on which the node listens, by role (``client``, ``peer`` or ``http``).
+        Empty for a standalone node that opens no port."""
         return self.node.addresses
 
 
 class EmbeddedRequests:
-    """Requests to a node in this process, without links or encoding."""
+    """Passes a store's requests directly to a node in this process, without sockets or encoding."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -65,21 +66,21 @@ class EmbeddedRequests:
         self._random = node.environment.random
         self._process = process_id()
         self.is_closed = False
-        """Whether the node has ended: then every request fails at once."""
+        """Whether the node has stopped. If so, every request fails immediately."""
 
     @property
     def cluster(self) -> str:
-        """As `Requests.cluster`."""
+        """See `Requests.cluster`."""
         return self._node.membership.state.cluster
 
     @property
     def cluster_id(self) -> str:
-        """As `Requests.cluster_id`."""
+        """See `Requests.cluster_id`."""
         return self._node.membership.state.cluster_id.hex()
 
     @property
     def partitions(self) -> int:
-        """The number of partitions of the ring."""
+        """The number of partitions in the ring."""
         return self._node.view.ring.partitions
 
     @property
@@ -88,54 +89,55 @@ class EmbeddedRequests:
         return self._node.view.client_digest
 
     def properties_of(self, bucket: str) -> BucketProperties:
-        """The properties of a bucket, as the node knows them."""
+        """Return a bucket's properties as the node currently knows them."""
         return self._node.view.buckets.properties_of(bucket)
 
     def bucket_set(self, entry: BucketEntry) -> None:
-        """Does nothing: the node knows what it has set."""
+        """Do nothing, because the node already knows the properties that it has set."""
 
     def partition_of(self, key: bytes) -> int:
-        """The partition in which a routing key lies."""
+        """Return the partition that contains a routing key."""
         return self._node.view.partition_of(key)
 
     def coordinator_of(self, partition: int) -> str:
-        """This node carries out all requests."""
+        """Return an empty address, because the embedded node coordinates all requests."""
         return ""
 
     def write_id(self) -> bytes:
-        """As `Requests.write_id`."""
+        """See `Requests.write_id`."""
         return self._random.getrandbits(128).to_bytes(16, "big")
 
     def monotonic(self) -> float:
-        """The node's steady clock."""
+        """Return the time of the node's monotonic clock, in seconds."""
         return self._node.environment.clock.monotonic()
 
     async def pause(self, seconds_max: float) -> None:
-        """As `Requests.pause`."""
+        """See `Requests.pause`."""
         await trio.sleep(self._random.uniform(0, seconds_max))
 
     def shield(self) -> trio.CancelScope:
-        """As `Requests.shield`."""
+        """See `Requests.shield`."""
         return trio.CancelScope(shield=True)
 
     def wakeup(self) -> TrioWakeup:
-        """As `Requests.wakeup`."""
+        """See `Requests.wakeup`."""
         return TrioWakeup()
 
     async def run_to_end(self, task: Task) -> None:
-        """As `Requests.run_to_end`."""
+        """See `Requests.run_to_end`."""
         await run_to_end(task)
 
     async def in_parallel(self, task: Task, count: int) -> None:
-        """As `Requests.in_parallel`."""
+        """See `Requests.in_parallel`."""
         await in_parallel(task, count)
 
     def repeat(self, step: Step, delay_s: float) -> Callable[[], None]:
-        """As `Requests.repeat`."""
+        """See `Requests.repeat`."""
         return repeat_in(self._node.nursery, step, delay_s)
 
     async def ask(self, message: Message, *, timeout_s: float) -> Message:
-        """Have the node carry out ``message``; raises its error."""
+        """Execute ``message`` on the node and return the reply. Raises the node's error on
+        failure."""
         if self.is_closed:
             raise store_closed()
         if self._process != process_id():
@@ -153,15 +155,18 @@ async def open_node(
     codec: str | None = None,
     **fields: Any,
 ) -> AsyncIterator[EmbeddedNode]:
-    """Run a node in this process while the body runs; ``node.store`` is its store.
+    """Run a node inside this process for the duration of an ``async with`` block.
 
-    ``fields`` are those of `dynamo_py.NodeConfig`. Alone the node opens no listener and
-    needs no other node. With ``seeds``, peer addresses of a cluster's nodes, it joins that
-    cluster, and listens for its peers at ``peer_listen`` (any free port by default). ``codec`` is
-    for buckets that name none.
+    The node keeps its data in ``data_dir``. Use ``node.store`` to read and write it.
 
-    Raises `WrongState` where another process uses the directory or the cluster refuses the
-    node, `InvalidRequest` for wrong fields. An exception of the body leaves as it is.
+    - ``seeds``: the peer addresses of nodes in a cluster to join. The node then listens for its
+      peers at ``peer_listen``, by default on any free port. Without seeds, the node runs standalone
+      and opens no port by default.
+    - ``codec``: the default codec for buckets that do not have their own.
+    - ``fields``: any other settings of `dynamo_py.NodeConfig`, as keyword arguments.
+
+    Raises `WrongState` if another process is using the directory or the cluster rejects the node,
+    and `InvalidRequest` for an invalid setting. An exception from the block propagates unchanged.
     """
     if not isinstance(data_dir, str | os.PathLike):
         raise InvalidRequest(f"data_dir: the path of a directory, not {data_dir!r}")
@@ -190,20 +195,20 @@ async def open_node(
 
 
 class NodeThread:
-    """A node on a trio thread of its own.
+    """An embedded node that runs in its own trio thread.
 
-    Clients of the same process connect through pairs of sockets that `connect` makes.
+    Clients in the same process talk to it over socket pairs, which `connect` creates.
     """
 
     def __init__(self, **options: Any) -> None:
-        """Begin to start the node. ``options`` are those of `open_node`."""
+        """Start the node's thread without waiting for the node. ``options`` go to `open_node`."""
         self.addresses: dict[str, str] = {}
-        """As `EmbeddedNode.addresses`."""
+        """See `EmbeddedNode.addresses`."""
         self._options = options
         self._process = process_id()
         self._is_serving = False
         self._failure: BaseException | None = None
-        """What has ended the node."""
+        """The exception that stopped the node, if any."""
         self._started: SimpleQueue[BaseException | None] = SimpleQueue()
         self._starting = trio.CancelScope()
         self._ending = trio.Event()
@@ -214,35 +219,35 @@ class NodeThread:
         )
         self._thread.start()
         self._token = tokens.get()
-        atexit.register(self.close)  # Else the thread would go on while the process exits.
+        atexit.register(self.close)  # Otherwise the thread would keep running during exit.
 
     def wait_started(self) -> None:
-        """Return once the node serves; raises what `open_node` raises."""
+        """Block until the node is serving. If `open_node` failed, raise its exception."""
         failure = self._started.get()
         if failure is not None:
             raise failure
 
     def connect(self, address: str, timeout_s: float) -> socket.socket:
-        """A new connection to the node; raises `NodeUnavailable` once that has ended."""
+        """Return a new connection to the node. Raises `NodeUnavailable` if the node has stopped."""
         if self._process != process_id():
             raise NodeUnavailable("the node runs in the process that this one was forked from")
-        ours, its = socket.socketpair()
+        ours, theirs = socket.socketpair()
         try:
-            self._token.run_sync_soon(self._hand_over, its)
+            self._token.run_sync_soon(self._hand_over, theirs)
         except trio.RunFinishedError:
             ours.close()
-            its.close()
+            theirs.close()
             raise NodeUnavailable(f"the node has ended: {self._failure or 'closed'}") from None
         return ours
 
     def _hand_over(self, connected: socket.socket) -> None:
         try:
             self._arrived.send_nowait(connected)
-        except trio.BrokenResourceError:  # The node is ending, and accepts no more.
+        except trio.BrokenResourceError:  # The node is stopping, and accepts no more connections.
             connected.close()
 
     def close(self) -> None:
-        """End the node as `open_node` does; raises what has ended it earlier, if anything has."""
+        """Shut the node down cleanly. If it has failed since it started, raise that exception."""
         if self._process != process_id():
             return
         atexit.unregister(self.close)
@@ -266,7 +271,7 @@ class NodeThread:
             async with open_node(**self._options) as node, background() as nursery:
                 self._is_serving = True
                 self.addresses = node.addresses
-                nursery.start_soon(node.node.serve, _Handed(self._arriving))
+                nursery.start_soon(node.node.serve, _InProcessListener(self._arriving))
                 self._started.put(None)
                 await self._ending.wait()
 
@@ -276,8 +281,8 @@ class NodeThread:
             self._starting.cancel()
 
 
-class _Handed:
-    """Connections that another thread has handed over, in place of those to a port."""
+class _InProcessListener:
+    """A listener that accepts sockets from other threads of this process instead of from a port."""
 
     address = "this process"
 
@@ -285,11 +290,11 @@ class _Handed:
         self._arriving = arriving
 
     async def accept(self) -> Connection:
-        """The next one."""
+        """Wait for the next socket, and return it as a connection."""
         return TcpConnection(await self._arriving.receive(), self.address)
 
     async def aclose(self) -> None:
-        """Close those that nobody has accepted, and have later ones refused."""
+        """Close the sockets that have not been accepted yet, and reject any further sockets."""
         with suppress(trio.WouldBlock):
             while True:
                 self._arriving.receive_nowait().close()
@@ -297,6 +302,6 @@ class _Handed:
 
 
 def of_one_node(ring: Ring) -> Ring:
-    """``ring`` for a client that asks the node in its own process, and no other."""
+    """Return ``ring`` without client addresses, so that a client uses only its embedded node."""
     nodes = [node._replace(client_address="") for node in ring.nodes]
     return msgspec.structs.replace(ring, nodes=nodes)

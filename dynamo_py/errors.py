@@ -1,13 +1,14 @@
-"""The errors that users of the store meet: a small tree, each error with its facts.
+"""The exceptions that the store raises. All of them derive from `DynamoError`.
 
-Two facts are on every error:
+Every error has two attributes that help a caller decide whether to retry:
 
-* ``retryable``: whether the same call, made again, may succeed;
-* ``outcome``: whether a write may have happened. ``"not_applied"`` means that it did not.
-  ``"unknown"`` means that some replica may hold it, and that it may still spread to the others.
-  A missed quorum is *unknown*, not "failed" (DeCandia et al. 2007, section 4.5).
+- ``retryable``: whether the same call may succeed later.
+- ``outcome``: whether a write may have been applied. ``"not_applied"`` means that it was not.
+  ``"unknown"`` means that a replica may hold the write, and that it may still spread to the others.
+  A missed quorum therefore has an *unknown* outcome, not a failed one (DeCandia et al. 2007,
+  section 4.5).
 
-`dynamo_py.wire.failures` sends them to the other side of a connection.
+`dynamo_py.wire.failures` encodes these errors to send them over a connection.
 """
 
 from __future__ import annotations
@@ -20,23 +21,26 @@ import msgspec
 from dynamo_py.observability.printable import printable
 
 UNREADABLE = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
-"""What msgspec raises for bytes that are not what they should be. They may come from anybody."""
+"""The exceptions that msgspec raises for malformed input, which may come from an untrusted peer."""
 
 Outcome = Literal["not_applied", "unknown"]
-"""What is known of a write after an error."""
+"""The fate of a write that raised an error. See `DynamoError`."""
 
 E = TypeVar("E", bound=BaseException)
 D = TypeVar("D", bound="DynamoError")
 
 
 class DynamoError(Exception):
-    """The base of all errors of the store."""
+    """The base class of all errors that the store raises.
+
+    Check ``retryable`` and ``outcome`` to decide whether it is safe to retry the call.
+    """
 
     retryable: ClassVar[bool] = False
     """Whether the same call may succeed later."""
     outcome: Outcome = "not_applied"
-    """What is known of a write: ``"not_applied"`` if it has not happened and will not,
-    ``"unknown"`` if it may have happened, or may still happen."""
+    """Whether a failed write may have taken effect. ``"not_applied"`` means that it was not applied
+    and never will be. ``"unknown"`` means that it may have been applied, or may still be."""
     _is_settled = False
 
     def __init__(self, message: str, *, outcome: Outcome | None = None) -> None:
@@ -45,25 +49,27 @@ class DynamoError(Exception):
             self.outcome = outcome
 
     def __reduce__(self) -> tuple[object, ...]:
-        """Keep the facts in copies and pickles, which rebuild exceptions from ``args`` alone."""
+        """Preserve the attributes in copies and pickles. By default, only ``args`` would
+        survive."""
         return _rebuilt, (type(self), self.args, self.__dict__)
 
     @property
     def message(self) -> str:
-        """One line for people: what happened, and what to do next. Names in it are `printable`."""
+        """A one-line explanation of what happened and what to do next. Unprintable characters in it
+        are escaped."""
         return str(self.args[0])
 
     def facts(self) -> dict[str, object]:
-        """The error's further attributes, ready for JSON."""
+        """Return the attributes that are specific to this class of error, as a JSON-ready dict."""
         return {}
 
 
 def without_frames(error: E) -> E:
-    """``error``, without its traceback and those of its causes.
+    """Remove the tracebacks from ``error`` and its causes, and return it.
 
-    The frames of a traceback hold all their local variables, large values too, and often the error
-    itself. Such a cycle stays in memory for hours (`dynamo_py.runtime.loop.garbage`). Call this
-    before an error is stored, or sent as a reply.
+    The frames of a traceback keep all their local variables alive, including large values and often
+    the error itself. Such a reference cycle stays in memory for hours (see
+    `dynamo_py.runtime.loop.garbage`). Call this before you store an error or send it as a reply.
     """
     cause: BaseException | None = error
     while cause is not None:
@@ -73,7 +79,7 @@ def without_frames(error: E) -> E:
 
 
 def settled(error: D) -> D:
-    """Mark the refusal of a write as valid for all of its attempts, including future ones."""
+    """Mark a write's rejection as final: no attempt of the write was applied, or ever will be."""
     error._is_settled = True
     return error
 
@@ -84,11 +90,12 @@ def is_settled(error: DynamoError) -> bool:
 
 
 def with_final_outcome(error: D, *, is_write: bool = True, has_earlier_attempt: bool = False) -> D:
-    """Return the error of one attempt with the outcome of the whole request.
+    """Turn the error of one attempt into the error of the whole request, correcting its outcome.
 
-    This is the only place that changes an outcome. ``is_write`` is False if the request cannot have
-    changed anything. ``has_earlier_attempt`` says that an earlier attempt may have been applied, or
-    may still be. Requests of a batch share errors, so a changed one is a copy.
+    This is the only function that changes an outcome. Pass ``is_write=False`` if the request cannot
+    have changed anything, and ``has_earlier_attempt=True`` if an earlier attempt may have been
+    applied, or may still be. If the outcome changes, the result is a copy, because the requests of
+    a batch share their errors.
     """
     outcome: Outcome = error.outcome
     if error._is_settled or not is_write:
@@ -98,7 +105,7 @@ def with_final_outcome(error: D, *, is_write: bool = True, has_earlier_attempt: 
     if outcome == error.outcome:
         return error
     args = error.args
-    if outcome == "unknown":  # The message may advise to try again.
+    if outcome == "unknown":  # The original message may advise a retry, so add a warning.
         args = (f"{error.message} (but an earlier attempt may have been applied)",)
     return _rebuilt(type(error), args, error.__dict__ | {"outcome": outcome})
 
@@ -111,9 +118,10 @@ def _rebuilt(kind: type[D], args: tuple[object, ...], attributes: dict[str, obje
 
 
 class QuorumNotMet(DynamoError):
-    """Fewer than ``required`` replicas answered: those in ``acked``. A write may have happened.
+    """Too few replicas replied to meet the read or write quorum. A write may still be applied.
 
-    ``down`` names the nodes that are down, if the quorum cannot be met without them.
+    ``required`` is the number of replicas that were needed, and ``acked`` names the nodes that
+    replied. If the quorum cannot be met because nodes are down, ``down`` names those nodes.
     """
 
     retryable = True
@@ -138,7 +146,11 @@ class QuorumNotMet(DynamoError):
 
 
 class NodeUnavailable(DynamoError, ConnectionError):
-    """There is no connection, or it was lost. ``reasons`` has the reason for each address."""
+    """No node could be reached, or the connection was lost.
+
+    ``reasons`` maps each address to the reason why it failed. Check ``outcome`` to see whether a
+    write may have been applied.
+    """
 
     retryable = True
     outcome: Outcome = "unknown"
@@ -158,7 +170,7 @@ class NodeUnavailable(DynamoError, ConnectionError):
 
 
 class DeadlineExceeded(DynamoError, TimeoutError):
-    """The call did not end within its timeout. A write may have happened."""
+    """The call did not finish within its timeout. A write may still be applied."""
 
     retryable = True
     outcome: Outcome = "unknown"
@@ -167,9 +179,9 @@ class DeadlineExceeded(DynamoError, TimeoutError):
 class WriteExpired(DynamoError):
     """A write to a strong bucket reached its coordinator too late to be applied.
 
-    Clients send such a write again by themselves if it is known not to have happened. You see this
-    error only when that fails, or when the ``outcome`` is ``"unknown"``. ``now_ms`` is the time
-    from which the client takes its next write id.
+    The client resends such a write automatically if it is known not to have been applied. You see
+    this error only if resending fails too, or if the ``outcome`` is ``"unknown"``. ``now_ms`` is
+    the cluster's time, which the client uses for its next write id.
     """
 
     def __init__(self, message: str, *, now_ms: int = 0, outcome: Outcome | None = None) -> None:
@@ -181,7 +193,10 @@ class WriteExpired(DynamoError):
 
 
 class Overloaded(DynamoError):
-    """Refused before any work was done: try again after ``retry_after`` seconds."""
+    """A node was too busy, and rejected the request without starting it.
+
+    Retry after ``retry_after`` seconds.
+    """
 
     retryable = True
 
@@ -196,7 +211,10 @@ class Overloaded(DynamoError):
 
 
 class SiblingsFound(DynamoError):
-    """One value was asked for and there are ``count``: merge them, and put the result."""
+    """You asked for one value, but the key has ``count`` conflicting values (siblings).
+
+    Merge the values and put the result with the context of your read, or use a resolver.
+    """
 
     def __init__(self, message: str, *, count: int) -> None:
         super().__init__(message)
@@ -207,9 +225,9 @@ class SiblingsFound(DynamoError):
 
 
 class SomeFailed(DynamoError):
-    """Some of the keys that were written at once failed: ``errors`` has the error of each.
+    """A bulk write or delete failed for some keys. ``errors`` maps each of them to its error.
 
-    The other keys were written. ``outcome`` is ``"unknown"`` if that of any error is.
+    All other keys were written. ``outcome`` is ``"unknown"`` if any of the errors has that outcome.
     """
 
     def __init__(self, errors: Mapping[str | bytes, DynamoError]) -> None:
@@ -224,7 +242,10 @@ class SomeFailed(DynamoError):
 
 
 class TooManySiblings(DynamoError):
-    """A put would leave too many siblings: get the key, merge its values, put with the context."""
+    """A put was rejected because it would leave the key with too many siblings.
+
+    Read the key, merge its values, and put the result with the context of that read.
+    """
 
     def __init__(self, message: str, *, count: int, limit: int) -> None:
         super().__init__(message)
@@ -236,22 +257,22 @@ class TooManySiblings(DynamoError):
 
 
 class InvalidRequest(DynamoError, ValueError):
-    """The request can never succeed: a wrong key, value, bucket name, quorum or setting."""
+    """A key, value, bucket name, quorum or setting is invalid, so the request can never succeed."""
 
 
 class PermissionDenied(DynamoError, PermissionError):
-    """The credential is wrong, or its user may not do this."""
+    """The credential is wrong, or the user lacks the right that this request needs."""
 
 
 class WrongState(DynamoError):
-    """The node or the cluster is in a state in which it refuses this."""
+    """The key, node or cluster is not in a state that allows the request."""
 
 
 class ConditionFailed(WrongState):
-    """The key has been written since the caller has read it, and this write asked for that."""
+    """A compare-and-set failed because the key has changed since you read it."""
 
     found: Any = None
-    """In a strong bucket what there is now, as a get returns it; None elsewhere."""
+    """In a strong bucket, the key's current state as a `Fetched`. None in other buckets."""
 
     def __init__(
         self,
@@ -263,11 +284,12 @@ class ConditionFailed(WrongState):
         waiters_ahead: int = 0,
         outcome: Outcome | None = None,
     ) -> None:
-        """``record`` is what there is now, encoded, as base64; empty if there is nothing.
+        """``record`` is the key's current record in base64, or empty if the key has none.
 
-        ``now_ms`` is the time by which its values expire, and 0 where the node says nothing of the
-        key. If the key is a lock, ``age_ms`` is a lower bound on the age of its value, and
-        ``waiters_ahead`` is the number of clients that have waited longer for it.
+        ``now_ms`` is the node's time, which determines whether the record's values have expired. It
+        is 0 if the node did not report the key's state. If the key is a lock, ``age_ms`` is a lower
+        bound on the age of its value, and ``waiters_ahead`` is the number of clients that have
+        waited longer for it.
         """
         super().__init__(message, outcome=outcome)
         self.record = record
@@ -285,7 +307,7 @@ class ConditionFailed(WrongState):
 
 
 class Locked(WrongState):
-    """Another program holds the lock, and has not released it in time."""
+    """Another program holds the lock, and did not release it while you were waiting."""
 
     retryable = True
     holder: str = ""
@@ -301,14 +323,15 @@ class Locked(WrongState):
 
 
 class LockLost(WrongState):
-    """The lock was not renewed in time, and another program has taken it since."""
+    """You no longer hold the lock: it was deleted, or it expired and another program took it."""
 
 
 class NodeRemoved(WrongState):
-    """This node has left its cluster or was removed from it, which is final.
+    """This node has left its cluster or was removed from it, and cannot return.
 
-    Started on an empty directory it can join as a new node. ``standing`` is that of the node that
-    has refused this one (`dynamo_py.cluster.joining.removal`), or empty.
+    If you start it with an empty data directory, it can join as a new node. ``standing`` is the
+    rank of the node that rejected this node, or empty. The rank decides which node stops if two
+    nodes have removed each other (see `dynamo_py.cluster.joining.removal`).
     """
 
     def __init__(self, message: str, *, standing: str = "", outcome: Outcome | None = None) -> None:
@@ -320,29 +343,29 @@ class NodeRemoved(WrongState):
 
 
 class ProtocolError(DynamoError):
-    """The other side sent what the protocol does not allow, or speaks another version of it."""
+    """The other side violated the protocol, or uses an incompatible version of it."""
 
 
 class StorageError(DynamoError):
-    """A node could not read or write its disk. Another node may be able to do it."""
+    """A node could not read or write its disk. The request may succeed on another node."""
 
     retryable = True
     outcome: Outcome = "unknown"
 
 
 class Damaged(StorageError):
-    """A record is there, but its checksum is wrong."""
+    """A stored record failed its checksum."""
 
     retryable = False
 
 
 class DiskFull(StorageError):
-    """The disk is full: the node refuses writes until there is room."""
+    """A node's disk is full. The node rejects writes until space becomes available."""
 
 
 class SyncFailed(StorageError):
-    """An fsync failed: the node refuses writes until it is restarted.
+    """An fsync failed on a node. The node rejects writes until it is restarted.
 
-    A second fsync that succeeds would prove nothing about the pages that the first one lost
-    (Rebello et al. 2020, "Can Applications Recover from fsync Failures?").
+    The node does not retry, because a successful second fsync would prove nothing about the pages
+    that the first one lost (Rebello et al. 2020, "Can Applications Recover from fsync Failures?").
     """

@@ -1,16 +1,16 @@
-"""Traces by OpenTelemetry, from a client over the coordinator to the replicas.
+"""OpenTelemetry tracing that follows a request from the client to the coordinator and replicas.
 
-A program calls `instrument` before it connects. Programs and nodes that are started by
-``opentelemetry-instrument`` need no call.
+Call `instrument` before you connect. Programs and nodes that you start with
+``opentelemetry-instrument`` do not need this call. A request produces these spans:
 
-    client        ``get carts``            begins a span, within the program's own if there is one
-    coordinator   ``coordinate get``       on the node that the client has asked
-    replica       ``replica get``          on each other node that the coordinator asks, or that a
-                                           client asks for its own copy
+    client        ``get carts``         a child of the program's current span, if there is one
+    coordinator   ``coordinate get``    on the node that received the client's request
+    replica       ``replica get``       on each other node that the coordinator queries, and on
+                                        each replica that a client reads directly
 
-The span's identity goes with the request, over HTTP as the header ``traceparent``. Nodes continue
-traces, and begin none. Spans name buckets, never keys or values. A trace that is not sampled costs
-nodes nothing: it is not sent.
+The trace context travels with the request; over HTTP, it is in the ``traceparent`` header. Nodes
+continue traces, but never start one. Spans contain bucket names, but never keys or values. A trace
+that is not sampled is not sent, so it costs the nodes nothing.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ try:
     from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 except ModuleNotFoundError as error:
     raise ImportError(
-        f'dynamo_py.opentelemetry needs {error.name}: pip install "dynamo-py[opentelemetry]"',
+        f"dynamo_py.opentelemetry needs {error.name}: pip install opentelemetry-distro",
         name=error.name,
     ) from None
 
@@ -60,25 +60,26 @@ C = TypeVar("C", bound=Callable[..., object])
 
 SYSTEM = "dynamo-py"
 WAITING_MAX = 10_000
-"""How many traces are kept for requests that have not begun. Some never begin: they time out."""
+"""Maximum number of trace contexts kept for requests that have not started yet. A bound is needed
+because some requests time out and never start."""
 _TRACED = NUMBERS[Traced]
 _COORDINATED = (Get, Put, Scan)
 _CONTINUED = (*_COORDINATED, GetCopy, ReplicaGets, ReplicaPuts)
-"""The requests that are sent with their trace: nodes record spans for nothing else."""
+"""The requests that carry a trace context. Nodes record spans only for these requests."""
 
 _w3c = TraceContextTextMapPropagator()
 
 
 def instrument(tracer_provider: trace.TracerProvider | None = None) -> None:
-    """Record traces of all stores and nodes that this program opens from now on.
+    """Enable tracing for all stores and nodes that this program opens from now on.
 
-    Without a ``tracer_provider`` the program's own one is used.
+    ``tracer_provider`` defaults to OpenTelemetry's global tracer provider.
     """
     tracing.record_by(_Recorder(trace.get_tracer("dynamo_py", tracer_provider=tracer_provider)))
 
 
 def uninstrument() -> None:
-    """Record no traces of stores and nodes that are opened from now on."""
+    """Disable tracing for stores and nodes that are opened from now on."""
     tracing.record_by(tracing.Recorder())
 
 
@@ -95,7 +96,7 @@ class Instrumentor:
 
 
 class _Recorder(tracing.Recorder):
-    """Returns observing objects."""
+    """Wraps the components of clients and nodes in proxies that record spans."""
 
     def __init__(self, tracer: Tracer) -> None:
         self._tracer = tracer
@@ -122,23 +123,24 @@ class _Recorder(tracing.Recorder):
         return cast(T, _Routes(routes, self._tracer))
 
 
-class _Observing:
-    """Stands for the observed object. What a subclass does not define comes from that object."""
+class _Proxy:
+    """A proxy that forwards every attribute that its subclass does not define to a wrapped
+    object."""
 
     def __init__(self, observed: Any, tracer: Tracer | None = None) -> None:
-        self._observed = observed
+        self._wrapped = observed
         self._tracer = cast(Tracer, tracer)
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._observed, name)
+        return getattr(self._wrapped, name)
 
 
 # --- clients --------------------------------------------------------------------------------------
 
 
-class _Requests(_Observing):
+class _Requests(_Proxy):
     async def ask(self, message: Message, *, timeout_s: float) -> Message:
-        operation, bucket = _about(message)
+        operation, bucket = _operation_and_bucket(message)
         attributes = {"db.system.name": SYSTEM, "db.operation.name": operation}
         if bucket:
             attributes["db.collection.name"] = bucket
@@ -146,7 +148,7 @@ class _Requests(_Observing):
             f"{operation} {bucket}".strip(), kind=SpanKind.CLIENT, attributes=attributes
         ) as span:
             try:
-                return cast(Message, await self._observed.ask(message, timeout_s=timeout_s))
+                return cast(Message, await self._wrapped.ask(message, timeout_s=timeout_s))
             except DynamoError as error:
                 _mark_error(span, message, error)
                 raise
@@ -160,8 +162,8 @@ def _mark_error(span: Span, message: Message, error: DynamoError) -> None:
         span.set_attribute("error.type", type(error).__name__)
 
 
-def _about(message: Message) -> tuple[str, str]:
-    """The name of the operation, and that of the bucket; empty if it concerns none."""
+def _operation_and_bucket(message: Message) -> tuple[str, str]:
+    """Return the operation's name and the bucket's name, which is empty if there is no bucket."""
     operation = type(message).__name__.lower()
     if isinstance(message, Put) and message.value is None:
         operation = "delete"
@@ -170,25 +172,25 @@ def _about(message: Message) -> tuple[str, str]:
     return operation, bucket.decode(errors="replace")
 
 
-# --- between the sides ----------------------------------------------------------------------------
+# --- propagation between processes ----------------------------------------------------------------
 
 
-class _Links(_Observing):
-    """Sends the current span with each request, and restores it when the answer arrives."""
+class _Links(_Proxy):
+    """Sends the current span with each request, and restores it when the reply arrives."""
 
     def request(self, address: str, message: Message, *, on_reply: OnReply, **others: Any) -> None:
         sent = _with_span(message)
         if sent is not message:
             on_reply = _in_this_context(on_reply)
-        self._observed.request(address, sent, on_reply=on_reply, **others)
+        self._wrapped.request(address, sent, on_reply=on_reply, **others)
 
     async def ask(self, address: str, message: Message, *, wait_s: float) -> Message:
-        reply = await self._observed.ask(address, _with_span(message), wait_s=wait_s)
+        reply = await self._wrapped.ask(address, _with_span(message), wait_s=wait_s)
         return cast(Message, reply)
 
 
 def _with_span(message: Message) -> Message:
-    """``message`` with the current span, if that is sampled."""
+    """Wrap ``message`` with the current span's context, if the span is sampled."""
     if not isinstance(message, _CONTINUED) or not _is_sampled():
         return message
     headers: dict[str, str] = {}
@@ -197,7 +199,7 @@ def _with_span(message: Message) -> Message:
 
 
 def _in_this_context(call: C) -> C:
-    """``call`` for later, within the span that is current now."""
+    """Wrap ``call`` so that, whenever it runs, it runs within the span that is current now."""
     return cast(C, partial(copy_context().run, call))
 
 
@@ -206,15 +208,15 @@ def _is_sampled() -> bool:
     return span.is_valid and span.trace_flags.sampled
 
 
-class _Timers(_Observing):
+class _Timers(_Proxy):
     def schedule(self, steps: Sequence[tuple[float, Callable[[], None]]]) -> Any:
         if _is_sampled():
             steps = [(after_s, _in_this_context(call)) for after_s, call in steps]
-        return self._observed.schedule(steps)
+        return self._wrapped.schedule(steps)
 
 
 def _handle(handler: Callable[[Any, Frame], None], link: Any, frame: Frame) -> None:
-    """Pass a request on to ``handler``, within the span that came with it."""
+    """Pass a request to ``handler``, within the trace context that the request carries, if any."""
     if frame.number != _TRACED:
         handler(link, frame)
         return
@@ -236,8 +238,8 @@ def _within(context: Context) -> Iterator[None]:
 # --- nodes ----------------------------------------------------------------------------------------
 
 
-class _Coordinator(_Observing):
-    """Carries out each request with a trace in a task of its own, within a span."""
+class _Coordinator(_Proxy):
+    """Runs each traced request in its own task and span, instead of in a batch."""
 
     def __init__(self, observed: Any, tracer: Tracer) -> None:
         super().__init__(observed, tracer)
@@ -245,8 +247,8 @@ class _Coordinator(_Observing):
 
     def batch_partition(self, message: Message) -> int | None:
         if not isinstance(message, _COORDINATED) or not _is_sampled():
-            return cast("int | None", self._observed.batch_partition(message))
-        # The message is kept, so that no other one gets its id meanwhile.
+            return cast("int | None", self._wrapped.batch_partition(message))
+        # Keep a reference to the message, so that no other object can reuse its `id`.
         self._waiting[_identity(message)] = (
             message,
             trace.set_span_in_context(trace.get_current_span()),
@@ -257,14 +259,14 @@ class _Coordinator(_Observing):
 
     def own_copy(self, asked: GetCopy, **options: Any) -> Copy:
         if not _is_sampled():
-            return cast(Copy, self._observed.own_copy(asked, **options))
+            return cast(Copy, self._wrapped.own_copy(asked, **options))
         with self._tracer.start_as_current_span("replica get", kind=SpanKind.SERVER):
-            return cast(Copy, self._observed.own_copy(asked, **options))
+            return cast(Copy, self._wrapped.own_copy(asked, **options))
 
     async def carry_out(self, message: Message, **options: Any) -> Message:
         _, context = self._waiting.pop(_identity(message), (None, None))
         if context is None:
-            return cast(Message, await self._observed.carry_out(message, **options))
+            return cast(Message, await self._wrapped.carry_out(message, **options))
         operation = type(message).__name__.lower()
         with self._tracer.start_as_current_span(
             f"coordinate {operation}",
@@ -273,21 +275,24 @@ class _Coordinator(_Observing):
             attributes={"db.system.name": SYSTEM, "db.operation.name": operation},
         ) as span:
             try:
-                return cast(Message, await self._observed.carry_out(message, **options))
+                return cast(Message, await self._wrapped.carry_out(message, **options))
             except DynamoError as error:
                 _mark_error(span, message, error)
                 raise
 
 
 def _identity(message: Message) -> bytes | int:
-    """Identifies a request until it begins: a put may be replaced by a copy before that."""
+    """Return a key that identifies a waiting request.
+
+    A put is identified by its write id, because the message may be copied before it starts.
+    """
     return message.write_id if isinstance(message, Put) else id(message)
 
 
-class _Replicas(_Observing):
+class _Replicas(_Proxy):
     def answer(self, message: Message, reply: OnReply) -> None:
         if not isinstance(message, _CONTINUED) or not _is_sampled():
-            self._observed.answer(message, reply)
+            self._wrapped.answer(message, reply)
             return
         operation = "put" if isinstance(message, ReplicaPuts) else "get"
         span = self._tracer.start_span(f"replica {operation}", kind=SpanKind.SERVER)
@@ -297,7 +302,7 @@ class _Replicas(_Observing):
             reply(answer)
 
         with trace.use_span(span):
-            self._observed.answer(message, answered)
+            self._wrapped.answer(message, answered)
 
 
 def _end(span: Span, answer: Message | DynamoError) -> None:
@@ -310,11 +315,11 @@ def _end(span: Span, answer: Message | DynamoError) -> None:
 # --- HTTP -----------------------------------------------------------------------------------------
 
 
-class _Routes(_Observing):
-    """Continues the trace that a request names in its headers."""
+class _Routes(_Proxy):
+    """Continues the trace that an HTTP request specifies in its headers."""
 
     def find(self, method: str, segments: Sequence[str]) -> tuple[HttpRoute, dict[str, str]]:
-        route, parameters = self._observed.find(method, segments)
+        route, parameters = self._wrapped.find(method, segments)
         handler, plain = route.handler, route.plain
         observed = route._replace(
             handler=handler and partial(self._handle, route, handler),
@@ -366,7 +371,7 @@ class _Routes(_Observing):
 
 
 def _end_http(span: Span, answer: HttpResponse | Exception) -> None:
-    """End the span of a request. Only what the node could not do is an error of the node."""
+    """End the span of an HTTP request. Only a 5xx status marks the span as an error."""
     if isinstance(answer, DynamoError | HttpError):
         status = response_to(answer).status
     else:

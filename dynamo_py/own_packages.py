@@ -1,8 +1,8 @@
-"""Imports this project's `ring` and `gossip`, even if another module has that name.
+"""Imports this project's `ring` and `gossip` packages, even if other modules have those names.
 
-A program may have a ``ring.py``, or a distribution of that name installed, and Python finds that
-one first. In a checkout the two lie beside this package, in a wheel in a folder within it, which
-Python searches last (`pyproject.toml`).
+A program may have its own ``ring.py``, or an installed distribution called ``ring``, which Python
+would find first. In a checkout, the two packages are next to `dynamo_py`. In a wheel, they are in a
+subfolder of it that Python searches last (see `pyproject.toml`).
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ PARENT = _IN_A_WHEEL if _IN_A_WHEEL.is_dir() else _PACKAGE.parent
 
 
 def own_package(name: str) -> ModuleType:
-    """This project's package ``name``, under that name or, if it is taken, under an alias."""
+    """Import this project's package ``name``, under an alias if another module has that name."""
     source = PARENT / name / "__init__.py"
     if _is_found_first(name, source):
         return importlib.import_module(name)
@@ -39,6 +39,6 @@ def own_package(name: str) -> ModuleType:
 def _is_found_first(name: str, source: Path) -> bool:
     try:
         found = importlib.util.find_spec(name)
-    except ValueError:  # A module of that name was made by hand, without a specification.
+    except ValueError:  # A module of that name was created manually, and has no `__spec__`.
         return False
     return found is not None and found.origin is not None and Path(found.origin).resolve() == source

@@ -1,7 +1,8 @@
-"""Ready-made resolvers: functions from the values of a key's siblings, oldest first, to one value.
+"""Built-in resolvers. A resolver merges a key's conflicting values (siblings) into one value.
 
-Several clients may resolve the same siblings at once, and then resolve the results again. To lose
-nothing a resolver must therefore be commutative, associative and idempotent.
+It receives the values oldest first. Several clients may resolve the same siblings concurrently, and
+their results may then be resolved again. To lose no data, a resolver must therefore be commutative,
+associative and idempotent.
 """
 
 from __future__ import annotations
@@ -13,11 +14,11 @@ from dynamo_py.config import LAST_WRITE_WINS
 from dynamo_py.errors import InvalidRequest
 
 Resolver = Callable[[Sequence[Any]], Any]
-"""Makes one value of several, oldest first."""
+"""A function that receives the values of a key's siblings, oldest first, and returns one value."""
 
 
 def named(name: str) -> Resolver:
-    """The resolver ``name`` of a bucket's properties; raises `InvalidRequest` if there is none."""
+    """Return the built-in resolver called ``name``. Raises `InvalidRequest` if there is none."""
     found = _BY_NAME.get(name)
     if found is None:
         known = ", ".join(map(repr, _BY_NAME))
@@ -26,15 +27,15 @@ def named(name: str) -> Resolver:
 
 
 def last_write_wins(values: Sequence[Any]) -> Any:
-    """The youngest value, by its hybrid timestamp. The others are lost."""
+    """Return the newest value, according to the hybrid logical clock. The other values are lost."""
     return values[-1]
 
 
 def union(values: Sequence[Any]) -> Any:
-    """All elements of lists, sets or dicts. The youngest value counts for a key of dicts.
+    """Return the union of lists, sets or dicts. If several dicts have a key, the newest value wins.
 
-    An element that one client has removed comes back if another sibling still has it, since a plain
-    list or set does not show removals. Raises `InvalidRequest` for other types.
+    An element that one client has removed reappears if another sibling still contains it, because a
+    plain list or set does not record removals. Raises `InvalidRequest` for other types.
     """
     first = values[0]
     if isinstance(first, dict) and all(isinstance(v, dict) for v in values):
@@ -53,10 +54,11 @@ def union(values: Sequence[Any]) -> Any:
 
 
 def cart(values: Sequence[Any]) -> Any:
-    """Merge shopping carts: nothing added is lost, and nothing removed comes back.
+    """Merge shopping carts, keeping every addition without bringing back removed items.
 
-    For values made by `dynamo_py.carts.encode_cart` or, in a bucket with a codec, for the documents
-    in them. Raises `BrokenCart`, an `InvalidRequest`, for other values.
+    The values must come from `dynamo_py.carts.encode_cart`. In a bucket with a codec, they are the
+    decoded form of such values. Raises `BrokenCart`, a subclass of `InvalidRequest`, for any other
+    value.
     """
     from dynamo_py.carts import merge_documents, merge_values
 

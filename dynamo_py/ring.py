@@ -1,4 +1,7 @@
-"""The package `ring` as the store imports it, whatever else has its name: see `own_packages`."""
+"""Re-exports this project's `ring` package, even if another module has the same name.
+
+See `dynamo_py.own_packages`.
+"""
 
 from __future__ import annotations
 

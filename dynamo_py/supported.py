@@ -1,6 +1,6 @@
-"""Refuses to be imported where this package cannot run, before anything fails deep inside it.
+"""Raises a clear `ImportError` on an unsupported platform or Python version.
 
-Written for older versions of Python too: nothing here may need more than 3.7.
+This module has to run on old versions of Python too, so it must use nothing newer than 3.7.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
-"""Writes docs/REFERENCE.md: the signatures and docstrings of all that users import.
+"""Generates docs/REFERENCE.md from the signatures and docstrings of the public API.
 
     python tools/api_reference.py
 
-Griffe reads them from the source. What `dynamo_py.sync` and `dynamo_py.aio` have in common with
-`dynamo_py` is printed once. tests/docs/test_api_reference.py fails while the page is not what this
-writes, or lacks a name that is exported.
+The script reads the source with Griffe. Anything that `dynamo_py.sync` and `dynamo_py.aio` have in
+common with `dynamo_py` is listed only once. tests/docs/test_api_reference.py fails if the page is
+out of date, or lacks an exported name.
 """
 
 from __future__ import annotations
@@ -79,38 +79,45 @@ SECTIONS = {
         "errors.Outcome",
     ),
 }
-"""What `dynamo_py` exports, and what its calls take and return, by where it can be found."""
+"""The objects in each section, as paths within `dynamo_py`. They are the package's exports, and the
+types that its calls accept and return."""
 MODULES = ("resolve", "carts", "sync", "aio")
-"""Modules with a section of their own, which leaves out what `dynamo_py` has in a class of the same
-name."""
+"""Modules that get their own section. It omits members already listed for the `dynamo_py` class of
+the same name."""
 WITHOUT_MEMBERS = {"NodeConfig"}
-"""Classes whose members another page explains."""
+"""Classes whose members are documented on another page."""
 CONSTANTS = {"TIMEOUT_S": TIMEOUT_S, "PLAN_S": PLAN_S}
-"""Signatures show their values."""
+"""Constants that are replaced by their values in signatures."""
 
 HEAD = """
 # API reference
 
-Every call with its signature and its docstring; [PYTHON](PYTHON.md) explains them, with examples.
-`async` is for trio and asyncio: `dynamo_py.sync` has the same calls without `async` and `await`.
+This page lists every public class and function of the Python client. For explanations and examples,
+read the [guide to the Python client](PYTHON.md) first.
 
-[CONFIGURATION](CONFIGURATION.md#nodes) has the fields of `NodeConfig`,
-[PROTOCOL](PROTOCOL.md#messages) those of what `Admin` returns, and
-[TESTING](TESTING.md#simulation-api) the simulator.
+The signatures show the async API, which you use with trio (`dynamo_py`) or asyncio
+(`dynamo_py.aio`). The synchronous client, `dynamo_py.sync`, has the same methods: leave out `async`
+and `await`.
 
-This page is written by `python tools/api_reference.py`: change the docstrings, then run it.
+Other pages describe the [settings in `NodeConfig`](CONFIGURATION.md#nodes), the
+[fields of the messages](PROTOCOL.md#messages) that `Admin` methods return, and the
+[simulator's API](TESTING.md#simulation-api).
+
+This page is generated. To change it, edit the docstrings and run `python tools/api_reference.py`.
 """
 NEXT = "\n# ---\n"
-"""Stands between signatures while they are formatted, and in the page where one belongs."""
+"""Separates the signatures while ruff formats them, and marks each signature's position in the
+page."""
 EARLIER_NAME = re.compile(r"\s+`+(\w+)`+ is an earlier name of `+\w+`+\.")
-"""What a docstring says of an argument that still works, and that the page does not show."""
+"""Matches a docstring's sentence about an old argument name, which works but is hidden on the
+page."""
 
 Documented = Any
-"""A `griffe.Object` or an alias of one. Its kind says which attributes it has."""
+"""A `griffe.Object` or an alias of one. Its available attributes depend on its kind."""
 
 
 def written() -> str:
-    """The whole page."""
+    """Return the Markdown of the whole page."""
     logging.getLogger("griffe").setLevel(logging.ERROR)
     loader = griffe.GriffeLoader(search_paths=[str(ROOT)])
     package = loader.load("dynamo_py")
@@ -119,12 +126,12 @@ def written() -> str:
 
 
 class _Page:
-    """The page while it is written."""
+    """Builds the page, and tracks the names that it has documented so far."""
 
     def __init__(self, package: Documented) -> None:
         self._package = package
         self._names: set[str] = set()
-        """What the page has described, as in "Bucket" and "Bucket.get"."""
+        """The names documented so far, such as "Bucket" and "Bucket.get"."""
         self._signatures: list[str] = []
 
     def text(self) -> str:
@@ -138,7 +145,7 @@ class _Page:
         return re.sub(r"\n{3,}", "\n\n", page)
 
     def _contents(self, parts: dict[str, list[str]]) -> str:
-        """The names of each section, with links."""
+        """Return the table of contents, with a link to each name in each section."""
         lines = []
         for title, section in parts.items():
             names = re.findall(r"^### (\S+)$", "\n".join(section), re.M)
@@ -158,7 +165,10 @@ class _Page:
             yield from self._described(module[each], f"{name}.{each}")
 
     def _described(self, found: Documented, title: str) -> Iterator[str]:
-        """A function, a constant, or a class without what an earlier class of its name has."""
+        """Yield the Markdown for a function, constant or class.
+
+        For a class, skip the members that an earlier class of the same name has documented.
+        """
         if not found.is_class:
             yield from self._call_or_constant(found, title, "###")
             return
@@ -190,7 +200,7 @@ class _Page:
         yield EARLIER_NAME.sub("", text)
 
     def _with_links(self, text: str) -> str:
-        """The text, with a link from each name in backticks that the page describes."""
+        """Turn each name in backticks into a link, if the page documents that name."""
         parts = re.split(r"^(#{3,4} .+)$", text, flags=re.M)
         owner = ""
         for at, part in enumerate(parts):
@@ -213,7 +223,8 @@ class _Page:
 
 
 def _members(found: Documented) -> Iterator[Documented]:
-    """The members that users see. What only overrides a method has no text of its own."""
+    """Yield the public members of a class. A method without a docstring is an override, and is
+    skipped."""
     for each in found.members.values():
         is_shown = each.is_attribute or each.has_docstring
         if is_shown and each.is_public and not each.name.startswith("_"):
@@ -225,7 +236,7 @@ def _text(found: Documented) -> str:
 
 
 def _attribute(owner: Documented, found: Documented) -> str:
-    """One line for an attribute, a field or a property."""
+    """Return the list item for an attribute, field or property."""
     kind = found.annotation
     value = found.value if "class-attribute" in found.labels else None
     if kind is None and "__init__" in owner.members:
@@ -238,7 +249,7 @@ def _attribute(owner: Documented, found: Documented) -> str:
 
 
 def _signature(found: Documented) -> str:
-    """The signature as source."""
+    """Return the signature of a function or constant as Python source."""
     if found.is_attribute:
         return f"{found.name} = {found.value}"
     signature = found.signature(return_type=True)
@@ -251,7 +262,7 @@ def _signature(found: Documented) -> str:
 
 
 def _formatted(signatures: list[str]) -> list[str]:
-    """As ruff formats them."""
+    """Format the signatures with ruff."""
     ruff = [str(Path(sys.executable).with_name("ruff")), "format", "-q", "--isolated"]
     ruff += ["--line-length", "100", "--stdin-filename", "signatures.py", "-"]
     source = NEXT.join(signatures)
@@ -260,7 +271,7 @@ def _formatted(signatures: list[str]) -> list[str]:
 
 
 def _anchor(title: str) -> str:
-    """The address of a heading within the page."""
+    """Return the URL fragment that links to a heading."""
     return re.sub(r"[^\w -]", "", title.lower()).replace(" ", "-")
 
 

@@ -1,4 +1,4 @@
-"""The store for asyncio programs.
+"""The client for asyncio programs.
 
     from dynamo_py.aio import connect
 
@@ -7,9 +7,9 @@
         await carts.overwrite("alice", ["apples"])
         print((await carts.get("alice")).one())
 
-A program that lives long keeps one store open: ``store = await connect(...)``, and ``await
-store.aclose()`` at its end. All tasks of one event loop may use it; uvloop will do, too.
-Buckets, results, errors and resolvers are those of `dynamo_py`.
+In a long-running program, open one store with ``store = await connect(...)``, and call ``await
+store.aclose()`` at shutdown. All tasks of one event loop can share the store, and uvloop is
+supported. Buckets, results, errors and resolvers are the same as in `dynamo_py`.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ __all__ = [
 
 
 def __getattr__(name: str) -> object:
-    """What runs a node is imported when it is asked for: a client starts without it."""
+    """Import the embedded node lazily, so that programs that only connect start faster."""
     if name in ("EmbeddedNode", "open_node"):
         from dynamo_py.aio import node
 
@@ -56,10 +56,10 @@ def __getattr__(name: str) -> object:
 
 @answers({"close": "aclose()"})
 class Store(bucket.Store):
-    """A connection to a cluster. `bucket` gives access to its keys."""
+    """A connection to a cluster or to an embedded node. Call `bucket` to read and write keys."""
 
     def __init__(self, requests: AsyncioRequests, *, codec: str | None = None) -> None:
-        """As `dynamo_py.Store`."""
+        """See `dynamo_py.Store`."""
         super().__init__(requests, codec=codec)
         self._close = requests.aclose
 
@@ -68,11 +68,11 @@ class Store(bucket.Store):
         await self._close()
 
     async def __aenter__(self) -> Self:
-        """The store, closed at the end of the body."""
+        """Return the store, which is closed at the end of the block."""
         return self
 
     async def __aexit__(self, *error: object) -> None:
-        """Close it."""
+        """Close the store."""
         await self.aclose()
 
 
@@ -84,28 +84,29 @@ T = TypeVar("T", bound=_Closable)
 
 
 class Opening(Generic[T]):
-    """What `connect` and `open_node` return: for ``async with`` or for ``await``."""
+    """The result of `connect` or `open_node`. Either ``await`` it, or use it with ``async
+    with``."""
 
     def __init__(self, open_it: Callable[[], Awaitable[T]]) -> None:
         self._open = open_it
         self._opened: T
 
     def __await__(self) -> Generator[Any, None, T]:
-        """Open it; close it yourself with ``aclose``."""
+        """Open the store or node. You must close it yourself with ``aclose``."""
         _check_loop()
         return self._open().__await__()
 
     async def __aenter__(self) -> T:
-        """Open it until the end of the body."""
+        """Open the store or node for the duration of the block."""
         _check_loop()
         self._opened = await self._open()
         return self._opened
 
     async def __aexit__(self, *error: object) -> None:
-        """Close it."""
+        """Close the store or node."""
         await self._opened.aclose()
 
-    if not TYPE_CHECKING:  # Type checkers find a forgotten `await` or `async` by themselves.
+    if not TYPE_CHECKING:  # Hidden, so that type checkers report a missing `await` or `async`.
 
         def __enter__(self) -> NoReturn:
             """Raise an error that says where ``async`` is missing."""
@@ -140,19 +141,25 @@ def connect(
     credential: str | None = None,
     tls: bool | str | ssl.SSLContext | None = None,
 ) -> Opening[Store]:
-    """Connect to a cluster through any node at ``addresses`` (``host:port``).
+    """Connect to a cluster. Await the result, or use it with ``async with``, to get a `Store`.
 
-    The store then connects to all nodes of the cluster, and follows changes of the ring.
-    ``cluster`` is the name that the cluster must have, if it is given; ``codec`` is for buckets
-    that name none. Raises `NodeUnavailable`, with a reason for each address, if no node answers.
+    Each address is the ``"host:port"`` of any node. The client discovers the other nodes, and keeps
+    track of them as nodes join and leave.
 
-    ``tls`` encrypts the connections. True trusts the authorities of this system, a path those in
-    that PEM file; an `ssl.SSLContext` is used as it is. ``credential`` says who you are:
-    ``"user:password"``, ``"token:…"``, ``"cert:FILE.pem"`` with your certificate and its key, or
-    ``"file:FILE"`` with any of these in it. It means ``tls=True`` where ``tls`` is not given.
+    - ``cluster``: the name that the cluster must have, to guard against using the wrong cluster.
+    - ``codec``: the default codec for buckets that do not have their own.
+    - ``tls``: encrypts the connections. Pass True to trust the system's certificate authorities,
+      the path of a PEM file to trust the authorities in that file, or your own `ssl.SSLContext`.
+    - ``credential``: ``"user:password"``, ``"token:…"``, ``"cert:FILE.pem"`` for a file with your
+      certificate and its key, or ``"file:FILE"`` for a file that contains any of these strings. A
+      credential implies ``tls=True`` unless you pass ``tls``.
 
-    What is not given comes from the environment variables ``DYN_NODES``, ``DYN_TLS`` and
-    ``DYN_CREDENTIAL``. ``tls=False`` ignores the last two.
+    If you omit the addresses, ``tls`` or ``credential``, they are taken from the environment
+    variables ``DYN_NODES``, ``DYN_TLS`` and ``DYN_CREDENTIAL``. With ``tls=False``, the last two
+    are ignored.
+
+    Raises `NodeUnavailable`, with the reason for each address, if no node replies, and
+    `PermissionDenied` if a node rejects the credential.
     """
     addresses, access = checked_access(addresses, credential, tls)
 
@@ -164,7 +171,7 @@ def connect(
 
 
 async def connected(requests: AsyncioRequests, codec: str | None) -> Store:
-    """The store that sends these requests, once it is connected."""
+    """Connect ``requests`` and return a store that uses it. On failure, close ``requests``."""
     try:
         store = Store(requests, codec=codec)
         await requests.connect()

@@ -1,11 +1,10 @@
-"""The store as a cache of web frameworks and libraries, by their own interfaces.
+"""Cache backends that let web frameworks and caching libraries use the store.
 
-* `dynamo_py.caches.cachelib`: for Flask-Caching and Flask-Session
-* `dynamo_py.caches.django`: for ``CACHES`` in Django's settings
-* `dynamo_py.caches.dogpile`: for dogpile.cache
+- `dynamo_py.caches.cachelib`: for Flask-Caching and Flask-Session. Needs ``pip install cachelib``.
+- `dynamo_py.caches.django`: for Django's ``CACHES`` setting. Needs ``pip install django``.
+- `dynamo_py.caches.dogpile`: for dogpile.cache. Needs ``pip install dogpile.cache``.
 
-Each needs the extra of its name, as in ``pip install "dynamo-py[django]"``, and is imported only
-when it is asked for.
+Importing this package imports none of the backends.
 """
 
 from __future__ import annotations

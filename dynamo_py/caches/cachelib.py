@@ -1,10 +1,11 @@
-"""The store as a cachelib cache, which Flask-Caching, Flask-Session and others take.
+"""A cachelib backend, for Flask-Caching, Flask-Session and other users of cachelib.
 
     cache = DynamoPyCache("127.0.0.1:7700")
     cache.set("alice", {"visits": 1}, timeout=60)
 
-Values are pickled: whoever can write to the store can run code in every program that reads them.
-Set ``cache.serializer = cachelib.serializers.JSONSerializer()`` where others can.
+Values are pickled, so anyone who can write to the store can run code in every program that reads
+them. If you do not trust all writers, set ``cache.serializer =
+cachelib.serializers.JSONSerializer()``.
 """
 
 from __future__ import annotations
@@ -12,45 +13,46 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import Any
 
-from dynamo_py.caches.entries import CacheEntries, Nodes, missing_extra
+from dynamo_py.caches.entries import CacheEntries, Nodes, missing_package
 from dynamo_py.errors import SomeFailed
 
 try:
     from cachelib import BaseCache
     from cachelib.serializers import RedisSerializer
 except ModuleNotFoundError as error:
-    raise missing_extra("cachelib", error) from None
+    raise missing_package("cachelib", "cachelib", error) from None
 
 Timeout = int | timedelta | None
 
 
 class DynamoPyCache(BaseCache):
-    """A cache in one bucket of a store. Any number of threads and processes may use it.
+    """A cache that is stored in one bucket. Any number of threads and processes can share it.
 
-    ``nodes`` are addresses, or a store of `dynamo_py.sync`; it connects when it is first used.
-    Times are in seconds, and 0 means for ever. Errors are those of `dynamo_py`.
+    ``nodes`` is one or more addresses, or an open `dynamo_py.sync.Store`. The cache connects on
+    first use. Each ``timeout`` is the number of seconds until a value expires, and 0 means never.
+    Failed calls raise a `dynamo_py.DynamoError`.
     """
 
     serializer: Any = RedisSerializer()
-    """Pickles all but numbers. Can be replaced."""
+    """Pickles every value except numbers. You can assign another serializer."""
 
     def __init__(
         self,
         nodes: Nodes = "127.0.0.1:7700",
-        *of_flask_caching: Any,
+        *flask_caching_args: Any,
         bucket: str = "cache",
         default_timeout: int | timedelta = 300,
         ignore_delete_many_errors: bool = True,
         tls: Any = None,
         credential: str | None = None,
     ) -> None:
-        """`clear` empties ``bucket``: give each cache its own.
+        """Give each cache its own ``bucket``, because `clear` deletes all keys in it.
 
-        ``tls`` and ``credential`` are those of `dynamo_py.sync.connect`.
+        ``tls`` and ``credential`` are passed to `dynamo_py.sync.connect`.
         """
-        if of_flask_caching:
-            # Before 2.5 it passes its app, the app's configuration, CACHE_ARGS and CACHE_OPTIONS.
-            _, args, options = of_flask_caching
+        if flask_caching_args:
+            # Flask-Caching before 2.5 passes its app, its config, CACHE_ARGS and CACHE_OPTIONS.
+            _, args, options = flask_caching_args
             self.__init__(*args, **options)  # type: ignore[misc]
             return
         super().__init__(default_timeout)  # type: ignore[arg-type, unused-ignore]
@@ -64,25 +66,25 @@ class DynamoPyCache(BaseCache):
         )
 
     def get(self, key: str) -> Any:
-        """The value, or None."""
+        """Return the value of ``key``, or None if it is not cached."""
         return self._entries.get(key)
 
     def get_many(self, *keys: str) -> list[Any]:
-        """The value of each key, or None."""
+        """Return a list with the value of each key, and None for each key that is not cached."""
         found = self._entries.get_many(keys)
         return [found.get(key) for key in keys]
 
     def has(self, key: str) -> bool:
-        """Whether there is a value."""
+        """Return whether ``key`` is cached."""
         return self._entries.has(key)
 
     def set(self, key: str, value: Any, timeout: Timeout = None) -> bool:
-        """Store a value in place of what is there."""
+        """Store a value, replacing any existing value. Always returns True."""
         self._entries.set(key, value, self._ttl(timeout))
         return True
 
     def set_many(self, mapping: dict[str, Any], timeout: Timeout = None) -> list[Any]:
-        """Store many values at once; returns the keys that were written."""
+        """Store many values, and return the keys that were written."""
         try:
             self._entries.set_many(mapping, self._ttl(timeout))
         except SomeFailed as failed:
@@ -90,15 +92,15 @@ class DynamoPyCache(BaseCache):
         return list(mapping)
 
     def add(self, key: str, value: Any, timeout: Timeout = None) -> bool:
-        """Store a value if there is none; returns whether it was stored."""
+        """Store a value only if the key has none, and return whether it was stored."""
         return self._entries.add(key, value, self._ttl(timeout))
 
     def delete(self, key: str) -> bool:
-        """Delete a value; returns whether there was one."""
+        """Delete a key, and return whether it had a value."""
         return self._entries.delete(key)
 
     def delete_many(self, *keys: str) -> list[Any]:
-        """Delete many values at once; returns the keys that are gone."""
+        """Delete many keys, and return the keys that no longer have a value."""
         try:
             self._entries.delete_many(keys)
         except SomeFailed as failed:
@@ -113,14 +115,14 @@ class DynamoPyCache(BaseCache):
         return True
 
     def inc(self, key: str, delta: int = 1) -> int:
-        """Add to a number, and return the new one. Every addition counts.
+        """Add ``delta`` to a number, and return the new value. Concurrent additions are not lost.
 
-        A missing number begins at 0. One that is there keeps its timeout.
+        A missing key starts at 0. An existing key keeps its expiry time.
         """
         return self._entries.count(key, delta, ttl=self._ttl(None))
 
     def dec(self, key: str, delta: int = 1) -> int:
-        """As `inc`, with ``-delta``."""
+        """Subtract ``delta`` from a number, and return the new value. See `inc`."""
         return self.inc(key, -delta)
 
     def _ttl(self, timeout: Timeout) -> float | None:

@@ -1,4 +1,4 @@
-"""The store as a cache of Django.
+"""A cache backend for Django.
 
     CACHES = {
         "default": {
@@ -7,8 +7,9 @@
         }
     }
 
-Values are pickled: whoever can write to the store can run code in every program that reads them.
-``"OPTIONS": {"serializer": ...}`` takes another class with ``dumps`` and ``loads``, or its name.
+Values are pickled, so anyone who can write to the store can run code in every program that reads
+them. To use another format, set ``"OPTIONS": {"serializer": ...}`` to a class with ``dumps`` and
+``loads`` methods, or to its import path.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from dynamo_py.caches.entries import ACCESS, CacheEntries, Nodes, check_options, missing_extra
+from dynamo_py.caches.entries import ACCESS, CacheEntries, Nodes, check_options, missing_package
 from dynamo_py.errors import SomeFailed
 
 try:
@@ -24,25 +25,26 @@ try:
     from django.core.cache.backends.redis import RedisSerializer
     from django.utils.module_loading import import_string
 except ModuleNotFoundError as error:
-    raise missing_extra("django", error) from None
+    raise missing_package("django", "django", error) from None
 
-_OF_DJANGO = ("MAX_ENTRIES", "CULL_FREQUENCY")
+_DJANGO_OPTIONS = ("MAX_ENTRIES", "CULL_FREQUENCY")
 """Options that Django reads itself."""
 
 
 class DynamoPyCache(BaseCache):
-    """A cache in one bucket of a store, by default ``cache``; ``OPTIONS`` may name another.
+    """A Django cache that is stored in one bucket.
 
-    They may also have ``tls`` and ``credential``, as `dynamo_py.sync.connect` takes them.
+    ``LOCATION`` is one or more addresses, or an open `dynamo_py.sync.Store`. ``OPTIONS`` may set
+    the ``bucket``, which defaults to ``"cache"``, and the ``tls`` and ``credential`` arguments of
+    `dynamo_py.sync.connect`.
 
-    ``LOCATION`` is an address or several, or a store of `dynamo_py.sync`. `clear` empties the
-    bucket, whatever ``KEY_PREFIX`` and ``VERSION`` are.
+    `clear` deletes all keys in the bucket, regardless of ``KEY_PREFIX`` and ``VERSION``.
     """
 
     def __init__(self, location: Nodes, params: dict[str, Any]) -> None:
         super().__init__(params)
         options = params.get("OPTIONS", {})
-        check_options(options, ("bucket", "serializer", *ACCESS, *_OF_DJANGO))
+        check_options(options, ("bucket", "serializer", *ACCESS, *_DJANGO_OPTIONS))
         serializer = options.get("serializer", RedisSerializer)
         if isinstance(serializer, str):
             serializer = import_string(serializer)
@@ -51,7 +53,8 @@ class DynamoPyCache(BaseCache):
 
         def dumps(value: Any) -> bytes:
             data = serializer.dumps(value)
-            # Django's own serializer leaves numbers to the client of Redis.
+            # Django's serializer returns integers unchanged, and expects the Redis client to encode
+            # them.
             return data if isinstance(data, bytes) else str(data).encode()
 
         self._entries = CacheEntries(
@@ -63,53 +66,53 @@ class DynamoPyCache(BaseCache):
         )
 
     def get_backend_timeout(self, timeout: Any = DEFAULT_TIMEOUT) -> float | None:
-        """The seconds until a value expires: None for never, and 0 or less for at once."""
+        """Return the seconds until a value expires. None means never, and 0 or less immediately."""
         seconds: float | None = self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
         return seconds
 
     def add(
         self, key: str, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> bool:
-        """Store a value if there is none; returns whether it was stored."""
+        """Store a value only if the key has none, and return whether it was stored."""
         name = self.make_and_validate_key(key, version=version)
         ttl = self.get_backend_timeout(timeout)
-        if _is_over(ttl):
+        if _is_expired(ttl):
             return not self._entries.has(name)
         return self._entries.add(name, value, ttl)
 
     def get(self, key: str, default: Any = None, version: int | None = None) -> Any:
-        """The value, or ``default``."""
+        """Return the value of ``key``, or ``default`` if it is not cached."""
         return self._entries.get(self.make_and_validate_key(key, version=version), default)
 
     def set(
         self, key: str, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> None:
-        """Store a value in place of what is there."""
+        """Store a value, replacing any existing value."""
         name = self.make_and_validate_key(key, version=version)
         ttl = self.get_backend_timeout(timeout)
-        if _is_over(ttl):
+        if _is_expired(ttl):
             self._entries.delete(name)
         else:
             self._entries.set(name, value, ttl)
 
     def touch(self, key: str, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
-        """Have a value expire at another time; returns whether there is one."""
+        """Set a new expiry time for a key, and return whether the key exists."""
         name = self.make_and_validate_key(key, version=version)
         ttl = self.get_backend_timeout(timeout)
-        return self._entries.delete(name) if _is_over(ttl) else self._entries.touch(name, ttl)
+        return self._entries.delete(name) if _is_expired(ttl) else self._entries.touch(name, ttl)
 
     def delete(self, key: str, version: int | None = None) -> bool:
-        """Delete a value; returns whether there was one."""
+        """Delete a key, and return whether it had a value."""
         return self._entries.delete(self.make_and_validate_key(key, version=version))
 
     def has_key(self, key: str, version: int | None = None) -> bool:
-        """Whether there is a value."""
+        """Return whether ``key`` is cached."""
         return self._entries.has(self.make_and_validate_key(key, version=version))
 
     def incr(self, key: str, delta: int = 1, version: int | None = None) -> int:
-        """Add to a number, and return the new one. Every addition counts.
+        """Add ``delta`` to a number, and return the new value. Concurrent additions are not lost.
 
-        Raises `ValueError` if there is none.
+        Raises `ValueError` if the key does not exist.
         """
         name = self.make_and_validate_key(key, version=version)
         try:
@@ -118,7 +121,7 @@ class DynamoPyCache(BaseCache):
             raise ValueError(f"Key {name!r} not found") from None
 
     def get_many(self, keys: Iterable[str], version: int | None = None) -> dict[str, Any]:
-        """The values of those keys that have one."""
+        """Return a dict of the cached values, omitting keys that are not cached."""
         names = {self.make_and_validate_key(key, version=version): key for key in keys}
         return {names[name]: value for name, value in self._entries.get_many(names).items()}
 
@@ -128,11 +131,11 @@ class DynamoPyCache(BaseCache):
         timeout: Any = DEFAULT_TIMEOUT,
         version: int | None = None,
     ) -> list[str]:
-        """Store many values at once; returns the keys that were not written."""
+        """Store many values, and return the keys that could not be written."""
         names = {self.make_and_validate_key(key, version=version): key for key in data}
         ttl = self.get_backend_timeout(timeout)
         try:
-            if _is_over(ttl):
+            if _is_expired(ttl):
                 self._entries.delete_many(names)
             else:
                 self._entries.set_many({name: data[key] for name, key in names.items()}, ttl)
@@ -141,7 +144,7 @@ class DynamoPyCache(BaseCache):
         return []
 
     def delete_many(self, keys: Iterable[str], version: int | None = None) -> None:
-        """Delete many values at once."""
+        """Delete many keys."""
         self._entries.delete_many(
             [self.make_and_validate_key(key, version=version) for key in keys]
         )
@@ -151,5 +154,5 @@ class DynamoPyCache(BaseCache):
         self._entries.clear()
 
 
-def _is_over(ttl: float | None) -> bool:
+def _is_expired(ttl: float | None) -> bool:
     return ttl is not None and ttl <= 0

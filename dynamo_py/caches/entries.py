@@ -1,12 +1,13 @@
-"""The entries of a cache: what the caches of all frameworks do with a bucket.
+"""The cache operations that the cachelib, Django and dogpile.cache backends share.
 
-Of several values that were written at once readers get the youngest. Whole numbers are counters of
-the store (`dynamo_py.caches.numbers`), to which many clients may add at once. Those that
-`CacheEntries.set_many` or an earlier release has stored as plain values become counters when
-somebody adds to them.
+If several values are written concurrently, readers get the newest. Integers are stored as CRDT
+counters (see `dynamo_py.caches.numbers`), so that many clients can add to them concurrently. An
+integer that `CacheEntries.set_many` or an earlier release stored as a plain value is converted to a
+counter on the first addition.
 
-A value is replaced by one write, so that no reader misses it in between. A node refuses to replace
-a counter to which others have added since the call has read it: the call begins again then.
+A value is replaced with a single write, so readers never see the key as missing in between. A node
+rejects a write that would replace a counter if other clients have added to the counter since it was
+read. The call then reads the key again and retries.
 """
 
 from __future__ import annotations
@@ -35,41 +36,43 @@ from dynamo_py.wire.client.buckets import STRONG
 from dynamo_py.wire.keys import routing_key
 
 Nodes = str | Iterable[str] | Store
-"""Where a cache is kept: addresses, as ``"host:port,host:port"`` or a list, or an open store."""
+"""The location of a cache: addresses, as ``"host:port,host:port"`` or a list, or an open store."""
 
-CLEARED_AT_ONCE = 1_000
-"""Keys that `CacheEntries.clear` holds in memory."""
+CLEAR_BATCH_KEYS = 1_000
+"""Maximum number of keys that `CacheEntries.clear` holds in memory."""
 UNCHANGED_MAX = 3
-"""How often a write may be refused although nobody has changed the key: a read may miss what only
-the node that refuses it has. Then there is another reason."""
+"""Maximum number of retries of a rejected write although the key appears unchanged. A few are
+needed because a read may miss a write that only the rejecting node has. Further rejections must
+have another cause."""
 RETRYING_S_MAX = 60.0
 """Maximum time for which a write is retried while other clients keep changing its key."""
 
 T = TypeVar("T")
 
 ACCESS = ("tls", "credential")
-"""The arguments of `connect` that say how to get in. Each cache takes them under these names."""
+"""The arguments of `connect` for TLS and authentication. Every backend accepts these options."""
 _stores: dict[tuple[Any, ...], Store] = {}
 
 
-def missing_extra(extra: str, error: ModuleNotFoundError) -> ImportError:
-    """The error of a cache whose package cannot be imported: what to install."""
+def missing_package(backend: str, package: str, error: ModuleNotFoundError) -> ImportError:
+    """Return the error that tells the user which package to install for a cache backend."""
     return ImportError(
-        f'dynamo_py.caches.{extra} needs {error.name}: pip install "dynamo-py[{extra}]"',
+        f"dynamo_py.caches.{backend} needs {error.name}: pip install {package}",
         name=error.name,
     )
 
 
 def check_options(given: Iterable[str], known: tuple[str, ...]) -> None:
-    """Refuse options that would be ignored, such as those of another backend."""
+    """Raise `InvalidRequest` for an unknown option, which may be meant for another backend."""
     if unknown := [name for name in given if name not in known]:
         raise InvalidRequest(f"unknown option {unknown[0]!r}: there are {', '.join(known)}")
 
 
 def store_at(nodes: Nodes, access: Mapping[str, Any] = MappingProxyType({})) -> Store:
-    """The store at ``nodes``. All caches with the same ``access`` share one connection to it.
+    """Return a store that is connected to ``nodes``.
 
-    Frameworks make a cache for each thread, and do not say when the last one is done.
+    All caches with the same addresses and ``access`` options share one store, because frameworks
+    create a cache for each thread and do not signal when the last cache is no longer needed.
     """
     access = {name: access[name] for name in ACCESS if access.get(name) is not None}
     if isinstance(nodes, Store):
@@ -84,7 +87,8 @@ def store_at(nodes: Nodes, access: Mapping[str, Any] = MappingProxyType({})) -> 
         raise InvalidRequest('a cache needs the address of a node, such as "127.0.0.1:7700"')
     key = (addresses, *access.items())
     if key not in _stores:
-        # Without a lock, which a fork could leave taken. Two threads at once may both connect.
+        # There is no lock, because a fork could leave it held. Two threads may therefore both
+        # connect.
         store = connect(*addresses, **access)
         if _stores.setdefault(key, store) is not store:
             store.close()
@@ -92,10 +96,10 @@ def store_at(nodes: Nodes, access: Mapping[str, Any] = MappingProxyType({})) -> 
 
 
 class CacheEntries:
-    """The keys of a bucket. Connects when it is first used.
+    """Implements cache operations on one bucket. Connects on first use.
 
-    ``dumps`` and ``loads`` turn values into bytes and back; ``access`` may have those of `ACCESS`.
-    A ``ttl`` of None means for ever.
+    ``dumps`` and ``loads`` convert values to bytes and back. ``access`` may contain the options
+    listed in `ACCESS`. Each ``ttl`` is in seconds, and None means that the value never expires.
     """
 
     def __init__(
@@ -128,44 +132,45 @@ class CacheEntries:
         return self._store.low_level
 
     def get(self, key: str, default: Any = None) -> Any:
-        """The value, or ``default``."""
-        entry = _youngest(self._bucket.get(key))
+        """Return the value of ``key``, or ``default`` if it has none."""
+        entry = _newest(self._bucket.get(key))
         return default if entry is None else self._value(entry)
 
     def get_many(self, keys: Iterable[str]) -> dict[str, Any]:
-        """The values of those keys that have one."""
+        """Return a dict of the values, omitting keys that have none."""
         values = {}
         for key, found in self._bucket.get_many(keys).items():
             if isinstance(found, DynamoError):
                 raise found
-            if (entry := _youngest(found)) is not None:
+            if (entry := _newest(found)) is not None:
                 values[str(key)] = self._value(entry)
         return values
 
     def has(self, key: str) -> bool:
-        """Whether there is a value."""
-        return _youngest(self._bucket.get(key)) is not None
+        """Return whether ``key`` has a value."""
+        return _newest(self._bucket.get(key)) is not None
 
     def set(self, key: str, value: Any, ttl: float | None) -> None:
-        """Store ``value`` in place of what is there."""
+        """Store ``value``, replacing any existing value."""
         self._replace(key, lambda held: self._put(key, held, value, ttl))
 
     def set_many(self, values: Mapping[str, Any], ttl: float | None) -> None:
-        """Store many at once. Raises `SomeFailed` if some were not written: the others were."""
+        """Store many values. If some fail, raise `SomeFailed` after writing the others."""
         plain: dict[str | bytes, bytes] = {key: self._dumps(each) for key, each in values.items()}
         try:
             self._bucket.overwrite_many(plain, ttl=ttl)
         except SomeFailed as failed:
             if not all(isinstance(error, WrongState) for error in failed.errors.values()):
                 raise
-            for key in map(str, failed.errors):  # Others have added to these numbers meanwhile.
+            for key in map(str, failed.errors):  # Counters that other clients have just added to.
                 self.set(key, values[key], ttl)
 
     def add(self, key: str, value: Any, ttl: float | None) -> bool:
-        """Store ``value`` if there is none, and return whether readers get it.
+        """Store ``value`` only if the key has none, and return whether readers now get this value.
 
-        If several clients do this at once, at least one gets True, and nearly always only one: a
-        second one does if it writes through another node, which has not heard of the first.
+        If several clients add the same key concurrently, at least one gets True, and nearly always
+        exactly one. A second client can also get True if it writes through another node that has
+        not yet received the first write.
         """
 
         def add(held: HeldValue) -> bool:
@@ -181,11 +186,12 @@ class CacheEntries:
     def count(
         self, key: str, amount: int, *, must_exist: bool = False, ttl: float | None = None
     ) -> int:
-        """Add ``amount`` to a number, and return the new one. Its end stays.
+        """Add ``amount`` to a number and return the new value. The key keeps its expiry time.
 
-        A missing key begins at 0, and lives for ``ttl`` seconds; with ``must_exist`` it raises
-        `KeyError`. Fractions, and whole numbers beyond `numbers.NUMBER_MAX`, are read and written,
-        again if others were faster.
+        A missing key starts at 0 and expires after ``ttl`` seconds. With ``must_exist``, a missing
+        key raises `KeyError` instead. Non-integers, and integers beyond `numbers.NUMBER_MAX`,
+        cannot be counters, so they are updated with a compare-and-set that is retried after a
+        conflict.
         """
 
         def add(held: HeldValue) -> int:
@@ -193,7 +199,8 @@ class CacheEntries:
             if winner is None and must_exist:
                 raise KeyError(key)
             if winner is not None:
-                # With its own end, in case it has come since: the next count then has one, too.
+                # Pass the value's remaining TTL. If it has expired since the read, the new counter
+                # then gets an expiry time too.
                 left = held.ttl_of(winner)
                 if not held.is_counter:
                     value = self._value_in(held, winner)
@@ -207,7 +214,7 @@ class CacheEntries:
         return self._replace(key, add)
 
     def touch(self, key: str, ttl: float | None) -> bool:
-        """Have a value expire ``ttl`` seconds from now. Returns whether there is one."""
+        """Make a value expire ``ttl`` seconds from now, and return whether the key has a value."""
 
         def copy(held: HeldValue) -> bool:
             if held.winner is None:
@@ -222,46 +229,47 @@ class CacheEntries:
         try:
             self._send(key, b"", ttl, None, data_type=END)
         except (WrongState, InvalidRequest):
-            # There is nothing, or a node of an earlier release, which leaves that to its clients.
+            # The key is missing, or the node runs an earlier release that cannot change an expiry
+            # time by itself. Fall back to rewriting the value.
             return self._replace(key, copy)
         return True
 
     def delete(self, key: str) -> bool:
-        """Delete a value. Returns whether there was one."""
+        """Delete a key, and return whether it had a value."""
         deleted = self._bucket.delete(key)
         if deleted.siblings_count > 1:
             self._delete_rest(key)
         return bool(deleted.acked)
 
     def delete_many(self, keys: Iterable[str]) -> None:
-        """Delete many at once. Raises `SomeFailed` if some were not deleted: the others were."""
+        """Delete many keys. If some fail, raise `SomeFailed` after deleting the others."""
         for key, deleted in self._bucket.delete_many(keys).items():
             if deleted.siblings_count > 1:
                 self._delete_rest(str(key))
 
     def _delete_rest(self, key: str) -> None:
-        """Delete what a counter had before others added to it while it was deleted."""
+        """Reset and delete a counter that survived its delete because of concurrent additions."""
 
         def reset(held: HeldValue) -> None:
             if held.is_counter:
-                self._write(key, held, held.given(0), held.ttl_of(held.record.siblings[-1]))
+                self._write(key, held, held.assigned(0), held.ttl_of(held.record.siblings[-1]))
                 self._bucket.delete(key)
 
         self._replace(key, reset)
 
     def clear(self) -> None:
-        """Delete all keys. What other clients put meanwhile may stay."""
+        """Delete all keys. Values that other clients write concurrently may survive."""
         keys = self._bucket.scan()
-        while batch := list(islice(keys, CLEARED_AT_ONCE)):
+        while batch := list(islice(keys, CLEAR_BATCH_KEYS)):
             self._bucket.delete_many(batch)
 
     def _value(self, entry: Sibling) -> Any:
         return entry.value if entry.type else self._loads(entry.value)
 
-    # --- what is there, and what replaces it ------------------------------------------------------
+    # --- replacing values -------------------------------------------------------------------------
 
     def _replace(self, key: str, write: Callable[[HeldValue], T]) -> T:
-        """Call ``write`` with what ``key`` holds, again if others have changed that meanwhile."""
+        """Read ``key`` and pass its state to ``write``. Retry if another client has changed it."""
         requests = self._low_level.requests
         left, started_s = Countdown(requests, RETRYING_S_MAX), requests.monotonic()
         held, conflicts, unchanged = self._held(key), 0, 0
@@ -291,33 +299,33 @@ class CacheEntries:
     def _put(
         self, key: str, held: HeldValue, value: Any, ttl: float | None, **conditions: bool
     ) -> Stored:
-        """Store ``value`` in place of what was ``held``; ``conditions`` are those of `wire.Put`."""
+        """Replace the values in ``held`` with ``value``. See `wire.Put` for the ``conditions``."""
         if is_number(value):
-            return self._write(key, held, held.given(value), ttl, **conditions)
+            return self._write(key, held, held.assigned(value), ttl, **conditions)
         return self._send(key, self._dumps(value), ttl, held, **conditions)
 
     def _write(
         self, key: str, held: HeldValue, new: TypeState, ttl: float | None, **conditions: bool
     ) -> Stored:
-        """Store a counter in place of what was ``held``."""
+        """Replace the values in ``held`` with the counter ``new``."""
         fields = {TYPE_FIELD: COUNTER.encode()}
         return self._send(key, encode_state(new), ttl, held, fields=fields, **conditions)
 
     def _send(
         self, key: str, value: bytes, ttl: float | None, held: HeldValue | None, **options: Any
     ) -> Stored:
-        """Put in place of what was ``held``. ``options`` are passed to `LowLevelClient.put`."""
+        """Replace the values in ``held`` with raw bytes. ``options`` go to `LowLevelClient.put`."""
         routing, context = routing_key(self._bucket.name, key), held.context if held else b""
         data = RAW.encode(value)
         return stored(self._low_level.put(routing, data, context, ttl_ms=ttl_ms(ttl), **options))
 
 
-def _youngest(found: Fetched) -> Sibling | None:
-    """The value that readers get; None if there is none."""
+def _newest(found: Fetched) -> Sibling | None:
+    """Return the newest sibling, which is the value that readers get, or None if there is none."""
     shown = found.siblings if found.chosen is None else found.chosen
     return max(shown, key=lambda sibling: sibling.timestamp, default=None)
 
 
 def _covers(done: Stored, sibling: RecordSibling) -> bool:
-    """Whether a write is that of ``sibling``, or has replaced it."""
+    """Return whether the write ``done`` either created ``sibling`` or replaced it."""
     return decode_context(done.context.data).vector.covers(sibling.dot)

@@ -1,13 +1,14 @@
-"""Whole numbers of a cache: counters of the store that can also be given a value. Pure.
+"""Integers in a cache, stored as CRDT counters that can also be assigned a value. Pure.
 
-Theory. The store keeps a counter as one sum for each node that has taken additions
-(`dynamo_py.causality.data_types`), and these merge. A client that gives the number a value writes
-one more sum, always for the same actor, `GIVEN`: the value less all other sums that it has read. So
+The store keeps a counter as one sum for each *actor*, which is normally a node that has accepted
+additions (see `dynamo_py.causality.data_types`). The counter's value is the total of these sums. To
+assign a value, a client writes one more sum under the reserved actor `ASSIGNING_ACTOR`: the new
+value minus all other sums that the client has read. As a result:
 
-- what others add at the same time comes on top, whichever node takes it,
-- of values that are given at the same time the latest one counts, since a merge takes the later of
-  one actor's two entries,
-- every reader sees an ordinary counter, also the caches of earlier releases.
+- Concurrent additions are added to the assigned value, whichever node accepts them.
+- Among concurrent assignments the newest wins, because a merge keeps the newer of an actor's two
+  entries.
+- Every reader sees an ordinary counter, including the cache backends of earlier releases.
 """
 
 from __future__ import annotations
@@ -21,47 +22,47 @@ from dynamo_py.causality.data_types import ActorEntries, TypeState, data_type_of
 from dynamo_py.causality.hlc import timestamp_at
 from dynamo_py.wire.client.values import Fetched
 
-GIVEN = 0
-"""The actor of the values that clients give. Nodes draw theirs from 64 random bits."""
+ASSIGNING_ACTOR = 0
+"""The reserved actor id under which clients assign values. Nodes use random 64-bit ids."""
 NUMBER_MAX = 2**62
-"""Numbers up to this size are counters: no sum of theirs can then leave its range."""
+"""Largest magnitude of an integer that is stored as a counter. This keeps all sums in range."""
 COUNTER = "counter"
 
 
 def is_number(value: Any) -> bool:
-    """Whether a value is stored as a counter."""
+    """Return whether ``value`` is an integer that is stored as a counter."""
     return type(value) is int and abs(value) <= NUMBER_MAX
 
 
 def with_value(state: TypeState, value: int, at: int) -> TypeState:
-    """``state`` after a client has given it ``value`` at the timestamp ``at``."""
-    parts = {actor: part for actor, part in state.parts.items() if actor != GIVEN}
-    at = later(at, state.seen(GIVEN))
+    """Return the counter ``state`` after assigning it ``value`` at the timestamp ``at``."""
+    parts = {actor: part for actor, part in state.parts.items() if actor != ASSIGNING_ACTOR}
+    at = later(at, state.seen(ASSIGNING_ACTOR))
     return TypeState(
-        {**parts, GIVEN: ActorEntries(at, {"": (at, value - TypeState(parts).amount())})}
+        {**parts, ASSIGNING_ACTOR: ActorEntries(at, {"": (at, value - TypeState(parts).amount())})}
     )
 
 
 class HeldValue(msgspec.Struct, frozen=True):
-    """What a key holds, as it was read to be replaced."""
+    """The state of a key, as read before replacing its value."""
 
     record: Record
     now_ms: int
-    """The time of the node that has answered."""
+    """The current time of the node that replied."""
 
     @classmethod
     def of(cls, reply: Fetched) -> HeldValue:
-        """What a node has answered to a get."""
+        """Decode a node's reply to a get."""
         return cls(EMPTY if reply.record is None else decode_record(reply.record), reply.now_ms)
 
     @property
     def context(self) -> bytes:
-        """Covers all that is held."""
+        """The context with which a write replaces all values that were read."""
         return encode_context(self.record.context())
 
     @property
     def winner(self) -> Sibling | None:
-        """The value that readers get; None if there is none."""
+        """The sibling that readers get, or None if the key has no value."""
         alive = self.record.values(self.now_ms)
         if any(map(data_type_of, alive)):
             return max(alive, key=lambda sibling: sibling.timestamp)
@@ -69,28 +70,28 @@ class HeldValue(msgspec.Struct, frozen=True):
 
     @property
     def is_counter(self) -> bool:
-        """Whether there is a counter, and nothing else."""
+        """Whether the key holds a counter and no plain value."""
         alive = self.record.values(self.now_ms)
         return bool(alive) and all(map(data_type_of, alive))
 
     @property
     def counter(self) -> TypeState:
-        """The counter that readers get, else one without additions."""
+        """The counter that readers get, or an emptied counter if they get a plain value or none."""
         state = merged_state(self.record.siblings, COUNTER)
         winner = self.winner
         return state if winner and data_type_of(winner) else state.emptied()
 
-    def given(self, value: int) -> TypeState:
-        """The counter after a client has given it ``value`` now."""
+    def assigned(self, value: int) -> TypeState:
+        """Return the state of the counter after assigning it ``value`` now."""
         return with_value(self.counter, value, timestamp_at(self.now_ms))
 
     def as_counter(self, value: int) -> TypeState:
-        """A counter that has ``value``, which is what readers get.
+        """Convert ``value``, the plain integer that readers currently get, to a counter.
 
-        It is as old as that, and so replaces none that is given later.
+        The counter keeps the record's timestamp, so that it cannot override a later assignment.
         """
         return with_value(self.counter, value, self.record.timestamp())
 
     def ttl_of(self, sibling: Sibling) -> float | None:
-        """The seconds until a value expires; None for never."""
+        """Return the seconds until ``sibling`` expires, or None if it never expires."""
         return (sibling.expires_ms - self.now_ms) / 1000 if sibling.expires_ms else None

@@ -1,1 +1,1 @@
-"""The client library: routing without I/O, requests over links, and the face that users see."""
+"""The client library: the public API, and the routing, retries and I/O backends below it."""

@@ -1,4 +1,4 @@
-"""What the nodes report of clients' requests, put together for people who watch. Pure."""
+"""Aggregates the nodes' reports of client requests into cluster-wide stats for display. Pure."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from typing import Literal
 from dynamo_py.wire.client.activity import KeyFigure, NodeActivity, SlowRequest
 
 ROWS_MAX = 20
-"""Keys, and slow requests, in a list."""
+"""Maximum number of keys or slow requests in a returned list."""
 
 Kind = Literal["gets", "puts"]
 
 
 def per_second(nodes: Iterable[NodeActivity], kind: Kind) -> float | None:
-    """Requests a second of these nodes together; None before they have counted."""
+    """Return the total rate of gets or puts on these nodes, or None if no node has measured yet."""
     rates = [
         sum(count for _, count in getattr(node, kind)) * 1000 / node.window_ms
         for node in nodes
@@ -25,9 +25,10 @@ def per_second(nodes: Iterable[NodeActivity], kind: Kind) -> float | None:
 
 
 def percentile(latencies: Iterable[tuple[int, int]], percent: int) -> int | None:
-    """The latency that ``percent`` of the requests did not exceed; None if there were none.
+    """Return the latency that ``percent`` of the requests did not exceed, or None without requests.
 
-    ``latencies`` has microseconds, and how many requests took about as long.
+    ``latencies`` is a histogram: each pair holds a latency in microseconds, and the number of
+    requests that took about that long.
     """
     ordered = sorted(latencies)
     wanted, passed = sum(count for _, count in ordered) * percent / 100, 0
@@ -39,12 +40,12 @@ def percentile(latencies: Iterable[tuple[int, int]], percent: int) -> int | None
 
 
 def latency_us(nodes: Iterable[NodeActivity], kind: Kind, percent: int) -> int | None:
-    """The `percentile` of all that these nodes have answered."""
+    """Return a latency percentile, in microseconds, of the gets or puts on all of these nodes."""
     return percentile([pair for node in nodes for pair in getattr(node, kind)], percent)
 
 
 def past(nodes: Iterable[NodeActivity]) -> list[tuple[int, int]]:
-    """Gets and puts of these nodes together in each step of the past, the oldest first."""
+    """Return the total gets and puts of these nodes for each past interval, oldest first."""
     backwards = zip_longest(*(reversed(node.past) for node in nodes), fillvalue=(0, 0))
     return [
         (sum(gets), sum(puts)) for gets, puts in (zip(*step, strict=True) for step in backwards)
@@ -52,12 +53,12 @@ def past(nodes: Iterable[NodeActivity]) -> list[tuple[int, int]]:
 
 
 def busiest(nodes: Sequence[NodeActivity]) -> list[tuple[bytes, float]]:
-    """The keys with the most requests, and how many a second. Each node has counted its own."""
+    """Return the most requested keys, each with its requests per second summed over all nodes."""
     return _per_second(nodes, [node.hot for node in nodes])
 
 
 def busiest_groups(nodes: Sequence[NodeActivity]) -> list[tuple[bytes, float]]:
-    """The same of groups of sorted buckets."""
+    """Return the most requested key groups of sorted buckets, each with its requests per second."""
     return _per_second(nodes, [node.hot_groups for node in nodes])
 
 
@@ -73,28 +74,29 @@ def _per_second(
 
 
 def highest(lists: Iterable[Sequence[KeyFigure]]) -> list[tuple[bytes, int]]:
-    """The keys with the highest figures, such as the largest; nodes may tell of the same key.
+    """Merge the nodes' lists of keys, and return the keys that rank highest, for example by size.
 
-    A key that was not found has a size of 0, and is left out.
+    If several nodes report the same key, the highest number counts. A key that was not found has a
+    size of 0, and is left out.
     """
-    figures: dict[bytes, int] = {}
+    numbers: dict[bytes, int] = {}
     for keys in lists:
-        for key, figure in keys:
-            figures[key] = max(figures.get(key, 0), figure)
-    return _highest(figures)
+        for key, number in keys:
+            numbers[key] = max(numbers.get(key, 0), number)
+    return _highest(numbers)
 
 
-def _highest(figures: dict[bytes, int]) -> list[tuple[bytes, int]]:
-    found = [item for item in figures.items() if item[1]]
+def _highest(numbers: dict[bytes, int]) -> list[tuple[bytes, int]]:
+    found = [item for item in numbers.items() if item[1]]
     return sorted(found, key=lambda item: -item[1])[:ROWS_MAX]
 
 
 def latest_slow(nodes: Iterable[NodeActivity]) -> list[tuple[str, SlowRequest]]:
-    """The last slow requests, each with the node that coordinated it; the latest first."""
+    """Return the most recent slow requests, newest first, each with its coordinator's name."""
     found = [(node.node, each) for node in nodes for each in node.slow]
     return sorted(found, key=lambda item: item[1].age_ms)[:ROWS_MAX]
 
 
 def took_us(slow: SlowRequest) -> int:
-    """How long a slow request took in all."""
+    """Return the total duration of a slow request, in microseconds."""
     return sum(took for _, took in slow.stages)

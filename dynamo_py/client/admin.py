@@ -1,4 +1,4 @@
-"""`Store.admin`: the state of the cluster, its members and its buckets."""
+"""`Store.admin`: inspect the cluster, and manage its members, buckets and users."""
 
 from __future__ import annotations
 
@@ -60,63 +60,78 @@ from dynamo_py.wire.keys import bucket_prefix, routing_key
 from dynamo_py.wire.rights import ROLE
 
 PLAN_S = 20.0
-"""The timeout of calls for which the node asks all others first."""
+"""Default timeout of calls for which the node must first query all other nodes."""
 
 
 class Admin:
-    """Shows the cluster, and changes its members and the properties of its buckets.
+    """Inspects the cluster, and manages its members, buckets and users. Available as `Store.admin`.
 
-    A change of members is committed at once or, if it is ``staged``, with the next `commit`; until
-    then every node shows it in its `plan`. A change that may lose data raises `WrongState` with the
-    reason, unless ``force`` is set. Nodes are given by name. Any node can answer all of this.
+    You refer to nodes by name. Any node can serve these calls, and each ``timeout`` is in seconds.
+
+    A membership change (`join`, `leave`, `remove` or `replace`) is committed immediately by
+    default. With ``staged=True``, it waits for the next `commit`, and you can review it with `plan`
+    on any node. A change that may lose data raises `WrongState` with the reason, unless you pass
+    ``force=True``.
     """
 
     def __init__(self, requests: Requests) -> None:
         self._requests = requests
 
     async def status(self, *, timeout: float = TIMEOUT_S) -> wire.Status:
-        """The members with their stats, whether they agree, and what the cluster waits for."""
+        """Return the cluster's status.
+
+        The status lists the members with their stats, whether they agree on the state of the
+        cluster, and any work that the cluster is still waiting for.
+        """
         return await ask_for(self._requests, wire.GetStatus(), timeout_s=timeout)
 
     async def sync(
         self, *, compare: bool = False, hurry: bool = False, timeout: float = TIMEOUT_S
     ) -> Sync:
-        """Whether the copies of each pair of nodes agree; ``compare`` has them compared again now.
+        """Report, for each pair of nodes, whether the replicas that they share hold the same data.
+
+        Pass ``compare=True`` to make the nodes compare their replicas again now.
 
         ``hurry`` is an earlier name of ``compare``.
         """
         return await ask_for(self._requests, GetSync(compare or hurry), timeout_s=timeout)
 
     async def ring(self, *, timeout: float = TIMEOUT_S) -> wire.Ring:
-        """The ring by which clients route: which node owns which token."""
+        """Return the hash ring that clients use to route requests. It maps each token to a node."""
         return await ask_for(self._requests, wire.GetRing(), timeout_s=timeout)
 
     async def hints(self, *, timeout: float = TIMEOUT_S) -> HintFigures:
-        """The hints that each node keeps for others, and how their delivery goes."""
+        """Return stats on hinted handoff: the writes that each node holds for other nodes, and the
+        progress of their delivery."""
         return await ask_for(self._requests, GetHints(), timeout_s=timeout)
 
     async def activity(self, *, timeout: float = TIMEOUT_S) -> Activity:
-        """Clients' requests on each node: rates, latencies, errors, busy and large keys.
+        """Return each node's request stats: rates, latencies, errors, hot keys and large keys.
 
-        Nodes measure latencies and busy keys from the first call on, until half a minute after the
-        last one. Names of keys are those that the user may read.
+        Nodes start to measure latencies and hot keys at the first call, and stop half a minute
+        after the last call. The result names only keys that your user may read.
         """
         return await ask_for(self._requests, GetActivity(), timeout_s=timeout)
 
     async def join(self, node: str, *, staged: bool = False, timeout: float = PLAN_S) -> Changed:
-        """Let a node join that was started with ``stage``, or keep a node that is leaving."""
+        """Admit a node that was started with the ``stage`` setting and is waiting to join.
+
+        If the node is a member that is currently leaving, this cancels its departure.
+        """
         return await self._change(ChangeMember(JOIN, node, is_staged=staged), timeout)
 
     async def leave(
         self, node: str, *, staged: bool = False, force: bool = False, timeout: float = PLAN_S
     ) -> Changed:
-        """Have a node transfer all its partitions to others, then end."""
+        """Decommission a node: it transfers all of its partitions to other nodes, and then
+        exits."""
         return await self._change(ChangeMember(LEAVE, node, "", force, staged), timeout)
 
     async def remove(
         self, node: str, *, staged: bool = False, force: bool = False, timeout: float = PLAN_S
     ) -> Changed:
-        """Declare a node dead, for good. The others rebuild its copies from their own."""
+        """Permanently remove a dead node. The other nodes rebuild its data from their own
+        replicas."""
         return await self._change(ChangeMember(REMOVE, node, "", force, staged), timeout)
 
     async def replace(
@@ -128,7 +143,8 @@ class Admin:
         force: bool = False,
         timeout: float = PLAN_S,
     ) -> Changed:
-        """Declare a node dead, for good, and give its tokens to ``successor``."""
+        """Permanently remove a dead node, and give its tokens on the ring to the node
+        ``successor``."""
         message = ChangeMember(REPLACE, node, successor, force, staged)
         return await self._change(message, timeout)
 
@@ -140,12 +156,15 @@ class Admin:
         on_progress: Callable[[int], object] | None = None,
         timeout: float = PLAN_S,
     ) -> Drained:
-        """Take a node out of service until it is restarted, so that it may be stopped unnoticed.
+        """Take a node out of service until it is restarted, so that stopping it disturbs no client.
 
-        Returns once it has delivered its hints; ``left`` has those whose targets do not take them.
-        ``on_progress`` gets the number of those that are on their way; ``timeout`` is for each of
-        several requests. Raises `WrongState` if the others would be too few, unless ``force`` is
-        set.
+        The call returns once the node has delivered its hints (the writes that it holds for other
+        nodes). The result's ``left`` lists any hints that their target nodes do not accept.
+
+        While the call waits, it calls ``on_progress`` with the number of hints that are still being
+        delivered. ``timeout`` applies to each request, not to the whole call.
+
+        Raises `WrongState` if too few nodes would remain for quorums, unless ``force`` is set.
         """
         message = DrainNode(node, force)
         first = last = await ask_for(self._requests, message, timeout_s=timeout)
@@ -156,11 +175,11 @@ class Admin:
         return msgspec.structs.replace(last, already=first.already)
 
     async def commit(self, *, force: bool = False, timeout: float = PLAN_S) -> Changed:
-        """Commit all staged changes; raises `WrongState` if there are none."""
+        """Commit all staged membership changes. Raises `WrongState` if there are none."""
         return await self._change(CommitChanges(force), timeout)
 
     async def clear(self, *, timeout: float = PLAN_S) -> Changed:
-        """Drop all staged changes. A node that waits to join is removed from the cluster."""
+        """Discard all staged membership changes. Any node that is waiting to join is removed."""
         return await self._change(ClearChanges(), timeout)
 
     async def _change(
@@ -169,18 +188,22 @@ class Admin:
         return await ask_for(self._requests, message, timeout_s=timeout_s)
 
     async def plan(self, *, sized: bool = True, timeout: float = PLAN_S) -> Plan:
-        """What the staged changes would move or, without any, what a committed one has yet to move.
+        """Return the data transfers that the staged membership changes would cause.
 
-        If ``sized`` is False no other node is asked, and the sizes are unknown.
+        If nothing is staged, return the transfers that a committed change has yet to complete. With
+        ``sized=False``, the node does not query the other nodes, so the sizes are unknown.
         """
         return await ask_for(self._requests, GetPlan(sized), timeout_s=timeout)
 
     async def loss(self, *nodes: str, timeout: float = TIMEOUT_S) -> Loss:
-        """What may be lost if these nodes are removed; without any, those staged for removal."""
+        """Estimate how much data may be lost if the given nodes are removed.
+
+        Without arguments, the estimate is for the nodes that are staged for removal.
+        """
         return await ask_for(self._requests, GetLoss(list(nodes)), timeout_s=timeout)
 
     async def transfers(self, *, timeout: float = TIMEOUT_S) -> Transfers:
-        """The partitions that are being transferred between nodes."""
+        """Return the partitions that are currently being transferred between nodes."""
         return await ask_for(self._requests, GetTransfers(), timeout_s=timeout)
 
     async def fencing_token_bound(self, *, timeout: float = PLAN_S) -> int:
@@ -195,9 +218,11 @@ class Admin:
     ) -> None:
         """Make all future fencing tokens greater than ``above``. This cannot be undone.
 
-        Raises `WrongState` for 2^52 or more unless ``force`` is set, and `InvalidRequest` for 2^62
-        or more. Raises `QuorumNotMet` unless a majority of every partition's primaries answers.
-        Some partitions may have been raised then, and it is safe to repeat the call.
+        Raises `WrongState` if ``above`` is 2^52 or more and ``force`` is not set, and
+        `InvalidRequest` if it is 2^62 or more.
+
+        Raises `QuorumNotMet` unless a majority of every partition's primaries replies. The call may
+        then have taken effect for some partitions only, and it is safe to retry.
         """
         if not 0 <= above < 1 << 63:
             raise InvalidRequest(f"above: a fencing token, not {above!r}")
@@ -206,33 +231,38 @@ class Admin:
     async def explain(
         self, bucket: str, key: str | bytes, *, timeout: float = TIMEOUT_S
     ) -> wire.Explanation:
-        """Which nodes are responsible for a key, and what each of them holds."""
+        """Return the nodes that are responsible for a key, and the data that each holds for it."""
         message = wire.Explain(routing_key(bucket, key))
         return await ask_for(self._requests, message, timeout_s=timeout)
 
     async def config(self, node: str = "", *, timeout: float = TIMEOUT_S) -> Config:
-        """The settings of a running node, by default of the one that is asked."""
+        """Return the settings of a running node, by default of the node that serves this
+        request."""
         return await ask_for(self._requests, GetConfig(node), timeout_s=timeout)
 
     async def set_config(
         self, node: str, changes: Mapping[str, object], *, timeout: float = TIMEOUT_S
     ) -> Config:
-        """Change settings of a running node until it restarts, all of them or none.
+        """Change settings of a running node. The changes last until the node restarts.
 
-        Raises `InvalidRequest` for a wrong name or value, and `WrongState` for a setting that
-        cannot be changed while a node runs.
+        ``changes`` maps setting names to new values. Either all changes are applied, or none.
+        Raises `InvalidRequest` for an invalid name or value, and `WrongState` for a setting that
+        cannot be changed at runtime.
         """
         texts = [(n, v if isinstance(v, str) else written(v)) for n, v in changes.items()]
         return await ask_for(self._requests, SetConfig(node, texts), timeout_s=timeout)
 
     async def buckets(self, *, timeout: float = TIMEOUT_S) -> dict[str, BucketProperties]:
-        """The properties of each bucket that has any, by name, and of some that had."""
+        """Return the properties of all buckets that have any, by bucket name.
+
+        The result may also include buckets whose properties have all been unset again.
+        """
         found = await ask_for(self._requests, GetBuckets(), timeout_s=timeout)
         return {entry.bucket: properties_from(entry.properties) for entry in found.entries}
 
     async def bucket(self, bucket: str, *, timeout: float = TIMEOUT_S) -> BucketProperties:
-        """The properties of one bucket."""
-        bucket_prefix(bucket)  # Raises for a wrong name.
+        """Return the properties of one bucket. A property that is not set is None."""
+        bucket_prefix(bucket)  # Validates the name.
         return (await self.buckets(timeout=timeout)).get(bucket, BucketProperties())
 
     async def set_bucket(
@@ -250,13 +280,20 @@ class Admin:
         index: str | Keep | None = KEEP,
         timeout: float = TIMEOUT_S,
     ) -> BucketProperties:
-        """Change the given properties of a bucket, and return all it has now. None unsets one.
+        """Change properties of a bucket, and return all of its properties after the change.
 
-        This store applies the change at once, other nodes and clients soon after. Of two changes
-        made through two nodes at the same moment one wins, the same on all nodes. Set the codec
-        before the first put: stored values are not converted. The fields that ``index`` names are
-        those of `Bucket.find`; what is stored is indexed in the background. Raises `InvalidRequest`
-        for a wrong value, and `WrongState` if too many buckets have properties.
+        Properties that you omit stay as they are. Pass None to unset a property. `BucketProperties`
+        describes each of them.
+
+        This store uses the new properties immediately, and other nodes and clients do so shortly
+        afterwards. If two changes are made concurrently through different nodes, all nodes pick the
+        same winner.
+
+        Set ``codec`` before the first put, because stored values are not converted. ``index`` lists
+        the fields that `Bucket.find` can query. Existing values are indexed in the background.
+
+        Raises `InvalidRequest` for an invalid value, and `WrongState` if too many buckets have
+        properties.
         """
         quorums = {"r": r, "w": w, "dw": dw, "pr": pr, "pw": pw}
         names = {"resolver": resolver, "codec": codec, "ttl": ttl, "index": index}
@@ -272,18 +309,24 @@ class Admin:
     async def bucket_sizes(
         self, *, on_progress: OnProgress | None = None, timeout: float = TIMEOUT_S
     ) -> BucketSizes:
-        """The ``keys`` and ``bytes`` of every bucket that has keys, in ``by_bucket``.
+        """Count the keys and bytes in every bucket that has keys.
 
-        The nodes read one copy of everything, as background work: some 10 s of CPU for a million
-        keys. Writes that happen meanwhile are counted or not. ``timeout`` is for each of many
-        requests.
+        The result's ``by_bucket`` maps each bucket name to its ``keys`` and ``bytes``. To count
+        them, the nodes read one replica of all data at background priority, which takes about 10 s
+        of CPU per million keys. Concurrent writes may or may not be counted.
+
+        ``on_progress`` is called after each partition. ``timeout`` applies to each request, not to
+        the whole call.
         """
         return await count_buckets(
             self._requests, timeout_s=timeout, names_only=False, on_progress=on_progress
         )
 
     async def bucket_names(self, *, timeout: float = TIMEOUT_S) -> list[str]:
-        """The names of the buckets that have keys, sorted. Skips nearly all keys."""
+        """Return the sorted names of all buckets that have keys.
+
+        This is much cheaper than `bucket_sizes`, because the nodes skip nearly all keys.
+        """
         found = await count_buckets(
             self._requests, timeout_s=timeout, names_only=True, on_progress=None
         )
@@ -292,10 +335,13 @@ class Admin:
     async def drop_bucket(
         self, bucket: str, *, on_progress: OnProgress | None = None, timeout: float = TIMEOUT_S
     ) -> int:
-        """Delete all keys of a bucket, then its properties; return how many keys were deleted.
+        """Delete all keys of a bucket and then its properties. Return the number of deleted keys.
 
-        A value that is written meanwhile survives if the call has not seen it. After an error some
-        keys are left: call it again. ``timeout`` is for each of many requests.
+        A concurrently written value survives if this call has not seen it. If the call fails, some
+        keys may remain, so call it again.
+
+        ``on_progress`` is called after each partition. ``timeout`` applies to each request, not to
+        the whole call.
         """
         deleted = await delete_keys(
             self._requests, bucket_prefix(bucket), timeout_s=timeout, on_progress=on_progress
@@ -307,30 +353,35 @@ class Admin:
         return deleted
 
     async def users(self, *, timeout: float = TIMEOUT_S) -> dict[str, User]:
-        """The users and roles by name: all for an admin of everything, else the one who asks."""
+        """Return users and roles by name.
+
+        If you have the admin right for everything, you get all of them. Otherwise, you get only
+        your own user.
+        """
         found = await ask_for(self._requests, GetUsers(), timeout_s=timeout)
         return {each.name: user_from(each) for each in found.users}
 
     async def add_user(self, user: str, *, password: str = "", timeout: float = TIMEOUT_S) -> None:
-        """Add a user, who may do nothing yet.
+        """Create a user. The new user has no rights until you `grant` some.
 
-        Without a password the user logs in by a certificate or a token, or is a role. Raises
-        `WrongState` if there is such a user.
+        Omit ``password`` for a user who logs in with a certificate or an access token, or to create
+        a role. Raises `WrongState` if the user already exists.
         """
         await self._change_user(ChangeUser(ADD, user, password), timeout)
 
     async def remove_user(self, user: str, *, timeout: float = TIMEOUT_S) -> None:
-        """Remove a user, with all credentials and rights, and end the user's connections."""
+        """Remove a user with all credentials and rights, and close the user's connections."""
         await self._change_user(ChangeUser(REMOVE_USER, user), timeout)
 
     async def set_password(self, user: str, password: str, *, timeout: float = TIMEOUT_S) -> None:
-        """Set a password, in place of the former one."""
+        """Set a user's password, replacing any previous password."""
         await self._change_user(ChangeUser(CHANGE, user, password), timeout)
 
     async def add_token(self, user: str, *, timeout: float = TIMEOUT_S) -> str:
-        """Make a further token for a user, and return it: the cluster keeps only its hash.
+        """Create an additional access token for a user, and return it.
 
-        The user's credential is ``token:`` and this.
+        You cannot retrieve the token later, because the cluster stores only its hash. To log in
+        with it, pass ``credential="token:" + token`` to `connect`.
         """
         token = new_token()
         digest = sha256(token.encode()).hexdigest()
@@ -338,11 +389,12 @@ class Admin:
         return token
 
     async def remove_token(self, user: str, token: str, *, timeout: float = TIMEOUT_S) -> None:
-        """Withdraw the token with this id, or with an id that begins so (`User.tokens`)."""
+        """Revoke an access token. ``token`` is its id from `User.tokens`, or a prefix of that
+        id."""
         await self._change_user(ChangeUser(REMOVE_USER, user, token=token), timeout)
 
     async def _change_user(self, message: ChangeUser | ChangeGrant, timeout_s: float) -> None:
-        # A node takes such a message for one that is broken, and closes the connection.
+        # Validate here, because a node would treat such a message as malformed and disconnect.
         if not 0 < len(message.user) <= NAME_CHARACTERS_MAX:
             raise InvalidRequest(f"a user's name has 1 to {NAME_CHARACTERS_MAX} characters")
         if isinstance(message, ChangeGrant) and not 0 < len(message.right) <= NAME_CHARACTERS_MAX:
@@ -359,9 +411,11 @@ class Admin:
         everything: bool = False,
         timeout: float = TIMEOUT_S,
     ) -> None:
-        """Let a user ``read``, ``write`` or ``admin`` a bucket, keys that begin so, or everything.
+        """Give a user the right ``"read"``, ``"write"`` or ``"admin"``.
 
-        Each right includes those before it. All nodes that can be reached apply it within seconds.
+        ``"write"`` includes ``"read"``, and ``"admin"`` includes both. Pass either ``bucket``,
+        optionally with a key ``prefix``, or ``everything=True``. All reachable nodes apply the
+        change within seconds.
         """
         scope = scope_of(bucket, prefix, everything=everything)
         await self._change_user(ChangeGrant(user, right, scope), timeout)
@@ -376,15 +430,15 @@ class Admin:
         everything: bool = False,
         timeout: float = TIMEOUT_S,
     ) -> None:
-        """Withdraw what `grant` gave, with the same arguments."""
+        """Revoke a right. Pass the same arguments that you passed to `grant`."""
         scope = scope_of(bucket, prefix, everything=everything)
         await self._change_user(ChangeGrant(user, right, scope, is_withdrawn=True), timeout)
 
     async def give_role(self, user: str, role: str, *, timeout: float = TIMEOUT_S) -> None:
-        """Let a user do what ``role``, another user, may do."""
+        """Give a user all rights of ``role``. A role is itself a user."""
         await self._change_user(ChangeGrant(user, ROLE, role.encode()), timeout)
 
     async def take_role(self, user: str, role: str, *, timeout: float = TIMEOUT_S) -> None:
-        """Withdraw what `give_role` gave."""
+        """Take away a role that `give_role` gave to a user."""
         message = ChangeGrant(user, ROLE, role.encode(), is_withdrawn=True)
         await self._change_user(message, timeout)

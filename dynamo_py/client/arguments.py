@@ -1,4 +1,4 @@
-"""The arguments of `connect`, which are those of all three clients."""
+"""Validates the arguments of `connect`, for the sync, asyncio and trio clients alike."""
 
 from __future__ import annotations
 
@@ -23,44 +23,44 @@ _ON = ("true", "1", "yes")
 
 
 class ClientSecurity(NamedTuple):
-    """How a client connects and logs in: what ``tls`` and ``credential`` of `connect` mean."""
+    """The TLS settings and credential of a client, parsed from the arguments of `connect`."""
 
     tls: ClientTls | None = None
-    """None: plain connections."""
+    """None for unencrypted connections."""
     credential: str = ""
-    """For the handshake: ``user:password`` or ``token:…``; empty if there is none, or a
-    certificate."""
+    """The ``user:password`` or ``token:…`` to send in the handshake. Empty if the client has no
+    credential, or logs in with a certificate."""
     file: str = ""
-    """The file that the credential stands in, if it does. It is read again for each handshake."""
+    """The file that holds the credential, if any. It is read again for each handshake."""
 
     @property
     def current_credential(self) -> str:
-        """The credential, also after a change of its file."""
-        with suppress(InvalidRequest):  # The file is being replaced; the former one stays in force.
+        """The credential to send now. If it comes from a file, the file is read again."""
+        with suppress(InvalidRequest):  # The file is being replaced, so use the initial credential.
             return credential_in(self.file) if self.file else self.credential
         return self.credential
 
     def __repr__(self) -> str:
-        """Without the credential."""
+        """Omit the credential, because it is a secret."""
         return f"ClientSecurity(tls={self.tls is not None})"
 
 
 OPEN = ClientSecurity()
-"""Without TLS and credential."""
+"""The settings of a client that uses neither TLS nor a credential."""
 
 
 class ConnectOptions(TypedDict):
-    """The arguments of `connect` that say how to get in."""
+    """The keyword arguments of `connect` that configure TLS and authentication."""
 
     credential: str | None
     tls: str | bool | None
 
 
 def options_from(environment: Mapping[str, str]) -> ConnectOptions:
-    """The arguments that ``DYN_CREDENTIAL`` and ``DYN_TLS`` stand for.
+    """Convert the variables ``DYN_CREDENTIAL`` and ``DYN_TLS`` to arguments for `connect`.
 
-    ``DYN_TLS`` is a PEM file with authorities, or ``true``. An empty variable says nothing. Without
-    both, connections are plain.
+    ``DYN_TLS`` is the path of a PEM file with CA certificates, or ``true``. An empty variable
+    counts as unset. If neither is set, connections are unencrypted.
     """
     credential = environment.get("DYN_CREDENTIAL", "")
     tls: str | bool | None = environment.get("DYN_TLS") or (None if credential else False)
@@ -70,7 +70,7 @@ def options_from(environment: Mapping[str, str]) -> ConnectOptions:
 
 
 def separated(addresses: str) -> list[str]:
-    """The addresses in a text, such as ``DYN_NODES``: commas, spaces or lines separate them."""
+    """Split a list of addresses, such as ``DYN_NODES``, at commas and whitespace."""
     return addresses.replace(",", " ").split()
 
 
@@ -80,9 +80,10 @@ def checked_access(
     tls: object,
     environment: Mapping[str, str] = os.environ,
 ) -> tuple[tuple[str, ...], ClientSecurity]:
-    """Read the arguments of `connect`; raises `InvalidRequest` for what it cannot use.
+    """Validate the arguments of `connect`, and return the addresses and security settings.
 
-    What is not given comes from ``DYN_NODES``, ``DYN_TLS`` and ``DYN_CREDENTIAL``.
+    Omitted arguments are taken from ``DYN_NODES``, ``DYN_TLS`` and ``DYN_CREDENTIAL``. Raises
+    `InvalidRequest` for an invalid argument.
     """
     if not all(isinstance(address, str) for address in addresses):
         if list(map(type, addresses)) == [str, int]:
@@ -100,16 +101,19 @@ def checked_access(
             split_address(address)
         except InvalidRequest as error:
             raise InvalidRequest(f"{where}{error.message}") from None
-    usual = options_from(environment)
+    defaults = options_from(environment)
     if credential is None and tls is not False:
-        credential = usual["credential"]
-    if tls is None and (usual["tls"] or not credential):
-        tls = usual["tls"]
+        credential = defaults["credential"]
+    if tls is None and (defaults["tls"] or not credential):
+        tls = defaults["tls"]
     return addresses, access_of(credential, tls)
 
 
 def credential_in(file: str) -> str:
-    """The credential in a file, of any kind but ``file:``. A text without a kind is a token."""
+    """Read a credential from a file, which may hold any kind of credential except ``file:``.
+
+    Text without a colon is treated as an access token.
+    """
     path = Path(file).expanduser()
     try:
         check_is_private(path)
@@ -124,7 +128,7 @@ def credential_in(file: str) -> str:
 
 
 def access_of(credential: object, tls: object) -> ClientSecurity:
-    """What the two arguments mean; a credential alone means ``tls=True``."""
+    """Parse the ``credential`` and ``tls`` arguments. A credential implies ``tls=True``."""
     if credential in (None, "") and tls in (None, False, ""):
         return OPEN
     text = credential or ""
@@ -135,7 +139,7 @@ def access_of(credential: object, tls: object) -> ClientSecurity:
         text = credential_in(file)
     if text and tls is False:
         raise InvalidRequest("a credential is sent over TLS alone: leave out tls=False")
-    # Here, since it takes long to load, and most programs on one machine go without.
+    # Imported lazily, because it loads slowly and most single-machine programs do not use TLS.
     import ssl
 
     from dynamo_py.client.tls import ClientTls

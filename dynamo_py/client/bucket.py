@@ -1,6 +1,6 @@
-"""`Store` and `Bucket`: what users call to get, put, delete, update and scan keys.
+"""`Store` and `Bucket`: the public API to get, put, delete, update and scan keys.
 
-The same for a cluster and for a node in this process; `Requests` hides the difference.
+The same classes serve a cluster and an embedded node, because `Requests` hides the difference.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from dynamo_py.client.foreign_names import (
     answers,
     answers_to,
 )
-from dynamo_py.client.locks import Lease, Sightings
+from dynamo_py.client.locks import ClaimAges, Lease
 from dynamo_py.client.low_level import LowLevelClient, too_large
 from dynamo_py.client.properties import QuorumLike, TtlLike, read_quorum, ttl_ms, write_quorum
 from dynamo_py.client.results import (
@@ -67,23 +67,28 @@ from dynamo_py.wire.keys import bucket_prefix, prefixed_key
 from dynamo_py.wire.locks import LOCKS
 
 IN_FLIGHT_MAX = 64
-"""Keys that calls for many keys ask for at a time."""
+"""Maximum number of keys that a bulk call such as `Bucket.get_many` requests concurrently."""
 
 Key = str | bytes
-"""A str stands for its UTF-8."""
+"""A key. A `str` is encoded as UTF-8."""
 Values = Mapping[str, Any] | Mapping[bytes, Any] | Mapping[Key, Any]
-"""Values by key. Type checkers take no mapping of str for one of `Key`."""
+"""Values by key. This is a union because type checkers reject a mapping with `str` keys as a
+mapping with `Key` keys."""
 R = TypeVar("R")
 
 
 @answers(OF_A_STORE)
 class Store:
-    """A connection to a cluster, or an embedded node. `bucket` gives access to its keys."""
+    """A connection to a cluster or to an embedded node. Call `bucket` to read and write keys.
+
+    You get a store from `connect` or `open_node`. Open one store and share it across your program.
+    """
 
     admin: Admin
-    """The cluster: its nodes and the properties of its buckets."""
+    """Administrative calls for the cluster's nodes, bucket properties and users."""
     low_level: LowLevelClient
-    """Records and wire messages, for the project's own tools. May change with any release."""
+    """Access to raw records and wire messages, for the project's own tools. This API may
+    change with any release."""
 
     def __init__(
         self,
@@ -92,7 +97,7 @@ class Store:
         codec: str | None = None,
         process_name: Callable[[], str] = host_and_pid,
     ) -> None:
-        """``codec`` is for buckets that name none in `bucket` or in their properties.
+        """``codec`` is the default for buckets that get none from `bucket` or their properties.
 
         ``process_name`` returns the name under which this store holds locks.
         """
@@ -102,18 +107,21 @@ class Store:
         self._queues = UpdateQueues(requests.monotonic)
         self.admin = Admin(requests)
         self.low_level = LowLevelClient(requests)
-        self._sightings = Sightings(requests.monotonic)
+        self._claim_ages = ClaimAges(requests.monotonic)
 
     def bucket(
         self, name: str, *, codec: str | None = None, resolver: str | Resolver | None = None
     ) -> Bucket:
-        """The bucket ``name``. Buckets need not be created.
+        """Return the bucket called ``name``. You do not have to create a bucket first.
 
-        ``codec`` says what its values are: ``"raw"`` bytes, or what ``"json"`` or ``"cbor"`` can
-        hold. Without it the codec of the bucket's properties holds, else the store's, else
-        ``"raw"``. ``resolver`` merges the siblings that are read: a function as in
-        `dynamo_py.resolve`, or the name of one. Raises `InvalidRequest` for an impossible name, an
-        unknown codec or resolver.
+        ``codec`` determines how values are serialized: ``"json"``, ``"cbor"``, or ``"raw"`` for
+        bytes. It defaults to the codec in the bucket's properties, then to the store's codec, and
+        finally to ``"raw"``.
+
+        ``resolver`` merges conflicting values (siblings) into one value on every read. Pass a
+        function like those in `dynamo_py.resolve`, or the name of one of them.
+
+        Raises `InvalidRequest` if the bucket name is invalid, or the codec or resolver is unknown.
         """
         strong.warn_of_wrong_order(name)
         given = None if codec is None else codec_named(codec)
@@ -130,19 +138,20 @@ class Store:
     def lock(
         self, name: str, *, ttl: TtlLike = 30, wait: float | timedelta = 10, renew: bool = False
     ) -> Lease:
-        """A lock that is held while the body of ``async with`` runs.
+        """Return a distributed lock, for use as ``async with store.lock("nightly") as lease:``.
 
-        ``async with store.lock("nightly") as lease:`` raises `Locked` if the lock does not become
-        free within ``wait`` seconds. Waiters get the lock in the order of their arrival.
+        Entering the block acquires the lock, and leaving it releases the lock. Raises `Locked` if
+        the lock does not become free within ``wait`` seconds. Waiters get the lock in the order of
+        their arrival.
 
-        Others may take the lock over if it is not renewed for ``ttl`` seconds, at least 1. Call
-        `Lease.renew` in time, or pass ``renew=True`` to renew it in the background.
+        If you do not renew the lock for ``ttl`` seconds (at least 1), another program may take it.
+        Call `Lease.renew` in time, or pass ``renew=True`` to renew it in the background.
         """
         locks = Bucket(self._requests, LOCKS, RAW)
         return Lease(
             self._requests,
             locks,
-            self._sightings,
+            self._claim_ages,
             name,
             holder=self._process_name(),
             ttl=ttl,
@@ -153,14 +162,19 @@ class Store:
 
 @answers(OF_A_BUCKET)
 class Bucket:
-    """Keys and values under one name.
+    """A named collection of keys and their values. You get a bucket from `Store.bucket`.
 
-    Where the name begins with ``strong/`` a majority of a key's replicas decides each change, and a
-    write raises `ConditionFailed` where other buckets keep a sibling.
+    An ordinary bucket is eventually consistent, and keeps conflicting writes of a key as
+    *siblings*. A bucket whose name starts with ``strong/`` is linearizable: a majority of the key's
+    replicas decides each change, and a conflicting write raises `ConditionFailed`.
 
-    Every call takes a ``timeout`` in seconds for all of its requests and attempts together. Calls
-    for many keys may take as long as they need without one: each key, or page of keys, has 5 s. On
-    a `DynamoError` whose ``outcome`` is ``"unknown"`` a write may have happened, or may still.
+    Every ``timeout`` is in seconds, and limits the whole call, including all of its requests and
+    retries. Calls that handle many keys have no overall limit by default. Instead, they allow 5 s
+    for each key or page of keys, and 10 s for each page of a scan with values.
+
+    A failed call raises a `DynamoError`, for example `QuorumNotMet` if too few replicas reply. If
+    the error's ``outcome`` is ``"unknown"``, the write may have been applied or may still be, so
+    read the key before you write it again.
     """
 
     name: str
@@ -176,10 +190,10 @@ class Bucket:
         resolver: Resolver | None = None,
         queues: UpdateQueues | None = None,
     ) -> None:
-        """``codec`` defaults to the codec in the bucket's properties, and then to the usual one.
+        """``codec`` defaults to the codec in the bucket's properties, and then to ``usual_codec``.
 
-        ``resolver`` defaults to the resolver in the properties, which only `update` uses. Buckets
-        with the same ``queues`` order their updates together.
+        ``resolver`` defaults to the resolver in the properties, which only `update` uses. `Bucket`
+        objects that share ``queues`` queue their updates of a key together.
         """
         self._requests = requests
         self._queues = UpdateQueues(requests.monotonic) if queues is None else queues
@@ -190,8 +204,9 @@ class Bucket:
         self._write_quorum = strong.write_quorum if self._is_strong else write_quorum
         self._value_bytes_max = STRONG_VALUE_BYTES_MAX if self._is_strong else VALUE_BYTES_MAX
         self._given_codec = codec
-        self._usual_codec = usual_codec
-        # Also for a name in bytes: the bucket's properties are found by its text.
+        self._default_codec = usual_codec
+        # Decoded from the prefix, because ``name`` may be bytes and properties are looked up by
+        # str.
         self.name = self._prefix[:-1].decode(errors="replace")
         if self._is_strong:
             strong.refuse_resolver(resolver)
@@ -202,10 +217,10 @@ class Bucket:
     def _codec(self, properties: BucketProperties) -> Codec:
         if self._given_codec is not None:
             return self._given_codec
-        return codec_named(properties.codec) if properties.codec else self._usual_codec
+        return codec_named(properties.codec) if properties.codec else self._default_codec
 
     def _is_last_write_wins(self, properties: BucketProperties) -> bool:
-        """Whether readers get the youngest write alone."""
+        """Return whether reads of this bucket return only the newest of a key's siblings."""
         if self._resolver is not None:
             return self._resolver is last_write_wins
         return properties.resolver == LAST_WRITE_WINS
@@ -219,11 +234,18 @@ class Bucket:
         node: str | None = None,
         timeout: float = TIMEOUT_S,
     ) -> Fetched:
-        """Read ``key``. A missing key is no error: ``exists`` of the result is False then.
+        """Read a key, and return a `Fetched` with its values and its context.
 
-        ``r`` replicas must answer, ``pr`` of them primaries. ``node`` names one node whose own copy
-        is read instead. Where the bucket's resolver is ``last_write_wins`` the result has the
-        youngest value alone; a resolver given to `Store.bucket` merges the values.
+        A missing key is not an error: the result's ``exists`` is False.
+
+        ``r`` is the number of replicas that must reply, and ``pr`` is how many of them must be
+        primaries rather than fallbacks. To read the replica on one particular node instead, pass
+        that node's name as ``node``.
+
+        If you passed a resolver to `Store.bucket`, it merges conflicting values. Otherwise, if the
+        bucket's properties specify ``last_write_wins``, you get only the newest value.
+
+        Raises `QuorumNotMet` if too few replicas reply.
         """
         quorum = self._read_quorum(r, pr)
         message = wire.Get(self._key(key), quorum, self._requests.ring_digest, node)
@@ -233,7 +255,7 @@ class Bucket:
         return self._fetched(key, expected(wire.Fetched, reply, message))
 
     def _fetched(self, key: Key, reply: wire.Fetched) -> Fetched:
-        """What a get returns: decoded, and merged if the bucket was given a resolver."""
+        """Decode the reply to a get, and merge its siblings if the bucket was given a resolver."""
         properties, resolver = self._properties(), self._resolver
         is_last_write_wins = self._is_last_write_wins(properties)
         decode = self._codec(properties).decode
@@ -243,8 +265,8 @@ class Bucket:
         chosen = msgspec.structs.replace(found.siblings[-1], value=merged(found, resolver))
         return msgspec.structs.replace(found, chosen=(chosen,))
 
-    async def _seen(self, key: Key, timeout_s: float) -> Fetched:
-        """What there is to replace: values as they are stored, since none may be readable."""
+    async def _read_encoded(self, key: Key, timeout_s: float) -> Fetched:
+        """Read a key in order to replace it. The values stay encoded, because decoding may fail."""
         message = wire.Get(self._key(key), wire.Quorum(), self._requests.ring_digest, None)
         reply = await self._requests.ask(message, timeout_s=timeout_s)
         answer = expected(wire.Fetched, reply, message)
@@ -265,15 +287,25 @@ class Bucket:
         pw: QuorumLike = None,
         timeout: float = TIMEOUT_S,
     ) -> Stored:
-        """Store ``value`` in place of the values that ``context`` covers.
+        """Store ``value`` under ``key``, replacing only the values that ``context`` covers.
 
-        Values that it does not cover stay as siblings; without a context all of them do. With
-        ``if_absent`` an existing value raises `WrongState`, as far as that is known: of two clients
-        at once both may pass. The value expires after ``ttl`` seconds. ``w`` replicas must
-        acknowledge, ``dw`` of them after an fsync, ``pw`` of them primaries.
+        Pass the result of an earlier read or write of the key as ``context``. Any value that the
+        context does not cover remains as a sibling, so a put without a context replaces nothing. In
+        a strong bucket, a put is a compare-and-set: it raises `ConditionFailed` if the key has
+        changed since ``context``.
+
+        - ``if_absent``: raise `WrongState` if the key already has a value. In an ordinary bucket,
+          two concurrent clients may both pass this check.
+        - ``ttl``: the number of seconds after which the value expires.
+        - ``w``: the number of replicas that must acknowledge the write. ``dw`` of them must have
+          completed an fsync, and ``pw`` of them must be primaries.
+
+        Returns a `Stored`, which you can pass as the context of your next write. Raises
+        `QuorumNotMet` if too few replicas reply, in which case the write may still be applied.
+        Raises `TooManySiblings` if the key would have too many values.
         """
         seen = context_bytes(context)
-        if self._is_strong and if_absent:  # Whoever has seen nothing replaces nothing.
+        if self._is_strong and if_absent:  # An empty context matches only a key without a value.
             seen, if_absent = b"", False
         return await self._write(
             key,
@@ -303,16 +335,21 @@ class Bucket:
         pw: QuorumLike = None,
         timeout: float = TIMEOUT_S,
     ) -> Stored:
-        """Delete the values that ``context`` covers; without one, those that a read finds first.
+        """Delete the values of ``key`` that ``context`` covers.
 
-        A value that another client writes at the same time survives. Deleting a missing key writes
-        nothing: ``acked`` of the result is empty then.
+        Without a context, the call reads the key first and deletes the values that it finds. A
+        value that another client writes concurrently survives. In a strong bucket, a delete without
+        a context is unconditional, and a delete with an outdated context raises `ConditionFailed`.
+
+        ``w``, ``dw`` and ``pw`` are write quorums, as in `put`. Deleting a missing key writes
+        nothing, and returns a `Stored` whose ``acked`` is empty. If the call fails with the outcome
+        ``"unknown"``, the key may still be deleted.
         """
         quorum, left = self._write_quorum(w, dw, pw), Countdown(self._requests, timeout)
         if context is None and self._is_strong:
             return await self._write(key, None, b"", quorum, left(), replaces_all=True)
         if context is None:
-            found = await self._seen(key, left())
+            found = await self._read_encoded(key, left())
             if not found.exists:
                 return nothing_deleted(found)
             context = found
@@ -322,10 +359,14 @@ class Bucket:
     async def overwrite(
         self, key: Key, value: Any, *, ttl: TtlLike = None, timeout: float = TIMEOUT_S
     ) -> Stored:
-        """Store ``value`` in place of all values, as SET does in Redis: a get, then a put.
+        """Replace all current values of ``key`` with ``value``, like SET in Redis.
 
-        Also replaces values that the codec cannot read. Of clients that overwrite a key at the same
-        time the last one wins; on two sides of a network split both values stay, as siblings.
+        The call performs a get followed by a put, and also replaces values that the codec cannot
+        decode. The new value expires after ``ttl`` seconds, if you pass one.
+
+        If several clients overwrite a key concurrently, the last write wins. During a network
+        split, however, the values from both sides are kept as siblings. If the call fails with the
+        outcome ``"unknown"``, the write may still be applied.
         """
         return await self._overwrite(key, value, ttl, timeout)
 
@@ -334,7 +375,7 @@ class Bucket:
     ) -> Stored:
         left = Countdown(self._requests, timeout_s)
         data, lifetime_ms = self._encoded(value), ttl_ms(ttl)
-        seen = b"" if self._is_strong else context_bytes(await self._seen(key, left()))
+        seen = b"" if self._is_strong else context_bytes(await self._read_encoded(key, left()))
         return await self._write(
             key,
             data,
@@ -356,22 +397,24 @@ class Bucket:
         ttl: TtlLike = None,
         timeout: float = TIMEOUT_S,
     ) -> Stored:
-        """Read the value, and put ``change(value)`` in its place.
+        """Replace the value of ``key`` with ``change(value)``, without losing concurrent updates.
 
-        ``change`` is a plain function; it gets the value, or None, and returns the new one, or
-        `DELETE`. It is called again where another client has written the key meanwhile, so that the
-        changes of all clients count. The new value expires after ``ttl`` seconds; without it a
-        value that expires keeps its expiry time, unless the bucket has a ttl.
+        ``change`` is a regular function, not a coroutine. It receives the current value, or None if
+        there is none, and returns the new value or `DELETE`. If another client writes the key in
+        the meantime, the call backs off, reads the key and calls ``change`` again. Concurrent
+        updates of a key through the same `Store` are queued, and share reads and writes.
 
-        Concurrent updates of one key through the same `Store` take turns, and several of them share
-        one read and one write. After a conflict with another client, the call backs off.
+        The new value expires after ``ttl`` seconds. Without ``ttl``, the bucket's TTL applies. If
+        the bucket has none, the value keeps its expiry time.
 
-        Clients that do not reach the same nodes, as in a network split, still leave siblings.
-        ``resolve`` merges them before the change: it gets a list of values, oldest first, and
-        returns one; it may also be the name of a resolver of `dynamo_py.resolve`. Without it the
-        bucket's resolver is used, and where there is none either, siblings raise `SiblingsFound`.
+        Clients that reach different nodes, as in a network split, can still create siblings.
+        ``resolve`` merges them before ``change`` runs. It is a function that receives the list of
+        values, oldest first, and returns one value, or the name of a resolver in
+        `dynamo_py.resolve`. It defaults to the bucket's resolver.
 
-        Raises `DeadlineExceeded` where others have written the key each time until the time was up.
+        Raises `SiblingsFound` if the key has siblings and there is no resolver. Raises
+        `DeadlineExceeded` if other clients keep writing the key until the timeout expires. If an
+        error's ``outcome`` is ``"unknown"``, the change may have been applied.
         """
         if not callable(change):
             raise InvalidRequest(
@@ -402,18 +445,18 @@ class Bucket:
         return await update.run(merges_siblings=merges_siblings)
 
     def counter(self, key: Key) -> Counter:
-        """The counter at ``key``."""
-        return Counter(self._place(key, "counter"))
+        """Return a handle for the counter (a CRDT) stored under ``key``. This sends no request."""
+        return Counter(self._typed_key(key, "counter"))
 
     def set_of(self, key: Key) -> SetOf:
-        """The set at ``key``."""
-        return SetOf(self._place(key, "set"))
+        """Return a handle for the set (a CRDT) stored under ``key``. This sends no request."""
+        return SetOf(self._typed_key(key, "set"))
 
     def map(self, key: Key) -> MapOf:
-        """The map at ``key``."""
-        return MapOf(self._place(key, "map"))
+        """Return a handle for the map (a CRDT) stored under ``key``. This sends no request."""
+        return MapOf(self._typed_key(key, "map"))
 
-    def _place(self, key: Key, data_type: DataType) -> TypedKey:
+    def _typed_key(self, key: Key, data_type: DataType) -> TypedKey:
         return TypedKey(self._requests, self._key(key), data_type, partial(self.get, key))
 
     @answers_to(SCANNING)
@@ -429,18 +472,27 @@ class Bucket:
         cursor: str | None = None,
         timeout: float | None = None,
     ) -> Scanned:
-        """The keys that begin with ``prefix``: ``async for key in bucket.scan("ann/"):``.
+        """Iterate over the keys that start with ``prefix``.
 
-        From ``start`` on and before ``stop``, at most ``limit``. A key is a str if it is UTF-8,
-        else bytes; with ``values`` each is a `Fetched`, as from `get`, with its ``key``.
+        Use it as ``async for key in bucket.scan("ann/"):``.
 
-        In a bucket ``sorted/…`` the keys with the same text before their first ``/`` are a group.
-        Within one they come in the order of their bytes, or from the last to the first in
-        ``reverse``. All others come without order.
+        - ``start``, ``stop``: return only keys from ``start`` (inclusive) to ``stop`` (exclusive).
+        - ``limit``: the maximum number of keys to return.
+        - ``values``: return a `Fetched` for each key, as `get` does. The key is in its ``key``
+          attribute. Otherwise, you get each key as a `str` if it is valid UTF-8, and as `bytes` if
+          not.
+        - ``cursor``: the ``cursor`` attribute of an earlier scan, to resume where that scan
+          stopped.
+        - ``timeout``: the total time to wait for nodes. The time that your code spends between two
+          keys does not count.
 
-        What was acknowledged before the call is found, and what changes meanwhile may be. Pass the
-        result's ``cursor`` to a later scan to continue where this one stopped. ``timeout`` is for
-        all that it waits for nodes, not for what you do with each key.
+        Keys are returned in no particular order, except within one *group* of a bucket whose name
+        starts with ``sorted/``. A group consists of the keys that have the same text before their
+        first ``/``. Its keys are returned in ascending byte order, or in descending order with
+        ``reverse=True``.
+
+        The scan sees every write that was acknowledged before the call, unless its ``degraded``
+        attribute is true. It may or may not see concurrent writes.
         """
         asked = scan_range(self._prefix, prefix, start, stop, reverse=reverse)
         show = self._scanned if values else None
@@ -460,14 +512,18 @@ class Bucket:
         cursor: str | None = None,
         timeout: float | None = None,
     ) -> Scanned:
-        """The values whose ``field`` has ``value``: ``async for person in people.find(...):``.
+        """Query a secondary index: ``async for person in people.find("city", "Oslo"):``.
 
-        With ``to`` all from ``value`` to there, both included; without either all that have the
-        field. They come in the order of the field's values, or in ``reverse``. Each is a `Fetched`,
-        as from `get`, with its ``key``. Of a list each element counts.
+        The query matches the stored values whose ``field`` equals ``value``. With ``to``, it
+        matches the range from ``value`` to ``to``, both inclusive. With neither, it matches all
+        values that have the field. If the field holds a list, any of its elements can match.
 
-        The bucket's properties name the fields: ``admin.set_bucket(..., index="city,age")``.
-        ``limit``, ``cursor`` and ``timeout`` are as in `scan`.
+        Each match is a `Fetched`, as from `get`, with the key in its ``key`` attribute. Matches are
+        sorted by the field, in descending order with ``reverse=True``. ``limit``, ``cursor`` and
+        ``timeout`` work as in `scan`.
+
+        You must first declare the indexed fields in the bucket's properties, as in
+        ``admin.set_bucket(..., index="city,age")``.
         """
         asked = find_message(self._prefix, field, value, to, reverse=reverse)
         return Finding(
@@ -486,7 +542,11 @@ class Bucket:
     async def get_many(
         self, keys: Iterable[Key] | Scanned, *, r: QuorumLike = None, timeout: float | None = None
     ) -> dict[Key, Fetched | DynamoError]:
-        """Get many keys at once, also those of a scan; returns the result or the error of each."""
+        """Read many keys concurrently. ``keys`` is an iterable of keys, or the result of `scan`.
+
+        Returns a dict that maps each key to its `Fetched`, or to the `DynamoError` with which its
+        read failed. ``r`` is the read quorum, as in `get`.
+        """
         left = Countdown(self._requests, timeout)
 
         async def get(key: Key) -> Fetched:
@@ -498,10 +558,13 @@ class Bucket:
     async def overwrite_many(
         self, values: Values, *, ttl: TtlLike = None, timeout: float | None = None
     ) -> dict[Key, Stored]:
-        """Overwrite many keys at once; returns the result of each.
+        """Overwrite many keys, and return a dict that maps each key to its `Stored`.
 
-        Many times as fast as `overwrite` for one key after the other. Raises `SomeFailed` with the
-        errors if some were not written: the others were.
+        ``values`` maps the keys to their new values. This is many times faster than calling
+        `overwrite` in a loop.
+
+        If some keys could not be written, the call raises `SomeFailed` with their errors. All other
+        keys have been written.
         """
         if not isinstance(values, Mapping):
             raise InvalidRequest(
@@ -526,24 +589,24 @@ class Bucket:
     async def _overwrite_in_bulk(
         self, values: Mapping[Key, Any], ttl: TtlLike, left: Countdown
     ) -> dict[Key, Stored | DynamoError | Attempted]:
-        """Overwrite keys that can go together, in the order in which nodes store them.
+        """Overwrite the keys that can be sent in batches, in the order in which nodes store them.
 
-        Returns their outcomes, as `overwrite_in_bulk` does.
+        Returns the outcomes by key. `overwrite_in_bulk` explains which keys are left to the caller.
         """
         if len(values) < 2 or self._is_strong:
             return {}
         requests, encode = self._requests, self._codec(self._properties()).encode
-        placed = []
+        routed = []
         for key in values:
             try:
                 routing = self._key(key)
             except InvalidRequest:
                 continue
-            placed.append((requests.partition_of(routing), routing, key))
-        placed.sort(key=itemgetter(0, 1))
+            routed.append((requests.partition_of(routing), routing, key))
+        routed.sort(key=itemgetter(0, 1))
 
         def writes() -> Iterator[NumberedValue]:
-            for number, (partition, routing, key) in enumerate(placed):
+            for number, (partition, routing, key) in enumerate(routed):
                 try:
                     data = encode(values[key])
                 except InvalidRequest:
@@ -553,16 +616,17 @@ class Bucket:
 
         outcomes = await overwrite_in_bulk(requests, writes(), ttl_ms=ttl_ms(ttl), left=left)
         return {
-            placed[number][2]: stored(outcome) if isinstance(outcome, wire.Stored) else outcome
+            routed[number][2]: stored(outcome) if isinstance(outcome, wire.Stored) else outcome
             for number, outcome in outcomes.items()
         }
 
     async def delete_many(
         self, keys: Iterable[Key] | Scanned, *, timeout: float | None = None
     ) -> dict[Key, Stored]:
-        """Delete many keys at once, also those of a scan; returns the result of each.
+        """Delete many keys concurrently, and return a dict that maps each key to its `Stored`.
 
-        Raises `SomeFailed` with the errors if some were not deleted: the others were.
+        ``keys`` is an iterable of keys, or the result of `scan`. If some keys could not be deleted,
+        the call raises `SomeFailed` with their errors. All other keys have been deleted.
         """
         left = Countdown(self._requests, timeout)
 
@@ -577,15 +641,15 @@ class Bucket:
         call: Callable[[Key], Awaitable[R]],
         timeout_s: float | None = None,
     ) -> dict[Key, R | DynamoError]:
-        """Call for each key, some at a time; returns the result, or the error, of each.
+        """Run ``call`` for each key with bounded concurrency. Return each key's result or error.
 
-        ``timeout_s`` is for a scan that is still to be read.
+        If ``keys`` is a scan, ``timeout_s`` limits the time for reading its remaining keys.
         """
         wanted = await keys_left(keys, timeout_s) if isinstance(keys, Scanned) else _distinct(keys)
         found: dict[Key, R | DynamoError] = {}
         waiting = iter(wanted)
 
-        async def call_in_turn() -> None:
+        async def worker() -> None:
             for key in waiting:
                 try:
                     found[key] = await call(key)
@@ -594,7 +658,7 @@ class Bucket:
                         raise
                     found[key] = error
 
-        await self._requests.in_parallel(call_in_turn, min(IN_FLIGHT_MAX, len(wanted)))
+        await self._requests.in_parallel(worker, min(IN_FLIGHT_MAX, len(wanted)))
         return {key: found[key] for key in wanted}
 
     async def _write(
@@ -635,7 +699,7 @@ class Bucket:
             if now is None:
                 raise
             refused = strong.refusal(message, error, now)
-            with suppress(InvalidRequest):  # The codec cannot read it, as a get will say.
+            with suppress(InvalidRequest):  # If the codec cannot decode it, a get will report that.
                 refused.found = self._fetched(key, now)
             raise refused from None
         return stored(reply)
@@ -645,14 +709,14 @@ class Bucket:
 
 
 def _distinct(keys: Iterable[Key]) -> list[Key]:
-    """Each key once; raises `InvalidRequest` for what is not several keys."""
+    """Return the keys without duplicates. Raises `InvalidRequest` unless it is a list of keys."""
     if isinstance(keys, str | bytes):
         raise InvalidRequest(f"keys: several keys, as in [{keys!r}], not one")
     if not isinstance(keys, Iterable):
         raise InvalidRequest(f"keys: a list of str or bytes, or a scan, not {keys!r}")
     distinct: dict[Key, None] = {}
     for each in keys:
-        key = each.key if isinstance(each, Fetched) else each  # As in a page with values.
+        key = each.key if isinstance(each, Fetched) else each  # From a scan with values.
         if not isinstance(key, Hashable):
             raise InvalidRequest(f"keys: each is str or bytes, not {type(key).__name__}")
         distinct[key] = None

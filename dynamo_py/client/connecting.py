@@ -1,4 +1,4 @@
-"""`connect`: a `Store` for a cluster, connected for as long as a body runs."""
+"""`connect` for trio: a context manager that provides a `Store` connected to a cluster."""
 
 from __future__ import annotations
 
@@ -29,20 +29,26 @@ async def connect(
     credential: str | None = None,
     tls: bool | str | ssl.SSLContext | None = None,
 ) -> AsyncIterator[Store]:
-    """Connect to a cluster through any node at ``addresses`` (``host:port``).
+    """Connect to a cluster, and provide a `Store` for the duration of an ``async with`` block.
 
-    The store then connects to all nodes of the cluster, and follows changes of the ring.
-    ``cluster`` is the name that the cluster must have, if it is given; ``codec`` is for buckets
-    that name none. Raises `NodeUnavailable`, with a reason for each address, if no node answers. An
-    exception of the body leaves as it is.
+    Each address is the ``"host:port"`` of any node. The client discovers the other nodes, and keeps
+    track of them as nodes join and leave.
 
-    ``tls`` encrypts the connections. True trusts the authorities of this system, a path those in
-    that PEM file; an `ssl.SSLContext` is used as it is. ``credential`` says who you are:
-    ``"user:password"``, ``"token:…"``, ``"cert:FILE.pem"`` with your certificate and its key, or
-    ``"file:FILE"`` with any of these in it. It means ``tls=True`` where ``tls`` is not given.
+    - ``cluster``: the name that the cluster must have, to guard against using the wrong cluster.
+    - ``codec``: the default codec for buckets that do not have their own.
+    - ``tls``: encrypts the connections. Pass True to trust the system's certificate authorities,
+      the path of a PEM file to trust the authorities in that file, or your own `ssl.SSLContext`.
+    - ``credential``: ``"user:password"``, ``"token:…"``, ``"cert:FILE.pem"`` for a file with your
+      certificate and its key, or ``"file:FILE"`` for a file that contains any of these strings. A
+      credential implies ``tls=True`` unless you pass ``tls``.
 
-    What is not given comes from the environment variables ``DYN_NODES``, ``DYN_TLS`` and
-    ``DYN_CREDENTIAL``. ``tls=False`` ignores the last two.
+    If you omit the addresses, ``tls`` or ``credential``, they are taken from the environment
+    variables ``DYN_NODES``, ``DYN_TLS`` and ``DYN_CREDENTIAL``. With ``tls=False``, the last two
+    are ignored.
+
+    Raises `NodeUnavailable`, with the reason for each address, if no node replies, and
+    `PermissionDenied` if a node rejects the credential. An exception from the block propagates
+    unchanged.
     """
     addresses, access = checked_access(addresses, credential, tls)
     environment = real_environment()
@@ -67,7 +73,7 @@ async def connect_in(
     access: ClientSecurity = OPEN,
     stats: NodeStats | None = None,
 ) -> AsyncIterator[Store]:
-    """As `connect`, in the given environment."""
+    """Connect like `connect`, but use the clock and network of ``environment``."""
     requests = TrioRequests(environment, addresses, cluster=cluster, access=access, stats=stats)
     store = Store(requests, codec=codec, process_name=environment.process_name)
     try:

@@ -1,7 +1,7 @@
-"""Counters, sets and maps: what several clients change at once merges by itself.
+"""Counters, sets and maps: CRDTs, whose concurrent changes merge automatically.
 
-A change is sent as such, and a node makes it to what the replicas have. So nothing has to be read
-first, and there are no siblings to resolve.
+The client sends only the operation, such as "add 1", and a node applies it to the stored state. The
+client therefore does not need to read the key first, or to resolve siblings.
 """
 
 from __future__ import annotations
@@ -29,25 +29,25 @@ from dynamo_py.errors import InvalidRequest, WrongState
 from dynamo_py.wire.client import values as wire
 
 Member = str | bytes | int
-"""What a set can hold."""
+"""A member of a set."""
 
 _encode = msgspec.msgpack.Encoder().encode
 
 
 class TypedKey:
-    """A key that holds a value of one data type."""
+    """A key that holds one type of CRDT. Sends the operations and reads of that CRDT."""
 
     def __init__(
         self, requests: Requests, key: bytes, data_type: DataType, get: Callable[..., Any]
     ) -> None:
-        """``key`` is the routing key; ``get`` reads it."""
+        """``key`` is the routing key (bucket name and key), and ``get`` is a call that reads it."""
         self._requests = requests
         self._key = key
         self._data_type = data_type
         self._get = get
 
     async def change(self, change: Operation, ttl: TtlLike, timeout_s: float) -> wire.Stored:
-        """Have a node make ``change``."""
+        """Send the operation ``change`` to a node, which applies it."""
         message = wire.Put(
             self._key,
             encode_change(change),
@@ -62,7 +62,7 @@ class TypedKey:
         return await self._requests.writes.put(self._requests.ask, message, timeout_s)
 
     async def value(self, missing: Any, timeout_s: float) -> Any:
-        """The value, or ``missing``. Raises `WrongState` if the key holds something else."""
+        """Return the value, or ``missing``. Raises `WrongState` if the key holds another type."""
         found: Fetched = await self._get(timeout=timeout_s)
         value = found.one(missing)
         for sibling in found.siblings:
@@ -73,78 +73,98 @@ class TypedKey:
 
 
 class Counter:
-    """A number to which any number of clients may add at once."""
+    """An integer that any number of clients can add to concurrently. See `Bucket.counter`."""
 
-    def __init__(self, place: TypedKey) -> None:
-        self._place = place
+    def __init__(self, key: TypedKey) -> None:
+        self._key = key
 
     async def add(self, amount: int = 1, *, ttl: TtlLike = None, timeout: float = TIMEOUT_S) -> int:
         """Add ``amount``, which may be negative, and return the new value.
 
-        A counter that does not exist begins at 0. With ``ttl`` it begins again that many seconds
-        after its first addition: it counts what comes within one span of time. An addition counts
-        once however often it had to be sent; on a `DynamoError` whose ``outcome`` is ``"unknown"``
-        it may count or not.
+        A new counter starts at 0. With ``ttl``, the counter expires that many seconds after its
+        first addition, so it counts the events in a fixed time window.
+
+        Each addition is counted once, even if the client has to retry it. If the call raises a
+        `DynamoError` whose ``outcome`` is ``"unknown"``, the addition may or may not have been
+        counted. Raises `WrongState` if the key holds another type.
         """
         change = Operation(amounts={"": _amount(amount)})
-        return (await self._place.change(change, ttl, timeout)).amount
+        return (await self._key.change(change, ttl, timeout)).amount
 
     async def value(self, *, timeout: float = TIMEOUT_S) -> int:
-        """The value; 0 if there is none."""
-        return int(await self._place.value(0, timeout))
+        """Return the current value, or 0 if the counter does not exist.
+
+        Raises `WrongState` if the key holds another type.
+        """
+        return int(await self._key.value(0, timeout))
 
 
 class SetOf:
-    """A set whose members any number of clients may add and remove at once.
+    """A set that any number of clients can change concurrently. See `Bucket.set_of`.
 
-    What one client adds while another one removes it stays. Members are texts, bytes or whole
-    numbers.
+    A member is a `str`, `bytes` or an `int`. If one client adds a member while another client
+    removes it, the member stays in the set. All calls raise `WrongState` if the key holds another
+    type.
     """
 
-    def __init__(self, place: TypedKey) -> None:
-        self._place = place
+    def __init__(self, key: TypedKey) -> None:
+        self._key = key
 
     async def add(self, *members: Member, ttl: TtlLike = None, timeout: float = TIMEOUT_S) -> None:
-        """Add members. With ``ttl`` the whole set expires so many seconds from now."""
-        await self._place.change(Operation(added={"": _members(members)}), ttl, timeout)
+        """Add members to the set. With ``ttl``, the whole set expires that many seconds from
+        now."""
+        await self._key.change(Operation(added={"": _members(members)}), ttl, timeout)
 
     async def remove(
         self, *members: Member, ttl: TtlLike = None, timeout: float = TIMEOUT_S
     ) -> None:
-        """Remove members; those that are not there make no difference."""
-        await self._place.change(Operation(removed={"": _members(members)}), ttl, timeout)
+        """Remove members from the set, ignoring any that it does not contain.
+
+        With ``ttl``, the whole set expires that many seconds from now.
+        """
+        await self._key.change(Operation(removed={"": _members(members)}), ttl, timeout)
 
     async def value(self, *, timeout: float = TIMEOUT_S) -> frozenset[Member]:
-        """The members; none if there is no such set."""
-        found: frozenset[Member] = await self._place.value(frozenset(), timeout)
+        """Return the members, or an empty set if the key does not exist."""
+        found: frozenset[Member] = await self._key.value(frozenset(), timeout)
         return found
 
 
 class MapOf:
-    """A map of counters, sets, registers, flags and further maps, which merge one by one."""
+    """A map whose fields are counters, sets, registers, flags or nested maps. See `Bucket.map`.
 
-    def __init__(self, place: TypedKey) -> None:
-        self._place = place
+    Any number of clients can change the map concurrently, and each field is merged separately. All
+    calls raise `WrongState` if the key holds another type.
+    """
+
+    def __init__(self, key: TypedKey) -> None:
+        self._key = key
 
     def change(self, *, ttl: TtlLike = None, timeout: float = TIMEOUT_S) -> MapChange:
-        """Changes of fields, sent as one at the end of the ``async with`` block.
+        """Return a context manager that sends several changes to fields as one operation.
 
-        Nothing is sent if the body raises. With ``ttl`` the whole map expires so many seconds from
-        then.
+        Use it as ``async with bucket.map(key).change() as fields:``. The changes are sent at the
+        end of the block, unless the block raises an exception. With ``ttl``, the whole map expires
+        that many seconds later.
         """
-        return MapChange(self._place, ttl, timeout)
+        return MapChange(self._key, ttl, timeout)
 
     async def value(self, *, timeout: float = TIMEOUT_S) -> dict[str, Any]:
-        """The fields: ints, frozensets, bools, dicts, and what was assigned to registers."""
-        found: dict[str, Any] = await self._place.value({}, timeout)
+        """Return the fields as a dict, which is empty if the key does not exist.
+
+        A counter is returned as an `int`, a set as a `frozenset`, a flag as a `bool`, a nested map
+        as a `dict`, and a register as the value that was assigned to it.
+        """
+        found: dict[str, Any] = await self._key.value({}, timeout)
         return found
 
 
 class MapChange:
-    """What the body of ``async with`` changes in a map."""
+    """Collects the changes that you make to a map inside an ``async with`` block on
+    `MapOf.change`."""
 
-    def __init__(self, place: TypedKey, ttl: TtlLike, timeout_s: float) -> None:
-        self._place = place
+    def __init__(self, key: TypedKey, ttl: TtlLike, timeout_s: float) -> None:
+        self._key = key
         self._ttl = ttl
         self._timeout_s = timeout_s
         self._changes = _Changes()
@@ -154,64 +174,64 @@ class MapChange:
         __enter__ = __exit__ = needs_async("async with bucket.map(key).change() as fields:")
 
     async def __aenter__(self) -> MapChange:
-        """Begin the change."""
+        """Start collecting changes."""
         self._changes.is_open = True
         return self
 
     async def __aexit__(self, kind: object, error: object, traceback: object) -> None:
-        """Send it, unless the body has raised or has changed nothing."""
+        """Send the changes, unless there are none or the block raised an exception."""
         self._changes.is_open = False
-        change = self._changes.made()
+        change = self._changes.to_operation()
         if kind is None and change != Operation():
-            # A block that is cancelled has raised.
-            await self._place.change(change, self._ttl, self._timeout_s)  # noqa: ASYNC102
+            # No shield is needed: a cancelled block has raised, and does not get here.
+            await self._key.change(change, self._ttl, self._timeout_s)  # noqa: ASYNC102
 
     def counter(self, name: str) -> CounterField:
-        """The counter ``name``, made if it does not exist."""
+        """Return the counter field ``name``. The field is created if it does not exist."""
         return self._fields.counter(name)
 
     def set_of(self, name: str) -> SetField:
-        """The set ``name``, made if it does not exist."""
+        """Return the set field ``name``. The field is created if it does not exist."""
         return self._fields.set_of(name)
 
     def register(self, name: str) -> Register:
-        """The register ``name``: one value, the one that was assigned last."""
+        """Return the register field ``name``. A register holds the last value assigned to it."""
         return self._fields.register(name)
 
     def flag(self, name: str) -> Flag:
-        """The flag ``name``: True or False. True stays if clients do both at once."""
+        """Return the boolean field ``name``. If concurrent assignments conflict, True wins."""
         return self._fields.flag(name)
 
     def map(self, name: str) -> MapField:
-        """The map ``name``, which is there while it has a field."""
+        """Return the nested map ``name``. A nested map exists as long as it has a field."""
         return self._fields.map(name)
 
     def remove(self, name: str) -> None:
-        """Remove a field of any type."""
+        """Remove the field ``name``, whatever its type."""
         self._fields.remove(name)
 
 
 class _Changes:
-    """What a change has gathered, by the names of fields."""
+    """The changes that a `MapChange` has collected so far, by field path."""
 
     def __init__(self) -> None:
         self.dropped: set[str] = set()
         self.amounts: dict[str, int] = {}
         self.members: dict[str, dict[bytes, bool]] = {}
-        """By field and member: whether it is added, else it is removed."""
+        """By field and member: True if the member is added, False if it is removed."""
         self.values: dict[str, bytes] = {}
         self.flags: dict[str, bool] = {}
         self.is_open = False
 
     def drop(self, name: str) -> None:
-        """Drop a field, and what was changed in it before."""
+        """Remove a field, and discard the changes collected for it and for its nested fields."""
         self.dropped.add(name)
         for fields in (self.amounts, self.members, self.values, self.flags):
             for each in [each for each in fields if f"{each}{WITHIN}".startswith(name + WITHIN)]:
                 del fields[each]
 
-    def made(self) -> Operation:
-        """The change as it is sent."""
+    def to_operation(self) -> Operation:
+        """Return the collected changes as one operation to send."""
 
         def members(is_added: bool) -> dict[str, tuple[bytes, ...]]:
             chosen = {
@@ -231,35 +251,35 @@ class _Changes:
 
 
 class MapField:
-    """A map in a map that is being changed."""
+    """A nested map inside a `MapChange`."""
 
-    def __init__(self, changes: _Changes, begin: str) -> None:
-        """``begin`` is how the names of its fields begin."""
+    def __init__(self, changes: _Changes, prefix: str) -> None:
+        """``prefix`` is the path of this map, which is prepended to the names of its fields."""
         self._changes = changes
-        self._begin = begin
+        self._prefix = prefix
 
     def counter(self, name: str) -> CounterField:
-        """The counter ``name``, made if it does not exist."""
+        """Return the counter field ``name``. The field is created if it does not exist."""
         return CounterField(self._changes.amounts, self._field(name))
 
     def set_of(self, name: str) -> SetField:
-        """The set ``name``, made if it does not exist."""
+        """Return the set field ``name``. The field is created if it does not exist."""
         return SetField(self._changes.members.setdefault(self._field(name), {}))
 
     def register(self, name: str) -> Register:
-        """The register ``name``: one value, the one that was assigned last."""
+        """Return the register field ``name``. A register holds the last value assigned to it."""
         return Register(self._changes.values, self._field(name))
 
     def flag(self, name: str) -> Flag:
-        """The flag ``name``: True or False. True stays if clients do both at once."""
+        """Return the boolean field ``name``. If concurrent assignments conflict, True wins."""
         return Flag(self._changes.flags, self._field(name))
 
     def map(self, name: str) -> MapField:
-        """The map ``name``, which is there while it has a field."""
+        """Return the nested map ``name``. A nested map exists as long as it has a field."""
         return MapField(self._changes, self._field(name) + WITHIN)
 
     def remove(self, name: str) -> None:
-        """Remove a field of any type."""
+        """Remove the field ``name``, whatever its type."""
         self._changes.drop(self._field(name))
 
     def _field(self, name: Any) -> str:
@@ -272,11 +292,11 @@ class MapField:
             raise InvalidRequest(
                 f"a field's name is a text that is not empty and has no NUL, not {name!r}"
             )
-        return self._begin + name
+        return self._prefix + name
 
 
 class CounterField:
-    """A counter in a map that is being changed."""
+    """A counter field inside a `MapChange`."""
 
     def __init__(self, amounts: dict[str, int], name: str) -> None:
         self._amounts = amounts
@@ -288,47 +308,50 @@ class CounterField:
 
 
 class SetField:
-    """A set in a map that is being changed."""
+    """A set field inside a `MapChange`."""
 
     def __init__(self, members: dict[bytes, bool]) -> None:
         self._members = members
 
     def add(self, *members: Member) -> None:
-        """Add members."""
+        """Add members to the set."""
         self._members |= dict.fromkeys(_members(members), True)
 
     def remove(self, *members: Member) -> None:
-        """Remove members; those that are not there make no difference."""
+        """Remove members from the set, ignoring any that it does not contain."""
         self._members |= dict.fromkeys(_members(members), False)
 
 
 class Register:
-    """A register in a map that is being changed."""
+    """A field inside a `MapChange` that holds a single value. The last assignment wins."""
 
     def __init__(self, values: dict[str, bytes], name: str) -> None:
         self._values = values
         self._name = name
 
     def assign(self, value: Any) -> None:
-        """Assign a value: what JSON can hold, or bytes."""
+        """Set the register to ``value``, which may be bytes or anything that JSON can represent.
+
+        Raises `InvalidRequest` for any other value.
+        """
         try:
-            # Without this a date would be stored as a text, and a set as a list.
+            # Without this check, a date would be stored as a string, and a set as a list.
             json.dumps(value, default=_check_bytes)
             self._values[self._name] = _encode(value)
         except (TypeError, ValueError, OverflowError, RecursionError) as error:
-            why = reason_and_advice(value, _is_taken) or error
+            why = reason_and_advice(value, _is_encodable) or error
             raise InvalidRequest(f"a register cannot hold this value: {why}") from None
 
 
 class Flag:
-    """A flag in a map that is being changed."""
+    """A boolean field inside a `MapChange`."""
 
     def __init__(self, flags: dict[str, bool], name: str) -> None:
         self._flags = flags
         self._name = name
 
     def assign(self, is_set: bool) -> None:
-        """Set the flag, or unset it."""
+        """Set the flag to True or False."""
         if not isinstance(is_set, bool):
             raise InvalidRequest(f"a flag is True or False, not {is_set!r}")
         self._flags[self._name] = is_set
@@ -339,7 +362,7 @@ def _check_bytes(value: Any) -> None:
         raise TypeError(f"JSON has no {type(value).__name__}")
 
 
-def _is_taken(value: Any) -> bool:
+def _is_encodable(value: Any) -> bool:
     try:
         json.dumps(value, default=_check_bytes)
     except (TypeError, ValueError, RecursionError):
@@ -348,7 +371,7 @@ def _is_taken(value: Any) -> bool:
 
 
 def _amount(amount: Any) -> int:
-    # An `Integral` is also a number of numpy.
+    # `Integral` also matches numpy's integers.
     is_number = not isinstance(amount, bool) and isinstance(amount, Integral)
     if not is_number or abs(int(amount)) > AMOUNT_MAX:
         raise InvalidRequest(f"amount: a whole number up to {AMOUNT_MAX}, not {amount!r}")
@@ -360,10 +383,12 @@ def _members(members: Iterable[Any]) -> tuple[bytes, ...]:
     for member in members:
         if not isinstance(member, Member) or isinstance(member, bool):
             kind = type(member).__name__
-            advice = ": pass them one by one, as in add(*names)" if kind in _SEVERAL else ""
+            advice = (
+                ": pass them one by one, as in add(*names)" if kind in _COLLECTION_TYPES else ""
+            )
             raise InvalidRequest(f"a member is a str, bytes or an int, not a {kind}{advice}")
         encoded.append(_encode(member))
     return tuple(encoded)
 
 
-_SEVERAL = ("list", "tuple", "set", "frozenset", "generator")
+_COLLECTION_TYPES = ("list", "tuple", "set", "frozenset", "generator")

@@ -1,7 +1,8 @@
-"""Names that other stores' clients have and this one lacks, answered with what does the same here.
+"""Error messages that suggest the right call when a user tries a name from another client.
 
-Those of dict, redis-py, etcd3, pymongo, boto3 and Riak's client. Without this Python suggests the
-name that looks most like the missing one: ``get`` for ``set``.
+The tables cover method names and keyword arguments of dict, redis-py, etcd3, pymongo, boto3 and
+Riak's client. Without them, Python would suggest the most similar name, such as ``get`` for
+``set``.
 """
 
 from __future__ import annotations
@@ -60,7 +61,7 @@ WRITING = {
     "nx if_not_exists": "put(key, value, if_absent=True)",
     "vclock version": "context=, with what a get has returned",
 }
-"""Keyword arguments of other clients' writes."""
+"""Keyword arguments that other clients accept for writes, and their equivalents here."""
 SCANNING = {
     "count max_keys max_results batch_size": "limit=",
     "match pattern": "prefix=",
@@ -87,7 +88,10 @@ T = TypeVar("T")
 
 
 class _Missing:
-    """An attribute that is not there. A ``__getattr__`` would make all others slower."""
+    """A descriptor that raises `AttributeError` with a suggestion.
+
+    Using ``__getattr__`` instead would slow down access to all other attributes.
+    """
 
     def __init__(self, name: str, instead: str) -> None:
         self._name = name
@@ -99,7 +103,10 @@ class _Missing:
 
 
 def _refusal(kind: type, instead: str) -> Callable[..., NoReturn]:
-    """What Python calls for ``bucket[key]``: it would not show the text of a `_Missing`."""
+    """Return a special method, such as ``__getitem__``, that raises `TypeError` with a suggestion.
+
+    `_Missing` does not work for special methods, because Python would not show its message.
+    """
 
     def refuse(self: object, *arguments: object) -> NoReturn:
         raise TypeError(f"a {kind.__name__} is no dict or list: use {instead}")
@@ -108,7 +115,7 @@ def _refusal(kind: type, instead: str) -> Callable[..., NoReturn]:
 
 
 def needs_async(statement: str) -> Callable[..., NoReturn]:
-    """What Python calls for ``for`` and ``with`` where ``async`` is missing before them."""
+    """Return a special method that tells the user to write ``async for`` or ``async with``."""
 
     def refuse(self: object, *arguments: object) -> NoReturn:
         raise TypeError(f"write `{statement}`, or use dynamo_py.sync, which needs no async")
@@ -121,7 +128,7 @@ def _by_name(suggestions: Mapping[str, str]) -> dict[str, str]:
 
 
 def answers_to(suggestions: Mapping[str, str]) -> Callable[[Callable[P, T]], Callable[P, T]]:
-    """Have a function answer to keyword arguments that it lacks."""
+    """Return a decorator that suggests an alternative when a call passes a foreign keyword."""
     instead_of = _by_name(suggestions)
 
     def decorate(function: Callable[P, T]) -> Callable[P, T]:
@@ -149,7 +156,7 @@ def answers_to(suggestions: Mapping[str, str]) -> Callable[[Callable[P, T]], Cal
                 refuse(named)
                 raise
 
-        # Frameworks look for the difference, to await what is to be awaited.
+        # Keep a coroutine function async, because frameworks check that to decide whether to await.
         is_async = iscoroutinefunction(function)
         return cast(Callable[P, T], call_and_wait) if is_async else call
 
@@ -157,7 +164,10 @@ def answers_to(suggestions: Mapping[str, str]) -> Callable[[Callable[P, T]], Cal
 
 
 def answers(suggestions: Mapping[str, str]) -> Callable[[type[T]], type[T]]:
-    """Have a class answer to foreign names, which `dir` does not show."""
+    """Return a class decorator that suggests an alternative when a foreign attribute is used.
+
+    The foreign names are hidden from `dir`.
+    """
     instead_of = _by_name(suggestions)
 
     def decorate(kind: type[T]) -> type[T]:

@@ -1,14 +1,17 @@
 """The client's side of a lock: a lease that is stored in a key of a strong bucket.
 
-A holder's lease starts before it sends the write that stores its claim, and ends ``ttl`` later by
-the holder's monotonic clock. Another client may replace a claim that is older than its ``ttl``,
-as measured by a node or by that client. So clocks only need to run at the same rate. Every write is
-a compare-and-set, so only one of several concurrent clients succeeds.
+The key's value is the holder's *claim*. The lease starts before the holder sends the write that
+stores its claim, and ends ``ttl`` later on the holder's monotonic clock. Another client may replace
+a claim that is older than its ``ttl``, as measured by a node or by that client. Clocks therefore
+only need to run at the same rate. Every write is a compare-and-set, so only one of several
+concurrent clients succeeds.
 
-A program that is paused may notice too late that its lease has expired. Therefore each holder has a
-fencing token, greater than all earlier ones, by which a resource can reject an outdated holder.
+A paused program may notice too late that its lease has expired. Each holder therefore gets a
+fencing token that is greater than all earlier tokens, which lets a resource reject an outdated
+holder.
 
 `docs/design/locks.md` explains how nodes time leases and order waiters.
+
 Source: Gray and Cheriton 1989 (leases).
 """
 
@@ -49,51 +52,58 @@ if TYPE_CHECKING:
 
 TTL_S_MIN = 1.0
 DRIFT = 0.01
-"""The share of its ``ttl`` that others add before they replace a claim, because clocks run at
-different rates. With NTP they usually differ by less than 1 in 2,000."""
+"""Safety margin for clock drift: a client waits this fraction longer than a claim's ``ttl`` before
+it replaces the claim. With NTP, clock rates usually differ by less than 1 in 2,000."""
 NODE_DRIFT = 0.05
-"""As `DRIFT`, for the age that a node reports. A node's clock may run this much too fast."""
+"""Safety margin like `DRIFT`, applied to the age of a claim as reported by a node. A node's clock
+may run this much too fast."""
 POLL_S_MIN = 0.01
 POLL_S_MAX = 0.5
-"""Bounds of the maximum pause between two polls of a waiter; see `_PollingPace`."""
+"""Lower and upper bound on the pause between two polls for a lock; see `_PollingPace`."""
 WITHDRAW_S = 1.0
-"""Maximum time that a cancelled or failed waiter spends on leaving the queue and the lock."""
+"""Maximum time that a cancelled or failed waiter spends leaving the queue and releasing the
+lock."""
 RENEW_AFTER_SHARE = 1 / 3
-"""The share of the ``ttl`` after which ``renew=True`` renews a lease."""
+"""The fraction of the ``ttl`` after which ``renew=True`` renews a lease."""
 RENEW_RETRY_SHARE = 1 / 30
-"""The share of the ``ttl`` after which a failed background renewal is retried."""
-SIGHTINGS_MAX = 10_000
-"""Maximum number of locks whose claims a store times."""
+"""The fraction of the ``ttl`` after which a failed background renewal is retried."""
+TRACKED_LOCKS_MAX = 10_000
+"""Maximum number of locks that `ClaimAges` tracks."""
 
 
-class Sightings:
-    """Times the claims that a store has seen, because nodes of release 0.3 report no age."""
+class ClaimAges:
+    """Measures how long a store has seen each lock's current claim.
+
+    This is needed because nodes of release 0.3 do not report the age of a claim.
+    """
 
     def __init__(self, monotonic: Callable[[], float]) -> None:
         self._monotonic = monotonic
         self._seen: dict[str, tuple[str, float]] = {}
 
     def held_s(self, name: str, write: str) -> float:
-        """Return the seconds since this write of the lock was first seen."""
+        """Return the seconds since this store first saw the write ``write`` of the lock
+        ``name``."""
         now = self._monotonic()
         before, since = self._seen.pop(name, ("", now))
         if before != write:
             since = now
-        if len(self._seen) >= SIGHTINGS_MAX:
-            self._seen.pop(next(iter(self._seen)), None)  # The least recently seen.
+        if len(self._seen) >= TRACKED_LOCKS_MAX:
+            self._seen.pop(next(iter(self._seen)), None)  # Evict the least recently seen lock.
         self._seen[name] = write, since
         return now - since
 
-    def forget(self, name: str) -> None:
-        """Stop timing a lock."""
+    def discard(self, name: str) -> None:
+        """Stop tracking a lock."""
         self._seen.pop(name, None)
 
 
 class _PollingPace:
-    """How long a waiter pauses between polls.
+    """Determines how long a client that waits for a lock pauses between polls.
 
-    A free lock stays idle until the first waiter polls again. So a waiter polls often while it is
-    near the front and the holder changes quickly, and backs off while one holder keeps the lock.
+    A free lock stays idle until the first waiter polls again. A waiter therefore polls often while
+    it is near the front of the queue and the holder changes quickly, and backs off while one holder
+    keeps the lock.
     """
 
     def __init__(self) -> None:
@@ -109,20 +119,21 @@ class _PollingPace:
 
 @answers({"acquire": "with store.lock(name) as lease:", "extend refresh reacquire": "renew()"})
 class Lease:
-    """A lock that is held while the body of ``async with`` runs.
+    """A lock that is held for the duration of an ``async with`` block. See `Store.lock`.
 
-    The lock is lost if it is not renewed within its ``ttl`` and another program takes it. Then
-    `renew` raises `LockLost`, and so does the end of the body, unless the body has raised an error.
+    You lose the lock if you do not renew it within its ``ttl`` and another program takes it.
+    `renew` then raises `LockLost`. So does leaving the block, unless the block itself has raised an
+    exception.
     """
 
     token: int = 0
-    """The fencing token: greater than the token of every earlier holder."""
+    """The fencing token, which is greater than the token of every earlier holder."""
 
     def __init__(
         self,
         requests: Requests,
         locks: Bucket,
-        sightings: Sightings,
+        claim_ages: ClaimAges,
         name: str,
         *,
         holder: str,
@@ -136,21 +147,21 @@ class Lease:
         _check(name, self._ttl_s, self._wait_s, renew)
         self._requests = requests
         self._locks = locks
-        self._sightings = sightings
+        self._claim_ages = claim_ages
         self._name = name
         self._holder = holder
         self._renews = renew
         self._stop_renewing: Callable[[], None] = lambda: None
         self._id = ""
-        """`Claim.id`; empty until the lease is entered."""
+        """The id of this lease's claims. Empty until the ``with`` block is entered."""
         self._process = 0
-        """The process that has entered the lease."""
+        """The id of the process that entered the ``with`` block."""
         self._context: Fetched | Stored | None = None
         """The context for the next write. Once the lock is held, it only ever covers this lease's
         own claims, so that a concurrent renewal or release cannot replace another holder."""
         self._ends_s = 0.0
         self._write_s = 0.0
-        """How long the last claim took to be stored, or to fail."""
+        """How long the last write of a claim took, whether it succeeded or failed."""
         self._is_lost = False
         self._is_releasing = False
         """Whether `release` was called. Its delete may be applied even if the call fails."""
@@ -158,16 +169,17 @@ class Lease:
 
     @property
     def left(self) -> float:
-        """The seconds for which the lock is certainly held. At 0, others may have taken it."""
+        """The number of seconds for which the lock is guaranteed to remain yours. At 0, another
+        program may have taken it."""
         if self._is_releasing or self._is_lost:
             return 0.0
         return max(0.0, self._ends_s - self._requests.monotonic())
 
     async def renew(self, *, timeout: float = TIMEOUT_S) -> None:
-        """Hold the lock for another ``ttl`` seconds from now.
+        """Extend the lease so that it lasts for ``ttl`` seconds from now.
 
-        Raises `LockLost` if another program has taken it. After any other error it is still held
-        for as long as ``left`` says.
+        Raises `LockLost` if another program has taken the lock. After any other error, you still
+        hold the lock for ``left`` seconds.
         """
         time_left = Countdown(self._requests, timeout)
         self._check_held()
@@ -183,10 +195,10 @@ class Lease:
                 raise DeadlineExceeded(f"the lock {self._name!r} was not renewed in time: retry")
 
     async def release(self, *, timeout: float = TIMEOUT_S) -> None:
-        """Release the lock before the end of the body.
+        """Release the lock early, before the block ends.
 
-        Raises `LockLost` if another program has taken it. After any other error the lock becomes
-        free at the latest when its ``ttl`` ends.
+        Raises `LockLost` if another program has taken the lock. After any other error, the lock
+        becomes free when its ``ttl`` expires, at the latest.
         """
         time_left = Countdown(self._requests, timeout)
         is_retry = self._is_releasing and not (self._is_released or self._is_lost)
@@ -202,7 +214,7 @@ class Lease:
                 if self._adopt_own_claim(error):
                     continue
                 if is_retry or (was_valid and error.outcome == "unknown"):
-                    break  # An earlier attempt, whose answer was lost, has released it.
+                    break  # An earlier attempt released the lock, but its reply was lost.
                 self._is_lost = True
                 raise _lost(self._name) from None
         self._is_released = True
@@ -211,7 +223,7 @@ class Lease:
         __enter__ = __exit__ = needs_async("async with store.lock(name) as lease:")
 
     async def __aenter__(self) -> Lease:
-        """Take the lock; raises `Locked` if it does not become free in time."""
+        """Acquire the lock. Raises `Locked` if it does not become free in time."""
         if self._id:
             raise WrongState("a lease is used once: call store.lock() for each `with`")
         self._id, self._process = self._requests.write_id().hex(), process_id()
@@ -224,7 +236,7 @@ class Lease:
                 with suppress(DynamoError):
                     await self._despite_cancellation(self._withdraw)  # noqa: ASYNC102
             raise
-        self._sightings.forget(self._name)
+        self._claim_ages.discard(self._name)
         return self
 
     async def __aexit__(self, kind: object, error: object, traceback: object) -> None:
@@ -237,24 +249,25 @@ class Lease:
             if not self._is_released:
                 await self._despite_cancellation(self.release)  # noqa: ASYNC102
         except DynamoError as failure:
-            # If the body has finished under the lock, a retryable error would make callers run it
-            # again. The lock then becomes free at the end of its ttl.
+            # If the block completed under the lock, raising a retryable error would make callers
+            # run it again. Suppress the error: the lock becomes free when its ttl expires.
             if kind is None and not (was_held and failure.retryable):
                 raise
 
     async def _despite_cancellation(self, cleanup: Task) -> None:
-        """Run ``cleanup`` even if the caller is cancelled, so that nobody waits for the ttl."""
-        with self._requests.shield():  # asyncio has no shield, so it needs `run_to_end`.
+        """Run ``cleanup`` even if the caller is cancelled, so that waiters need not wait for the
+        ttl."""
+        with self._requests.shield():  # This does nothing in asyncio, hence `run_to_end`.
             await self._requests.run_to_end(cleanup)
 
-    # --- taking the lock --------------------------------------------------------------------------
+    # --- acquiring the lock -----------------------------------------------------------------------
 
     async def _acquire(self) -> None:
-        """Poll until the lock is held or the wait is over."""
+        """Poll until the lock is acquired or the time allowed by ``wait`` is over."""
         monotonic = self._requests.monotonic
         started_s, time_left = monotonic(), Countdown(self._requests, self._wait_s)
         pace = _PollingPace()
-        is_stored = False  # Whether the key holds this lease's claim, which needs no turn.
+        is_stored = False  # If the key already holds this lease's claim, it need not queue.
         may_be_stored = False
         while True:
             will_retry = time_left() > 0
@@ -287,9 +300,9 @@ class Lease:
             await self._requests.pause(max(POLL_S_MIN, min(pause_s, time_left())))
 
     def _may_replace(self, holder: Claim | None, found: Fetched, error: ConditionFailed) -> bool:
-        """Whether the lock is free or expired, and it is this waiter's turn."""
+        """Return whether the lock is free or expired, and it is this waiter's turn to take it."""
         if holder is not None:
-            seen_s = self._sightings.held_s(self._name, found.siblings[0].dot)
+            seen_s = self._claim_ages.held_s(self._name, found.siblings[0].dot)
             if max(seen_s / (1 + DRIFT), error.age_ms / 1000 / (1 + NODE_DRIFT)) <= holder.ttl_s:
                 return False
         # A node of release 0.3 that forwards a rejection drops `waiters_ahead`. Then only the
@@ -297,10 +310,10 @@ class Lease:
         return not error.waiters_ahead and found.context.data != context_bytes(self._context)
 
     async def _withdraw(self) -> None:
-        """Leave the queue, and release the lock if an interrupted attempt has taken it.
+        """Leave the queue of waiters, and release the lock if an interrupted attempt acquired it.
 
-        This takes another put, because a get might overtake the interrupted attempt. That put may
-        take the lock itself, with no time left to release it, so it has the shortest ttl.
+        This needs another put, because a get might overtake the interrupted attempt. That put may
+        itself acquire the lock, with no time left to release it, so it uses the shortest ttl.
         """
         time_left = Countdown(self._requests, WITHDRAW_S)
         try:
@@ -316,14 +329,16 @@ class Lease:
         return Claim(self._id, self._ttl_s, self._holder, waited_s, will_retry)
 
     async def _store(self, claim: Claim, timeout_s: float) -> int:
-        """Store a claim. Returns its record's number, or 0 if it may already have been replaced.
+        """Store a claim and return its fencing token, or 0 if it may already have been replaced.
 
-        A successful put does not prove that the lock is held: the answer may be late, or describe
-        an earlier attempt. Only the time since the put was first sent does.
+        A successful put does not prove that the lock is held, because the reply may be late or
+        describe an earlier attempt. The lock is only known to be held if less than ``ttl`` has
+        passed since the put was first sent.
         """
         sent_s = self._requests.monotonic()
         try:
-            # Without a ttl of its own, the key would expire by a ttl set for all strong buckets.
+            # Set an explicit ttl, so that a default ttl for all strong buckets cannot expire the
+            # key.
             stored = await self._locks.put(
                 self._name,
                 encode_claim(claim),
@@ -334,15 +349,15 @@ class Lease:
         finally:
             self._write_s = self._requests.monotonic() - sent_s
         number = decode_context(stored.context.data).vector.number
-        if not number:  # This is how release 0.3 answers the retry of a replaced write.
+        if not number:  # Release 0.3 replies like this to the retry of a replaced write.
             return 0
         self._context, self._ends_s = stored, max(self._ends_s, sent_s + claim.ttl_s)
         return number if self.left else 0
 
     def _adopt_own_claim(self, error: ConditionFailed) -> bool:
-        """Whether a write was rejected only because of another write of this lease.
+        """Return whether a write was rejected only because of another write of this same lease.
 
-        If so, the next write replaces that one.
+        If so, take the context of that write, so that the next write replaces it.
         """
         found = _found_by(error)
         holder = decode_claim(found.one())
@@ -362,15 +377,18 @@ class Lease:
             raise WrongState("this lock is not held yet: write `with store.lock(name) as lease:`")
 
     async def _keep_alive(self) -> float | None:
-        """Renew the lease. Returns the seconds until the next renewal, or None if there is none."""
-        # An error shows in `left`, and a lost lock also at the end of the body.
+        """Renew the lease. Return the seconds until the next renewal, or None to stop renewing."""
+        # The user sees a failed renewal in `left`, and a lost lock also when the block ends.
         with suppress(DynamoError):
             await self.renew(timeout=self._renewal_timeout_s())
         is_over = self._is_lost or self._is_releasing or self._requests.is_closed
         return None if is_over else self._renew_in_s()
 
     def _renewal_timeout_s(self) -> float:
-        """Return a timeout that skips a silent node in time, but suffices for a slow network."""
+        """Return a timeout for one background renewal.
+
+        It is short enough to skip an unresponsive node in time, and long enough for a slow network.
+        """
         attempt_s = max(ATTEMPT_S_MIN, 2 * self._write_s)
         return min(TIMEOUT_S, max(attempt_s / ATTEMPT_SHARE, self.left / 2))
 
@@ -380,7 +398,7 @@ class Lease:
 
 
 def _check(name: Any, ttl_s: float, wait: Any, renew: Any) -> None:
-    """Raise `InvalidRequest` for invalid arguments of a lock."""
+    """Raise `InvalidRequest` if an argument of `Store.lock` is invalid."""
     if not isinstance(name, str) or not name:
         raise InvalidRequest(f"a lock's name is a text that is not empty, not {name!r}")
     if ttl_s < TTL_S_MIN:
@@ -394,10 +412,10 @@ def _check(name: Any, ttl_s: float, wait: Any, renew: Any) -> None:
 
 
 def _needs_withdrawal(error: BaseException) -> bool:
-    """Whether a waiter that ends with ``error`` may still be queued, or even hold the lock."""
+    """Return whether a waiter that failed with ``error`` may still be queued or hold the lock."""
     if isinstance(error, DynamoError):
         return (error.retryable or error.outcome == "unknown") and not isinstance(error, Locked)
-    return not isinstance(error, GeneratorExit)  # Nothing may be awaited after that.
+    return not isinstance(error, GeneratorExit)  # A closing coroutine must not await.
 
 
 def _found_by(error: ConditionFailed) -> Fetched:

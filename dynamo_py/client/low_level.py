@@ -1,8 +1,8 @@
-"""The client below `Bucket`: encoded records and wire messages, by routing key.
+"""The layer below `Bucket`: encoded records and wire messages, addressed by routing key.
 
-Backups, imports, exports and the caches need details that `Bucket` hides, such as whole records,
-named fields and the cluster's time. This interface follows the wire protocol, and may change with
-any release.
+A routing key consists of a bucket name and a key. Backups, imports, exports and the caches need
+details that `Bucket` hides, such as whole records, named fields and the cluster's time. This
+interface follows the wire protocol, and may change with any release.
 """
 
 from __future__ import annotations
@@ -19,10 +19,11 @@ NO_FIELDS: Mapping[str, bytes] = MappingProxyType({})
 
 
 class LowLevelClient:
-    """Reads and writes records without codecs or resolvers. Not covered by compatibility."""
+    """Reads and writes records without codecs or resolvers. This API may change with any
+    release."""
 
     requests: Requests
-    """Sends any message. Partition walks and bulk writes take this object."""
+    """Sends arbitrary wire messages. Pass it to partition walks and bulk writes."""
 
     def __init__(self, requests: Requests) -> None:
         self.requests = requests

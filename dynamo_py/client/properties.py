@@ -1,7 +1,7 @@
-"""Properties of buckets, quorums and expiry: what users pass, and what is sent to nodes.
+"""Converts bucket properties, quorums and TTLs between the public API and the wire format.
 
-Only what cannot be sent is refused here. The nodes compare it with the cluster's replicas, and know
-which resolvers and codecs there are.
+This module rejects only values that cannot be sent. The nodes do the remaining validation, because
+they know the cluster's number of replicas and the available resolvers and codecs.
 """
 
 from __future__ import annotations
@@ -19,21 +19,22 @@ from dynamo_py.wire.client.buckets import SetBucket
 from dynamo_py.wire.keys import bucket_prefix
 
 QuorumLike = int | Literal["quorum", "all"] | None
-"""How many replicas: a number, a majority or all; None: as the bucket's properties say."""
+"""A number of replicas: an integer, ``"quorum"`` for a majority, or ``"all"``. None selects the
+bucket's default."""
 TtlLike = float | timedelta | None
-"""How long a value lives: seconds, or a `datetime.timedelta`."""
+"""A time to live (TTL), in seconds or as a `datetime.timedelta`."""
 TTL_S_MAX = 10**10
-"""About 300 years."""
+"""The longest allowed TTL, about 300 years."""
 
 
 class Keep(Enum):
-    """The type of `KEEP`, so that type checkers can tell it from values."""
+    """The type of `KEEP`, which lets type checkers distinguish it from real values."""
 
     KEEP = "KEEP"
 
 
 KEEP: Final = Keep.KEEP
-"""Leave a property as it is."""
+"""The default argument of `Admin.set_bucket`, which leaves a property unchanged."""
 
 QUORUMS = ("r", "w", "dw", "pr", "pw")
 NAMES = ("resolver", "codec")
@@ -42,7 +43,11 @@ _DEFAULT = wire.Quorum()
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BucketProperties:
-    """Defaults for the requests to a bucket. None: the cluster's default."""
+    """The defaults for requests to one bucket. Change them with `Admin.set_bucket`.
+
+    ``r`` and ``pr`` are the read quorums of `Bucket.get`, and ``w``, ``dw`` and ``pw`` are the
+    write quorums of `Bucket.put`. If a property is None, the cluster's default applies.
+    """
 
     r: QuorumLike = None
     w: QuorumLike = None
@@ -50,18 +55,19 @@ class BucketProperties:
     pr: QuorumLike = None
     pw: QuorumLike = None
     resolver: str | None = None
-    """How `Bucket.update` merges siblings: ``last_write_wins``, ``union`` or ``cart``. With
-    ``last_write_wins`` gets show the youngest value alone."""
+    """The resolver with which `Bucket.update` merges siblings: ``last_write_wins``, ``union`` or
+    ``cart``. With ``last_write_wins``, a get also returns only the newest value."""
     codec: str | None = None
-    """How values become bytes: ``json`` or ``cbor``. None: they are bytes."""
+    """The serialization of values: ``json`` or ``cbor``. None means that values are bytes."""
     ttl: float | None = None
-    """How many seconds after its write a value expires. None: never."""
+    """The number of seconds after a write at which its value expires. None means never."""
     index: str | None = None
-    """The fields by which `Bucket.find` finds values, with commas between them: ``city,age``."""
+    """The fields that have a secondary index for `Bucket.find`, separated by commas:
+    ``city,age``."""
 
 
 def properties_from(sent: SentProperties) -> BucketProperties:
-    """The properties of a bucket from a node's reply."""
+    """Convert a bucket's properties from the wire format."""
     quorums = {name: _quorum(getattr(sent, name)) for name in QUORUMS}
     ttl_s = sent.ttl_ms / 1000 if sent.ttl_ms else None
     return BucketProperties(
@@ -74,7 +80,7 @@ def properties_from(sent: SentProperties) -> BucketProperties:
 
 
 def change_of(bucket: str, properties: dict[str, Any]) -> SetBucket:
-    """The message that sets ``properties``, without those that are `KEEP`."""
+    """Return the message that sets ``properties``, skipping any whose value is `KEEP`."""
     change: dict[str, Any] = {}
     for name, value in properties.items():
         if value is KEEP:
@@ -87,12 +93,12 @@ def change_of(bucket: str, properties: dict[str, Any]) -> SetBucket:
             change["indexed"] = _fields(value)
         else:
             change["ttl_ms"] = ttl_ms(value)
-    bucket_prefix(bucket)  # Raises if the name is not allowed.
+    bucket_prefix(bucket)  # Validates the name.
     return SetBucket(bucket, **change)
 
 
 def quorum_number(name: str, quorum: QuorumLike) -> int:
-    """A quorum as it is sent; raises `InvalidRequest`."""
+    """Convert a quorum to its wire format. Raises `InvalidRequest` if it is invalid."""
     match quorum:
         case None:
             return 0
@@ -108,21 +114,21 @@ def quorum_number(name: str, quorum: QuorumLike) -> int:
 
 
 def read_quorum(r: QuorumLike, pr: QuorumLike) -> wire.Quorum:
-    """The quorum of a get; raises `InvalidRequest`."""
+    """Return the wire quorum for a get. Raises `InvalidRequest` for an invalid argument."""
     if r is None and pr is None:
         return _DEFAULT
     return wire.Quorum(quorum_number("r", r), 0, quorum_number("pr", pr))
 
 
 def write_quorum(w: QuorumLike, dw: QuorumLike, pw: QuorumLike) -> wire.Quorum:
-    """The quorum of a put or a delete; raises `InvalidRequest`."""
+    """Return the wire quorum for a write. Raises `InvalidRequest` for an invalid argument."""
     if w is None and dw is None and pw is None:
         return _DEFAULT
     return wire.Quorum(quorum_number("w", w), quorum_number("dw", dw), quorum_number("pw", pw))
 
 
 def ttl_ms(ttl_s: object) -> int:
-    """A `TtlLike` in milliseconds, 0 for None; raises `InvalidRequest`."""
+    """Convert a `TtlLike` to milliseconds, and None to 0. Raises `InvalidRequest` if invalid."""
     if ttl_s is None:
         return 0
     if isinstance(ttl_s, timedelta):

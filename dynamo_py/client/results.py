@@ -1,4 +1,4 @@
-"""What the client library returns, and the context that a user passes with the next write."""
+"""The results of reads and writes, and the context that links a read to the next write."""
 
 from __future__ import annotations
 
@@ -19,68 +19,75 @@ from dynamo_py.wire.client import values as wire
 
 
 class Context(msgspec.Struct, frozen=True, gc=False):
-    """Which writes of a key a client has seen. Pass it, unchanged, with the next put or delete."""
+    """An opaque version vector that records which writes of a key you have seen.
+
+    Pass it unchanged to your next put or delete of that key, which then replaces exactly those
+    writes.
+    """
 
     data: bytes = b""
 
     def __repr__(self) -> str:
-        """Short, since whoever prints a result looks for its values."""
+        """Show only the size, so that the values stand out when a result is printed."""
         return f"Context({len(self.data)} bytes)"
 
     def to_bytes(self) -> bytes:
-        """The context as bytes, which can be stored or sent, and passed as a context again."""
+        """Return the context as bytes, which you can store or send, and later pass as a
+        ``context``."""
         return self.data
 
 
 class Sibling(msgspec.Struct, frozen=True):
-    """One of the values of a key."""
+    """One value of a key, with its metadata. A key has several siblings after concurrent writes."""
 
     value: Any
     timestamp: float
-    """When it was written, in seconds since 1970, by the coordinator's hybrid clock."""
+    """The time of the write in seconds since 1970, from the coordinator's hybrid logical clock."""
     dot: str
-    """The id of its write as text, to be shown or compared."""
+    """A string that identifies the write, for display or comparison."""
     type: str = ""
-    """``"counter"``, ``"set"`` or ``"map"``; empty for a value that was put."""
+    """The CRDT type: ``"counter"``, ``"set"`` or ``"map"``. Empty for a plain value."""
     ttl: float | None = None
-    """After how many seconds it expires, counted from the get; None: never."""
+    """The seconds from the read until the value expires, or None if it never expires."""
 
 
 @answers(OF_A_RESULT)
 class Fetched(msgspec.Struct, frozen=True):
-    """The result of a get."""
+    """The result of a read. Call `one` to get the value."""
 
     key: str | bytes
     siblings: tuple[Sibling, ...]
-    """The values that no later write has replaced, oldest first. Nearly always one."""
+    """All values that no later write has replaced, oldest first. There is nearly always only
+    one."""
     context: Context
-    """Pass it with the put or delete that is to replace these values."""
+    """Pass this to the put or delete that should replace these values."""
     degraded: bool
-    """Whether newer writes may be missing: fewer than R primaries with a complete copy answered,
-    or a hint for one of them is not delivered yet."""
+    """Whether the result may be missing newer writes. This is the case if fewer than R in-sync
+    primaries replied, or if a hint for one of them has not been delivered yet."""
     replied: tuple[str, ...]
-    """The names of the nodes that answered."""
+    """The names of the nodes that replied."""
     primaries: int
-    """How many of the nodes in ``replied`` are primaries."""
+    """The number of primaries among the nodes in ``replied``."""
     chosen: tuple[Sibling, ...] | None = None
-    """In a bucket where the last write wins: that write alone, or nothing if it was a delete. Where
-    siblings were merged by the bucket's resolver: the result. ``values`` comes from it,
-    ``siblings`` still has all. None elsewhere."""
+    """The result of conflict resolution, or None if no resolver was applied. With
+    ``last_write_wins``, it holds the newest write, or nothing if that write was a delete. With
+    another resolver, it holds the merged value. If it is set, ``values`` and `one` use it, while
+    ``siblings`` still lists all values."""
     are_equal: bool = False
-    """Whether there are several values, and all of them are equal: then `one` returns it."""
+    """Whether the key has several values that are all equal. If so, `one` returns that value."""
 
     def __bool__(self) -> bool:
-        """As ``exists``, so that ``if bucket.get(key):`` does what it says."""
+        """Return ``exists``, so that ``if bucket.get(key):`` tests whether the key has a value."""
         return self.exists
 
     @property
     def exists(self) -> bool:
-        """Whether there is a value. The same as ``if`` on the result."""
+        """Whether the key has a value. ``if result:`` tests the same thing."""
         return bool(self._shown)
 
     @property
     def values(self) -> tuple[Any, ...]:
-        """The values alone, oldest first."""
+        """The values of the key without their metadata, oldest first."""
         return tuple(sibling.value for sibling in self._shown)
 
     @property
@@ -88,10 +95,11 @@ class Fetched(msgspec.Struct, frozen=True):
         return self.siblings if self.chosen is None else self.chosen
 
     def one(self, default: Any = None) -> Any:
-        """The value, ``default`` if there is none.
+        """Return the key's value, or ``default`` if it has none.
 
-        Raises `SiblingsFound` if there are several, unless they are equal. Equal ones that `update`
-        has made are several: each stands for a change.
+        Raises `SiblingsFound` if the key has several different values. Equal values count as one,
+        unless they come from separate calls of `Bucket.update`: each of those represents a change
+        that would otherwise be lost.
         """
         shown = self._shown
         if len(shown) > 1 and not self.are_equal:
@@ -107,7 +115,10 @@ class Fetched(msgspec.Struct, frozen=True):
 
 
 class Hinted(msgspec.Struct, frozen=True):
-    """The node ``holder`` keeps the write as a hint for ``target``, which did not answer."""
+    """A write that the node ``holder`` keeps as a hint, because the node ``target`` did not reply.
+
+    ``holder`` delivers the write to ``target`` later (hinted handoff).
+    """
 
     holder: str
     target: str
@@ -117,27 +128,29 @@ class Stored(msgspec.Struct, frozen=True, gc=False):
     """The result of a put or a delete."""
 
     context: Context
-    """Covers this write and what the context passed with it covered."""
+    """The context for your next write of this key. It covers this write, and everything that the
+    context you passed covered."""
     acked: tuple[str, ...]
-    """The names of the nodes that have stored it."""
+    """The names of the nodes that stored the write."""
     hinted: tuple[Hinted, ...]
-    """Which nodes keep the write for others that did not answer."""
+    """The nodes that keep the write on behalf of other nodes that did not reply."""
     degraded: bool
-    """Whether fewer than W primaries with a complete copy have stored it: a read may miss it
-    until hints are delivered."""
+    """Whether fewer than W in-sync primaries stored the write. If so, reads may miss it until the
+    hints have been delivered."""
     siblings_count: int
-    """How many siblings the key has after this write, tombstones included. Above 1: a conflict."""
+    """The number of siblings that the key has after this write, including tombstones. More than 1
+    means a conflict."""
     primaries: int
-    """How many of the nodes in ``acked`` are primaries."""
+    """The number of primaries among the nodes in ``acked``."""
 
 
 ContextLike = Fetched | Stored | Context | bytes | None
-"""A context, or what has one. Bytes are those of `Context.to_bytes`."""
+"""A `Context`, a result that contains one, or the bytes from `Context.to_bytes`."""
 _WITH_CONTEXT = (Fetched, Stored)
 
 
 def context_bytes(context: ContextLike) -> bytes:
-    """The bytes of a context in any form that a user may pass; raises `InvalidRequest`."""
+    """Return the bytes of a `ContextLike`. Raises `InvalidRequest` for any other type."""
     if context is None:
         return b""
     if isinstance(context, _WITH_CONTEXT):
@@ -159,11 +172,11 @@ def fetched(
     *,
     is_last_write_wins: bool = False,
 ) -> Fetched:
-    """The result of a get from the node's reply. ``decode`` is that of the bucket's codec."""
+    """Build the result of a get from a node's reply. ``decode`` comes from the bucket's codec."""
     record = EMPTY if reply.record is None else decode_record(reply.record)
     values = record.values(reply.now_ms)
     siblings: tuple[Sibling, ...] = ()
-    for s in values:  # Nearly always one.
+    for s in values:  # There is nearly always only one.
         if type(s) is not SiblingWithFields or not data_type_of(s):
             ttl = (s.expires_ms - reply.now_ms) / 1000 if s.expires_ms else None
             written_s = milliseconds(s.timestamp) / 1000
@@ -177,7 +190,7 @@ def fetched(
     elif len(siblings) > 1:
         are_equal = _are_equal(values, siblings)
     elif not values and record.vector.number:
-        record = Record(record.vector)  # A single copy of a strong key, with its tombstone.
+        record = Record(record.vector)  # Drop the tombstone from one replica of a strong key.
     return Fetched(
         key,
         siblings,
@@ -191,10 +204,10 @@ def fetched(
 
 
 def _are_equal(records: Sequence[RecordSibling], siblings: Sequence[Sibling]) -> bool:
-    """Whether the siblings are one value, written several times.
+    """Return whether the siblings are the same value, written several times.
 
-    Two clients that have each added an apple in a network split leave equal values, too. These are
-    not one: an apple would be lost.
+    Equal results of two updates do not count as the same value. If two clients each add an apple
+    during a network split, their values are equal, but treating them as one would lose an apple.
     """
     changes = sum(record.write_id.endswith(CHANGE) for record in records)
     first, *others = zip(records, siblings, strict=True)
@@ -205,7 +218,7 @@ def _are_equal(records: Sequence[RecordSibling], siblings: Sequence[Sibling]) ->
 
 
 def _merged_by_type(values: Sequence[RecordSibling], now_ms: int) -> tuple[Sibling, ...]:
-    """The counter, the set and the map among ``values``, each merged from its siblings."""
+    """Merge the CRDT siblings in ``values``, and return one sibling for each CRDT type."""
     latest = {data_type_of(sibling): sibling for sibling in values}
     return tuple(
         Sibling(
@@ -221,7 +234,7 @@ def _merged_by_type(values: Sequence[RecordSibling], now_ms: int) -> tuple[Sibli
 
 
 def stored(reply: wire.Stored) -> Stored:
-    """The result of a put or a delete from the node's reply."""
+    """Build the result of a put or a delete from a node's reply."""
     return Stored(
         Context(reply.context),
         tuple(reply.acked),
@@ -238,5 +251,5 @@ def nothing_deleted(found: Fetched) -> Stored:
 
 
 def dot_text(dot: Dot) -> str:
-    """The text of a dot, to be shown."""
+    """Format a dot, the unique id of a write, for display."""
     return f"{dot.boot:016x}.{dot.life}:{dot.counter}"

@@ -12,14 +12,14 @@ from dynamo_py.resolve import named as resolver_named
 
 
 def resolved(found: Fetched, resolve: Resolver | None) -> Any:
-    """The value of ``found``; ``resolve`` merges siblings. None if there is no value."""
+    """Return the value of ``found``, or None. Any siblings are merged with ``resolve``."""
     if len(found.siblings) > 1 and resolve is not None:
         return merged(found, resolve)
     return found.one()
 
 
 def resolver_from(given: str | Resolver | None) -> Resolver | None:
-    """The resolver that a caller passes, by name or as a function; raises `InvalidRequest`."""
+    """Return the resolver for a name or a function. Raises `InvalidRequest` for anything else."""
     if isinstance(given, str):
         return resolver_named(given)
     if given is not None and not callable(given):
@@ -30,7 +30,11 @@ def resolver_from(given: str | Resolver | None) -> Resolver | None:
 
 
 def merged(found: Fetched, resolver: Resolver) -> Any:
-    """One value of several. Refuses None that none of them is: a forgotten ``return``."""
+    """Merge the siblings of ``found`` into one value with ``resolver``.
+
+    Raises `InvalidRequest` if the resolver returns None although no sibling is None, because that
+    indicates a forgotten ``return``.
+    """
     values = [sibling.value for sibling in found.siblings]
     value = resolver(values)
     refuse_coroutine(value)

@@ -1,7 +1,8 @@
-"""Strong buckets: what a client refuses there, and what a refused write tells of its key.
+"""Argument checks and error messages for strong (linearizable) buckets.
 
-A majority of a key's replicas decides each change, so there are no siblings, and no quorum is left
-to choose.
+In a strong bucket, a majority of a key's replicas decides each change. There are no siblings and no
+quorums to choose, so the client rejects resolvers and quorum arguments. A rejected write reports
+the key's current state.
 """
 
 from __future__ import annotations
@@ -20,7 +21,10 @@ from dynamo_py.wire.client.values import Fetched, Put, Quorum
 
 
 def warn_of_wrong_order(bucket: object) -> None:
-    """Warn of a name that looks strong, and is not. Earlier releases allowed it."""
+    """Warn about a bucket named ``sorted/strong/…``, which looks strong but is not.
+
+    This is only a warning because earlier releases allowed such names.
+    """
     if isinstance(bucket, str) and bucket.startswith(SORTED + STRONG):
         warnings.warn(
             f"a bucket {SORTED}{STRONG}… is not strong: write {STRONG}{SORTED}…", stacklevel=3
@@ -28,13 +32,13 @@ def warn_of_wrong_order(bucket: object) -> None:
 
 
 def refuse_resolver(resolver: object) -> None:
-    """Raise `InvalidRequest` for a resolver that is given."""
+    """Raise `InvalidRequest` unless ``resolver`` is None."""
     if resolver is not None:
         raise InvalidRequest("a strong bucket has no siblings to merge: leave the resolver out")
 
 
 def refuse_quorums(**quorums: QuorumLike) -> None:
-    """Raise `InvalidRequest` for a quorum that is given."""
+    """Raise `InvalidRequest` unless all ``quorums`` are None."""
     for name, quorum in quorums.items():
         if quorum is not None:
             more = "; get(key, r=1) reads a single copy, which may be old" if name == "r" else ""
@@ -44,19 +48,23 @@ def refuse_quorums(**quorums: QuorumLike) -> None:
 
 
 def read_quorum(r: QuorumLike, pr: QuorumLike) -> Quorum:
-    """As `properties.read_quorum`: a single copy, or what a majority has decided."""
+    """Return the quorum for a get in a strong bucket.
+
+    Only the default, which reads the value that a majority has decided, and ``r=1``, which reads a
+    single replica, are allowed.
+    """
     refuse_quorums(r=None if r == 1 else r, pr=pr)
     return properties.read_quorum(r, pr)
 
 
 def write_quorum(w: QuorumLike, dw: QuorumLike, pw: QuorumLike) -> Quorum:
-    """As `properties.write_quorum`, of which there is one only."""
+    """Return the quorum for a write in a strong bucket. Only the default is allowed."""
     refuse_quorums(w=w, dw=dw, pw=pw)
     return properties.write_quorum(w, dw, pw)
 
 
 def too_large(data: bytes) -> InvalidRequest:
-    """The error for a value of more than `STRONG_VALUE_BYTES_MAX`."""
+    """Return the error for a value that is larger than `STRONG_VALUE_BYTES_MAX`."""
     return InvalidRequest(
         f"a value in a strong bucket has at most {STRONG_VALUE_BYTES_MAX} bytes; this one has"
         f" {len(data)}: store it in another bucket, and its key here"
@@ -64,7 +72,7 @@ def too_large(data: bytes) -> InvalidRequest:
 
 
 def siblings_from_before(key: str | bytes, count: int) -> SiblingsFound:
-    """The error for a key that has siblings from a release without strong buckets."""
+    """Return the error for a key whose siblings date from a release without strong buckets."""
     return SiblingsFound(
         f"{key!r} has {count} values from before its bucket was strong: get them, and put one in"
         " their place, with that context",
@@ -73,7 +81,10 @@ def siblings_from_before(key: str | bytes, count: int) -> SiblingsFound:
 
 
 def found_by(error: ConditionFailed) -> Fetched | None:
-    """What there is now, as a get returns it; None where the node has not said it."""
+    """Return the key's current state from a failed compare-and-set, in the form of a get's reply.
+
+    Returns None if the node did not include the state.
+    """
     if not error.now_ms:
         return None
     record = base64.b64decode(error.record) or None
@@ -81,12 +92,12 @@ def found_by(error: ConditionFailed) -> Fetched | None:
 
 
 def refusal(put: Put, error: ConditionFailed, found: Fetched) -> ConditionFailed:
-    """``error`` for the caller: with advice on what to do next."""
+    """Return a copy of ``error`` whose message explains why ``put`` failed and what to do next."""
     if not put.context:
         message = "the key already has a value"
     elif not _has_value(found):
         message = "the value that you read has been deleted, or has expired"
-    elif _knows_nothing_of(put, found):
+    elif _is_unrelated_context(put, found):
         message = (
             "this context is of another key, or the key has been written since it was read: pass"
             " the context of a new get of this key"
@@ -107,8 +118,8 @@ def _has_value(found: Fetched) -> bool:
     return found.record is not None and bool(decode_record(found.record).values(found.now_ms))
 
 
-def _knows_nothing_of(refused: Put, found: Fetched) -> bool:
-    """Whether the key remembers none of the writes that the context of a put has seen."""
+def _is_unrelated_context(refused: Put, found: Fetched) -> bool:
+    """Return whether the key's record has none of the writes that the put's context covers."""
     seen = write_ids_of(decode_context(refused.context).seen)
     record = EMPTY if found.record is None else decode_record(found.record)
     return bool(seen) and not any(map(record.has_write, seen))

@@ -1,4 +1,4 @@
-"""How a client recognizes nodes, and shows them who it is: the TLS of all three clients."""
+"""TLS for the sync, asyncio and trio clients: verifies nodes and presents a user's certificate."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ _NEEDS_BOTH = "it must have a certificate and its key, in PEM form"
 
 
 class ClientTls:
-    """Makes the TLS sessions of one client. Files that have changed are read again for the next."""
+    """Creates the TLS sessions of one client, and reloads certificate files when they change."""
 
     def __init__(
         self, trusted: str | ssl.SSLContext | None, certificate: str | None = None
     ) -> None:
-        """``trusted`` is a PEM file with the authorities of the nodes; None: those of this system.
+        """``trusted`` is a PEM file with the nodes' CA certificates, or None for the system's CAs.
 
         ``certificate`` is a PEM file with the user's certificate and key. Raises `InvalidRequest`
         if a file cannot be used.
@@ -29,19 +29,17 @@ class ClientTls:
         self._trusted = trusted
         self._certificate = certificate
         self._files = [each for each in (trusted, certificate) if isinstance(each, str)]
-        self._stamps = self._changed()
+        self._stamps = self._file_stamps()
         self._context = self._read()
 
     def session(self, address: str) -> TlsSession:
-        """A session for a connection to the node at ``host:port``."""
-        with suppress(
-            InvalidRequest
-        ):  # The files are being replaced; the former ones stay in force.
-            if (stamps := self._changed()) != self._stamps:
+        """Return a new TLS session for a connection to the node at ``host:port``."""
+        with suppress(InvalidRequest):  # While files are being replaced, keep the previous ones.
+            if (stamps := self._file_stamps()) != self._stamps:
                 self._context, self._stamps = self._read(), stamps
         return TlsSession(self._context, remote=address, host=split_address(address)[0])
 
-    def _changed(self) -> list[tuple[int, int]]:
+    def _file_stamps(self) -> list[tuple[int, int]]:
         found = []
         for file in self._files:
             try:
@@ -60,7 +58,7 @@ class ClientTls:
                 context = connecting_context(context)
             except InvalidRequest as error:
                 raise InvalidRequest(f"tls: {error.message}: {_NAME_AUTHORITIES}") from error
-            except OSError as error:  # `ssl.SSLError` is one.
+            except OSError as error:  # Includes `ssl.SSLError`.
                 raise InvalidRequest(
                     f"tls: {self._trusted}: {_reason(error)}: {_NAME_AUTHORITIES}"
                 ) from error
@@ -73,7 +71,7 @@ class ClientTls:
                 ) from error
             except (OSError, ValueError) as error:
                 why = _reason(error)
-                if "pem lib" in why:  # All that OpenSSL says.
+                if "pem lib" in why:  # OpenSSL gives no better reason.
                     why = _NEEDS_BOTH
                 raise InvalidRequest(f"credential: {certificate} cannot be used: {why}") from error
             check_is_private(Path(certificate))

@@ -1,4 +1,4 @@
-"""Users and their rights, as `Store.admin` shows them."""
+"""Users and their rights, in the form that `Store.admin` returns."""
 
 from __future__ import annotations
 
@@ -12,30 +12,35 @@ from dynamo_py.wire.rights import ROLE
 
 
 class Grant(msgspec.Struct, frozen=True):
-    """A right that a user was given."""
+    """A right that has been granted to a user."""
 
     right: str
-    """``read``, ``write`` or ``admin``, each of which includes those before it."""
+    """``read``, ``write`` or ``admin``. ``write`` includes ``read``, and ``admin`` includes
+    both."""
     bucket: str | None = None
-    """The bucket that it is for, or with a ``/`` at its end the bucket type; None: everything."""
+    """The bucket to which the right applies, or None for everything. A name that ends in ``/``
+    stands for all buckets of that type."""
     prefix: str = ""
-    """The beginning of the keys that it is for."""
+    """The right applies only to keys that start with this prefix."""
 
 
 class User(msgspec.Struct, frozen=True):
-    """A user, or a role: a user whose rights others are given."""
+    """A user or a role. A role is a user whose rights are given to other users."""
 
     name: str
     has_password: bool
     tokens: tuple[str, ...]
-    """The id of each token."""
+    """The ids of the user's access tokens."""
     roles: tuple[str, ...]
     grants: tuple[Grant, ...]
-    """Those of the user's own, not of the roles."""
+    """The rights granted directly to this user, excluding rights that come from roles."""
 
 
 def scope_of(bucket: str | None, prefix: str | bytes, *, everything: bool) -> bytes:
-    """The beginning of the routing keys that a right is for; raises `InvalidRequest`."""
+    """Return the routing key prefix to which a right applies.
+
+    Raises `InvalidRequest` unless the arguments specify either a bucket or everything.
+    """
     if everything == (bucket is not None) or (prefix and everything):
         raise InvalidRequest("say what the right is for: everything, or a bucket and a prefix")
     if bucket is None:
@@ -49,7 +54,7 @@ def scope_of(bucket: str | None, prefix: str | bytes, *, everything: bool) -> by
 
 
 def user_from(found: wire.User) -> User:
-    """A user as a node sends it."""
+    """Convert a user from the wire format."""
     grants = [each for each in found.grants if each.right != ROLE]
     roles = [each.scope.decode(errors="replace") for each in found.grants if each.right == ROLE]
     return User(

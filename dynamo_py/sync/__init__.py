@@ -1,4 +1,4 @@
-"""The store for programs without an event loop: the trio client without `await`.
+"""The synchronous client, for programs without an event loop.
 
     from dynamo_py.sync import connect
 
@@ -7,9 +7,10 @@
         carts.overwrite("alice", ["apples"])
         print(carts.get("alice").one())
 
-A program that lives long keeps one store open: ``store = connect(...)``, and ``store.close()`` at
-its end. Any number of threads may use it at once. After a fork parent and child each have
-connections of their own. Results, errors and resolvers are those of `dynamo_py`.
+It has the same methods as the trio client, without ``await``. In a long-running program, open one
+store with ``store = connect(...)``, and call ``store.close()`` at shutdown. Any number of threads
+can share the store. After a fork, the child process opens its own connections. Results, errors and
+resolvers are the same as in `dynamo_py`.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ __all__ = ["Admin", "Bucket", "EmbeddedNode", "Scanned", "Store", "connect", "op
 
 
 def __getattr__(name: str) -> object:
-    """What runs a node is imported when it is asked for: a client starts without it."""
+    """Import the embedded node lazily, so that programs that only connect start faster."""
     if name in ("EmbeddedNode", "open_node"):
         from dynamo_py.sync import node
 
@@ -42,18 +43,18 @@ def __getattr__(name: str) -> object:
 
 
 class Store(calls.Store):
-    """A connection to a cluster. `bucket` gives access to its keys."""
+    """A connection to a cluster or to an embedded node. Call `bucket` to read and write keys."""
 
     def close(self) -> None:
         """Close all connections. Later calls raise `WrongState`. Safe to call more than once."""
         self._runner.close()
 
     def __enter__(self) -> Self:
-        """The store, closed at the end of the body."""
+        """Return the store, which is closed at the end of the block."""
         return self
 
     def __exit__(self, *error: object) -> None:
-        """Close it."""
+        """Close the store."""
         self.close()
 
 
@@ -65,19 +66,25 @@ def connect(
     credential: str | None = None,
     tls: bool | str | ssl.SSLContext | None = None,
 ) -> Store:
-    """Connect to a cluster through any node at ``addresses`` (``host:port``).
+    """Connect to a cluster and return a `Store`. Use it in a ``with`` block, or close it yourself.
 
-    The store then finds all nodes of the cluster, and follows changes of the ring. ``cluster`` is
-    the name that the cluster must have, if it is given; ``codec`` is for buckets that name none.
-    Raises `NodeUnavailable`, with a reason for each address, if no node answers.
+    Each address is the ``"host:port"`` of any node. The client discovers the other nodes, and keeps
+    track of them as nodes join and leave.
 
-    ``tls`` encrypts the connections. True trusts the authorities of this system, a path those in
-    that PEM file; an `ssl.SSLContext` is used as it is. ``credential`` says who you are:
-    ``"user:password"``, ``"token:…"``, ``"cert:FILE.pem"`` with your certificate and its key, or
-    ``"file:FILE"`` with any of these in it. It means ``tls=True`` where ``tls`` is not given.
+    - ``cluster``: the name that the cluster must have, to guard against using the wrong cluster.
+    - ``codec``: the default codec for buckets that do not have their own.
+    - ``tls``: encrypts the connections. Pass True to trust the system's certificate authorities,
+      the path of a PEM file to trust the authorities in that file, or your own `ssl.SSLContext`.
+    - ``credential``: ``"user:password"``, ``"token:…"``, ``"cert:FILE.pem"`` for a file with your
+      certificate and its key, or ``"file:FILE"`` for a file that contains any of these strings. A
+      credential implies ``tls=True`` unless you pass ``tls``.
 
-    What is not given comes from the environment variables ``DYN_NODES``, ``DYN_TLS`` and
-    ``DYN_CREDENTIAL``. ``tls=False`` ignores the last two.
+    If you omit the addresses, ``tls`` or ``credential``, they are taken from the environment
+    variables ``DYN_NODES``, ``DYN_TLS`` and ``DYN_CREDENTIAL``. With ``tls=False``, the last two
+    are ignored.
+
+    Raises `NodeUnavailable`, with the reason for each address, if no node replies, and
+    `PermissionDenied` if a node rejects the credential.
     """
     addresses, access = checked_access(addresses, credential, tls)
     requests = ThreadedRequests(clock_and_random, addresses, cluster=cluster, access=access)
@@ -86,7 +93,7 @@ def connect(
 
 
 def connected(requests: ThreadedRequests) -> Runner:
-    """Connect, and return what runs the calls."""
+    """Connect ``requests``, and return the `Runner` that executes the store's calls."""
     runner = Runner(requests)
     try:
         requests.connect()

@@ -21,7 +21,7 @@ from dynamo_py.wire.client.cluster import Ring
 
 @answers(OF_A_NODE)
 class EmbeddedNode:
-    """A node that runs in this process, on a thread of its own, and the store that it serves."""
+    """A node that runs in its own thread of your process. Use its ``store`` to read and write."""
 
     store: Store
 
@@ -31,28 +31,29 @@ class EmbeddedNode:
 
     @property
     def addresses(self) -> dict[str, str]:
-        """The addresses at which it listens, by role; empty for a node that is alone."""
+        """The addresses on which the node listens, by role (``client``, ``peer`` or ``http``).
+        Empty for a standalone node that opens no port."""
         return self._node.addresses
 
     def close(self) -> None:
-        """End the node, once it has answered the requests in flight."""
+        """Close the store, and stop the node after it has replied to the requests in flight."""
         self.store.close()
         self._node.close()
 
     def __enter__(self) -> Self:
-        """The node, closed at the end of the body."""
+        """Return the node, which is closed at the end of the block."""
         return self
 
     def __exit__(self, *error: object) -> None:
-        """Close it."""
+        """Close the node."""
         self.close()
 
 
 class _OneNode(ThreadedRequests):
-    """Requests to the node in this process alone."""
+    """Sends all requests to the embedded node, even if it is a member of a cluster."""
 
-    def _begin_in_fork(self) -> None:
-        super()._begin_in_fork()
+    def _restart_after_fork(self) -> None:
+        super()._restart_after_fork()
         if not self.is_closed:
             self._links = ClosedLinks(_in_another_process)
 
@@ -74,15 +75,18 @@ def open_node(
     codec: str | None = None,
     **fields: Any,
 ) -> EmbeddedNode:
-    """Run a node in this process until it is closed; ``node.store`` is its store.
+    """Run a node inside this process until you close it.
 
-    ``fields`` are those of `dynamo_py.NodeConfig`. Alone the node opens no listener and
-    needs no other node. With ``seeds``, peer addresses of a cluster's nodes, it joins that
-    cluster, and listens for its peers at ``peer_listen`` (any free port by default). ``codec`` is
-    for buckets that name none.
+    The node keeps its data in ``data_dir``. Use ``node.store`` to read and write it.
 
-    Raises `WrongState` where another process uses the directory or the cluster refuses the
-    node, `InvalidRequest` for wrong fields.
+    - ``seeds``: the peer addresses of nodes in a cluster to join. The node then listens for its
+      peers at ``peer_listen``, by default on any free port. Without seeds, the node runs standalone
+      and opens no port by default.
+    - ``codec``: the default codec for buckets that do not have their own.
+    - ``fields``: any other settings of `dynamo_py.NodeConfig`, as keyword arguments.
+
+    Raises `WrongState` if another process is using the directory or the cluster rejects the node,
+    and `InvalidRequest` for an invalid setting.
     """
     node = NodeThread(data_dir=data_dir, seeds=seeds, **fields)
     try:

@@ -673,7 +673,7 @@ async def test_a_call_for_many_keys_has_one_deadline(carts, memory, autojump_clo
 
 
 async def test_a_scan_may_wait_for_nodes_so_long_in_all(carts, memory, autojump_clock, monkeypatch):
-    monkeypatch.setattr(scanning, "PARTITIONS_AT_ONCE", 1)
+    monkeypatch.setattr(scanning, "CONCURRENT_PARTITIONS_MAX", 1)
     for number in range(20):
         memory.put(b"carts\0%d" % number, b"v")
     ask = memory.ask

@@ -12,7 +12,7 @@ import trio
 from dynamo_py import aio, sync
 from dynamo_py.client.backends.blocking_links import Call
 from dynamo_py.client.bucket import Store
-from dynamo_py.client.locks import TTL_S_MIN, Sightings
+from dynamo_py.client.locks import TTL_S_MIN, ClaimAges
 from dynamo_py.errors import (
     DeadlineExceeded,
     InvalidRequest,
@@ -391,16 +391,16 @@ async def test_a_key_that_is_no_lock_is_not_taken(store, autojump_clock):
 
 
 def test_sightings_are_bounded_and_end_with_each_change(monkeypatch):
-    monkeypatch.setattr("dynamo_py.client.locks.SIGHTINGS_MAX", 2)
+    monkeypatch.setattr("dynamo_py.client.locks.TRACKED_LOCKS_MAX", 2)
     now = 0.0
-    sightings = Sightings(lambda: now)
-    assert sightings.held_s("a", "1") == 0
+    claim_ages = ClaimAges(lambda: now)
+    assert claim_ages.held_s("a", "1") == 0
     now = 5.0
-    assert (sightings.held_s("a", "1"), sightings.held_s("b", "1")) == (5, 0)
-    assert sightings.held_s("a", "2") == 0
+    assert (claim_ages.held_s("a", "1"), claim_ages.held_s("b", "1")) == (5, 0)
+    assert claim_ages.held_s("a", "2") == 0
     now = 7.0
-    assert sightings.held_s("c", "1") == 0
-    assert (sightings.held_s("a", "2"), sightings.held_s("b", "1")) == (2, 0)
+    assert claim_ages.held_s("c", "1") == 0
+    assert (claim_ages.held_s("a", "2"), claim_ages.held_s("b", "1")) == (2, 0)
 
 
 # --- with a real node ---------------------------------------------------------------------------

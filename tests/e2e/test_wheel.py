@@ -26,11 +26,14 @@ ROOT = Path(__file__).resolve().parents[2]
 TOPS = {"dynamo_py", "dyn_cli", "shopping_cart", "dynamo_py.pth"}
 """What the wheel puts among the packages of others."""
 PACKAGES = ("dynamo_py", "ring", "gossip", "dyn_cli", "shopping_cart")
-NEED_AN_EXTRA = {
-    "dynamo_py.opentelemetry": "opentelemetry",
-    "dyn_cli.files.parquet.cells": "parquet",
-    **{f"dynamo_py.caches.{extra}": extra for extra in ("cachelib", "django", "dogpile")},
+OPTIONAL_DEPENDENCIES = {
+    "dynamo_py.opentelemetry": "opentelemetry-distro",
+    "dyn_cli.files.parquet.cells": "pyarrow",
+    "dynamo_py.caches.cachelib": "cachelib",
+    "dynamo_py.caches.django": "django",
+    "dynamo_py.caches.dogpile": "dogpile.cache",
 }
+"""For each module that needs an optional package, the name that its `ImportError` must give."""
 COMMAND_TIMEOUT_S = 60
 
 
@@ -136,28 +139,28 @@ def test_distributions_that_own_the_same_names_come_and_go_beside_the_wheel(
     assert run(*show, cwd=tmp_path) == ours
 
 
-def test_every_module_of_the_wheel_can_be_imported_or_names_its_extra(
+def test_every_module_of_the_wheel_can_be_imported_or_names_its_dependency(
     programs: Path, tmp_path: Path
 ) -> None:
     script = tmp_path / "import_all.py"
     script.write_text(
         "import importlib, pkgutil, sys\n"
-        f"need_an_extra = {NEED_AN_EXTRA}\n"
+        f"optional = {OPTIONAL_DEPENDENCIES}\n"
         f"for top in {PACKAGES}:\n"
         "    package = importlib.import_module(top)\n"
         "    assert package.__file__.startswith(sys.prefix), package.__file__\n"
         "    for found in pkgutil.walk_packages(package.__path__, top + '.'):\n"
         "        if found.name.endswith('__main__'):\n"
         "            continue\n"
-        "        extra = need_an_extra.pop(found.name, None)\n"
+        "        needed = optional.pop(found.name, None)\n"
         "        try:\n"
         "            importlib.import_module(found.name)\n"
         "        except ImportError as error:\n"
-        "            if not extra or f'pip install \"dynamo-py[{extra}]\"' not in str(error):\n"
+        "            if not (needed and needed in str(error) and 'pip install ' in str(error)):\n"
         "                raise\n"
         "        else:\n"
-        "            assert not extra, f'{found.name} needs no extra'\n"
-        "assert not need_an_extra, need_an_extra\n",
+        "            assert not needed, f'{found.name} does not need {needed}'\n"
+        "assert not optional, optional\n",
         encoding="utf-8",
     )
     run(programs / "python", "-W", "error", script, cwd=tmp_path)

@@ -1,1 +1,1 @@
-"""How the client waits for the network under trio, asyncio and threads."""
+"""The client's I/O backends, for trio, asyncio and threads."""

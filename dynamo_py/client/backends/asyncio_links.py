@@ -1,5 +1,7 @@
-"""Links in asyncio: `dynamo_py.net.links.outgoing_links` decides, this dials, reads, writes and
-waits."""
+"""The asyncio I/O for a client's links: connecting, reading, writing and waiting.
+
+The decisions, such as when to reconnect, are made in `dynamo_py.net.links.outgoing_links`.
+"""
 
 from __future__ import annotations
 
@@ -33,11 +35,11 @@ from dynamo_py.wire.handshake import HANDSHAKE_S
 
 T = TypeVar("T")
 Connect = Callable[[str], Awaitable[socket.socket]]
-"""Makes a socket to an address, without blocking; raises `NodeUnavailable`."""
+"""Connects a non-blocking socket to an address. Raises `NodeUnavailable` on failure."""
 
 
 async def connect_tcp(address: str) -> socket.socket:
-    """A TCP connection to a `Endpoint`."""
+    """Open a TCP connection to ``address``, which must be a resolved `Endpoint`."""
     assert isinstance(address, Endpoint)
     host, (_, port) = address.numeric_host, split_address(address)
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
@@ -58,7 +60,7 @@ async def connect_tcp(address: str) -> socket.socket:
 
 
 async def look_up(address: str) -> Sequence[str]:
-    """As `dynamo_py.runtime.environment.LookUp`."""
+    """Resolve an address to its endpoints. See `dynamo_py.runtime.environment.LookUp`."""
     host, port = split_address(address)
     try:
         async with asyncio.timeout(LOOK_UP_S):
@@ -72,7 +74,7 @@ async def look_up(address: str) -> Sequence[str]:
 
 
 async def shake_hands(connected: socket.socket, handshake: Handshake) -> Incoming:
-    """Do the handshake; returns and raises as `Handshake.incoming`."""
+    """Perform the handshake. See `Handshake.incoming` for the result and errors."""
     loop = asyncio.get_running_loop()
     try:
         async with asyncio.timeout(HANDSHAKE_S):
@@ -87,7 +89,7 @@ async def shake_hands(connected: socket.socket, handshake: Handshake) -> Incomin
 
 
 class _Connection(asyncio.BufferedProtocol):
-    """What asyncio calls for one connection, and what its `link` sends by."""
+    """The asyncio protocol for one connection. It passes data between the transport and `link`."""
 
     def __init__(
         self,
@@ -96,24 +98,24 @@ class _Connection(asyncio.BufferedProtocol):
         handshake: Handshake,
         owner: LinkOwner,
     ) -> None:
-        """``handshake`` has succeeded."""
+        """``handshake`` must have completed successfully."""
         self.remote = remote
         self._loop = asyncio.get_running_loop()
         self._socket = connected
         self._session = handshake.session
         self._transport: asyncio.Transport
         self._is_full = False
-        # Kept, since asyncio would else allocate 256 KiB for each small message.
+        # Reuse one buffer, because asyncio would otherwise allocate 256 KiB for each small message.
         self._view = memoryview(bytearray(CLIENT_READ_BYTES))
         self.link = _Link(self, handshake.incoming, owner)
 
     def send_later(self, call: Callable[[], None]) -> bool:
-        """Have ``call`` called in the next iteration of the event loop."""
+        """Schedule ``call`` for the next iteration of the event loop."""
         self._loop.call_soon(call)
         return True
 
     def send_now(self, data: bytes | memoryview) -> int:
-        """Send ``data``, or nothing while too much waits to be sent."""
+        """Send ``data`` and return the number of bytes taken, which is 0 if the buffer is full."""
         if self._is_full:
             return 0
         if self._session is not None:
@@ -125,12 +127,12 @@ class _Connection(asyncio.BufferedProtocol):
         return len(data)
 
     def unacknowledged_bytes(self) -> int:
-        """How many sent bytes have not arrived yet."""
+        """Return the number of sent bytes that the peer has not acknowledged yet."""
         waiting = self._transport.get_write_buffer_size()
         return waiting + unacknowledged_bytes(self._socket)
 
     def abort(self) -> None:
-        """Close at once."""
+        """Close the connection immediately."""
         self._transport.abort()
 
     # --- called by asyncio ---------------------------------------------------------------------
@@ -175,7 +177,7 @@ class _Link(LinkCore):
 
 
 class AsyncioLinks(OutgoingLinks[_Link]):
-    """The links of one client."""
+    """The links of one asyncio client to the nodes of a cluster."""
 
     _event = asyncio.Event
 
@@ -191,9 +193,10 @@ class AsyncioLinks(OutgoingLinks[_Link]):
         on_refused: Callable[[str, DynamoError], None],
         on_stale_ring: Callable[[], None],
     ) -> None:
-        """``look_up`` finds the places of an address, ``connect`` makes a socket to one of them.
+        """``look_up`` resolves an address to endpoints, and ``connect`` opens a socket to one.
 
-        ``handshake`` makes the one with the node there. The others are as in `OutgoingLinks`.
+        ``handshake`` creates the handshake for a node's address. See `OutgoingLinks` for the other
+        arguments.
         """
         super().__init__(
             LinkOwner(environment.clock.monotonic, probe=GetRing(), on_stale_ring=on_stale_ring),
@@ -210,7 +213,8 @@ class AsyncioLinks(OutgoingLinks[_Link]):
         self._start(self._sweep)
 
     def close(self) -> list[asyncio.Task[None]]:
-        """Close all links; returns the tasks that end then."""
+        """Close all links, and return their cancelled tasks so that the caller can wait for
+        them."""
         tasks = list(self._tasks)
         for destination in self._destinations.values():
             self._drop(destination, "this store was closed")
@@ -229,8 +233,8 @@ class AsyncioLinks(OutgoingLinks[_Link]):
             async with asyncio.timeout(seconds if seconds < math.inf else None):
                 await event.wait()
 
-    async def _connect(self, address: str, place: str) -> _Link:
-        connected = await self._open(place)
+    async def _connect(self, address: str, endpoint: str) -> _Link:
+        connected = await self._open(endpoint)
         with ExitStack() as on_failure:
             on_failure.callback(connected.close)
             handshake = self._handshake(address)
@@ -243,12 +247,12 @@ class AsyncioLinks(OutgoingLinks[_Link]):
     async def _run(self, link: _Link) -> None:
         try:
             await link.ended.wait()
-        finally:  # Also when the event loop ends, and nobody has closed the store.
+        finally:  # Also runs if the event loop ends while the store is still open.
             link.close(NodeUnavailable("this store was closed"))
 
 
 async def cancel(tasks: Iterable[asyncio.Task[T]]) -> None:
-    """Cancel the tasks that have not ended, and wait until they have."""
+    """Cancel the unfinished tasks, and wait until they have ended."""
     unfinished = [task for task in tasks if not task.done()]
     for task in unfinished:
         task.cancel()

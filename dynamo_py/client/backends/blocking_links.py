@@ -1,4 +1,4 @@
-"""Links on blocking sockets: a pool of them, out of which each call takes its own."""
+"""The connection pool of the synchronous client. Each call borrows links for its exclusive use."""
 
 from __future__ import annotations
 
@@ -35,47 +35,48 @@ from dynamo_py.wire.handshake import HANDSHAKE_S
 from dynamo_py.wire.messages import Message
 
 IDLE_MAX = 64
-"""How many connections to one node are kept while no call uses them."""
+"""Maximum number of idle connections that are kept to one node."""
 UNCHECKED_S = 0.1
-"""A connection that was unused for longer may have been closed by the node: that is checked."""
+"""A connection that has been idle for longer than this is checked before reuse, because the node
+may have closed it."""
 
 
 class _Link(LinkCore):
-    """A link on a socket, used by one thread at a time."""
+    """A link on a blocking socket, used by one thread at a time."""
 
     connection: Socket
 
     def __init__(self, connection: Socket, incoming: Incoming, owner: LinkOwner) -> None:
         super().__init__(connection, incoming, owner)
         self.has_timed_out = False
-        """Whether a request on it was not answered in time."""
+        """Whether a request on this link has timed out."""
         self.unused_since_s = 0.0
 
     @property
     def answers(self) -> bool:
-        """Whether it is not lost, and each request on it was answered in time so far."""
+        """Whether the link is still connected, and none of its requests has timed out."""
         return self._lost is None and not self.has_timed_out
 
     @property
     def is_reusable(self) -> bool:
-        """Whether another call may use it: it owes no answer."""
+        """Whether another call may use the link: it is connected, and no reply is outstanding."""
         return self._lost is None and not (self._pending or self.has_timed_out)
 
     def flush(self) -> bool:
-        """Send what is queued, as far as the socket takes it; returns whether an answer is due."""
+        """Send as much queued data as the socket accepts. Return whether a reply is outstanding."""
         if self._outbound and not self.is_blocked:
             self._flush()
         return bool(self._pending)
 
     def serve(self, events: int) -> None:
-        """Go on sending and receiving after ``events`` of the socket."""
+        """Continue sending and receiving, according to the socket's poll ``events``."""
         if events & select.POLLOUT:
             self.write_more()
         if events & ~select.POLLOUT:
             self.read()
 
     def read(self) -> bool:
-        """Handle what has arrived, or arrives within `RECEIVE_S`; returns as `flush` does."""
+        """Handle data that arrives within `RECEIVE_S`. Return whether a reply is outstanding."""
         try:
             data = self.connection.receive()
             if data is not None:
@@ -85,7 +86,7 @@ class _Link(LinkCore):
         return bool(self._pending)
 
     def sweep(self, now: float) -> float | None:
-        """As `LinkCore.sweep`; notes whether a request has timed out."""
+        """Run `LinkCore.sweep`, and record whether it has timed out a request."""
         before = len(self._pending)
         next_s = super().sweep(now)
         self.has_timed_out |= len(self._pending) < before
@@ -93,38 +94,40 @@ class _Link(LinkCore):
 
 
 class Call:
-    """One call of a thread: the links that it has to itself, and its waiting."""
+    """The state of one blocking call: the links that it has borrowed, and its loop for waiting."""
 
     def __init__(self, pool: Pool, *, is_simple: bool) -> None:
-        """Begin the call. `end` must follow."""
+        """Start the call. The caller must call `end` afterwards."""
         self.pool = pool
         self.links: dict[str, _Link] = {}
-        """Taken out of the pool, by address."""
+        """The links borrowed from the pool, by address."""
         self.sweep_at = math.inf
-        """When a request may have to be ended, or a link be judged silent. 0: find out when."""
+        """The next time to check for timed-out requests and unresponsive links. 0 means that this
+        time has to be computed again."""
         self.is_simple = is_simple
-        """Whether it always waits for all that it has asked."""
+        """Whether the call always waits for all of its outstanding replies together."""
         self._outer = current_call.set(self)
 
     def end(self) -> None:
-        """Give back the links."""
+        """Return all borrowed links to the pool."""
         current_call.reset(self._outer)
         for address, link in self.links.items():
             self.pool.give_back(address, link)
 
     def release_links(self) -> None:
-        """Give back the idle links early. A later request takes new ones."""
+        """Return the idle links to the pool before the call ends. Later requests borrow new
+        links."""
         for address in [address for address, link in self.links.items() if link.is_reusable]:
             self.pool.give_back(address, self.links.pop(address))
 
     def move_to(self, pool: Pool) -> None:
-        """Go on in a process that was forked during the call, which has a pool of its own."""
+        """Switch to the child's ``pool``, after the process has forked during this call."""
         links, self.links, self.pool = self.links, {}, pool
         for link in links.values():
             link.close(NodeUnavailable("this process was forked"))
 
     def receive(self) -> None:
-        """Receive the replies to all that was asked, if they come within `RECEIVE_S`."""
+        """Receive the replies to all outstanding requests, if they arrive within `RECEIVE_S`."""
         if self.sweep_at == math.inf:
             for link in self.links.values():
                 if link.flush() and (link.is_blocked or link.read()):
@@ -138,7 +141,7 @@ class Call:
                 return
 
     def _step(self, wait: Wait) -> None:
-        """Send what is queued, and block until something has happened."""
+        """Send queued data, and block until a socket is ready or a timer is due."""
         waiting = [link for link in self.links.values() if link.flush()]
         now = self.pool.monotonic()
         if now >= self.sweep_at:
@@ -156,7 +159,7 @@ class Call:
 
 
 def _serve_any(links: list[_Link], wait_s: float) -> None:
-    """Wait until one of the links can go on, and serve all that can."""
+    """Wait until at least one link can read or write, and serve all links that are ready."""
     by_file = {link.connection.socket.fileno(): link for link in links}
     poller = select.poll()
     for file, link in by_file.items():
@@ -166,15 +169,15 @@ def _serve_any(links: list[_Link], wait_s: float) -> None:
 
 
 current_call: ContextVar[Call] = ContextVar("current_call")
-"""The call that this thread is in, or this greenlet: `threading.local` could not tell those apart
-where gevent has patched it too late."""
+"""The call that the current thread or greenlet is running. `threading.local` would not distinguish
+greenlets if gevent patched it after this module was imported."""
 
 
 class _Destination(Dialer):
-    """One node's address, and the links to it that no call uses.
+    """The connection state of one node's address, and the idle links to it.
 
-    While it has a `reason` no call connects by itself, which might take seconds: a thread does, and
-    calls turn to other nodes.
+    While `reason` records a failure, calls do not connect themselves, because that might take
+    seconds. A background thread reconnects, and calls use other nodes in the meantime.
     """
 
     def __init__(self, monotonic: Callable[[], float], random: Random) -> None:
@@ -183,7 +186,7 @@ class _Destination(Dialer):
 
 
 class Pool:
-    """The links of one client. Any thread may call it."""
+    """The connection pool of one synchronous client. Thread-safe."""
 
     def __init__(
         self,
@@ -196,9 +199,9 @@ class Pool:
         on_refused: Callable[[str, DynamoError], None],
         on_stale_ring: Callable[[], None],
     ) -> None:
-        """``look_up`` finds the places of an address, ``connect`` makes a socket to one of them.
+        """``look_up`` resolves an address to endpoints, and ``connect`` opens a socket to one.
 
-        ``handshake`` makes the one with the node there. The others are as in
+        ``handshake`` creates the handshake for a node's address. For the other arguments, see
         `dynamo_py.net.links.outgoing_links.OutgoingLinks`.
         """
         self.monotonic = environment.clock.monotonic
@@ -210,14 +213,14 @@ class Pool:
         self._on_lost = on_lost
         self._on_refused = on_refused
         self._owner = LinkOwner(
-            self.monotonic, probe=GetRing(), on_silent=self._doubt, on_stale_ring=on_stale_ring
+            self.monotonic, probe=GetRing(), on_silent=self._on_silent, on_stale_ring=on_stale_ring
         )
         self._destinations: dict[str, _Destination] = {}
         self._sockets: set[socket.socket] = set()
-        """Of all links, and of those that are being made."""
+        """The sockets of all links, including links that are still in their handshake."""
 
     def request(self, address: str, message: Message, *, wait_s: float, on_reply: OnReply) -> None:
-        """As `Links.request`, on a link that this thread's call has to itself."""
+        """Send a request like `Links.request`, on a link that the current call has borrowed."""
         call = current_call.get()
         if call.pool is not self:
             call.move_to(self)
@@ -235,33 +238,33 @@ class Pool:
         link.request(message, wait_s=wait_s, on_reply=on_reply)
 
     def keep(self, addresses: Iterable[str]) -> None:
-        """Close the unused links to all other addresses."""
+        """Close the idle links to all addresses except ``addresses``."""
         wanted = set(addresses)
         for address in [each for each in list(self._destinations) if each not in wanted]:
             self._drop_idle(self._destinations.pop(address))
 
     def is_new(self, address: str) -> bool:
-        """Whether a thread connects to ``address``, and nothing speaks against the node so far."""
+        """Return whether a connection to ``address`` is still pending, with no failure so far."""
         destination = self._destination(address)
         return destination.is_new or (destination.is_dialing and destination.reason is None)
 
     def close(self) -> None:
-        """Close all links. What waits for an answer ends with `NodeUnavailable`."""
+        """Close all links. Requests that are waiting for a reply fail with `NodeUnavailable`."""
         self.closing.set()
         for destination in list(self._destinations.values()):
             self._drop_idle(destination)
         for connected in list(self._sockets):
-            shut_down(connected)  # The thread that uses it closes it.
+            shut_down(connected)  # The thread that is using the socket will close it.
 
-    def succeed(self, before: Pool) -> None:
-        """Take the place of the pool that a forked process has found."""
+    def take_over_from(self, before: Pool) -> None:
+        """Replace the pool inherited in a fork: close its sockets, and copy its nodes' states."""
         for connected in list(before._sockets):
-            connected.close()  # Only this process's copy.
+            connected.close()  # Closes only this process's file descriptor.
         for address, known in before._destinations.items():
             destination = self._destination(address)
             destination.is_new, destination.reason = known.is_new, known.reason
 
-    # --- links in use and not in use ---------------------------------------------------------
+    # --- borrowing and returning links ------------------------------------------------------------
 
     def _destination(self, address: str) -> _Destination:
         found = self._destinations.get(address)
@@ -271,10 +274,11 @@ class Pool:
         return found
 
     def _take(self, address: str, wait_s: float, others: Mapping[str, _Link]) -> _Link:
-        """A link that nobody else uses; raises `NodeUnavailable`.
+        """Borrow a link to ``address`` for exclusive use, or raise `NodeUnavailable`.
 
-        A new one is made here only if no other node could answer meanwhile: neither on the
-        ``others``, which the call has already, nor on links that no call uses.
+        If no link is idle, this method blocks to connect only if no other node could reply in the
+        meantime: neither on the ``others``, which the call has already borrowed, nor on an idle
+        link. Otherwise, a background thread connects.
         """
         destination = self._destinations.get(address) or self._destination(address)
         while destination.idle:
@@ -293,13 +297,13 @@ class Pool:
         ):
             return self.dial(address, wait_s, ends_s=self.monotonic() + wait_s)
         if not (destination.is_dialing or destination.pause_s):
-            destination.start_attempt()  # First: the thread may have ended when this goes on.
+            destination.start_attempt()  # Do this first, because the thread may finish immediately.
             if not in_background(partial(self._redial, address)):
                 destination.is_dialing = False
         raise no_connection(address, destination.reason or "connecting")
 
     def give_back(self, address: str, link: _Link) -> None:
-        """Keep ``link`` for another call, unless it is lost or owes an answer."""
+        """Return ``link`` to the pool. Close it if it is lost or a reply is still outstanding."""
         destination = self._destinations.get(address) or self._destination(address)
         if link.is_reusable and len(destination.idle) < IDLE_MAX and not self.closing.is_set():
             link.unused_since_s = self.monotonic()
@@ -307,7 +311,7 @@ class Pool:
             return
         if link.lost is not None and not self.closing.is_set():
             destination.lost(link.lost.message)
-            self._drop_idle(destination)  # They have gone with it.
+            self._drop_idle(destination)  # The idle links to this node are lost too.
             self._on_lost(address)
         self._close(link)
 
@@ -327,7 +331,7 @@ class Pool:
     # --- connecting ----------------------------------------------------------------------------
 
     def connect(self, address: str) -> None:
-        """Make a first link; raises `NodeUnavailable`."""
+        """Open the first link to ``address``, or raise `NodeUnavailable`."""
         while True:
             try:
                 self.give_back(address, self.dial(address, CONNECT_S + HANDSHAKE_S))
@@ -339,9 +343,10 @@ class Pool:
             self.closing.wait(destination.pause_s)
 
     def dial(self, address: str, wait_s: float, *, ends_s: float = math.inf) -> _Link:
-        """A new link; raises `NodeUnavailable`, and notes the reason for later calls.
+        """Open a new link, or record the failure for later calls and raise `NodeUnavailable`.
 
-        A name server that is slow takes no time from ``wait_s``, but all ends at ``ends_s``.
+        ``wait_s`` limits the time for connecting, and does not include a slow DNS lookup.
+        ``ends_s`` is the deadline for both together.
         """
         destination = self._destination(address)
         destination.start_attempt()
@@ -349,7 +354,7 @@ class Pool:
             look_up_s = min(LOOK_UP_S, ends_s - self.monotonic())
             found = self._look_up(address, look_up_s, self.monotonic)
             ends_s = min(self.monotonic() + wait_s, ends_s)
-            place, link = self._reach(destination.found(found), ends_s)
+            endpoint, link = self._reach(destination.found(found), ends_s)
         except DynamoError as error:
             destination.failed(error)
             if destination.refusal is not None:
@@ -358,58 +363,62 @@ class Pool:
             raise no_connection(address, error.message) from error
         finally:  # Also after Ctrl-C.
             destination.is_dialing = False
-        destination.made(place)
+        destination.made(endpoint)
         return link
 
-    def _reach(self, places: Sequence[Endpoint], ends_s: float) -> tuple[Endpoint, _Link]:
-        """A link to whichever place answers first; raises the `DynamoError` if none does."""
+    def _reach(self, endpoints: Sequence[Endpoint], ends_s: float) -> tuple[Endpoint, _Link]:
+        """Return a link to the first endpoint that replies. Raises a `DynamoError` if none does."""
 
-        def dial(place: Endpoint) -> tuple[Endpoint, _Link]:
-            return place, self._dial_place(place, ends_s)
+        def dial(endpoint: Endpoint) -> tuple[Endpoint, _Link]:
+            return endpoint, self._dial_endpoint(endpoint, ends_s)
 
-        if len(places) == 1:
-            return dial(places[0])  # Without a thread.
+        if len(endpoints) == 1:
+            return dial(endpoints[0])  # A single endpoint needs no thread.
         try:
             return first_result(
-                [partial(dial, place) for place in places],
+                [partial(dial, endpoint) for endpoint in endpoints],
                 ends_s - self.monotonic(),
                 self.monotonic,
                 drop=lambda late: self._close(late[1]),
             )
         except TimeoutError:
-            raise no_handshake(places[0]) from None
+            raise no_handshake(endpoints[0]) from None
 
-    def _dial_place(self, place: Endpoint, ends_s: float) -> _Link:
-        left_s = max(ends_s - self.monotonic(), 0.001)  # 0 would mean not to wait at all.
-        connected = self._connect(place, min(left_s, CONNECT_S))
+    def _dial_endpoint(self, endpoint: Endpoint, ends_s: float) -> _Link:
+        left_s = max(ends_s - self.monotonic(), 0.001)  # A timeout of 0 would mean non-blocking.
+        connected = self._connect(endpoint, min(left_s, CONNECT_S))
         with ExitStack() as on_failure:
             on_failure.callback(self._close_socket, connected)
             self._sockets.add(connected)
             if self.closing.is_set():
                 raise NodeUnavailable("this store was closed")
-            handshake = self._handshake(place)
+            handshake = self._handshake(endpoint)
             left_s = min(ends_s - self.monotonic(), HANDSHAKE_S)
             incoming = shake_hands(connected, handshake, left_s, self.monotonic)
             on_failure.pop_all()
-        return _Link(Socket(connected, place, handshake.session), incoming, self._owner)
+        return _Link(Socket(connected, endpoint, handshake.session), incoming, self._owner)
 
     def _redial(self, address: str) -> None:
-        """Connect again in a thread of its own."""
-        with suppress(NodeUnavailable):  # It is noted, and a later call tries again.
+        """Reconnect to ``address``. This runs in a background thread."""
+        with suppress(NodeUnavailable):  # The failure is recorded, and a later call retries.
             self.give_back(address, self.dial(address, CONNECT_S))
 
-    def _doubt(self, silent: _Link) -> None:
-        """Close the unused links: what has silenced one, such as a firewall, may have all."""
+    def _on_silent(self, silent: _Link) -> None:
+        """Handle an unresponsive link: close all idle links, and test that link in the background.
+
+        The cause, such as a firewall that drops connections, may have affected the idle links too.
+        """
         for destination in list(self._destinations.values()):
             self._drop_idle(destination)
-        in_background(partial(self._test, silent.connection.remote, weakref.ref(silent)))
+        in_background(partial(self._check_silent, silent.connection.remote, weakref.ref(silent)))
 
-    def _test(self, address: str, silent: weakref.ref[_Link]) -> None:
-        """End a link if its node answers on a new connection, but not on this one."""
+    def _check_silent(self, address: str, silent: weakref.ref[_Link]) -> None:
+        """Shut down an unresponsive link if its node replies on a new connection, but not on it."""
         link = silent()
         if link is not None:
             received = link.received
-            with suppress(NodeUnavailable):  # The node cannot be reached: no new link would help.
+            # If the node is unreachable, a new link would not help.
+            with suppress(NodeUnavailable):
                 self.give_back(address, self.dial(address, CONNECT_S))
                 unacknowledged = link.connection.unacknowledged_bytes()
                 self.closing.wait(PROBED_S)

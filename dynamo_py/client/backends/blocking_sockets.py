@@ -1,4 +1,4 @@
-"""Blocking sockets for the client for threads, with and without TLS."""
+"""Blocking sockets for the synchronous client, with and without TLS."""
 
 from __future__ import annotations
 
@@ -29,18 +29,18 @@ if TYPE_CHECKING:
     from dynamo_py.net.tls.core import TlsSession
 
 RECEIVE_S = 0.05
-"""How long a thread waits for a reply at a time, before it looks at what else is due."""
+"""Maximum time that a thread blocks in one receive, before it checks timeouts and other links."""
 _RECEIVE_TIME = struct.pack("@ll", 0, int(RECEIVE_S * 1e6))
 
 LookUp = Callable[[str, float, Callable[[], float]], Sequence[Endpoint]]
-"""Returns the places for which an address stands, at least one, within some seconds by a clock.
-Raises `NodeUnavailable`."""
+"""Resolves an address to at least one endpoint, given a timeout in seconds and a clock. Raises
+`NodeUnavailable` on failure."""
 Connect = Callable[[Endpoint, float], socket.socket]
-"""Makes a blocking socket to a place within some seconds; raises `NodeUnavailable`."""
+"""Connects a blocking socket to an endpoint within a timeout, or raises `NodeUnavailable`."""
 
 
 def look_up(address: str, timeout_s: float, monotonic: Callable[[], float]) -> Sequence[Endpoint]:
-    """The places of ``host:port``. Only a name may take time, and a thread."""
+    """Resolve ``host:port`` to endpoints. A host name is resolved in a thread, as it may block."""
     host, port = split_address(address)
 
     def find(flags: int = 0) -> Sequence[Endpoint]:
@@ -56,12 +56,12 @@ def look_up(address: str, timeout_s: float, monotonic: Callable[[], float]) -> S
         raise not_found_in_time(host, timeout_s) from None
 
 
-def connect_tcp(place: Endpoint, timeout_s: float) -> socket.socket:
-    """A blocking TCP connection."""
-    port = split_address(place)[1]
-    with translated_errors(place.numeric_host):
+def connect_tcp(endpoint: Endpoint, timeout_s: float) -> socket.socket:
+    """Open a blocking TCP connection, or raise `NodeUnavailable`."""
+    port = split_address(endpoint)[1]
+    with translated_errors(endpoint.numeric_host):
         try:
-            connected = socket.create_connection((place.numeric_host, port), timeout_s)
+            connected = socket.create_connection((endpoint.numeric_host, port), timeout_s)
         except TimeoutError:
             raise NodeUnavailable(f"no answer within {timeout_s:g} s") from None
     connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -72,11 +72,12 @@ def connect_tcp(place: Endpoint, timeout_s: float) -> socket.socket:
 def shake_hands(
     connected: socket.socket, handshake: Handshake, wait_s: float, monotonic: Callable[[], float]
 ) -> Incoming:
-    """Do the handshake within ``wait_s``; returns and raises as `Handshake.incoming`."""
+    """Perform the handshake within ``wait_s``. See `Handshake.incoming` for the result and
+    errors."""
     ends_s = monotonic() + wait_s
 
     def limited() -> socket.socket:
-        # At least 1 ms: 0 would mean not to wait at all.
+        # Use at least 1 ms, because a timeout of 0 would make the socket non-blocking.
         connected.settimeout(max(ends_s - monotonic(), 0.001))
         return connected
 
@@ -91,20 +92,21 @@ def shake_hands(
 
 
 def shut_down(connected: socket.socket) -> None:
-    """End the connection; whoever waits for it is woken. For any thread."""
+    """Shut down a connection, and wake any thread that is blocked on it. Thread-safe."""
     with suppress(OSError):
         connected.shutdown(socket.SHUT_RDWR)
 
 
 class Socket:
-    """A socket, as `LinkCore` uses one. Does not block but in `receive`."""
+    """Adapts a blocking socket for `LinkCore`. Only `receive` and `wait` block."""
 
     def __init__(self, connected: socket.socket, remote: str, session: TlsSession | None) -> None:
-        """``session`` is for TLS, after its handshake."""
+        """``session`` is the TLS session after its handshake, or None without TLS."""
         self._is_green = not isinstance(connected, _socket.socket)
-        """Whether gevent has made it: such a socket never waits in the kernel."""
+        """Whether this is a gevent socket, which never blocks in the kernel."""
         connected.settimeout(0 if self._is_green else None)
-        # The kernel ends a `recv` after `RECEIVE_S`. Python's own timeouts take one more call.
+        # Let the kernel time out a `recv` after `RECEIVE_S`. Python's own timeouts would cost an
+        # extra system call.
         connected.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, _RECEIVE_TIME)
         self.socket = connected
         self.remote = remote
@@ -113,11 +115,12 @@ class Socket:
         self._poller.register(connected, select.POLLIN)
 
     def send_later(self, call: Callable[[], None]) -> bool:
-        """`Call.wait` makes the call."""
+        """Do nothing, because `Call.wait` flushes the link."""
         return True
 
     def send_now(self, data: bytes | memoryview) -> int:
-        """Send what the kernel takes at once; returns how much, 0 if the connection is lost."""
+        """Send without blocking. Return the number of bytes sent, or 0 if the connection is
+        lost."""
         if self._session is not None:
             return self._session.send_now(data, self._send)
         return self._send(data)
@@ -129,16 +132,16 @@ class Socket:
             return 0
 
     def unacknowledged_bytes(self) -> int:
-        """As `dynamo_py.net.tcp.sockets.unacknowledged_bytes`, and what is still here."""
+        """Return the bytes that the peer has not acknowledged, including any buffered for TLS."""
         unsent_bytes = 0 if self._session is None else self._session.unsent_bytes
         return unacknowledged_bytes(self.socket) + unsent_bytes
 
     def wait(self, wait_s: float) -> bool:
-        """Wait until something has arrived; returns whether it has."""
+        """Wait up to ``wait_s`` for the socket to become readable, and return whether it is."""
         return bool(self._poller.poll(wait_s * 1000))
 
     def receive(self) -> bytes | None:
-        """What has arrived, or arrives within `RECEIVE_S`; None if that is nothing.
+        """Return the data that arrives within `RECEIVE_S`, or None if there is none.
 
         Raises `NodeUnavailable` if the connection is lost.
         """
@@ -153,7 +156,7 @@ class Socket:
         if data and self._session is not None:
             data = self._session.decrypt(data)
             if not data and not self._session.has_ended:
-                return None  # No whole record yet.
+                return None  # The TLS record is not complete yet.
         if not data:
             raise NodeUnavailable(f"{self.remote} closed the connection")
         return data

@@ -1,7 +1,7 @@
-"""Threads of the client for threads, for what may block for longer than its caller waits.
+"""Background threads of the synchronous client, for work that may outlast the caller's timeout.
 
-gevent replaces what `queue` and `threading` offer, perhaps after this was imported: so each name is
-looked up when it is used.
+gevent patches the `queue` and `threading` modules, possibly after this module has been imported.
+Their names are therefore looked up on each use.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ T = TypeVar("T")
 
 
 def in_background(work: Callable[[], None]) -> threading.Thread | None:
-    """Have a thread do ``work``; the program does not wait for it when it ends.
+    """Run ``work`` in a new daemon thread, and return the thread.
 
-    Returns None, and does nothing, if the program is ending already or has no room for a thread.
+    If the program is already exiting or cannot start another thread, do nothing and return None.
     """
     thread = BackgroundThread(work)
     try:
@@ -40,10 +40,10 @@ def first_result(
     *,
     drop: Callable[[T], None] = lambda result: None,
 ) -> T:
-    """The result of the first attempt that succeeds. `HappyEyeballs` begins each, in a thread.
+    """Run each attempt in a thread, staggered by `HappyEyeballs`, and return the first result.
 
-    Raises `TimeoutError` after ``wait_s``, and the `DynamoError` of one if all have failed.
-    Results that come too late are given to ``drop``.
+    Raises `TimeoutError` after ``wait_s``. If all attempts fail, raises the `DynamoError` of one of
+    them. Results that arrive too late are passed to ``drop``.
     """
     ended: queue.SimpleQueue[Callable[[], T]] = queue.SimpleQueue()
     is_over = threading.Event()
@@ -74,7 +74,7 @@ def _run(
     is_over: threading.Event,
     drop: Callable[[T], None],
 ) -> None:
-    """Put a function into ``ended`` that returns what ``attempt`` has, or raises its error."""
+    """Run ``attempt``, and put a function into ``ended`` that returns its result or raises."""
     try:
         found = attempt()
         ended.put(lambda: found)
@@ -92,5 +92,5 @@ def _drop_late(ended: queue.SimpleQueue[Callable[[], T]], drop: Callable[[T], No
     with suppress(queue.Empty):
         while True:
             result = ended.get_nowait()
-            with suppress(Exception):  # It was raised in vain.
+            with suppress(Exception):  # The error of a late attempt no longer matters.
                 drop(result())

@@ -1,8 +1,8 @@
-"""The client for asyncio: one connection to each node, for all tasks of one event loop.
+"""The asyncio backend: one connection to each node, shared by all tasks of one event loop.
 
-What happens to a request is told in `dynamo_py.net.links.link`.
-`dynamo_py.client.backends.asyncio_links` has the connections, and `_Answer` is the future that a
-task waits for.
+`dynamo_py.net.links.link` describes the life of a request, and
+`dynamo_py.client.backends.asyncio_links` manages the connections. `_Answer` is the future on which
+a task waits for its reply.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from dynamo_py.wire.messages import Message
 
 
 class _Answer:
-    """The reply to a request, for one task."""
+    """A future for the reply to one request, awaited by one task."""
 
     __slots__ = ("_arrived", "_loop", "_reply")
 
@@ -49,7 +49,8 @@ class _Answer:
 
     def __call__(self, reply: Message | DynamoError, /) -> None:
         self._reply = reply
-        if self._arrived is not None and not self._arrived.done():  # Else the task was cancelled.
+        # Done if the task was cancelled.
+        if self._arrived is not None and not self._arrived.done():
             self._arrived.set_result(None)
 
     async def wait(self) -> Message:
@@ -70,7 +71,8 @@ class _Wakeup:
         self._event = asyncio.Event()
 
     def set(self) -> None:
-        if not self._loop.is_closed():  # Abandoned tasks may be collected after the loop's end.
+        # Abandoned tasks may be collected after the loop has closed.
+        if not self._loop.is_closed():
             self._event.set()
 
     async def wait(self, timeout_s: float) -> None:
@@ -83,7 +85,8 @@ class _Wakeup:
 
 
 class AsyncioRequests(RemoteRequests):
-    """Requests of the tasks of one event loop, the one that runs when it is made."""
+    """Sends the requests of asyncio tasks. It is bound to the event loop in which it was
+    created."""
 
     _links: AsyncioLinks | ClosedLinks
 
@@ -97,7 +100,7 @@ class AsyncioRequests(RemoteRequests):
         look_up: LookUp = look_up,
         connect: Connect = connect_tcp,
     ) -> None:
-        """``look_up`` and ``connect`` as in `AsyncioLinks`."""
+        """See `AsyncioLinks` for ``look_up`` and ``connect``."""
         super().__init__(
             environment.clock.monotonic,
             environment.random,
@@ -123,7 +126,8 @@ class AsyncioRequests(RemoteRequests):
         self._repeating: set[asyncio.Task[None]] = set()
 
     async def connect(self) -> None:
-        """Wait for a first node and its ring; `NodeUnavailable` if no address answers."""
+        """Connect to the first node and fetch the ring. Raises `NodeUnavailable` if none
+        replies."""
         if reasons := await self._open_links.wait_first(self._given):
             raise self._why_no_node(reasons)
         await self._fetch_ring()
@@ -133,7 +137,7 @@ class AsyncioRequests(RemoteRequests):
     async def aclose(self) -> None:
         """Close all connections. Safe to call more than once."""
         if self._process != process_id():
-            self._links = ClosedLinks()  # The connections are the other process's.
+            self._links = ClosedLinks()  # The connections belong to the parent process.
         if isinstance(self._links, ClosedLinks):
             return
         if not self._loop.is_closed():
@@ -160,28 +164,29 @@ class AsyncioRequests(RemoteRequests):
         await asyncio.sleep(seconds)
 
     def wakeup(self) -> _Wakeup:
-        """As `Requests.wakeup`."""
+        """See `Requests.wakeup`."""
         self._check_loop()
         return _Wakeup(self._loop)
 
     async def run_to_end(self, task: Task) -> None:
-        """As `Requests.run_to_end`."""
+        """See `Requests.run_to_end`."""
         running = asyncio.create_task(task())
         try:
             await asyncio.shield(running)
         except asyncio.CancelledError:
             timer = self._loop.call_later(GRACE_S, running.cancel)
             while not running.done():
-                # anyio, and so Starlette, cancels a task again each time that it waits.
+                # anyio, and therefore Starlette, cancels a task again each time that it waits.
                 with suppress(asyncio.CancelledError):
                     await asyncio.wait([running])
             timer.cancel()
             if not running.cancelled():
-                running.exception()  # The cancellation replaces it, and asyncio need not log it.
+                # Retrieve it, so that asyncio does not log it. The cancellation is raised instead.
+                running.exception()
             raise
 
     async def in_parallel(self, task: Task, count: int) -> None:
-        """As `Requests.in_parallel`."""
+        """See `Requests.in_parallel`."""
         self._check_loop()
         tasks = [asyncio.create_task(task()) for _ in range(count)]
         try:
@@ -190,7 +195,7 @@ class AsyncioRequests(RemoteRequests):
             await cancel(tasks)
 
     def repeat(self, step: Step, delay_s: float) -> Callable[[], None]:
-        """As `Requests.repeat`."""
+        """See `Requests.repeat`."""
 
         async def run(next_s: float | None) -> None:
             while next_s is not None:
@@ -213,13 +218,13 @@ class AsyncioRequests(RemoteRequests):
             self._refreshing = self._loop.create_task(self._refresh())
 
     async def _refresh(self) -> None:
-        """Fetch the ring until it is the newest one, and no node is down."""
+        """Keep fetching the ring until it is up to date and no node is down."""
         while self._is_stale or self._router.has_down:
             self._is_stale = False
             try:
                 await self._fetch_ring()
             except DynamoError:
-                self._is_stale = True  # No node could answer: ask again after the pause.
+                self._is_stale = True  # No node replied, so retry after the pause.
             await asyncio.sleep(REFRESH_S)
             if not self._is_stale and self._router.has_down:
                 await asyncio.sleep(REFRESH_DOWN_S)

@@ -1,20 +1,21 @@
-"""The client for threads: blocking sockets, no event loop.
+"""The backend of the synchronous client: blocking sockets, without an event loop.
 
-What happens to a call:
+A call goes through these steps:
 
-1. `ThreadedRequests.run` takes the coroutine of the call and steps it in the caller's thread.
-2. To send, it takes a connection to the node out of the pool (`blocking_links`), or makes one. No
-   other thread uses that until the call has ended, so threads do not wait for one another.
-3. A request that is alone is sent at once, and its reply received by the next system call. That
-   holds for the two requests of a get that compares copies, too.
-4. The coroutine suspends only where it needs several replies, a late one, or a moment. Then
-   `Call.wait` sends what is queued, and blocks until something arrives.
-5. When the call has ended its connections go back to the pool. One that still owes an answer is
-   closed, so that no reply can reach another call.
+1. `ThreadedRequests.run` takes the call's coroutine, and drives it in the caller's thread.
+2. To send a request, the call borrows a connection from the pool (`blocking_links`), or opens one.
+   No other thread uses that connection until the call has ended, so threads do not wait for each
+   other.
+3. A single request is sent immediately, and the next system call receives its reply. The same
+   applies to the two requests of a get that reads replicas directly.
+4. The coroutine suspends only if it needs several replies, a reply is late, or it sleeps.
+   `Call.wait` then sends any queued data, and blocks until something arrives.
+5. When the call ends, its connections return to the pool. A connection with an outstanding reply is
+   closed instead, so that the reply cannot reach another call.
 
-Nothing runs between calls. A slow node is probed, a lost one is dialled again, and the ring is
-fetched again by threads that a call starts and does not wait for. A lock with ``renew=True`` has
-such a thread too.
+There is no permanent background thread. To probe a slow node, reconnect to a lost node or refresh
+the ring, a call starts a thread and does not wait for it. A lock with ``renew=True`` also has its
+own thread.
 """
 
 from __future__ import annotations
@@ -54,13 +55,14 @@ from dynamo_py.wire.messages import Message
 T = TypeVar("T")
 
 CONNECTING_S = 30.0
-"""How long finding a first node may take: a node answers or refuses within `CONNECT_S` and
-`HANDSHAKE_S`, but a name server may take longer to give its address."""
+"""Timeout for reaching the first node. A node accepts or rejects a connection within `CONNECT_S`
+plus `HANDSHAKE_S`, but resolving its name may take longer."""
 
 
 OTHERS_S = 0.25
-"""How long `connect` waits for the other nodes once one has answered. C code may fork right after
-it, as uWSGI does, and a process can hang that was forked while another thread ran Python."""
+"""How long `connect` waits for its threads that connect to other nodes, once one node has replied.
+C code such as uWSGI may fork right after `connect`, and the child can hang if another thread was
+running Python at that moment."""
 
 
 class _Wakeup:
@@ -73,13 +75,13 @@ class _Wakeup:
         self._event.set()
 
     async def wait(self, timeout_s: float) -> None:
-        current_call.get().release_links()  # The thread that this one waits for needs them.
+        current_call.get().release_links()  # The thread that is being waited for needs them.
         if self._event.wait(timeout_s):
             self._event.clear()
 
 
 class ThreadedRequests(RemoteRequests):
-    """Requests of any number of threads. `run` runs a call, and `close` ends all."""
+    """Sends the requests of any number of threads. `run` executes a call, and `close` ends all."""
 
     def __init__(
         self,
@@ -91,19 +93,21 @@ class ThreadedRequests(RemoteRequests):
         look_up: LookUp = look_up,
         connect: Connect = connect_tcp,
     ) -> None:
-        """``environment`` is called again in a process that was forked: it needs a generator of
-        its own. ``look_up`` and ``connect`` are as in `Pool`."""
+        """``environment`` is called again after a fork, so the child gets its own random numbers.
+
+        See `Pool` for ``look_up`` and ``connect``.
+        """
         self._new_environment = environment
         self._look_up = look_up
         self._connect = connect
         self._ring: Ring | None = None
         self._refresh_at = math.inf
-        """When a call is to have the ring fetched."""
-        self._begin(addresses, cluster, access)
+        """The first call after this time starts a background fetch of the ring."""
+        self._start(addresses, cluster, access)
         self._process = process_id()
-        """Whose connections, random numbers and locks these are."""
+        """The process that owns the connections, the random number generator and the locks."""
 
-    def _begin(
+    def _start(
         self, addresses: tuple[str, ...], cluster: str | None, access: ClientSecurity
     ) -> None:
         environment = self._new_environment()
@@ -127,16 +131,17 @@ class ThreadedRequests(RemoteRequests):
         )
         self._links = self._pool = recorder().links(links)
 
-    def _begin_in_fork(self) -> None:
-        """Go on in a process that was forked, with connections and write ids of its own."""
-        # Each process has its own lock: of the parent's, another thread may have held it.
-        with _beginning.setdefault(process_id(), threading.RLock()):
-            if self._process == process_id():  # Another thread has done it.
+    def _restart_after_fork(self) -> None:
+        """Reinitialize the client in a forked child, with its own connections and write ids."""
+        # Each process uses its own lock, because another thread may have held the parent's lock
+        # during the fork.
+        with _restart_locks.setdefault(process_id(), threading.RLock()):
+            if self._process == process_id():  # Another thread has already done it.
                 return
             links, before, writes = self._links, self._pool, self.writes
-            self._begin(self._given, self._cluster, self._access)
-            self.writes = writes  # It knows the cluster's time, and starts new lanes by itself.
-            self._pool.succeed(before)
+            self._start(self._given, self._cluster, self._access)
+            self.writes = writes  # Keep the cluster's time. It starts new lanes by itself.
+            self._pool.take_over_from(before)
             if isinstance(links, ClosedLinks):
                 self._links = links
             if self._ring is not None:
@@ -144,7 +149,8 @@ class ThreadedRequests(RemoteRequests):
             self._process = process_id()
 
     def connect(self, timeout_s: float = CONNECTING_S) -> None:
-        """Find a first node and its ring; `NodeUnavailable` if no address answers in time."""
+        """Connect to the first node and fetch the ring. Raises `NodeUnavailable` if none
+        replies."""
         found: queue.SimpleQueue[NodeUnavailable | None] = queue.SimpleQueue()
 
         def try_one(address: str) -> None:
@@ -163,7 +169,7 @@ class ThreadedRequests(RemoteRequests):
         for _ in self._given:
             try:
                 error = found.get(timeout=max(0.0, ends_s - self.monotonic()))
-            except queue.Empty:  # A name server keeps us waiting, for instance.
+            except queue.Empty:  # For example, because a DNS lookup is slow.
                 break
             if error is None:
                 ends_s = self.monotonic() + OTHERS_S
@@ -178,10 +184,10 @@ class ThreadedRequests(RemoteRequests):
     def run(self, task: Coroutine[Any, Any, T], *, is_simple: bool = True) -> T:
         """Run the coroutine of a call in this thread, and return its result.
 
-        It ``is_simple`` if it waits for one thing at a time.
+        ``is_simple`` indicates that the coroutine waits for only one thing at a time.
         """
         if self._process != process_id():
-            self._begin_in_fork()
+            self._restart_after_fork()
         if self.monotonic() >= self._refresh_at:
             self._refresh_at = math.inf
             in_background(self._refresh)
@@ -204,31 +210,31 @@ class ThreadedRequests(RemoteRequests):
         except BaseException as error:
             task.close()
             if not isinstance(error, DynamoError | StopAsyncIteration):
-                # Ctrl-C, perhaps between two steps that belong together.
+                # Ctrl-C may have interrupted an update of the latency stats halfway.
                 self._stats.reset_latencies()
             raise
         finally:
             call.end()
 
     def run_within(self, timeout_s: float, task: Coroutine[Any, Any, T]) -> T:
-        """As `run`; raises `TimeoutError` if that takes longer."""
+        """Run a call like `run`, but raise `TimeoutError` if it takes longer than ``timeout_s``."""
         end = Moment(self.monotonic, self.monotonic() + timeout_s, self._pool.closing)
         return self.run(run_until(task, end), is_simple=False)
 
     def close(self) -> None:
         """Close all connections. Safe to call more than once, and from any thread."""
         if self._process != process_id():
-            self._begin_in_fork()  # The connections of the other process go on.
+            self._restart_after_fork()  # Leaves the parent's connections open.
         self._links = ClosedLinks()
         self._pool.close()
 
     def write_id(self) -> bytes:
-        """As `Requests.write_id`."""
-        if self._process != process_id():  # The function of an `update` has forked.
-            self._begin_in_fork()
+        """See `Requests.write_id`."""
+        if self._process != process_id():  # The function passed to `update` has forked.
+            self._restart_after_fork()
         return super().write_id()
 
-    _hedges = False  # A connection that still owes an answer would have to be closed.
+    _hedges = False  # A connection with an outstanding reply would have to be closed.
 
     def _answer(self) -> ReplyWait:
         return ReplyWait(current_call.get().receive)
@@ -238,20 +244,20 @@ class ThreadedRequests(RemoteRequests):
         await wait_for(Moment(self.monotonic, until, self._pool.closing))
 
     def wakeup(self) -> _Wakeup:
-        """As `Requests.wakeup`."""
+        """See `Requests.wakeup`."""
         return _Wakeup()
 
     async def run_to_end(self, task: Task) -> None:
-        """As `Requests.run_to_end`: threads are not cancelled."""
+        """Run ``task``. Threads are never cancelled, so it needs no protection."""
         await task()
 
     async def in_parallel(self, task: Task, count: int) -> None:
-        """As `Requests.in_parallel`: all in the thread of the call."""
+        """Run ``count`` instances of ``task``, interleaved in the calling thread."""
         current_call.get().is_simple = False
         await run_all([task() for _ in range(count)])
 
     def repeat(self, step: Step, delay_s: float) -> Callable[[], None]:
-        """As `Requests.repeat`, in a new thread. Raises `RuntimeError` if none can be started."""
+        """Run `Requests.repeat` in a new thread. Raises `RuntimeError` if none can be started."""
         stopped = threading.Event()
 
         def run(next_s: float | None) -> None:
@@ -277,7 +283,8 @@ class ThreadedRequests(RemoteRequests):
         self._refresh_at = min(self._refresh_at, self.monotonic() + REFRESH_S)
 
     def _refresh(self) -> None:
-        with suppress(DynamoError):  # A call that finds no node has it fetched again.
+        # The next call that fails to reach a node triggers another fetch.
+        with suppress(DynamoError):
             self.run(self._fetch_ring())
 
     def _learn(self, ring: Ring) -> None:
@@ -286,20 +293,20 @@ class ThreadedRequests(RemoteRequests):
         self._refresh_at = self.monotonic() + REFRESH_DOWN_S if self._router.has_down else math.inf
 
 
-_beginning: dict[int, threading.RLock] = {}
-"""By process: held while a client begins in a fork."""
+_restart_locks: dict[int, threading.RLock] = {}
+"""For each process, the lock that is held while a client reinitializes after a fork."""
 
 
 class Runner:
-    """Runs the calls of one store, and closes its connections when nobody has it any more."""
+    """Runs the calls of one store, and closes its connections when it is garbage collected."""
 
     def __init__(self, requests: ThreadedRequests) -> None:
         self.run = requests.run
         """Run the coroutine of a call in this thread, and return its result."""
         self.close = weakref.finalize(self, requests.close)
-        """Safe to call more than once."""
+        """Close all connections. Safe to call more than once."""
 
 
 def original(value: Any) -> Any:
-    """What an object of `dynamo_py.sync` stands for, a scan for instance; any other as it is."""
+    """Return the async object behind a `dynamo_py.sync` wrapper, or any other value unchanged."""
     return getattr(value, "_calls", value)

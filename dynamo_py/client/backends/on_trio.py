@@ -1,4 +1,4 @@
-"""The client for trio: its links are kept by tasks, and its callers wait as trio's tasks do."""
+"""The trio backend: background tasks maintain the links, and callers wait as trio tasks."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ from dynamo_py.wire.frames import Frame
 
 
 class TrioRequests(RemoteRequests):
-    """Requests over links that are kept while `run` runs."""
+    """Sends the requests of trio tasks. Its links stay open for as long as `run` is running."""
 
     _links: Links | ClosedLinks
     _nursery: trio.Nursery
@@ -50,9 +50,9 @@ class TrioRequests(RemoteRequests):
         access: ClientSecurity,
         stats: NodeStats | None,
     ) -> None:
-        """``cluster``, ``access`` and ``stats`` as in `RemoteRequests`."""
+        """See `RemoteRequests` for ``cluster``, ``access`` and ``stats``."""
         if access.tls is not None:
-            # Here, since programs without TLS need not load it.
+            # Imported lazily, because programs without TLS do not need it.
             from dynamo_py.net.tls.connection import TlsTransport
 
             transport = TlsTransport(environment.transport, access.tls.session)
@@ -66,7 +66,8 @@ class TrioRequests(RemoteRequests):
             stats=stats,
         )
         self._thread: int | None = None
-        """The thread of the `trio.run` that it belongs to. None before it runs, and once closed."""
+        """The thread of the `trio.run` that owns this client. None before `run` and after
+        `close`."""
         self._process = process_id()
         self._stale = trio.Event()
         links = Links(
@@ -74,7 +75,7 @@ class TrioRequests(RemoteRequests):
             hello=self._hello,
             on_welcome=self._on_welcome,
             timestamps=NoTimestamps(),
-            handle=_refuse,
+            handle=_ignore_request,
             on_lost=self._on_lost,
             on_refused=self._on_refused,
             on_stale_ring=self._on_stale_ring,
@@ -94,7 +95,7 @@ class TrioRequests(RemoteRequests):
             nursery.start_soon(self._refresh)
 
     def close(self) -> None:
-        """Have every later call fail at once."""
+        """Make every later call fail immediately."""
         self._links, self._thread = ClosedLinks(), None
 
     def _answer(self) -> AwaitedReply:
@@ -108,12 +109,13 @@ class TrioRequests(RemoteRequests):
             raise wrong_loop("this store belongs to the trio program that has opened it")
 
     async def wait_connected(self) -> None:
-        """Wait for a first node and its ring; `NodeUnavailable` if no address answers."""
+        """Connect to the first node and fetch the ring. Raises `NodeUnavailable` if none
+        replies."""
         if reasons := await self._open_links.wait_first(self._given):
             raise self._why_no_node(reasons)
         await self._fetch_ring()
         if self._router.has_down:
-            self._stale.set()  # `_refresh` began to wait before this was known.
+            self._stale.set()  # `_refresh` started to wait before a node was known to be down.
 
     async def _refresh(self) -> None:
         while True:
@@ -123,7 +125,7 @@ class TrioRequests(RemoteRequests):
             try:
                 await self._fetch_ring()
             except DynamoError:
-                self._stale.set()  # No node could answer: ask again after the pause.
+                self._stale.set()  # No node replied, so retry after the pause.
             await trio.sleep(REFRESH_S)
 
     def _on_stale_ring(self) -> None:
@@ -133,30 +135,30 @@ class TrioRequests(RemoteRequests):
         await trio.sleep(seconds)
 
     def shield(self) -> trio.CancelScope:
-        """As `Requests.shield`."""
+        """See `Requests.shield`."""
         return trio.CancelScope(shield=True)
 
     def wakeup(self) -> TrioWakeup:
-        """As `Requests.wakeup`."""
+        """See `Requests.wakeup`."""
         self._check_thread()
         return TrioWakeup()
 
     async def run_to_end(self, task: Task) -> None:
-        """As `Requests.run_to_end`."""
+        """See `Requests.run_to_end`."""
         await run_to_end(task)
 
     async def in_parallel(self, task: Task, count: int) -> None:
-        """As `Requests.in_parallel`."""
+        """See `Requests.in_parallel`."""
         self._check_thread()
         await in_parallel(task, count)
 
     def repeat(self, step: Step, delay_s: float) -> Callable[[], None]:
-        """As `Requests.repeat`."""
+        """See `Requests.repeat`."""
         return repeat_in(self._nursery, step, delay_s)
 
 
 def repeat_in(nursery: trio.Nursery, step: Step, delay_s: float) -> Callable[[], None]:
-    """As `Requests.repeat`, in a task of ``nursery``."""
+    """Implement `Requests.repeat` with a task in ``nursery``."""
     scope = trio.CancelScope()
 
     async def run(next_s: float | None) -> None:
@@ -169,5 +171,5 @@ def repeat_in(nursery: trio.Nursery, step: Step, delay_s: float) -> Callable[[],
     return scope.cancel
 
 
-def _refuse(link: Link, frame: Frame) -> None:
-    """Ignores a request from a node: nodes ask nothing of clients."""
+def _ignore_request(link: Link, frame: Frame) -> None:
+    """Ignore a request from a node, because nodes send no requests to clients."""

@@ -1,4 +1,4 @@
-"""How callers wait for each other under trio, with a cluster or with an embedded node."""
+"""Trio implementations of waiting, shared by the cluster client and the embedded node."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ class TrioWakeup:
         self._signal = Signal()
 
     def set(self) -> None:
-        """As `Wakeup.set`."""
+        """See `Wakeup.set`."""
         self._signal.set()
 
     async def wait(self, timeout_s: float) -> None:
-        """As `Wakeup.wait`."""
+        """See `Wakeup.wait`."""
         with trio.move_on_after(timeout_s):
             await self._signal.wait()
 
 
 async def run_to_end(task: Task) -> None:
-    """As `Requests.run_to_end`."""
+    """See `Requests.run_to_end`."""
     scope = trio.CancelScope(shield=True)
 
     async def watch_for_cancellation() -> None:

@@ -1,8 +1,8 @@
-"""What the coroutines of `dynamo_py.client.backends.on_threads` suspend for: replies, moments, each
-other.
+"""The conditions on which the synchronous client's coroutines suspend: replies, times and tasks.
 
-Nothing resumes a coroutine when its reply arrives, as an event loop would. Whoever steps it blocks,
-and steps it again once `is_over` is true.
+There is no event loop to resume a coroutine when its reply arrives. Instead, the coroutine yields a
+`Wait`. Its driver in `dynamo_py.client.backends.on_threads` blocks until `Wait.is_over` is true,
+and then resumes the coroutine.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ T = TypeVar("T")
 
 
 class Wait:
-    """Something that a coroutine needs before it can go on."""
+    """A condition that a suspended coroutine is waiting for."""
 
     __slots__ = ()
 
@@ -28,17 +28,17 @@ class Wait:
         raise NotImplementedError
 
     def until(self) -> float:
-        """The moment at which it is over by itself."""
+        """Return the time at which the wait ends by itself, or infinity if it has no deadline."""
         return math.inf
 
 
 class ReplyWait(Wait):
-    """The reply to a request."""
+    """A wait for the reply to a request."""
 
     __slots__ = ("_receive", "_reply")
 
     def __init__(self, receive: Callable[[], None]) -> None:
-        """``receive`` blocks until the reply is there, if it is likely to come soon."""
+        """``receive`` blocks briefly for the reply, if it is likely to arrive soon."""
         self._receive = receive
         self._reply: Message | DynamoError | None = None
 
@@ -51,7 +51,7 @@ class ReplyWait(Wait):
     @coroutine
     def wait(self) -> Generator[Wait, None, Message]:
         if self._reply is None:
-            self._receive()  # Nearly always this suffices, and the call is not suspended.
+            self._receive()  # This nearly always gets the reply, so the call need not suspend.
         while self._reply is None:
             yield self
         if isinstance(self._reply, DynamoError):
@@ -60,14 +60,14 @@ class ReplyWait(Wait):
 
 
 class Moment(Wait):
-    """A moment in the future."""
+    """A wait until a given time."""
 
     __slots__ = ("_closing", "_monotonic", "_until")
 
     def __init__(
         self, monotonic: Callable[[], float], until: float, closing: threading.Event
     ) -> None:
-        """It comes at once when ``closing`` is set."""
+        """The wait ends immediately if ``closing`` is set."""
         self._monotonic = monotonic
         self._until = until
         self._closing = closing
@@ -80,7 +80,7 @@ class Moment(Wait):
 
 
 class _Any(Wait):
-    """The first of several waits that is over."""
+    """A wait that ends as soon as any of several waits ends."""
 
     __slots__ = ("_waits",)
 
@@ -102,7 +102,7 @@ def wait_for(wait: Wait) -> Generator[Wait, None, None]:
 
 @coroutine
 def run_until(task: Coroutine[Wait, None, T], moment: Moment) -> Generator[Wait, None, T]:
-    """Step the task to its end, and return its result. Raises `TimeoutError` after ``moment``."""
+    """Run ``task`` and return its result. Raises `TimeoutError` if ``moment`` passes first."""
     try:
         while True:
             wait = task.send(None)
@@ -119,7 +119,10 @@ def run_until(task: Coroutine[Wait, None, T], moment: Moment) -> Generator[Wait,
 
 @coroutine
 def run_all(tasks: list[Coroutine[Wait, None, None]]) -> Generator[Wait, None, None]:
-    """Step the tasks in turns until all have ended. The first exception ends all, and is raised."""
+    """Run the tasks interleaved until all have finished.
+
+    The first exception closes the other tasks, and is raised.
+    """
     waits: dict[Coroutine[Wait, None, None], Wait | None] = dict.fromkeys(tasks)
     try:
         while waits:

@@ -1,4 +1,4 @@
-"""What a request is when it is sent again, and with which error it ends after several attempts."""
+"""Marks a request as a retry, and chooses the error to raise after several failed attempts."""
 
 from __future__ import annotations
 
@@ -34,14 +34,15 @@ CHANGING: tuple[type[Message], ...] = (
     ChangeUser,
     ChangeGrant,
 )
-"""Requests that may have changed something although no answer came."""
+"""Requests that change state, and so may have taken effect even if no reply arrived."""
 
 _INFORMATIVE = (QuorumNotMet, StorageError, Overloaded, DeadlineExceeded, NodeUnavailable)
-"""The most informative kind first: "two of three replicas are gone" before "this one refused"."""
+"""Error classes, most informative first. For example, "two of three replicas are down" is more
+useful than "this node rejected the request"."""
 
 
 def as_attempt(message: Message, attempt: int, age_s: float) -> Message:
-    """``message`` marked as a repetition of attempts that may have been carried out."""
+    """Return ``message`` marked as a retry of a request that may already have been applied."""
     if isinstance(message, AGED):
         return repeated(message, attempt, age_s)
     if isinstance(message, ChangeMember | CommitChanges | ChangeUser | ChangeGrant):
@@ -50,15 +51,15 @@ def as_attempt(message: Message, attempt: int, age_s: float) -> Message:
 
 
 def no_node_answered(reasons: dict[str, str]) -> NodeUnavailable:
-    """The error for a client that cannot connect, with the reason for each address."""
-    said = "; ".join(
+    """Return the error for a client that cannot connect, with the reason for each address."""
+    details = "; ".join(
         f"{address}: {why.removeprefix(address).lstrip()}" for address, why in reasons.items()
     )
-    return NodeUnavailable(f"no node answered: {said}", reasons=reasons, outcome="not_applied")
+    return NodeUnavailable(f"no node answered: {details}", reasons=reasons, outcome="not_applied")
 
 
 def are_final(errors: Sequence[DynamoError]) -> bool:
-    """Whether all nodes that answered say that the quorum cannot be met, since others are down."""
+    """Return whether every node that replied says that too many nodes are down for the quorum."""
     answers = [error for error in errors if not isinstance(error, NodeUnavailable)]
     return bool(answers) and all(
         isinstance(error, QuorumNotMet) and error.down for error in answers
@@ -66,9 +67,9 @@ def are_final(errors: Sequence[DynamoError]) -> bool:
 
 
 def more_informative(one: DynamoError | None, other: DynamoError) -> DynamoError:
-    """The more informative of two attempts' errors; the later one if they are equal.
+    """Return the more informative error of two attempts, or the later error if they rank equally.
 
-    Where no node can be reached, all of them are named.
+    If both errors report unreachable nodes, return one error that lists all of those nodes.
     """
     if one is None:
         return other
@@ -80,9 +81,10 @@ def more_informative(one: DynamoError | None, other: DynamoError) -> DynamoError
 
 
 def _information_rank(error: DynamoError) -> tuple[int, int]:
-    """Sort key: the most informative error first, by its kind, then by how many replicas acked.
+    """Return a sort key that puts the most informative error first.
 
-    What a node has answered comes before a node that could not be reached.
+    Errors rank by their class, and then by the number of replicas that acknowledged. An error reply
+    from a node ranks before a failure to reach a node.
     """
     kinds = enumerate(_INFORMATIVE)
     rank = next((rank for rank, kind in kinds if isinstance(error, kind)), len(_INFORMATIVE))
@@ -92,7 +94,7 @@ def _information_rank(error: DynamoError) -> tuple[int, int]:
 
 
 def timed_out(timeout_s: float) -> DeadlineExceeded:
-    """The error of a request that no node was asked in time."""
+    """Return the error for a request whose timeout expired before it was sent to any node."""
     text = "the time was up before it was asked"
     if timeout_s > 0:
         text = f"no answer within {timeout_s:g} s"
@@ -100,7 +102,7 @@ def timed_out(timeout_s: float) -> DeadlineExceeded:
 
 
 def concluded(error: DynamoError, message: Message, unknown_attempts: int) -> DynamoError:
-    """The error with which ``message`` ends, given how many attempts had an unknown outcome."""
+    """Return the final error of a request, with an outcome that accounts for all its attempts."""
     return with_final_outcome(
         error, is_write=isinstance(message, CHANGING), has_earlier_attempt=unknown_attempts > 0
     )

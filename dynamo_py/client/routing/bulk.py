@@ -1,4 +1,4 @@
-"""Overwrites many keys by few messages: what goes to the same node goes together."""
+"""Overwrites many keys with few messages, by batching the keys that go to the same node."""
 
 from __future__ import annotations
 
@@ -15,18 +15,20 @@ from dynamo_py.wire.client.values import VALUES_MAX, NewValue, OverwriteMany, Pu
 from dynamo_py.wire.failures import to_error
 
 VALUE_BYTES_MAX = 16 * 1024
-"""Larger values are sent alone: they cost so much that a message of their own does not count."""
+"""Maximum size of a value in a batch. For larger values, the cost of a separate message is
+negligible."""
 MESSAGE_BYTES_MAX = LARGE_VALUE_BYTES // 2
-"""The most bytes of keys and values in one message; for larger ones nodes must grant room."""
+"""Maximum bytes of keys and values in a batch. For larger messages, a client would first have to
+reserve memory on the node."""
 IN_FLIGHT_MAX = 8
-"""Messages in flight to one node, which takes the next ones while it commits."""
+"""Maximum number of batches in flight, so that a node can start on some while it commits others."""
 
 
 T = TypeVar("T")
 
 
 class NumberedValue(NamedTuple):
-    """A value to store, and the number by which the caller knows it."""
+    """A value to store, with a number that identifies it to the caller."""
 
     number: int
     partition: int
@@ -35,31 +37,32 @@ class NumberedValue(NamedTuple):
 
 
 class Attempted(NamedTuple):
-    """A write that may have been carried out: it is to be repeated, not begun again."""
+    """A write that may already have been applied, so it must be retried under the same write id."""
 
     write_id: bytes
-    began_s: float
+    started_s: float
 
     def again(self, put: Put, now_s: float) -> Put:
-        """``put``, which has this write id, as a further attempt."""
-        # Nodes before release 0.3 would let it supersede itself.
+        """Return ``put``, which must have this write id, marked as a retry."""
+        # Remove the write from its own context: nodes before release 0.3 would let it supersede
+        # itself.
         context = encode_context(decode_context(put.context).before(self.write_id))
-        return repeated(replace(put, context=context), 1, now_s - self.began_s)
+        return repeated(replace(put, context=context), 1, now_s - self.started_s)
 
 
 async def overwrite_in_bulk(
     requests: Requests, writes: Iterable[NumberedValue], *, ttl_ms: int, left: Countdown
 ) -> dict[int, Stored | DynamoError | Attempted]:
-    """Store each value in place of all that its key has; returns the outcomes, by number.
+    """Overwrite keys in batches, and return the outcome of each write by its number.
 
-    Those that are missing or `Attempted` are to be written one by one: another node may take them,
-    or this one if they come alone. ``writes`` are read as they are needed. ``left`` is the time
-    that the call has.
+    If a write's outcome is missing or `Attempted`, the caller must send that write individually. It
+    may then succeed on another node, or on the same node outside a batch. ``writes`` is consumed
+    lazily, and ``left`` returns the call's remaining timeout.
     """
     outcomes: dict[int, Stored | DynamoError | Attempted] = {}
-    batches, lanes = by_node(requests, writes, _place_of), requests.writes.lanes
+    batches, lanes = by_node(requests, writes, _partition_and_size), requests.writes.lanes
 
-    async def send_in_turn() -> None:
+    async def send_batches() -> None:
         for batch in batches:
             entered = [(write, lanes.enter(write.key)) for write in batch]
             try:
@@ -77,27 +80,27 @@ async def overwrite_in_bulk(
                     is_reusable = isinstance(done, Stored) and not done.is_retried
                     lanes.leave(lane, write.key, is_reusable=is_reusable)
 
-    await requests.in_parallel(send_in_turn, IN_FLIGHT_MAX)
+    await requests.in_parallel(send_batches, IN_FLIGHT_MAX)
     return outcomes
 
 
 async def _send(
     requests: Requests, values: list[NewValue], ttl_ms: int, timeout_s: float
 ) -> list[Stored | DynamoError | Attempted | None]:
-    """Send one message. Returns the outcome of each value; None if it is to be sent as new."""
-    began_s = requests.monotonic()
+    """Send one batch and return each value's outcome. None means: send it again as a new write."""
+    started_s = requests.monotonic()
 
     def failed(
         value: NewValue, error: DynamoError, *, is_final: bool
     ) -> DynamoError | Attempted | None:
         if is_final:
             return error
-        return Attempted(value.write_id, began_s) if error.outcome == "unknown" else None
+        return Attempted(value.write_id, started_s) if error.outcome == "unknown" else None
 
     message = OverwriteMany(values, 0, requests.ring_digest, ttl_ms)
     try:
         reply = await ask_for(requests, message, timeout_s=timeout_s)
-    except DynamoError as error:  # If it is retryable, all nodes were tried.
+    except DynamoError as error:  # A retryable error means that all nodes were tried.
         return [failed(value, error, is_final=error.retryable) for value in values]
     failures = map(to_error, reply.failures)
     return [
@@ -107,20 +110,21 @@ async def _send(
 
 
 def by_node(
-    requests: Requests, items: Iterable[T], place_of: Callable[[T], tuple[int, int]]
+    requests: Requests, items: Iterable[T], partition_and_size: Callable[[T], tuple[int, int]]
 ) -> Iterator[list[T]]:
-    """``items`` in batches for one message each, those for the same coordinator together.
+    """Group ``items`` into batches that each fit into one message and have the same coordinator.
 
-    ``place_of`` returns the partition of an item and its size in bytes.
+    ``partition_and_size`` returns an item's partition and its size in bytes.
     """
     waiting: dict[str, list[T]] = {}
     waiting_bytes: dict[str, int] = {}
     last, coordinator = -1, ""
     for item in items:
-        partition, size_bytes = place_of(item)
+        partition, size_bytes = partition_and_size(item)
         if partition != last:
             last, coordinator = partition, requests.coordinator_of(partition)
-        if size_bytes > MESSAGE_BYTES_MAX:  # It does not wait for others, and take up memory.
+        # Send it immediately, so that it does not tie up memory.
+        if size_bytes > MESSAGE_BYTES_MAX:
             yield [item]
             continue
         batch = waiting.setdefault(coordinator, [])
@@ -134,5 +138,5 @@ def by_node(
     yield from filter(None, waiting.values())
 
 
-def _place_of(write: NumberedValue) -> tuple[int, int]:
+def _partition_and_size(write: NumberedValue) -> tuple[int, int]:
     return write.partition, len(write.key) + len(write.value)

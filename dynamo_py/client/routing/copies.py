@@ -1,4 +1,4 @@
-"""Compares the copies of a key that replicas hold, for a get without a coordinator."""
+"""Compares the replies of a key's replicas, for gets that bypass the coordinator."""
 
 from __future__ import annotations
 
@@ -9,21 +9,24 @@ from dynamo_py.wire.messages import Message
 
 
 class FirstTwoEqual:
-    """Takes the replies of several replicas, and passes on what the first two equal copies give.
+    """Collects the replicas' replies to a get, and reports a result as soon as two of them match.
 
-    So a replica that pauses holds up no get, and no get needs a timer.
+    A stalled replica therefore does not delay the get, and the get needs no timer.
     """
 
     def __init__(self, asked: int, answer: OnReply) -> None:
-        """``answer`` gets the result or, once no two of the ``asked`` can agree, the last reply."""
+        """``asked`` is the number of replicas that were queried.
+
+        ``answer`` is called with the result, or with the last reply once no two replies can match.
+        """
         self._left = asked
         self._answer: OnReply | None = answer
         self._copies: list[Copy] = []
         self.is_busy = False
-        """Whether one of the replicas has other requests to answer."""
+        """Whether a replica has reported that it is busy with other requests."""
 
     def __call__(self, reply: Message | DynamoError, /) -> None:
-        """Take one reply."""
+        """Handle the reply of one replica."""
         answer = self._answer
         if answer is None:
             return
@@ -43,7 +46,7 @@ class FirstTwoEqual:
 
 
 def agreed(one: Copy, other: Copy) -> Fetched | None:
-    """The result of a get that has compared two copies; None if they do not make a quorum."""
+    """Return the result of a get if the replies of two replicas form a quorum, otherwise None."""
     is_quorum = (
         one.node != other.node  # Two addresses may lead to one node.
         and one.placement_digest == other.placement_digest != 0
@@ -51,6 +54,6 @@ def agreed(one: Copy, other: Copy) -> Fetched | None:
     )
     if not is_quorum:
         return None
-    if one.record is None:  # It may have sent the digest only.
+    if one.record is None:  # This replica may have sent only the digest.
         one, other = other, one
     return Fetched(one.record, one.now_ms, [one.node, other.node], False, 2)

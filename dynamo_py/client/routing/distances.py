@@ -1,13 +1,14 @@
 """Finds the nearest coordinator from the latencies that a client has measured. Pure.
 
-`dynamo_py.net.links.latencies` notices a node that is several times slower than usual. A distant
-coordinator is only twice as slow as a near one (two long round trips instead of one), but it stays
-so. To tell that from load and pauses, this module uses each node's *floor*: the lowest latency of
-its recent requests. A node is *far* if its floor is clearly above the lowest floor. Nodes that are
-about equally near keep the client's own order, so that the load stays spread.
+`dynamo_py.net.links.latencies` detects a node that is several times slower than usual. A distant
+coordinator is only twice as slow as a near one (two long round trips instead of one), but it is
+slow permanently. To distinguish distance from load and pauses, this module uses each node's
+*floor*: the lowest latency among its recent requests. A node is *far* if its floor is clearly above
+the lowest floor of all nodes. Nodes that are about equally near keep the client's own order, so
+that the load stays spread.
 
-A client measures only the nodes that it asks. If its first choice could be far, it therefore sends
-a few *trial* requests to the other primaries, and repeats one occasionally.
+A client can measure only the nodes that it sends requests to. If its first choice might be far, it
+therefore sends a few *trial* requests to the other primaries, and repeats a trial occasionally.
 """
 
 from __future__ import annotations
@@ -19,25 +20,26 @@ from dynamo_py.net.links.latencies import PEERS_MAX, SLOW_S, Latencies
 
 FAR_FACTOR = 1.25
 FAR_S = 0.0015
-"""A floor is far if it exceeds `FAR_FACTOR` times the lowest floor by more than this."""
+"""A node is far if its floor exceeds `FAR_FACTOR` times the lowest floor by more than `FAR_S`."""
 NEAR_S = 0.003
-"""A node whose floor is below this is near enough: only far nodes are tried again."""
+"""If the preferred node's latency floor is below this, only nodes marked as far get trials."""
 WINDOW_S = 2.0
 WINDOW_ANSWERS = 8
-"""The floor covers the current window and the previous one. A window ends when it has lasted
-`WINDOW_S` and has `WINDOW_ANSWERS` answers, so an idle client forgets nothing."""
+"""A floor is the lowest latency in the current and the previous window. A window ends only when it
+has lasted `WINDOW_S` and has `WINDOW_ANSWERS` replies, so an idle client keeps its measurements."""
 TRIALS = 3
-"""The number of answers that make a floor reliable. The first ones may include a cold start."""
+"""Number of replies needed for a reliable floor, because the first may include a cold start."""
 TRIAL_PAUSE_S = 0.05
-"""Minimum time between two trials."""
+"""Minimum time between two trial requests."""
 RETRIAL_S = 30.0
 RETRIAL_ANSWERS = 128
-"""A node is tried again if it was not asked for `RETRIAL_S`, but at most once in `RETRIAL_ANSWERS`
-requests, so that trials stay below the 99th percentile."""
+"""A node that got no request for `RETRIAL_S` gets another trial, but at most one in
+`RETRIAL_ANSWERS` requests is such a trial. This keeps trials from affecting the 99th percentile of
+latency."""
 
 
 class _Floor:
-    """The measurements of one node."""
+    """The latency measurements of one node."""
 
     __slots__ = ("answers", "asked_s", "floor_s", "trials", "window", "window_ends_s", "window_s")
 
@@ -45,17 +47,17 @@ class _Floor:
         self.floor_s = math.inf
         self.answers = 0
         self.trials = 0
-        """The number of trials since the floor was last in doubt."""
+        """The number of trials since the floor last needed to be measured again."""
         self.asked_s = now
         self.window = 0
-        """The number of answers in the current window."""
+        """The number of replies in the current window."""
         self.window_s = math.inf
         """The lowest latency in the current window."""
         self.window_ends_s = now + WINDOW_S
 
 
 class Distances(Latencies[str]):
-    """The latencies of nodes by address, with their floors."""
+    """Tracks the latency of each node by address, including its floor (lowest recent latency)."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -63,12 +65,13 @@ class Distances(Latencies[str]):
         self._answers = 0
         self._retrial_answers = RETRIAL_ANSWERS
         self.far: frozenset[str] = frozenset()
-        """The nodes that are far compared with the nearest one. Replaced, never changed."""
+        """The nodes that are far compared with the nearest node. The set is replaced, never
+        mutated."""
         self.next_trial_s = 0.0
-        """The time from which `trial` should be asked again."""
+        """The earliest time at which `trial` should be called again."""
 
     def end(self, name: str, began: float, now: float, *, is_answered: bool) -> None:
-        """As `Latencies.end`."""
+        """See `Latencies.end`."""
         Latencies.end(self, name, began, now, is_answered=is_answered)
         node = self._floors.get(name) or self._add_floor(name, now)
         node.asked_s = now
@@ -95,7 +98,8 @@ class Distances(Latencies[str]):
 
     def _end_window(self, node: _Floor, now: float) -> None:
         if node.window_s > _far_above_s(node.floor_s):
-            # Routes have changed, or the client has moved. Another node may be nearer now.
+            # The latency has risen: routes have changed, or the client has moved. Another node may
+            # be nearer now.
             for other in self._floors.values():
                 if other is not node:
                     other.trials = min(other.trials, TRIALS - 1)
@@ -118,7 +122,7 @@ class Distances(Latencies[str]):
         )
 
     def discard_slow_floors(self, names: Iterable[str]) -> None:
-        """Discard each named node's floor if it is at least `SLOW_S`, to measure it again."""
+        """Discard the floor of each named node if it is at least `SLOW_S`, to measure it again."""
         for name in names:
             node = self._floors.get(name)
             if node is not None and node.floor_s >= SLOW_S:
@@ -126,20 +130,21 @@ class Distances(Latencies[str]):
                 self._compare()
 
     def floor_s(self, name: str) -> float:
-        """Return the lowest recent latency of a node; infinite if it has never answered."""
+        """Return the lowest recent latency of a node, or infinity if it has never replied."""
         node = self._floors.get(name)
         return math.inf if node is None else node.floor_s
 
     def nearest_first(self, names: Sequence[str]) -> list[str]:
-        """Sort ``names`` by distance. Those that are about as near as the best keep their order."""
+        """Sort nodes by distance. Nodes that are about as near as the nearest keep their order."""
         floors = {name: self.floor_s(name) for name in names}
         bound_s = _far_above_s(min(floors.values(), default=0.0))
         return sorted(names, key=lambda name: max(floors[name], bound_s))
 
     def slow(self, names: Sequence[str], now: float) -> list[str]:
-        """As `Latencies.slow`, but a far node is no alternative to one that answers as usual.
+        """Return the slow nodes like `Latencies.slow`, but never rate a far node below its floor.
 
-        Its latency expires while it is not asked, and it would then look fast.
+        A far node gets no requests, so its measured latency expires. It would then look faster than
+        a near node that replies at its usual speed.
         """
         if self.far.isdisjoint(names):
             return super().slow(names, now)
@@ -151,7 +156,10 @@ class Distances(Latencies[str]):
         )
 
     def trial(self, first: str, others: Iterable[str], now: float) -> str | None:
-        """Return one of ``others`` to measure instead of ``first``, if a trial is due."""
+        """Return the node from ``others`` that is due for a trial request, or None.
+
+        ``first`` is the node that would otherwise get the request.
+        """
         self.next_trial_s = now + TRIAL_PAUSE_S
         chosen = self._floors.get(first)
         if chosen is None or chosen.answers < WINDOW_ANSWERS:

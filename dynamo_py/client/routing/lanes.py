@@ -1,7 +1,8 @@
-"""Issues a client's write ids, in lanes (`dynamo_py.causality.write_ids`). No I/O; thread-safe.
+"""Issues a client's write ids (see `dynamo_py.causality.write_ids`). No I/O; thread-safe.
 
-Writes to different keys share the first lane. Only concurrent writes to one key need further lanes,
-so a record usually remembers one lane for each client that has written it.
+A *lane* is a sequence of increasing write ids, in which each key has at most one write in flight.
+Writes to different keys share the first lane. Only concurrent writes to the same key need further
+lanes, so a record usually has to remember only one lane for each client that has written it.
 """
 
 from __future__ import annotations
@@ -27,13 +28,13 @@ _TICKS_MAX = 256**STRONG_SEQUENCE_BYTES - 1
 
 
 class _Numbering:
-    """The name of a lane and its sequence numbers, until the lane is abandoned."""
+    """The name and sequence counter of a lane. Abandoning the lane replaces both."""
 
     __slots__ = ("last_ticks", "name", "sequences", "suffix")
 
     def __init__(self, random_bytes: bytes) -> None:
         self.name = MARKER + random_bytes[len(MARKER) : LANE_BYTES]
-        # A random start keeps ids apart even if two clients draw the same name.
+        # A random start keeps ids distinct even if two clients draw the same name.
         start = random_bytes[LANE_BYTES : LANE_BYTES + SEQUENCE_BYTES]
         self.sequences = count(int.from_bytes(start, "big") // 2)
         self.suffix = random_bytes[-len(CHANGE) :]
@@ -41,7 +42,7 @@ class _Numbering:
 
 
 class Lane:
-    """A lane, and the keys that have a write in flight on it."""
+    """A sequence of write ids, and the keys that have a write in flight with one of these ids."""
 
     __slots__ = ("keys", "numbering")
 
@@ -51,7 +52,8 @@ class Lane:
 
 
 class Lanes:
-    """The lanes of one client. Each write calls `enter`, takes an id, and finally calls `leave`."""
+    """The write id lanes of one client. Each write calls `enter`, takes an id, and calls
+    `leave`."""
 
     def __init__(self, random_id: Callable[[], bytes], monotonic: Callable[[], float]) -> None:
         """``random_id`` returns 16 random bytes, and different ones after a fork."""
@@ -67,13 +69,13 @@ class Lanes:
         self._process = process_id()
 
     def observe_time(self, now_ms: int) -> None:
-        """Use the cluster's time as a node has just reported it. 0 is ignored."""
+        """Record the cluster's time, as just reported by a node. A time of 0 is ignored."""
         if now_ms:
             self._offset_s = now_ms / 1000 - self._monotonic()
 
     def enter(self, key: bytes) -> Lane:
         """Reserve a lane that has no write of ``key`` in flight."""
-        if self._process != process_id():  # The parent goes on using its lanes.
+        if self._process != process_id():  # After a fork, the parent keeps using the old lanes.
             self._start_in_this_process()
         token = object()
         for lane in self._lanes:
@@ -95,7 +97,10 @@ class Lanes:
         return numbering.name + sequence.to_bytes(SEQUENCE_BYTES, "big") + suffix
 
     def next_strong_id(self, lane: Lane) -> bytes:
-        """Return the id of a write to a strong bucket; a random one for nodes of release 0.3."""
+        """Return the id of a write to a strong bucket, which is based on the cluster's time.
+
+        Nodes of release 0.3 do not report that time, so the id is then random.
+        """
         if self._offset_s is None:
             return self._random_id()
         now_ticks = int((self._monotonic() + self._offset_s) * _TICKS_PER_S)
@@ -107,7 +112,10 @@ class Lanes:
         return strong_write_id(numbering.name, ticks)
 
     def leave(self, lane: Lane, key: bytes, *, is_reusable: bool) -> None:
-        """End a write. Unless it had just one attempt, and that was answered, abandon its lane."""
+        """Finish a write of ``key``, and abandon the lane unless it ``is_reusable``.
+
+        A lane is reusable only if the write had a single attempt, and that attempt got a reply.
+        """
         if not is_reusable:
             self._abandon(lane)
         del lane.keys[key]

@@ -1,8 +1,9 @@
-"""How the nodes do, as clients see it and share it with one another.
+"""Latencies and failures of nodes, shared between the clients of one process.
 
-A node carries out many requests at once for little more than one. So the clients of one event loop
-prefer the same coordinators, as one client would, and count together how much is in flight there.
-The clients for threads do so across all threads of the process.
+A node handles a batch of concurrent requests at little more than the cost of one request. All
+clients of one event loop therefore prefer the same coordinators, as a single client would, and
+count their requests in flight together. Synchronous clients share these stats across all threads of
+the process.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from dynamo_py.runtime.process_id import process_id
 
 
 class LockedDistances(Distances):
-    """Latencies that threads measure at the same time."""
+    """A thread-safe `Distances`."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -42,40 +43,46 @@ class LockedDistances(Distances):
 
 
 class NodeStats:
-    """How long nodes take, what is in flight there, and which have failed, by address."""
+    """The latency, requests in flight and recent failures of each node, by address."""
 
     def __init__(
         self, salt: bytes | None = None, latencies: Callable[[], Distances] = Distances
     ) -> None:
-        """``salt`` makes the order of nodes; ``latencies`` what measures gets, and puts."""
+        """``salt`` determines the order in which nodes are preferred.
+
+        ``latencies`` creates a latency tracker. Gets and puts each have their own.
+        """
         self.salt = salt
         self.avoid_until: Mapping[str, float] = {}
-        """Until when nodes that failed are asked last. Replaced, never changed: for threads."""
+        """The time until which each failed node is tried last. For thread safety, the mapping is
+        replaced, never mutated."""
         self.busy_until_s = 0.0
-        """Until when gets compare no copies, since nodes are busy or have failed."""
+        """Until this time, gets do not read replicas directly, because nodes were busy or
+        failed."""
         self.hedged_until_s = 0.0
-        """Until when gets ask one more replica for its copy, since one has paused."""
+        """Until this time, direct gets query a third replica, because a replica has stalled."""
         self._new_latencies = latencies
         self.reset_latencies()
 
     def reset_latencies(self) -> None:
-        """Forget the latencies, after an interrupted call that may have been measured by half."""
+        """Discard the latencies, because an interrupted call may have left them half updated."""
         self.gets = self._new_latencies()
         self.puts = self._new_latencies()
 
 
 _by_owner: WeakValueDictionary[tuple[int, int], NodeStats] = WeakValueDictionary()
-"""By process and thread, where 0 stands for all threads. Each is kept by its clients.
+"""The shared stats by process and thread, where thread 0 stands for all threads. An entry lives as
+long as a client refers to it.
 
-In a forked process another thread may have held a lock of its parent's, and requests that were in
-flight never end.
+A forked child must not use its parent's stats: another thread may have held their lock, and the
+requests that were in flight never finish in the child.
 """
 
 
 def of_this_event_loop(random: Random) -> NodeStats:
-    """The stats that the clients of this thread's event loop share.
+    """Return the stats that all clients on this thread's event loop share.
 
-    The first one draws the order of nodes from ``random``.
+    The first client draws the preferred order of nodes from ``random``.
     """
     owner = process_id(), get_ident()
     found = _by_owner.get(owner)
@@ -85,10 +92,10 @@ def of_this_event_loop(random: Random) -> NodeStats:
 
 
 def of_all_threads(random: Random) -> NodeStats:
-    """The stats that the clients for threads share."""
+    """Return the stats that all synchronous clients of this process share."""
     owner = process_id(), 0
     found = _by_owner.get(owner)
-    # Two threads may each make one: both work.
+    # Two threads may each create an instance, which is harmless.
     if found is None:
         found = _by_owner[owner] = NodeStats(random.randbytes(16), LockedDistances)
     return found

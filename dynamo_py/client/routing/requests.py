@@ -1,8 +1,9 @@
 """Sends a client's requests to the nodes of a cluster, with retries.
 
-`dynamo_py.client.routing.router` says which node to ask first. A request that failed and may be
-repeated goes to the next node, within its deadline; a write keeps its write id, so that it stays
-one write. A slow node is passed over, and probed now and then to learn whether it still is slow.
+`dynamo_py.client.routing.router` determines the order in which nodes are tried. After a retryable
+error, the request goes to the next node, until its deadline. A retried write keeps its write id, so
+that it is applied only once. A slow node is skipped, and probed occasionally to find out whether it
+has recovered.
 """
 
 from __future__ import annotations
@@ -63,30 +64,32 @@ from dynamo_py.wire.key_requests import (
 from dynamo_py.wire.messages import DECLARED, Hello, Message, Request, Welcome
 
 TIMEOUT_S = 5.0
-"""How long a call may take, unless it says otherwise."""
+"""The default timeout of a call, in seconds."""
 ATTEMPT_S_MIN = 0.5
 ATTEMPT_SHARE = 0.4
-"""One attempt takes at most this share of the timeout, or `ATTEMPT_S_MIN` if that is longer: a node
-that accepts the request and then stays silent must leave time for another."""
+"""One attempt may take this fraction of the timeout, or `ATTEMPT_S_MIN` if that is longer. This
+leaves time to try another node if the first accepts the request but never replies."""
 PAUSE_S = 0.05
-"""The pause, on average, after every node was asked in vain; doubled each time."""
+"""The average backoff after all nodes have been tried without success. It doubles each round."""
 PAUSE_S_MAX = 0.4
-"""The longest of these pauses: nodes that fail are not kept busy by those who ask again."""
+"""Upper bound of that backoff, which keeps retrying clients from adding load to failing nodes."""
 REFRESH_S = 0.25
-"""The least time between two fetches of the ring."""
+"""Minimum time between two fetches of the ring."""
 REFRESH_DOWN_S = 2.0
-"""The time between fetches while a node is down: the client learns of its return only so."""
+"""Interval at which the ring is fetched while a node is down. This is the only way for the client
+to learn that the node is back."""
 COPIES_S = 0.1
-"""How long a get waits for two copies to compare, before it asks a coordinator. Longer than
-`blocking_sockets.RECEIVE_S`."""
+"""How long a direct get waits for two matching replicas before it falls back to a coordinator. This
+is longer than `blocking_sockets.RECEIVE_S`."""
 PAUSED_S = 0.02
-"""A node that takes longer with its copy has paused: for a while three are asked for theirs."""
+"""If a direct get takes longer than this, a replica is assumed to have stalled. For a while, gets
+then query three replicas instead of two."""
 PROBE_S = 1.0
-"""How long a slow node may take with a get that only probes it."""
+"""Timeout of a get that is sent only to measure a node's latency."""
 GRACE_S = 1.0
 """Maximum time by which `Requests.run_to_end` delays a cancellation."""
 RING_S = 5.0
-"""How long fetching the ring may take."""
+"""Timeout for fetching the ring."""
 
 M = TypeVar("M", bound=Message)
 Task = Callable[[], Coroutine[Any, Any, None]]
@@ -95,40 +98,43 @@ Step = Callable[[], Coroutine[Any, Any, float | None]]
 
 
 class Asking(Protocol):
-    """Where a scan sends its requests."""
+    """The subset of `Requests` that scans need: sending requests, and locating partitions."""
 
     @property
     def partitions(self) -> int:
-        """The number of partitions of the ring."""
+        """The number of partitions in the ring."""
         ...
 
     @property
     def ring_digest(self) -> int:
-        """The digest of the ring by which requests are routed."""
+        """The digest of the ring that is used to route requests."""
         ...
 
     def partition_of(self, key: bytes) -> int:
-        """The partition in which a routing key lies."""
+        """Return the partition that contains a routing key."""
         ...
 
     def monotonic(self) -> float:
-        """Seconds since some fixed moment. Never goes back."""
+        """Return the time of a monotonic clock, in seconds."""
         ...
 
     async def ask(self, message: Message, *, timeout_s: float) -> Message:
-        """Send ``message`` and return the answer; raises the `DynamoError` that it ended with."""
+        """Send ``message`` and return the reply. Raises a `DynamoError` if the request fails."""
         ...
 
     async def in_parallel(self, task: Task, count: int) -> None:
-        """Run ``task`` ``count`` times at once. The first exception ends all, and is raised."""
+        """Run ``count`` instances of ``task`` concurrently.
+
+        The first exception cancels the other instances, and is raised.
+        """
         ...
 
 
 class Wakeup(Protocol):
-    """Lets one caller of a store wake another."""
+    """An event with which one task or thread that uses a store wakes another."""
 
     def set(self) -> None:
-        """End the current wait, or the next one if there is none."""
+        """Wake the waiter. If nothing is waiting, the next `wait` returns immediately."""
         ...
 
     async def wait(self, timeout_s: float) -> None:
@@ -137,10 +143,11 @@ class Wakeup(Protocol):
 
 
 class Requests(Asking, Protocol):
-    """Where a `Store` sends its requests: a cluster, or a node in this process."""
+    """The interface through which a `Store` sends requests to a cluster or an embedded node."""
 
     writes: Writes
-    """Gives puts their write ids. `ask` has it settle earlier puts of a strong key first."""
+    """Assigns write ids to puts. Before `ask` sends a request for a strong key, it uses this object
+    to settle earlier puts of that key whose outcome is unknown."""
 
     @property
     def cluster(self) -> str:
@@ -154,35 +161,38 @@ class Requests(Asking, Protocol):
 
     @property
     def is_closed(self) -> bool:
-        """Whether every request fails, since the store was closed."""
+        """Whether the store has been closed, in which case every request fails."""
         ...
 
     def properties_of(self, bucket: str) -> BucketProperties:
-        """The properties of a bucket as this side knows them."""
+        """Return a bucket's properties as this client currently knows them."""
         ...
 
     def bucket_set(self, entry: BucketEntry) -> None:
-        """Use the properties that a node has just set, as it answered."""
+        """Start using the bucket properties from a node's reply to `SetBucket`."""
         ...
 
     def coordinator_of(self, partition: int) -> str:
-        """Where requests for keys of ``partition`` go first, as far as it is known."""
+        """Return the address that gets batches for ``partition`` first, if it is known."""
         ...
 
     def write_id(self) -> bytes:
-        """A new id without a lane: 16 random bytes."""
+        """Return 16 random bytes, for use as a write id that belongs to no lane."""
         ...
 
     async def pause(self, seconds_max: float) -> None:
-        """Wait for a random time, so that clients which met do not meet again."""
+        """Sleep for a random time up to ``seconds_max``, so that competing clients spread out."""
         ...
 
     def shield(self) -> AbstractContextManager[object]:
-        """In its body requests go on although the caller was cancelled."""
+        """Return a context manager that protects the requests in its block from cancellation."""
         ...
 
     def repeat(self, step: Step, delay_s: float) -> Callable[[], None]:
-        """Run ``step`` in the background, first after ``delay_s``. Returns a function to stop."""
+        """Run ``step`` repeatedly in the background, starting after ``delay_s``.
+
+        Returns a function that stops the repetition.
+        """
         ...
 
     def wakeup(self) -> Wakeup:
@@ -195,10 +205,10 @@ class Requests(Asking, Protocol):
 
 
 class Countdown:
-    """Returns the seconds that are left of a call's timeout, for its next request."""
+    """A callable that returns the seconds left of a call's timeout, for use in its next request."""
 
     def __init__(self, requests: Asking, timeout_s: float | None) -> None:
-        """None sets no limit to the call: each of its requests has `TIMEOUT_S`."""
+        """If ``timeout_s`` is None, the call has no limit, and each request gets `TIMEOUT_S`."""
         self._monotonic = requests.monotonic
         try:
             self._deadline = None if timeout_s is None else self._monotonic() + timeout_s
@@ -210,13 +220,13 @@ class Countdown:
 
 
 async def ask_for(requests: Asking, message: Request[M], *, timeout_s: float) -> M:
-    """Send ``message`` and return its answer; raises `ProtocolError` if another message comes."""
+    """Send ``message`` and return its reply. Raises `ProtocolError` if it has the wrong type."""
     kind = cast(type[M], DECLARED[type(message)].answer)
     return expected(kind, await requests.ask(message, timeout_s=timeout_s), message)
 
 
 def expected(kind: type[M], reply: Message, message: Message) -> M:
-    """``reply``, the answer to ``message``; raises `ProtocolError` if it is no ``kind``."""
+    """Return ``reply`` if it is an instance of ``kind``. Otherwise, raise `ProtocolError`."""
     if not isinstance(reply, kind):
         raise ProtocolError(
             f"a {type(message).__name__} was answered by a {type(reply).__name__}",
@@ -226,43 +236,44 @@ def expected(kind: type[M], reply: Message, message: Message) -> M:
 
 
 class PendingReply(Protocol):
-    """What a caller waits for: passed as ``on_reply``, then awaited by `wait`."""
+    """A future for one reply. Pass it as ``on_reply``, and then await `wait`."""
 
     def __call__(self, reply: Message | DynamoError, /) -> None:
-        """Take the reply, and wake the caller."""
+        """Store the reply, and wake the caller."""
         ...
 
     async def wait(self) -> Message:
-        """The reply; raises it if it is an error."""
+        """Wait for the reply and return it. If the reply is an error, raise it."""
         ...
 
 
 class ClientLinks(Protocol):
-    """The links to the nodes of a cluster (`dynamo_py.net.links.links.Links`)."""
+    """A client's connections to the nodes of a cluster. See `dynamo_py.net.links.links.Links`."""
 
     def request(self, address: str, message: Message, *, wait_s: float, on_reply: OnReply) -> None:
-        """Send ``message``; ``on_reply`` is called once, with the answer or with an error.
+        """Send ``message``, and call ``on_reply`` exactly once with the reply or an error.
 
-        Without a link to ``address`` it is called with `NodeUnavailable` before this returns.
+        If there is no link to ``address``, ``on_reply`` is called with `NodeUnavailable` before
+        this method returns.
         """
         ...
 
     def keep(self, addresses: Iterable[str]) -> None:
-        """Hold links to these addresses alone."""
+        """Keep links to these addresses, and close all other links."""
         ...
 
     def is_new(self, address: str) -> bool:
-        """Whether the first attempt to connect to ``address`` is still going on."""
+        """Return whether the first attempt to connect to ``address`` is still in progress."""
         ...
 
 
 def store_closed() -> WrongState:
-    """The error for a call after the end of its store."""
+    """Return the error for a call on a closed store."""
     return WrongState("this store was closed: connect again")
 
 
 def opened_before_fork() -> WrongState:
-    """The error for a call in a forked process that cannot use its parent's store."""
+    """Return the error for a call in a forked process that cannot use its parent's store."""
     return WrongState(
         "this store was opened in the process that this one was forked from: open one here, with"
         " an event loop of its own"
@@ -270,36 +281,36 @@ def opened_before_fork() -> WrongState:
 
 
 class ClosedLinks:
-    """The links of a client that was closed: every request fails, and says so."""
+    """Replaces the links of a closed client, and fails every request with an explanation."""
 
     def __init__(self, why: Callable[[], WrongState] = store_closed) -> None:
-        """``why`` makes the errors."""
+        """``why`` creates the error for each request."""
         self._why = why
 
     def request(self, address: str, message: Message, *, wait_s: float, on_reply: OnReply) -> None:
-        """As `ClientLinks.request`."""
+        """See `ClientLinks.request`."""
         on_reply(self._why())
 
     def keep(self, addresses: Iterable[str]) -> None:
-        """Does nothing."""
+        """Do nothing."""
 
     def is_new(self, address: str) -> bool:
-        """False: a closed client connects to nothing."""
+        """Return False, because a closed client never connects."""
         return False
 
 
 class RemoteRequests:
-    """Requests to the nodes of a cluster.
+    """Routes and retries requests to the nodes of a cluster, independently of the I/O library.
 
-    A subclass has the links, and says how to wait: `dynamo_py.client.backends.on_trio`,
-    `on_threads` and `on_asyncio`.
+    Subclasses provide the links and the means to wait. See `on_trio`, `on_threads` and `on_asyncio`
+    in `dynamo_py.client.backends`.
     """
 
     _links: ClientLinks
     _answer: Callable[[], PendingReply]
-    """Makes what a caller waits for."""
+    """Creates the future on which a caller waits for a reply."""
     _hedges = True
-    """Whether it can go on while a request that it has sent is not answered yet."""
+    """Whether a call can return while one of its requests is still unanswered, as hedging needs."""
 
     def __init__(
         self,
@@ -311,9 +322,10 @@ class RemoteRequests:
         access: ClientSecurity,
         stats: NodeStats | None = None,
     ) -> None:
-        """``cluster`` is the name that the cluster must have, None for any.
+        """``cluster`` is the name that the cluster must have, or None to accept any name.
 
-        ``access`` says how to get in; ``stats`` is what other clients share with this one.
+        ``access`` holds the TLS settings and the credential. ``stats`` holds the node stats that
+        this client shares with other clients.
         """
         self.monotonic = monotonic
         self._random = random
@@ -323,29 +335,29 @@ class RemoteRequests:
         self._cluster = cluster
         self._access = access
         self._cluster_id: bytes | None = None
-        """The id of the first cluster that answered. Nodes of any other are not used."""
+        """The id of the first cluster that replied. Nodes of any other cluster are rejected."""
         self.cluster = ""
-        """Its name."""
+        """The name of that cluster."""
         self._denials: dict[str, str] = {}
-        """Why nodes have refused the credential, by address."""
+        """The reason why each node rejected the credential, by address."""
 
     async def _sleep(self, seconds: float) -> None:
         raise NotImplementedError
 
     async def pause(self, seconds_max: float) -> None:
-        """As `Requests.pause`."""
+        """See `Requests.pause`."""
         await self._sleep(self._random.uniform(0, seconds_max))
 
     def shield(self) -> AbstractContextManager[object]:
-        """As `Requests.shield`: threads are not cancelled, and asyncio has only `run_to_end`."""
+        """Return a no-op, because threads are never cancelled and asyncio uses `run_to_end`."""
         return nullcontext()
 
     def _on_stale_ring(self) -> None:
-        """Have the ring fetched again soon."""
+        """Schedule a new fetch of the ring."""
         raise NotImplementedError
 
     async def in_parallel(self, task: Task, count: int) -> None:
-        """Run ``task`` ``count`` times at once. The first exception ends all, and is raised."""
+        """See `Asking.in_parallel`."""
         raise NotImplementedError
 
     def __reduce__(self) -> NoReturn:
@@ -353,7 +365,7 @@ class RemoteRequests:
 
     @property
     def is_closed(self) -> bool:
-        """As `Requests.is_closed`."""
+        """See `Requests.is_closed`."""
         return isinstance(self._links, ClosedLinks)
 
     @property
@@ -363,37 +375,37 @@ class RemoteRequests:
 
     @property
     def partitions(self) -> int:
-        """The number of partitions of the ring."""
+        """The number of partitions in the ring."""
         routing = self._router.routing
         assert routing is not None, "connected first"
         return routing.partitions
 
     @property
     def ring_digest(self) -> int:
-        """The digest of the ring that this client knows; 0 while it knows none."""
+        """The digest of the ring that this client knows, or 0 before it has fetched a ring."""
         return self._router.digest
 
     def properties_of(self, bucket: str) -> BucketProperties:
-        """The properties of a bucket, as fetched with the ring."""
+        """Return a bucket's properties, which are fetched together with the ring."""
         return self._router.properties_of(bucket)
 
     def bucket_set(self, entry: BucketEntry) -> None:
-        """As `Requests.bucket_set`."""
+        """See `Requests.bucket_set`."""
         self._router.bucket_set(entry)
 
     def partition_of(self, key: bytes) -> int:
-        """The partition in which a routing key lies."""
+        """Return the partition that contains a routing key."""
         routing = self._router.routing
         assert routing is not None, "connected first"
         return routing.partition_of(key)
 
     def coordinator_of(self, partition: int) -> str:
-        """The address that is asked first to write many keys of ``partition``."""
+        """Return the address that is tried first for bulk writes to ``partition``."""
         order = self._router.order(partition, self.monotonic())
         return self._router.in_turn(partition, order)[0]
 
     def write_id(self) -> bytes:
-        """As `Requests.write_id`."""
+        """See `Requests.write_id`."""
         return self._random.getrandbits(128).to_bytes(16, "big")
 
     # --- the cluster -------------------------------------------------------------------------
@@ -412,7 +424,7 @@ class RemoteRequests:
         return hello_from_client(self._cluster, "client", self._cluster_id, credential)
 
     def _handshake(self, address: str) -> Handshake:
-        """The handshake with the node at ``address``, over TLS if that is wanted."""
+        """Return a new handshake for the node at ``address``, with TLS if it is configured."""
         tls = self._access.tls
         return Handshake(
             self._hello(address),
@@ -423,7 +435,10 @@ class RemoteRequests:
         )
 
     def _on_welcome(self, address: str, welcome: Welcome) -> None:
-        """Learn the cluster's id. Two nodes that answer at once may belong to two clusters."""
+        """Record the cluster's id from the first handshake, and reject nodes of any other cluster.
+
+        The check is needed because two concurrent handshakes may reach different clusters.
+        """
         self._denials.pop(address, None)
         if self._cluster_id is None:
             self._cluster_id, self.cluster = welcome.cluster_id, welcome.cluster
@@ -434,34 +449,35 @@ class RemoteRequests:
         self._router.failed(address, self.monotonic())
 
     def _on_refused(self, address: str, error: DynamoError) -> None:
-        """Note that the node there does not let this client in."""
+        """Record the reason if the node at ``address`` has rejected the credential."""
         if isinstance(error, PermissionDenied):
             self._denials[address] = error.message
 
     def _why_no_node(self, reasons: dict[str, str]) -> DynamoError:
-        """The error where nobody answers at these addresses, with the reason for each.
+        """Return the error for a failure to connect to any address, given the reason for each.
 
-        A node that refuses the credential has the word: others would do so, too.
+        An authentication error takes precedence, because the other nodes would reject the
+        credential too.
         """
         denied = next((self._denials[each] for each in reasons if each in self._denials), None)
         return no_node_answered(reasons) if denied is None else PermissionDenied(denied)
 
-    # --- asking ----------------------------------------------------------------------------------
+    # --- sending requests -------------------------------------------------------------------------
 
     async def ask(self, message: Message, *, timeout_s: float) -> Message:
-        """Ask one node after the other until one answers or the time is up.
+        """Try the nodes in order until one replies or the timeout expires.
 
-        Raises the most informative of the attempts' errors. Its outcome is ``"unknown"`` where an
-        attempt may have changed something.
+        On failure, raises the most informative error of all attempts. Its outcome is ``"unknown"``
+        if any attempt may have changed something.
         """
-        begun = now = self.monotonic()
+        started = now = self.monotonic()
         try:
-            deadline = begun + timeout_s
+            deadline = started + timeout_s
         except TypeError:
             raise no_timeout(timeout_s) from None
         if self.writes.unsettled and self.writes.must_settle_before(message):
             await self.writes.settle(self.ask, self.in_parallel, message, timeout_s)
-            begun = now = self.monotonic()
+            started = now = self.monotonic()
         partition = self._partition(message)
         if isinstance(message, Get) and (copies := self._comparable(message, partition, now)):
             if fetched := await self._compare_copies(message, copies, timeout_s, now):
@@ -480,12 +496,12 @@ class RemoteRequests:
                     break
                 try:
                     if size_bytes >= LARGE_VALUE_BYTES:
-                        await self._ask_room(address, size_bytes, wait_s)
+                        await self._reserve_memory(address, size_bytes, wait_s)
                         now = self.monotonic()
-                        wait_s = deadline - now  # It is not cut off to be sent to another node.
-                    its_attempt = as_attempt(message, attempt, now - begun) if attempt else message
+                        wait_s = deadline - now  # Too large to abort and resend to another node.
+                    sent = as_attempt(message, attempt, now - started) if attempt else message
                     answer = self._answer()
-                    self._request(address, its_attempt, wait_s, now, measured, answer)
+                    self._request(address, sent, wait_s, now, measured, answer)
                     reply = await answer.wait()
                 except DynamoError as error:
                     now = self.monotonic()
@@ -494,7 +510,7 @@ class RemoteRequests:
                     errors.append(error)
                     most_informative = more_informative(most_informative, error)
                     attempt += error.outcome == "unknown"
-                    self._note(address, error)
+                    self._record_failure(address, error)
                 else:
                     self._router.answered(address)
                     return reply
@@ -504,15 +520,16 @@ class RemoteRequests:
             if (too_old := _only_too_old(errors, message)) or are_final(errors):
                 most_informative = too_old or most_informative
                 break
-            await self._pause(errors, rounds, deadline)
+            await self._back_off(errors, rounds, deadline)
             rounds += 1
             now = self.monotonic()
         raise concluded(most_informative or timed_out(timeout_s), message, attempt)
 
     def _comparable(self, get: Get, partition: int | None, now: float) -> Sequence[str]:
-        """Where copies are whose comparison answers ``get``; none: a coordinator has to be asked.
+        """Return the replicas that ``get`` can read directly, or none if it needs a coordinator.
 
-        A get that is alone takes much less time so (`dynamo_py.coordinator.copies`).
+        If no other gets are in flight, a direct read is much faster (see
+        `dynamo_py.coordinator.copies`).
         """
         if partition is None or get.quorum != _DEFAULT or get.only is not None:
             return ()
@@ -521,7 +538,7 @@ class RemoteRequests:
             return ()
         measured = self._router.measured(get)
         if measured is not None and now >= measured.next_trial_s:
-            # The farther of the two copies sets the latency, and the third may be nearer.
+            # The farther of the two replicas determines the latency, and the third may be nearer.
             farther = max(copies, key=measured.floor_s)
             address = self._router.trial(partition, farther, measured, now)
             if address is not None and address not in copies:
@@ -531,26 +548,27 @@ class RemoteRequests:
     async def _compare_copies(
         self, get: Get, copies: Sequence[str], timeout_s: float, now: float
     ) -> Fetched | None:
-        """What replicas hold, once two of them agree; None: a coordinator has to be asked.
+        """Read the replicas at ``copies`` directly, and return the result once two of them agree.
 
-        Where one has paused lately there are three ``copies``, so that the next one holds up no
-        get.
+        Returns None if the get must fall back to a coordinator. If a replica has stalled recently,
+        ``copies`` has three addresses, so that another stall does not delay the get.
         """
         answer, measured = self._answer(), self._router.measured(get)
         take, wait_s = FirstTwoEqual(len(copies), answer), min(timeout_s, COPIES_S)
         for at, address in enumerate(copies):
-            # Whichever two answer, one of them has sent the record.
+            # Only the second replica sends just a digest, so any two replies include the record.
             asked = GetCopy(get.key, get.ring, at != 1)
             self._request(address, asked, wait_s, now, measured, take)
         try:
             found = await answer.wait()
         except DynamoError as error:
-            self._router.prefer_coordinators(now)  # A node in need gets no extra requests.
+            self._router.prefer_coordinators(now)  # Spare a struggling node the extra requests.
             if isinstance(error, DeadlineExceeded):
-                self._router.note_pause(self.monotonic())
+                self._router.start_hedging(self.monotonic())
             return None
         if not self._hedges and measured is not None and self.monotonic() - now >= SLOW_S:
-            # The next gets need a coordinator. A far one takes twice as long as its copy did.
+            # The next gets need a coordinator. A far node takes twice as long to coordinate a get
+            # as it took to return its replica, so measure it again.
             measured.discard_slow_floors(copies)
         if take.is_busy:
             self._router.prefer_coordinators(now)
@@ -558,19 +576,19 @@ class RemoteRequests:
             return None
         ended = self.monotonic()
         if len(found.record or b"") >= LARGE_VALUE_BYTES:
-            self._router.forget_pause()  # Two of three would send it.
+            self._router.stop_hedging()  # Two of three replicas would send the large value.
         elif ended - now >= PAUSED_S:
-            self._router.note_pause(ended)
+            self._router.start_hedging(ended)
         return found
 
-    async def _ask_room(self, address: str, size_bytes: int, wait_s: float) -> None:
-        """Wait until a node has room for a large value, so that it is not sent in vain."""
+    async def _reserve_memory(self, address: str, size_bytes: int, wait_s: float) -> None:
+        """Wait until the node has reserved memory for a large value, to avoid a wasted upload."""
         answer = self._answer()
         self._links.request(address, AskRoom(size_bytes), wait_s=wait_s, on_reply=answer)
         try:
             await answer.wait()
         except ProtocolError:
-            pass  # A node of release 0.1, which grants no room: it takes what it is sent.
+            pass  # Nodes of release 0.1 have no reservations, and accept any upload.
         except DynamoError as error:
             raise with_final_outcome(error, is_write=False) from None
 
@@ -583,7 +601,7 @@ class RemoteRequests:
         measured: Distances | None,
         on_reply: OnReply,
     ) -> None:
-        """Ask one node, and measure how long it takes."""
+        """Send a request to one node, and record its latency in ``measured``, if that is given."""
         if measured is None:
             self._links.request(address, message, wait_s=wait_s, on_reply=on_reply)
             return
@@ -603,7 +621,7 @@ class RemoteRequests:
         measured: Distances | None,
         now: float,
     ) -> Sequence[str]:
-        """The addresses to ask, in their order."""
+        """Return the addresses to try for ``message``, in order."""
         order = self._router.order(partition, now, measured)
         if partition is None:
             return order
@@ -623,7 +641,11 @@ class RemoteRequests:
     def _with_trial(
         self, message: Message, partition: int, order: list[str], measured: Distances, now: float
     ) -> list[str]:
-        """Measure a primary that may be nearer: with an extra get, or with this put itself."""
+        """Return the order to use, after measuring a possibly nearer primary if a trial is due.
+
+        For a get, the trial is an extra request. For a put, the put itself goes to that primary
+        first.
+        """
         address = self._router.trial(partition, order[0], measured, now)
         if address is None:
             return order
@@ -640,9 +662,10 @@ class RemoteRequests:
         measured: Distances,
         now: float,
     ) -> list[str]:
-        """``order`` with slow nodes moved back, but for a probe of the slow one now and then.
+        """Return ``order`` with slow nodes moved back, and occasionally probe the slow first node.
 
-        The probe is an extra get that nobody waits for. Of puts, the one that is due is the probe.
+        For a get, the probe is an extra request whose reply is not awaited. For a put, the put
+        itself is the probe, so ``order`` is returned unchanged.
         """
         reordered = self._router.around_slow(partition, order, measured, now)
         if reordered is order or not measured.probe(order[0], now):
@@ -653,7 +676,7 @@ class RemoteRequests:
         return reordered
 
     def _probe(self, address: str, message: Message, measured: Distances, now: float) -> None:
-        """Send a get that is only measured."""
+        """Send a get only to measure the node's latency, and ignore the reply."""
         self._request(address, message, PROBE_S, now, measured, _ignore)
 
     def _partition(self, message: Message) -> int | None:
@@ -666,14 +689,14 @@ class RemoteRequests:
             return routing.partition_of(key)
         return message.partition if isinstance(message, Scan) else None
 
-    def _note(self, address: str, error: DynamoError) -> None:
+    def _record_failure(self, address: str, error: DynamoError) -> None:
         is_failure = isinstance(error, NodeUnavailable | DeadlineExceeded | StorageError)
         if is_failure and not self._links.is_new(address):  # A new link may still be connecting.
             self._router.failed(address, self.monotonic())
             self._on_stale_ring()
 
-    async def _pause(self, errors: Sequence[DynamoError], rounds: int, deadline: float) -> None:
-        """Wait before the next round, after every node was asked in vain."""
+    async def _back_off(self, errors: Sequence[DynamoError], rounds: int, deadline: float) -> None:
+        """Back off before the next round, after all nodes have been tried without success."""
         last = errors[-1] if errors else None
         wanted_s = min(PAUSE_S * 2**rounds, PAUSE_S_MAX)
         if isinstance(last, Overloaded):
@@ -684,7 +707,7 @@ class RemoteRequests:
 
 
 def _is_too_old(error: DynamoError, message: Message) -> bool:
-    """Return whether a node does not know a request that an upgraded node would carry out."""
+    """Return whether ``error`` means that the node's release is too old to know ``message``."""
     is_new = isinstance(message, GetTokenBound | RaiseTokens | RestoreUsers)
     return is_new and isinstance(error, ProtocolError)
 
@@ -696,7 +719,7 @@ def _only_too_old(errors: Sequence[DynamoError], message: Message) -> DynamoErro
 
 
 def _value_bytes(message: Message) -> int:
-    """How much a message has for which nodes need room."""
+    """Return the number of bytes in ``message`` for which a node may need to reserve memory."""
     if isinstance(message, Put):
         return len(message.value or b"")
     return message.upload_bytes if isinstance(message, BULK) else 0
@@ -708,9 +731,9 @@ _DEFAULT = Quorum()
 
 
 def no_timeout(given: object) -> InvalidRequest:
-    """The error for a ``timeout`` that is no number."""
+    """Return the error for a ``timeout`` that is not a number."""
     return InvalidRequest(f"timeout: a number of seconds, not {given!r}; math.inf waits for ever")
 
 
 def _ignore(reply: Message | DynamoError) -> None:
-    """Takes the answer to a probe, which is only measured."""
+    """Discard the reply to a latency probe."""

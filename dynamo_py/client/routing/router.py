@@ -1,10 +1,11 @@
-"""Which node a client asks for a key. Pure: the caller passes in the time.
+"""Chooses the node to which a client sends each request. Pure: the caller passes in the time.
 
-Any primary of a key can coordinate its requests, and many requests at once cost a node little more
-than one, since it carries them out as a batch. So a client sends all it can to the same primary, up
-to `IN_FLIGHT_MAX` requests, and passes over far, slow and failed nodes. Clients differ in which
-primary comes first, so that the load is spread, but for those that share their `node_stats`. Bulk
-writes are batches already: with each partition it is another primary's turn.
+Any primary of a key can coordinate its requests. A node handles concurrent requests as a batch,
+which costs little more than a single request. A client therefore sends as much as it can to the
+same primary, up to `IN_FLIGHT_MAX` requests, and skips far, slow and failed nodes.
+
+To spread the load, different clients prefer different primaries, unless they share their
+`node_stats`. Bulk writes are already batches, so they rotate through the primaries by partition.
 """
 
 from __future__ import annotations
@@ -33,26 +34,26 @@ from dynamo_py.wire.keys import SEPARATOR
 from dynamo_py.wire.messages import Message
 
 AVOID_S = 2.0
-"""How long an address that failed is asked last."""
+"""How long an address is tried last after it has failed."""
 HEDGED_S = 1.0
-"""How long gets ask one more primary for its copy after one has paused."""
+"""How long direct gets query a third primary after a primary has stalled."""
 BUSY_S = 0.1
-"""For how long gets compare no copies after a node was busy or has failed."""
+"""How long gets use a coordinator instead of direct reads after a node was busy or failed."""
 FALLBACKS_MAX = 16
-"""Fallbacks in an order of addresses, not counting those believed down."""
+"""Maximum number of fallbacks that a request tries, not counting those marked as down."""
 IN_FLIGHT_MAX = 256
-"""Gets, or puts, in flight at one node before a client uses the next one as well."""
+"""Number of gets, or of puts, in flight to one node at which a client also uses the next node."""
 
 
 class Routing:
-    """One ring as a client knows it. Immutable, apart from cached orders."""
+    """A client's view of one version of the ring. Immutable, apart from its caches."""
 
     def __init__(self, ring: Ring, salt: bytes | None = None, given: Iterable[str] = ()) -> None:
-        """``salt`` makes this client's order of nodes; without it they are ordered by address.
+        """``salt`` determines this client's order of nodes. Without it, they are sorted by address.
 
-        The order of two nodes stays the same when others come or go. The addresses that the user
-        has ``given`` are asked last: where the nodes' own do not lead to them from here, as from
-        outside of a container's network, these do.
+        The relative order of two nodes does not change when other nodes join or leave. The
+        addresses that the user has ``given`` are tried last. They are needed if the nodes'
+        advertised addresses are unreachable, for example from outside a container network.
         """
         self.digest = ring.digest
         self.partitions = len(ring.owners)
@@ -80,22 +81,24 @@ class Routing:
 
     @property
     def addresses(self) -> list[str]:
-        """The addresses at which clients reach the nodes, each once."""
+        """The distinct client addresses of all nodes."""
         return list(dict.fromkeys(a for a in self._address.values() if a))
 
     def partition_of(self, key: bytes) -> int:
-        """The partition in which a routing key lies."""
+        """Return the partition that contains a routing key."""
         return partition_of(position_of(key), self.partitions)
 
     @property
     def has_down(self) -> bool:
-        """Whether the ring marks a node as down. Such a node is asked last."""
+        """Whether the ring marks any node as down. Such a node is tried last."""
         return bool(self._down)
 
     def order(self, partition: int) -> list[str]:
-        """The addresses to ask for a partition: primaries, fallbacks, nodes believed down, given.
+        """Return the addresses to try for a partition, in order.
 
-        The primaries are in this client's own order, the fallbacks in that of the preference list.
+        The primaries come first, in this client's own order. They are followed by the fallbacks in
+        the order of the preference list, the nodes marked as down, and the addresses that the user
+        gave.
         """
         order = self._orders.get(partition)
         if order is None:
@@ -109,17 +112,19 @@ class Routing:
         return order
 
     def primaries_up(self, partition: int) -> list[str]:
-        """The beginning of `order`: the primaries that are not marked as down."""
+        """Return the primaries that are not marked as down. They are the start of `order`."""
         primaries = self._addresses_of(self._lists.of_partition(partition).primaries)
         return self.order(partition)[: sum(address not in self._down for address in primaries)]
 
     def arbiters(self, partition: int) -> Iterator[str]:
-        """The primaries that are not marked as down, in the same order for all clients."""
+        """Return the primaries that are not marked as down, in an order that all clients
+        agree on."""
         primaries = self._addresses_of(self._lists.of_partition(partition).primaries)
         return (address for address in primaries if address not in self._down)
 
     def comparable(self, partition: int) -> list[str]:
-        """As `primaries_up`, if any two primaries are a majority; else none."""
+        """Return `primaries_up` if any two primaries form a majority, and otherwise an empty
+        list."""
         found = self._comparable.get(partition)
         if found is None:
             count = len(self._lists.of_partition(partition).primaries)
@@ -140,42 +145,45 @@ class Routing:
 
 
 class Router:
-    """The current `Routing`, and the stats of the nodes."""
+    """Orders the nodes for each request, using the current ring and the nodes' measured stats."""
 
     def __init__(self, addresses: tuple[str, ...], stats: NodeStats | None = None) -> None:
         """``stats`` may be shared with other clients. Threads may share a router."""
         self._given = list(addresses)
         self.routing: Routing | None = None
-        """The ring, or None before the first one was fetched."""
+        """The current ring, or None until the first ring has been fetched."""
         self.digest = 0
-        """The digest of the ring by which requests are routed; 0 while none is known."""
+        """The digest of the ring that is used to route requests, or 0 while no ring is known."""
         self._in_ring: list[BucketEntry] = []
         self._set_here: dict[str, BucketEntry] = {}
-        """Properties that this client has set, and that were in no ring yet."""
+        """Bucket properties that this client has set, and that no fetched ring has included yet."""
         self._stats = stats or NodeStats()
         self._turn = 0
         self._use_properties()
 
     @property
     def has_down(self) -> bool:
-        """Whether the ring marks a node as down."""
+        """Whether the ring marks any node as down."""
         return self.routing is not None and self.routing.has_down
 
     @property
     def addresses(self) -> list[str]:
-        """The addresses to keep links to: those of the ring, and those that the user gave."""
+        """The addresses to stay connected to: all nodes in the ring, and any that the user gave."""
         known = [] if self.routing is None else self.routing.addresses
         return list(dict.fromkeys([*known, *self._given]))
 
     def learn(self, ring: Ring) -> None:
-        """Route by ``ring`` from now on; raises `ProtocolError` for an impossible one."""
+        """Use ``ring`` for routing from now on. Raises `ProtocolError` if the ring is invalid."""
         self.routing = Routing(ring, self._stats.salt, self._given)
         self.digest = ring.digest
         self._in_ring = ring.buckets
         self._use_properties()
 
     def bucket_set(self, entry: BucketEntry) -> None:
-        """Use the properties that a node has just set. The next ring may come from another one."""
+        """Start using bucket properties that a node has just set.
+
+        They are kept separately, because the next ring may come from a node that lacks them.
+        """
         self._set_here = {**self._set_here, entry.bucket: entry}
         self._use_properties()
 
@@ -194,7 +202,7 @@ class Router:
         self._compares_copies = lru_cache(partial(_compares_copies, known))
 
     def failed(self, address: str, now: float) -> None:
-        """Ask ``address``, which did not answer, last for `AVOID_S` seconds."""
+        """Record that ``address`` did not reply, and try it last for the next `AVOID_S` seconds."""
         self._stats.avoid_until = {**self._stats.avoid_until, address: now + AVOID_S}
 
     def answered(self, address: str) -> None:
@@ -206,10 +214,11 @@ class Router:
     def order(
         self, partition: int | None, now: float, measured: Distances | None = None
     ) -> list[str]:
-        """The addresses to ask for a partition, in their order; None: for any other request.
+        """Return the addresses to try for ``partition``, which is None for a request without one.
 
-        ``measured`` holds the latencies of such requests, and how many are in flight. The first
-        address is a primary with fewer than `IN_FLIGHT_MAX`, or else the one with the fewest.
+        ``measured`` holds the latencies of this kind of request, and the number in flight. The
+        first address is a primary with fewer than `IN_FLIGHT_MAX` requests in flight or, if there
+        is none, the primary with the fewest.
         """
         avoid_until = self._stats.avoid_until
         if avoid_until:
@@ -241,7 +250,8 @@ class Router:
         return first + [address for address in order if address not in first]
 
     def for_scan(self, partition: int, order: list[str]) -> list[str]:
-        """``order`` with the nearest primary first, as far as gets and puts have shown it."""
+        """Return ``order`` with the nearest primary first, based on the latency of gets and
+        puts."""
         for measured in (self._stats.gets, self._stats.puts):
             if order[0] in measured.far:
                 return self._nearest_first(partition, order, measured)
@@ -252,26 +262,27 @@ class Router:
         return measured.trial(first, self._usable(partition), now)
 
     def prefer_coordinators(self, now: float) -> None:
-        """Have gets compare no copies for `BUSY_S`, since nodes are busy or have failed."""
+        """Send gets through coordinators for `BUSY_S`, because nodes are busy or have failed."""
         self._stats.busy_until_s = now + BUSY_S
 
     def compares_copies(self, key: bytes) -> bool:
-        """Whether two equal copies answer a get in the bucket of a routing key."""
+        """Return whether the bucket of a routing key lets two matching replicas answer a get."""
         return self._compares_copies(key[: key.find(SEPARATOR)])
 
-    def note_pause(self, now: float) -> None:
-        """Have gets ask three primaries for their copies for `HEDGED_S`, since one has paused."""
+    def start_hedging(self, now: float) -> None:
+        """Make direct gets query three primaries for `HEDGED_S`, because a primary has stalled."""
         self._stats.hedged_until_s = now + HEDGED_S
 
-    def forget_pause(self) -> None:
-        """End the effect of `note_pause`."""
+    def stop_hedging(self) -> None:
+        """Undo `start_hedging`, so that direct gets query two primaries again."""
         self._stats.hedged_until_s = 0.0
 
     def copies(self, partition: int, now: float, *, may_hedge: bool = True) -> list[str]:
-        """Two primaries whose copies a get can compare; fewer if it is to ask a coordinator.
+        """Return two primaries that a get can read directly, or fewer if it must use a coordinator.
 
-        That costs less where other gets are in flight, with which it forms a batch. With
-        ``may_hedge`` these are three where one has paused lately, or only one is quick.
+        A coordinator is cheaper if other gets are in flight, because it handles them as one batch.
+        With ``may_hedge``, three primaries are returned if one has stalled recently, or if only one
+        is fast.
         """
         assert self.routing is not None, "connected first"
         gets, avoid_until = self._stats.gets, self._stats.avoid_until
@@ -282,15 +293,16 @@ class Router:
             primaries = gets.nearest_first(primaries)
         is_hedged = may_hedge and now < self._stats.hedged_until_s
         if gets.in_flight(primaries[0]) and not (
-            # One that has paused still owes an answer to an earlier get.
+            # A stalled primary still owes the reply to an earlier get.
             is_hedged and sum(map(gets.in_flight, primaries)) == 1
         ):
             return []
         quick = []
         for address in primaries:
             if address in gets.far and gets.floor_s(address) >= SLOW_S:
-                # Its latency expires while it is not asked. A copy would lower its floor to that
-                # of a near coordinator, and the next gets would take two far round trips.
+                # A far node's latency expires while it gets no requests. A direct read would lower
+                # its floor to the level of a near coordinator, and the next gets would then take
+                # two long round trips.
                 continue
             if gets.expected_s(address, now) < SLOW_S and avoid_until.get(address, now) <= now:
                 quick.append(address)
@@ -304,9 +316,9 @@ class Router:
         return free if is_one_spare else []
 
     def measured(self, message: Message) -> Distances | None:
-        """The latencies of requests like ``message``, by address; None if they are not measured.
+        """Return the latency tracker for requests like ``message``, or None if there is none.
 
-        Gets and puts are measured separately, since puts wait for disks.
+        Gets and puts are measured separately, because puts wait for the disk.
         """
         if self.routing is None:
             return None
@@ -317,7 +329,7 @@ class Router:
     def around_slow(
         self, partition: int, order: list[str], measured: Distances, now: float
     ) -> list[str]:
-        """``order`` with slow primaries after the others; the same object if none is slow."""
+        """Return ``order`` with slow primaries after the others, or unchanged if none is slow."""
         usable = sorted(self._usable(partition), key=order.index)
         slow = measured.slow(usable, now)
         if not slow:
@@ -326,7 +338,7 @@ class Router:
         return first + [address for address in order if address not in first]
 
     def in_turn(self, partition: int, order: list[str]) -> list[str]:
-        """``order``, beginning with another primary for each partition: they share the work."""
+        """Return ``order`` starting with a primary that varies by partition, to spread the work."""
         usable = self._usable(partition)
         if not usable:
             return order
@@ -334,9 +346,10 @@ class Router:
         return [first, *(address for address in order if address != first)]
 
     def arbiter_first(self, partition: int, order: list[str]) -> list[str]:
-        """``order``, beginning with the node that decides which of two conditional puts came first.
+        """Return ``order`` starting with the arbiter, which orders a key's conditional puts.
 
-        Slow or busy, it stays the same one for all clients: only a failed one is passed over.
+        All clients must use the same arbiter, so it is skipped only if it has failed, and not if it
+        is slow or busy.
         """
         assert self.routing is not None, "only requests that are routed by a ring are conditional"
         avoided = self._stats.avoid_until
@@ -347,7 +360,7 @@ class Router:
         return [arbiter, *(address for address in order if address != arbiter)]
 
     def _usable(self, partition: int) -> list[str]:
-        """The primaries that are neither marked as down nor avoided."""
+        """Return the primaries that are not marked as down and have not failed recently."""
         assert self.routing is not None, "only requests that are routed by a ring are measured"
         avoided = self._stats.avoid_until
         return [a for a in self.routing.primaries_up(partition) if a not in avoided]
@@ -355,7 +368,7 @@ class Router:
 
 def _compares_copies(known: Mapping[str, BucketProperties], bucket: bytes) -> bool:
     properties = properties_in(known, bucket.decode(errors="replace"))
-    # In a strong bucket two replicas may both lack what a majority has decided.
+    # In a strong bucket, two replicas may both lack a value that a majority has decided.
     return not (properties.r or properties.pr or is_strong(bucket))
 
 

@@ -1,9 +1,10 @@
-"""Sends a client's puts under write ids from its lanes, and settles those that stay unknown.
+"""Assigns write ids to a client's puts, and settles strong puts whose outcome is unknown.
 
-A put to a strong key whose outcome is unknown may still be on its way, for instance in the socket
-of a paused node. So before the client next reads or writes that key, it *settles* the put: it sends
-one more attempt, with a condition that never holds. Either the put has been applied by then, or
-this attempt makes it void (`dynamo_py.strong.register`). No clock is involved.
+If the outcome of a put to a strong key is unknown, the put may still be in transit, for example in
+the socket of a paused node. Before the client next reads or writes that key, it therefore *settles*
+the put: it sends one more attempt, with a condition that never holds. Either the put has been
+applied by then, or this attempt prevents it from ever being applied (see
+`dynamo_py.strong.register`). No clock is involved.
 """
 
 from __future__ import annotations
@@ -35,18 +36,19 @@ from dynamo_py.wire.messages import Message
 UNSETTLED_KEYS_MAX = 10_000
 """Maximum number of keys with unsettled puts that a client remembers. The oldest is evicted."""
 SETTLED_CONCURRENTLY = 32
-"""Maximum number of puts that the first call for a key settles at a time. Others take one."""
+"""Maximum number of puts that the first call for a key settles concurrently. Other calls for that
+key settle one put at a time."""
 NEW_IDS_MAX = 8
 """Maximum number of times that a put is sent again because its write id has expired."""
 
 _DECISIONS = (ConditionFailed, WriteExpired, InvalidRequest)
-"""Answers to a settling attempt after which the put cannot be applied any more."""
+"""Replies to a settling attempt which guarantee that the put cannot be applied later."""
 
 InParallel = Callable[[Callable[[], Coroutine[Any, Any, None]], int], Awaitable[None]]
 
 
 class Ask(Protocol):
-    """Sends a request with retries; returns the answer or raises the error."""
+    """A function that sends a request with retries, and returns the reply or raises the error."""
 
     def __call__(self, message: Message, /, *, timeout_s: float) -> Awaitable[Message]:
         """Send ``message``."""
@@ -54,23 +56,23 @@ class Ask(Protocol):
 
 
 class Writes:
-    """The puts of one client. Thread-safe."""
+    """Sends the puts of one client, and tracks those whose outcome is unknown. Thread-safe."""
 
     def __init__(self, random_id: Callable[[], bytes], monotonic: Callable[[], float]) -> None:
         """Both arguments are passed on to `Lanes`."""
         self.lanes = Lanes(random_id, monotonic)
         self._monotonic = monotonic
         self.unsettled: dict[bytes, OrderedDict[bytes, None]] = {}
-        """By strong key: the ids of the puts whose outcome is unknown, the next to settle first."""
+        """For each strong key, the ids of the puts whose outcome is unknown, in settling order."""
         self._first_settlers: dict[bytes, object] = {}
-        """By key: the call that settles several puts at a time."""
+        """For each key, the one call that may settle several puts concurrently."""
         self._unsent: set[bytes] = set()
         """The ids of puts that were cancelled while they waited for others to be settled."""
 
     async def put(self, ask: Ask, put: Put, timeout_s: float, *, is_change: bool = False) -> Stored:
-        """Send ``put`` under a new write id, which replaces the one that it has.
+        """Assign ``put`` a new write id, send it, and return the reply.
 
-        ``is_change`` says that the value was computed from the previous one.
+        ``is_change`` indicates that the value was computed from the key's previous value.
         """
         key, lanes = put.key, self.lanes
         if key.startswith(STRONG_KEYS):
@@ -89,14 +91,14 @@ class Writes:
             lanes.leave(lane, key, is_reusable=is_reusable)
 
     async def _put_strong(self, ask: Ask, put: Put, timeout_s: float) -> Stored:
-        began_s = self._monotonic()
+        started_s = self._monotonic()
         for _ in range(NEW_IDS_MAX):
             try:
                 return await self._send_strong(ask, put, timeout_s)
             except WriteExpired as error:
                 self.lanes.observe_time(error.now_ms)
                 now_s = self._monotonic()
-                timeout_s, began_s = timeout_s - (now_s - began_s), now_s
+                timeout_s, started_s = timeout_s - (now_s - started_s), now_s
                 if error.outcome == "unknown":
                     raise
         return await self._send_strong(ask, put, timeout_s)
@@ -139,9 +141,10 @@ class Writes:
     async def settle(
         self, ask: Ask, in_parallel: InParallel, message: Message, timeout_s: float
     ) -> float:
-        """Settle the puts of the key of ``message``; return the seconds left of ``timeout_s``.
+        """Settle all puts to the key of ``message``, and return the seconds left of ``timeout_s``.
 
-        Raises the error of a put that cannot be settled now. ``message`` must then not be sent.
+        If a put cannot be settled now, its error is raised, and the caller must not send
+        ``message``.
         """
         assert isinstance(message, Get | Put), "`must_settle_before` has said so"
         key, deadline = message.key, self._monotonic() + timeout_s
@@ -190,7 +193,8 @@ def _cannot_settle(error: DynamoError) -> DynamoError:
 def _take_turn(write_ids: OrderedDict[bytes, None]) -> bytes | None:
     """Return the first id and move it to the end, so that concurrent calls settle different puts.
 
-    The id stays until it is settled. So no call goes on too early, and none depends on another.
+    An id is removed only once its put is settled. As a result, no call proceeds too early, and no
+    call depends on another call's progress.
     """
     while write_ids:
         with suppress(KeyError, RuntimeError, StopIteration):  # Another thread is changing them.

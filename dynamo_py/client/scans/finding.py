@@ -1,4 +1,4 @@
-"""Finds values by a field that the bucket's properties have indexed."""
+"""`Bucket.find`: queries a secondary index, one page at a time."""
 
 from __future__ import annotations
 
@@ -19,26 +19,27 @@ from dynamo_py.wire.terms import term_of
 
 PAGE_KEYS_FIRST = 32
 PAGE_KEYS = 128
-"""How many a page has: few at first, so that they come soon."""
+"""Number of matches in a page. Pages start small and double, so the first matches arrive
+quickly."""
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(tuple[int, bytes]).decode
 
 
 class Anything(Enum):
-    """The type of `ANY`, so that type checkers can tell it from values."""
+    """The type of `ANY`, which lets type checkers distinguish it from real values."""
 
     ANY = "ANY"
 
 
 ANY: Final = Anything.ANY
-"""Whatever the field has."""
+"""The default argument of `Bucket.find`, which matches any value of the field."""
 
 
 def find_message(bucket: bytes, field: object, value: object, to: object, *, reverse: bool) -> Find:
-    """The question that the arguments of `Bucket.find` stand for; raises `InvalidRequest`.
+    """Build the request for the arguments of `Bucket.find`, or raise `InvalidRequest`.
 
-    ``bucket`` is what the routing keys of the bucket begin with.
+    ``bucket`` is the prefix of the bucket's routing keys.
     """
     if not isinstance(field, str) or not field:
         raise InvalidRequest(f'field: the name of an indexed field, such as "city", not {field!r}')
@@ -65,7 +66,7 @@ def _term(value: object) -> bytes:
 
 
 class Finding(Scanned):
-    """The values that have what is asked for, in the order of the field's."""
+    """An iterator over the matches of an index query, sorted by the indexed field."""
 
     def __init__(
         self,
@@ -81,19 +82,19 @@ class Finding(Scanned):
         self._asked = asked
         self._page_keys = PAGE_KEYS_FIRST if limit is None else min(limit + 1, PAGE_KEYS)
         self._start: bytes | None = b""
-        """Where the next page begins; None: that was all."""
+        """The position at which the next page starts, or None after the last page."""
         if cursor is not None:
             self._start = self._last = _read_cursor(asked, cursor)
 
     @property
-    def _is_read(self) -> bool:
+    def _is_exhausted(self) -> bool:
         return self._start is None
 
     def _cursor_after(self, last: bytes) -> str:
         packed = _encode((_digest(self._asked), last))
         return base64.urlsafe_b64encode(packed).rstrip(b"=").decode()
 
-    async def _read_on(self) -> None:
+    async def _fetch_next(self) -> None:
         left = Countdown(self._requests, self._left_s)
         asked = msgspec.structs.replace(
             self._asked, start=self._start or b"", limit=self._page_keys
@@ -103,9 +104,9 @@ class Finding(Scanned):
         finally:
             if self._left_s is not None:
                 self._left_s = left()
-        begin = len(asked.bucket)
+        prefix_length = len(asked.bucket)
         self._found += (
-            Found(key[begin:], record, page.now_ms, position, page.degraded)
+            Found(key[prefix_length:], record, page.now_ms, position, page.degraded)
             for key, record, position in zip(page.keys, page.records, page.positions, strict=True)
         )
         self._start = page.next_start
@@ -118,7 +119,8 @@ def _digest(asked: Find) -> int:
 
 
 def _read_cursor(asked: Find, cursor: str) -> bytes:
-    """The position that a cursor names; raises `InvalidRequest`."""
+    """Return the index position in a cursor. Raises `InvalidRequest` if it is not for this
+    query."""
     try:
         packed = base64.b64decode(f"{cursor}{'=' * (-len(cursor) % 4)}", b"-_", validate=True)
         digest, last = _decode(packed)

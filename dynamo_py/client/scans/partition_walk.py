@@ -19,7 +19,7 @@ CONCURRENT_PARTITIONS = 8
 
 
 class WalkedRange(NamedTuple):
-    """The keys of one partition that begin with one prefix."""
+    """The keys of one partition that start with one prefix."""
 
     number: int
     """Identifies the range among all ranges of a walk over the same prefixes."""
@@ -38,9 +38,10 @@ class WorkProgress(msgspec.Struct):
 
 OnProgress = Callable[[WorkProgress], object]
 Positions = Mapping[int, bytes | None]
-"""By range number: the key after which the walk resumes, or None if the range is complete."""
+"""For each range number, the key after which the walk resumes, or None if the range is complete."""
 Step = Callable[[WalkedRange, bytes], Awaitable[bytes | None]]
-"""Handles the page after a key. Returns the start of the next page, or None to end the range."""
+"""Handles the page that follows a given key. Returns the start of the next page, or None to end the
+range."""
 
 
 class PartitionWalk:
@@ -60,7 +61,7 @@ class PartitionWalk:
         self._concurrency = concurrency
         self._on_progress = on_progress
         self.progress = WorkProgress(requests.partitions)
-        """Steps may add to its ``keys``."""
+        """The walk's progress. Steps may add to its ``keys``."""
 
     async def run(self, step: Step, positions: Positions = MappingProxyType({})) -> None:
         """Call ``step`` for each page after ``positions``. Its first error ends the walk."""

@@ -1,7 +1,8 @@
-"""Which keys a scan reads, and the cursors that say how far one has come.
+"""The key range of a scan, and the cursors with which a scan can be resumed.
 
-In a sorted bucket the keys with the same text before their first ``/`` are a *group*: they lie in
-one partition, in order. Elsewhere a range only chooses keys, which come without order.
+In a sorted bucket, the keys that have the same text before their first ``/`` form a *group*, which
+is stored in order in one partition. Outside a group, a range only filters the keys, and they are
+returned in no particular order.
 """
 
 from __future__ import annotations
@@ -21,32 +22,32 @@ GROUP_END = b"/"
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(tuple[int, Annotated[int, msgspec.Meta(ge=1)], bytes]).decode
-"""A digest of the range, the number of partitions, and the key that was returned last."""
-_decode_released = msgspec.msgpack.Decoder(tuple[Annotated[int, msgspec.Meta(ge=0)], bytes]).decode
-"""Cursors before release 0.3: a partition, and the routing key after which its next page begins."""
-_RELEASED = b"\x92"
-"""Their first byte: an array of two."""
+"""Decodes a cursor: a digest of the range, the number of partitions, and the last key returned."""
+_decode_old = msgspec.msgpack.Decoder(tuple[Annotated[int, msgspec.Meta(ge=0)], bytes]).decode
+"""Decodes a cursor from before release 0.3: a partition, and the routing key to resume after."""
+_OLD_CURSOR_MARKER = b"\x92"
+"""The first byte of such an old cursor, which is MessagePack's marker for an array of two."""
 
 
 class ScanRange(NamedTuple):
-    """The routing keys that a scan reads."""
+    """The range of routing keys that a scan reads."""
 
     prefix: bytes
-    """What all of them begin with. Whoever may read such keys may scan the range."""
+    """The common prefix of all keys in the range. A scan needs the right to read this prefix."""
     low: bytes = b""
-    """The first one, or what comes before it; empty: there is no bound but the prefix."""
+    """The inclusive lower bound. If it is empty, only the prefix limits the range."""
     high: bytes = b""
-    """What comes after the last one; empty: there is no bound but the prefix."""
+    """The exclusive upper bound. If it is empty, only the prefix limits the range."""
     reverse: bool = False
 
     @property
     def bucket(self) -> bytes:
-        """What all routing keys of the bucket begin with."""
+        """The prefix of all routing keys in the bucket."""
         return self.prefix[: self.prefix.index(SEPARATOR) + 1]
 
     @property
     def is_in_group(self) -> bool:
-        """Whether all of them lie in one group, and so in one partition."""
+        """Whether the range lies within one group of a sorted bucket, and so in one partition."""
         return is_sorted(self.prefix) and GROUP_END in self.prefix[len(self.bucket) :]
 
 
@@ -58,17 +59,18 @@ def scan_range(
     *,
     reverse: bool = False,
 ) -> ScanRange:
-    """The range that the arguments of a scan stand for; raises `InvalidRequest`.
+    """Build the range for the arguments of `Bucket.scan`, or raise `InvalidRequest`.
 
-    ``bucket`` is what the routing keys of the bucket begin with.
+    ``bucket`` is the prefix of the bucket's routing keys.
     """
-    begin, low, high = key_bytes(prefix), key_bytes(start or b""), key_bytes(stop or b"")
+    key_prefix, low, high = key_bytes(prefix), key_bytes(start or b""), key_bytes(stop or b"")
     bounds = {name: key for name, key in (("start", low), ("stop", high)) if key}
     for name, key in bounds.items():
-        if not key.startswith(begin):
+        if not key.startswith(key_prefix):
             raise InvalidRequest(
                 f"{name} does not begin with the prefix: write"
-                f" scan({_shown(begin)}, {name}={_shown(begin + key)}), or leave the prefix out"
+                f" scan({_shown(key_prefix)}, {name}={_shown(key_prefix + key)}),"
+                " or leave the prefix out"
             )
     if high and low > high:
         raise InvalidRequest(
@@ -76,22 +78,23 @@ def scan_range(
             f" scan(start={_shown(high)}, stop={_shown(low)})"
         )
     if bounds and is_sorted(bucket):
-        begin = max(begin, _group_of(*bounds.values()), key=len)
-    if len(bounds) == 2:  # What lies between two keys begins with what both begin with.
-        begin = _common_start(low, high)
-    found = ScanRange(bucket + begin, low and bucket + low, high and bucket + high, reverse)
+        key_prefix = max(key_prefix, _group_of(*bounds.values()), key=len)
+    if len(bounds) == 2:  # Every key between the two bounds starts with their common prefix.
+        key_prefix = _common_prefix(low, high)
+    found = ScanRange(bucket + key_prefix, low and bucket + low, high and bucket + high, reverse)
     if reverse and not found.is_in_group:
-        raise _no_order(bucket, begin)
+        raise _no_order(bucket, key_prefix)
     return found
 
 
-def _common_start(one: bytes, other: bytes) -> bytes:
+def _common_prefix(one: bytes, other: bytes) -> bytes:
     pairs = enumerate(zip(one, other, strict=False))
     return one[: next((at for at, (a, b) in pairs if a != b), min(len(one), len(other)))]
 
 
 def _group_of(first: bytes, *others: bytes) -> bytes:
-    """What the keys of the group begin with in which all of these bounds lie."""
+    """Return the prefix of the group that contains all of these bounds, or raise
+    `InvalidRequest`."""
     group = first[: first.find(GROUP_END) + 1]
     if group and all(other.startswith(group) for other in others):
         return group
@@ -102,8 +105,8 @@ def _group_of(first: bytes, *others: bytes) -> bytes:
     )
 
 
-def _no_order(bucket: bytes, begin: bytes) -> InvalidRequest:
-    group = begin.partition(GROUP_END)[0] or b"ann"
+def _no_order(bucket: bytes, key_prefix: bytes) -> InvalidRequest:
+    group = key_prefix.partition(GROUP_END)[0] or b"ann"
     call = f"scan({_shown(group + GROUP_END)}, reverse=True)"
     if is_sorted(bucket):
         return InvalidRequest(f"reverse: only the keys of one group have an order: {call}")
@@ -122,18 +125,20 @@ def _shown(key: bytes) -> str:
 
 
 def cursor_after(requests: Asking, asked: ScanRange, last: bytes) -> str:
-    """The cursor of a scan that has returned the routing key ``last``; empty: none yet.
+    """Return a cursor that resumes a scan after the routing key ``last``, or at its start if empty.
 
-    It may stand in a URL. It holds whatever becomes of the key and of the nodes.
+    The cursor is URL-safe. It stays valid even if that key is deleted or the cluster's nodes
+    change.
     """
     packed = _encode((crc32(_encode(asked)), requests.partitions, last[len(asked.bucket) :]))
     return base64.urlsafe_b64encode(packed).rstrip(b"=").decode()
 
 
 def read_cursor(requests: Asking, asked: ScanRange, cursor: str) -> tuple[int, bytes]:
-    """Where a scan goes on: a partition, and the routing key after which; empty: at its begin.
+    """Return the position at which a scan resumes: a partition, and the last routing key returned.
 
-    Raises `InvalidRequest` for what is no cursor of this scan.
+    An empty key stands for the start of the partition. Raises `InvalidRequest` if ``cursor`` does
+    not belong to this scan.
     """
     found = _decoded(cursor)
     if len(found) == 2:
@@ -150,15 +155,15 @@ def read_cursor(requests: Asking, asked: ScanRange, cursor: str) -> tuple[int, b
     partition = requests.partition_of(last)
     if partitions == requests.partitions or asked.is_in_group:
         return partition, last
-    # The data has moved to a cluster that is divided in another way. What lay in the same partition
-    # comes again, rather than that some of it is missing.
+    # The data has moved to a cluster with a different number of partitions. Restart at the
+    # beginning of the old partition, because repeating keys is better than missing some.
     return partition - partition % max(1, requests.partitions // partitions), b""
 
 
 def _decoded(cursor: str) -> tuple[int, bytes] | tuple[int, int, bytes]:
     try:
         packed = base64.b64decode(f"{cursor}{'=' * (-len(cursor) % 4)}", b"-_", validate=True)
-        return _decode_released(packed) if packed[:1] == _RELEASED else _decode(packed)
+        return _decode_old(packed) if packed[:1] == _OLD_CURSOR_MARKER else _decode(packed)
     except (TypeError, ValueError, msgspec.MsgspecError):
         raise InvalidRequest("not a cursor: pass the cursor of an earlier scan") from None
 

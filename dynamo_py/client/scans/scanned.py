@@ -1,4 +1,4 @@
-"""What scans and finds return: an iterator that reads on as it is used."""
+"""The iterator that `Bucket.scan` and `Bucket.find` return. It fetches pages on demand."""
 
 from __future__ import annotations
 
@@ -14,27 +14,31 @@ from dynamo_py.wire.keys import text_or_bytes
 
 
 class Found(NamedTuple):
-    """A key that was read, and what a node has told of it."""
+    """One key in a page of results, with the data that the node returned for it."""
 
     key: bytes
-    """The key alone, without its bucket."""
+    """The key without its bucket prefix."""
     record: bytes
-    """The merged record; empty where only keys are asked for."""
+    """The encoded record, merged from the replicas. Empty if the scan requested only keys."""
     now_ms: int
-    """The time by which its values expire."""
+    """The node's time, which determines whether the record's values have expired."""
     position: bytes
-    """What a cursor names, to go on after it."""
+    """The position that a cursor stores in order to resume after this key."""
     degraded: bool
     """Whether acknowledged writes may be missing."""
 
 
 def key_of(found: Found) -> str | bytes:
-    """What a scan of keys returns."""
+    """Return the key as a `str` if it is valid UTF-8, and as `bytes` otherwise."""
     return text_or_bytes(found.key)
 
 
 class Scanned(ABC):
-    """An asynchronous iterator over the keys of a bucket, or over what `Bucket.get` returns."""
+    """An asynchronous iterator over the results of `Bucket.scan` or `Bucket.find`.
+
+    Each result is a key or a `Fetched`. Pages of results are fetched as you iterate, so any step
+    may raise a `DynamoError`.
+    """
 
     def __init__(
         self,
@@ -44,10 +48,10 @@ class Scanned(ABC):
         limit: int | None,
         timeout_s: float | None,
     ) -> None:
-        """``show`` says what to return for each; None: its key.
+        """``show`` converts each `Found` to the item to return. If it is None, keys are returned.
 
-        ``timeout_s`` is for all that it waits for nodes, and not for what happens between two keys;
-        without it each page has the usual time.
+        ``timeout_s`` limits the total time spent waiting for nodes, excluding the time between two
+        items. If it is None, each page gets the default timeout.
         """
         if limit is not None and not (type(limit) is int and limit > 0):
             raise InvalidRequest(f"limit: a whole number from 1 on, not {limit!r}; None: no limit")
@@ -56,35 +60,35 @@ class Scanned(ABC):
         self._keys_left = limit
         self._left_s = timeout_s
         self._last = b""
-        """The position that was returned last."""
+        """The position of the last item that was returned."""
         self._found: deque[Found] = deque()
-        """What comes next."""
+        """Items that have been fetched but not yet returned."""
         self._is_degraded = False
 
     @property
     def cursor(self) -> str | None:
-        """Pass it to a later scan to go on after the last key returned. None when none is left.
+        """A string that you can pass to a later scan to resume after the last key returned, or None
+        if no keys are left.
 
-        It has letters, digits, ``-`` and ``_`` alone.
+        It contains only letters, digits, ``-`` and ``_``, so it is safe to use in a URL.
         """
-        return None if not self._found and self._is_read else self._cursor_after(self._last)
+        return None if not self._found and self._is_exhausted else self._cursor_after(self._last)
 
     @property
     def degraded(self) -> bool:
-        """Whether acknowledged keys may be missing in what was read so far: too few replicas have
-        answered that have them all.
-        """
+        """Whether the results so far may be missing acknowledged keys, because too few in-sync
+        replicas replied."""
         return self._is_degraded
 
     if not TYPE_CHECKING:
         __iter__ = __next__ = needs_async("async for key in bucket.scan():")
 
     def __aiter__(self) -> Scanned:
-        """The scan itself."""
+        """Return the iterator itself."""
         return self
 
     async def __anext__(self) -> Any:
-        """The next key, or what `Bucket.get` would return for it."""
+        """Return the next key, or its `Fetched` if values were requested."""
         found = await self._next()
         if found is None:
             raise StopAsyncIteration
@@ -93,9 +97,9 @@ class Scanned(ABC):
     async def _next(self) -> Found | None:
         if self._keys_left == 0:
             return None
-        # One more than is returned, so that `cursor` knows whether anything follows.
-        while len(self._found) < 2 and not self._is_read:
-            await self._read_on()
+        # Buffer one extra item, so that `cursor` knows whether more items follow.
+        while len(self._found) < 2 and not self._is_exhausted:
+            await self._fetch_next()
         if not self._found:
             return None
         found = self._found.popleft()
@@ -106,20 +110,20 @@ class Scanned(ABC):
 
     @property
     @abstractmethod
-    def _is_read(self) -> bool:
-        """Whether there is nothing left to read."""
+    def _is_exhausted(self) -> bool:
+        """Whether the last page has been fetched."""
 
     @abstractmethod
     def _cursor_after(self, last: bytes) -> str:
-        """The cursor to go on after this position; empty: from the beginning."""
+        """Return the cursor that resumes after the position ``last``, or at the start if empty."""
 
     @abstractmethod
-    async def _read_on(self) -> None:
-        """Read a page."""
+    async def _fetch_next(self) -> None:
+        """Fetch the next page into the buffer."""
 
 
 async def keys_left(scan: Scanned, timeout_s: float | None) -> list[str | bytes]:
-    """The keys that are left in ``scan``, read within ``timeout_s`` if it is given."""
+    """Return all remaining keys of ``scan``, reading them within ``timeout_s`` if it is given."""
     if timeout_s is not None:
         scan._left_s = timeout_s if scan._left_s is None else min(timeout_s, scan._left_s)
     keys = []

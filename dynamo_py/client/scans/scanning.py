@@ -1,7 +1,8 @@
-"""Scans: the keys of a bucket, and their values, partition by partition and page by page.
+"""`Bucket.scan`: reads a bucket's keys and values, partition by partition and page by page.
 
-Partitions are read ahead, several at once, and returned in their order: so one key says how far a
-scan has come. Nothing is read while nobody asks for the next key.
+Several partitions are prefetched concurrently, but their keys are returned in partition order, so a
+single key identifies the scan's position. Requests are sent only while the caller is waiting for
+the next key.
 """
 
 from __future__ import annotations
@@ -17,24 +18,25 @@ from dynamo_py.wire.client import values as wire
 
 PAGE_KEYS_FIRST = 32
 PAGE_KEYS = 200
-"""How many keys a page has. Pages start smaller and double, so that the first keys come soon."""
-PARTITIONS_AT_ONCE = 16
-"""At first one is read, then four: that shows how large its values are."""
+"""Number of keys in a page. Pages start small and double, so that the first keys arrive quickly."""
+CONCURRENT_PARTITIONS_MAX = 16
+"""Maximum number of partitions that are read concurrently. A scan starts with one partition and
+then four, to find out how large the values are."""
 AHEAD_KEYS_MAX = 1000
 AHEAD_BYTES_MAX = 8 * 1024 * 1024
-"""No further partition is read ahead while so many keys, or bytes of records, wait for their turn.
-A page of records has up to 4 MiB and one value more: once one was large, fewer are read at once."""
+"""Prefetching stops while this many keys, or bytes of records, are buffered. A page of records
+holds up to 4 MiB plus one value, so fewer partitions are read concurrently after a large page."""
 
 
 class _Page(NamedTuple):
     found: list[Found]
     size_bytes: int
     next_start: bytes | None
-    """Where the next page of the partition begins; None at its end."""
+    """The position at which the partition's next page starts, or None after its last page."""
 
 
 class BucketScan(Scanned):
-    """The keys of a range."""
+    """An iterator over a range of keys in one bucket."""
 
     def __init__(
         self,
@@ -46,12 +48,13 @@ class BucketScan(Scanned):
         cursor: str | None = None,
         timeout_s: float | None = None,
     ) -> None:
-        """With ``show`` whole records are read, and it says what to return for each."""
+        """If ``show`` is given, whole records are read, and it converts each to the item to
+        return."""
         super().__init__(requests, show=show, limit=limit, timeout_s=timeout_s)
         self._range = asked
         self._page_keys = min(PAGE_KEYS, PAGE_KEYS_FIRST if limit is None else limit + 1)
         self._partition, self._start = 0, b""
-        """Where the next page begins."""
+        """The partition and key at which the next page starts."""
         self._partitions_end = requests.partitions
         if cursor is not None:
             self._partition, self._start = read_cursor(requests, asked, cursor)
@@ -60,22 +63,22 @@ class BucketScan(Scanned):
             self._partition = requests.partition_of(asked.prefix)
             self._partitions_end = self._partition + 1
         self._ahead: dict[int, _Page] = {}
-        """By partition, the first pages of those that follow."""
+        """The prefetched first page of each upcoming partition."""
         self._ahead_keys = self._ahead_bytes = 0
-        """What these have."""
+        """The total keys and bytes in the prefetched pages."""
         self._largest_bytes = 0
         """The size of the largest page so far."""
-        self._at_once = 1
+        self._concurrency = 1
 
     @property
-    def _is_read(self) -> bool:
+    def _is_exhausted(self) -> bool:
         return self._partition >= self._partitions_end
 
     def _cursor_after(self, last: bytes) -> str:
         return cursor_after(self._requests, self._range, last and self._range.bucket + last)
 
-    async def _read_on(self) -> None:
-        """Take up what follows, and read it before unless that is done."""
+    async def _fetch_next(self) -> None:
+        """Move the next pages to the buffer, fetching them first unless they were prefetched."""
         if self._partition not in self._ahead:
             await self._read_ahead()
         while (page := self._ahead.pop(self._partition, None)) is not None:
@@ -88,10 +91,11 @@ class BucketScan(Scanned):
             self._partition, self._start = self._partition + 1, b""
 
     async def _read_ahead(self) -> None:
-        """Read a page of the partition whose turn it is, and of others until these are enough."""
+        """Fetch the current partition's next page, and prefetch later partitions up to the
+        limits."""
         turn, left = self._partition, Countdown(self._requests, self._left_s)
-        count = 1 if self._has_enough else self._at_once
-        goes_on = count == PARTITIONS_AT_ONCE > 1
+        count = 1 if self._has_enough else self._concurrency
+        keeps_prefetching = count == CONCURRENT_PARTITIONS_MAX > 1
         waiting = (each for each in range(turn, self._partitions_end) if each not in self._ahead)
 
         async def read_in_turn() -> None:
@@ -102,7 +106,7 @@ class BucketScan(Scanned):
                 self._ahead_keys += len(page.found)
                 self._ahead_bytes += page.size_bytes
                 self._largest_bytes = max(self._largest_bytes, page.size_bytes)
-                if not goes_on or self._has_enough:
+                if not keeps_prefetching or self._has_enough:
                     break
 
         try:
@@ -112,7 +116,7 @@ class BucketScan(Scanned):
                 self._left_s = left()
         self._page_keys = min(PAGE_KEYS, self._page_keys * 2)
         fitting = max(1, AHEAD_BYTES_MAX // max(1, self._largest_bytes))
-        self._at_once = min(PARTITIONS_AT_ONCE, 4 * self._at_once, fitting)
+        self._concurrency = min(CONCURRENT_PARTITIONS_MAX, 4 * self._concurrency, fitting)
 
     @property
     def _has_enough(self) -> bool:
@@ -138,9 +142,9 @@ class BucketScan(Scanned):
         page = await ask_for(self._requests, message, timeout_s=timeout_s)
         self._is_degraded |= page.degraded
         records = records_in(page) if message.with_records else [b""] * len(page.keys)
-        begin = len(asked.bucket)
+        prefix_length = len(asked.bucket)
         found = [
-            Found(key[begin:], record, page.now_ms, key[begin:], page.degraded)
+            Found(key[prefix_length:], record, page.now_ms, key[prefix_length:], page.degraded)
             for key, record in zip(page.keys, records, strict=True)
         ]
         return _Page(found, sum(map(len, records)), page.next_start)

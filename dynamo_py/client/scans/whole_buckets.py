@@ -1,7 +1,7 @@
 """Counts, reads and deletes whole buckets, partition by partition and page by page.
 
-The client drives both: a node never works at more than one page for it, and an interrupted call
-leaves nothing behind that would go on.
+The client drives the work. Each request makes a node process only one page, so an interrupted call
+leaves no work running on the nodes.
 """
 
 from __future__ import annotations
@@ -17,22 +17,25 @@ from dynamo_py.errors import ConditionFailed, DynamoError, QuorumNotMet, WrongSt
 from dynamo_py.wire.client import values as wire
 from dynamo_py.wire.client.buckets import CountKeys, is_strong
 
-DELETES_AT_ONCE = 16
-"""Deletes in flight in each partition, of keys that a node has left to the client."""
+CONCURRENT_DELETES = 16
+"""Maximum number of concurrent deletes per partition, for keys that a node leaves to the client."""
 PAGE_KEYS = 128
-"""Keys of a page that a node deletes at once. It begins all before it does anything else."""
+"""Number of keys that a node deletes per page. It starts all of these deletes before other work."""
 MAJORITY = wire.Quorum(wire.MAJORITY)
-"""Of all requests that drop a bucket. With its own quorums, such as r=1, keys could be missed."""
+"""The quorum for dropping a bucket. The bucket's own quorums, such as r=1, could miss keys."""
 
 RECORDS_PAGE_KEYS = 200
 RECORDS_PAGE_S = 10.0
-"""How long a page of whole records may take before it is asked for again."""
+"""Timeout for one page of whole records, after which the page is requested again."""
 BEHIND_PAUSE_S = 1.0
-"""How long it takes at most until a page is read again whose replicas were down or behind."""
+"""Maximum pause before a page is read again because its replicas were down or out of date."""
 
 
 class BucketSize(msgspec.Struct):
-    """What readers see of a bucket: keys, and the bytes of keys and values, each counted once."""
+    """The number of readable keys in a bucket, and the total bytes of those keys and their values.
+
+    Each key is counted once, regardless of its number of replicas.
+    """
 
     keys: int = 0
     bytes: int = 0
@@ -43,13 +46,13 @@ class BucketSizes(msgspec.Struct):
 
     by_bucket: dict[str, BucketSize] = msgspec.field(default_factory=dict)
     uncounted_partitions: int = 0
-    """Partitions of which no copy could be counted, since all their nodes are down."""
+    """The number of partitions that could not be counted because all of their nodes are down."""
 
 
 async def count_buckets(
     requests: Requests, *, timeout_s: float, names_only: bool, on_progress: OnProgress | None
 ) -> BucketSizes:
-    """Count the keys of all buckets; ``timeout_s`` is for each request."""
+    """Count the keys of all buckets. ``timeout_s`` applies to each request."""
     found, walk = BucketSizes(), PartitionWalk(requests, [b""], on_progress=on_progress)
 
     async def count(part: WalkedRange, start: bytes) -> bytes | None:
@@ -71,18 +74,25 @@ class RecordPages:
     """Reads pages of whole records from a majority, for a backup, an export or a comparison."""
 
     def __init__(self, requests: Requests, *, wait_s: float, is_background: bool = True) -> None:
-        """Replicas that are down or behind are waited for, until ``wait_s`` seconds have passed
-        without a page. Nodes slow down ``is_background`` pages in favour of other requests."""
+        """Wait for replicas that are down or out of date, for up to ``wait_s`` without progress.
+
+        With ``is_background``, nodes give the pages a lower priority than other requests.
+        """
         self._is_background = is_background
         self._requests = requests
         self._wait_s = wait_s
         self._waits_until_s = requests.monotonic() + wait_s
         self.is_degraded = False
-        """Whether a page may lack acknowledged writes. Replicas that are behind are not waited for
-        again then: what they lack may be on a node that does not come back."""
+        """Whether a page may have missed acknowledged writes. Once this is set, the reader no
+        longer waits for outdated replicas, because the missing writes may be on a node that never
+        returns."""
 
     async def read(self, partition: int, prefix: bytes, start: bytes) -> wire.ScanPage:
-        """The next page of the keys that begin with ``prefix``; raises what ends the waiting."""
+        """Return the page of keys with ``prefix`` that follows ``start``.
+
+        Retryable errors are retried until ``wait_s`` has passed. Other errors are raised
+        immediately.
+        """
         requests = self._requests
         while True:
             scan = wire.Scan(
@@ -114,7 +124,7 @@ class RecordPages:
 
 
 def records_in(page: wire.ScanPage) -> list[bytes]:
-    """The records that were asked for; raises `WrongState` if the node sends none."""
+    """Return a page's records. Raises `WrongState` if the node is too old to send them."""
     if len(page.records) != len(page.keys):
         raise WrongState("a node is of an older release, which sends no records: upgrade it")
     return page.records
@@ -123,14 +133,15 @@ def records_in(page: wire.ScanPage) -> list[bytes]:
 async def delete_keys(
     requests: Requests, prefix: bytes, *, timeout_s: float, on_progress: OnProgress | None = None
 ) -> int:
-    """Delete the routing keys that begin with ``prefix``, and return their number.
+    """Delete the routing keys that start with ``prefix``, and return how many were deleted.
 
-    Each key is deleted with the context that the scan has found, so a concurrent write survives.
-    Replicas that are behind are waited for, for ``timeout_s`` seconds. After that the keys that
-    were found are deleted, and `QuorumNotMet` says that others may be left.
+    Each key is deleted with the context that the scan found, so a concurrent write survives. The
+    call waits up to ``timeout_s`` seconds for outdated replicas to catch up. If they do not, it
+    deletes the keys that it has found, and raises `QuorumNotMet` to report that other keys may
+    remain.
     """
     walk = PartitionWalk(requests, [prefix], on_progress=on_progress)
-    doubtful: set[int] = set()
+    incomplete: set[int] = set()
     waits_until_s: dict[int, float] = {}
 
     async def delete(part: WalkedRange, start: bytes) -> bytes | None:
@@ -147,8 +158,8 @@ async def delete_keys(
             deletes=True,
         )
         page = await ask_for(requests, message, timeout_s=timeout_s)
-        # A node leaves strong keys to the client, and all keys if it is of release 0.2, is no
-        # primary, or has reached too few replicas.
+        # A node leaves strong keys for the client to delete. It leaves all keys to the client if it
+        # runs release 0.2, is not a primary, or has reached too few replicas.
         if len(page.contexts) != len(page.keys):
             raise WrongState("a node of release 0.1 cannot help with this: upgrade it first")
         rest = list(zip(page.keys, page.contexts, strict=True))
@@ -156,17 +167,17 @@ async def delete_keys(
         walk.progress.keys += deleted
         if not page.degraded:
             del waits_until_s[partition]
-        elif not doubtful and requests.monotonic() < waits_until_s[partition]:
+        elif not incomplete and requests.monotonic() < waits_until_s[partition]:
             await requests.pause(BEHIND_PAUSE_S)
             return start
         else:
-            doubtful.add(partition)
+            incomplete.add(partition)
         return page.next_start
 
     await walk.run(delete)
-    if doubtful:
+    if incomplete:
         raise QuorumNotMet(
-            f"keys may be left in {len(doubtful)} of {requests.partitions} partitions, where too"
+            f"keys may be left in {len(incomplete)} of {requests.partitions} partitions, where too"
             " few replicas have caught up: do it again after"
             " `dyn-cli cluster wait --for hints,sync`",
             required=2,
@@ -183,8 +194,9 @@ async def delete_each(
 ) -> int:
     """Delete routing keys, each with its context, and return how many were deleted.
 
-    ``if_unchanged`` spares keys that were written since their context was read. Otherwise the
-    delete becomes a sibling of such a write, and hides it if the last write wins.
+    With ``if_unchanged``, keys that were written since their context was read are skipped.
+    Otherwise, the tombstone becomes a sibling of the new write, and hides it if the bucket uses
+    last-write-wins.
     """
     seen, deleted = iter(keys), 0
 
@@ -195,10 +207,10 @@ async def delete_each(
             put = wire.Put(key, None, context, b"", 0, quorum, requests.ring_digest)
             if if_unchanged and not is_strong(key):  # Strong deletes are conditional anyway.
                 put = msgspec.structs.replace(put, if_unchanged=True)
-            with suppress(ConditionFailed):  # Somebody has written it since.
+            with suppress(ConditionFailed):  # The key was written after it was read.
                 await requests.writes.put(requests.ask, put, timeout_s)
                 deleted += 1
 
     if keys:
-        await requests.in_parallel(delete_in_turn, min(DELETES_AT_ONCE, len(keys)))
+        await requests.in_parallel(delete_in_turn, min(CONCURRENT_DELETES, len(keys)))
     return deleted

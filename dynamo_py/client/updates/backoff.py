@@ -8,13 +8,13 @@ PAUSE_S_MIN = 0.004
 PAUSE_S_MAX = 0.5
 ATTEMPTS_PER_PAUSE_MAX = 16
 """If attempts are slow, a pause may exceed `PAUSE_S_MAX` and last as long as this many attempts.
-Otherwise distant clients could never spread out far enough to miss each other."""
+Otherwise, distant clients could never spread out enough to avoid conflicts."""
 TIMEOUT_SHARE_MAX = 1 / 4
-"""Maximum share of the remaining timeout that one pause takes, so that several attempts remain."""
+"""Maximum fraction of the remaining timeout for one pause, so that several attempts still fit."""
 RESERVE_S_MAX = 0.25
-"""Upper bound of `reserve_s`, because one slow attempt says little about the next one."""
+"""Upper bound of `reserve_s`, because one slow attempt is a poor predictor of the next."""
 WRITE_MARGIN = 1.25
-"""Factor by which a write is expected to take longer than the previous ones, at most."""
+"""Safety factor: a write is expected to take at most this many times as long as recent writes."""
 
 
 def pause_s_max(conflicts: int, attempt_s: float, left_s: float) -> float:
@@ -37,10 +37,10 @@ def reserve_s(attempt_s: float) -> float:
 
 
 def write_reserve_s(last_writes_s: tuple[float, float], timeout_s: float) -> float:
-    """Return the time that must remain to start a write, given how long the last two took.
+    """Return the time that must remain to start a write, given how long the last two writes took.
 
-    Two slow writes in a row indicate a slow network. A call with more than half of its
-    ``timeout_s`` left always tries, so that an outdated measurement gets replaced.
+    Two slow writes in a row indicate a slow network. A call that has more than half of its
+    ``timeout_s`` left always tries the write, so that an outdated measurement gets replaced.
     """
     needed_s = WRITE_MARGIN * min(last_writes_s)
     if needed_s > ATTEMPT_S_MIN:  # One attempt gets only a share of the remaining time.

@@ -47,15 +47,15 @@ from dynamo_py.resolve import Resolver
 from dynamo_py.wire.client import values as wire
 
 TICK_S = 0.001
-"""Added to a wait for the timeout, so that rounding cannot end the wait too early."""
+"""Added to a wait that should last until the timeout, so that rounding cannot end it early."""
 MERGE_PAUSE_S = 0.02
-"""The first upper bound of the pause between merges of siblings; it doubles each time."""
+"""Initial upper bound of the pause between attempts to merge siblings. It doubles each time."""
 ABANDONED_POLL_S = 0.05
 """Maximum interval at which a get checks whether the write of a cancelled update has ended."""
 
 
 class _Delete(Enum):
-    """The type of `DELETE`, by which type checkers tell it from values."""
+    """The type of `DELETE`, which lets type checkers distinguish it from real values."""
 
     DELETE = "DELETE"
 
@@ -64,11 +64,11 @@ DELETE: Final = _Delete.DELETE
 """Return this from the function that you pass to `Bucket.update` to delete the key."""
 
 _changing: ContextVar[Ticket | None] = ContextVar("changing", default=None)
-"""The update whose function is running in this thread."""
+"""The update whose ``change`` function is currently running in this thread or task."""
 
 
 class SendWrite(Protocol):
-    """Sends a put or, without ``data``, a delete."""
+    """A function that sends a put, or a delete if ``data`` is None."""
 
     def __call__(
         self,
@@ -81,12 +81,12 @@ class SendWrite(Protocol):
         ttl_ms: int,
         is_change: bool,
     ) -> Awaitable[Stored]:
-        """With ``is_change``, raises `ConditionFailed` if the key was written since ``context``."""
+        """With ``is_change``, raise `ConditionFailed` if the key was written since ``context``."""
         ...
 
 
 class Target(Struct, frozen=True):
-    """The key to update, and how its `Bucket` reads and writes it."""
+    """The key to update, and the functions with which its `Bucket` reads and writes it."""
 
     key: str | bytes
     routing_key: bytes
@@ -121,12 +121,14 @@ class Update:
         self._timeout_s = timeout_s
         self._ticket = Ticket(self._left)
         self._error: Exception | None = None
-        """The exception that the function raised for a draft, which is not yet stored."""
+        """The exception that ``change`` raised for a draft. It is re-raised once the draft is
+        stored."""
 
     async def run(self, *, merges_siblings: bool) -> Stored:
         """Apply the change exactly once, and return the result of the write."""
         ticket, outer = self._ticket, _changing.get()
-        # An update from inside a function must not wait: the outer update holds a turn.
+        # An update called from inside another update's function must not queue, because the outer
+        # update holds the turn.
         is_nested = outer is not None and outer.changing_since_s != math.inf
         self._queues.join(self._target.routing_key, ticket, is_private=is_nested)
         try:
@@ -137,7 +139,7 @@ class Update:
                 elif step is NextStep.WAIT:
                     await self._wait()
                 elif len(ticket.queue.round.members) > 1:
-                    await self._requests.run_to_end(self._write)  # The others depend on it.
+                    await self._requests.run_to_end(self._write)  # Other updates share this write.
                 else:
                     await self._write()
         except BaseException:
@@ -151,7 +153,7 @@ class Update:
         try:
             return await self._merge_siblings(done)
         except DynamoError as error:
-            # The update was written, whatever failed after that.
+            # The update itself was written, even though merging the siblings failed.
             raise with_final_outcome(error, has_earlier_attempt=True) from None
 
     def _result(self) -> Stored:
@@ -164,7 +166,7 @@ class Update:
             assert result is not None, "the round has ended"
             return result
         finally:
-            # The traceback leads to this object, and a cycle would keep the values in memory.
+            # The traceback refers to this object, and that cycle would keep the values in memory.
             result = error = self._ticket.result = self._error = None
 
     async def _wait(self) -> None:
@@ -175,13 +177,14 @@ class Update:
         elif not left_s and ticket.queue.expire(ticket):
             raise self._timed_out()
         else:
-            # Past its timeout, an update still waits for a write that contains its change.
+            # Even after its timeout, an update waits for a write in flight that contains its
+            # change.
             await ticket.wakeup.wait(min(left_s + TICK_S, STALL_S) if left_s else STALL_S)
             if ticket.step is NextStep.WAIT:
                 ticket.queue.skip_stalled()
 
     async def _take_turn(self) -> Stored | None:
-        """Apply the function. Returns a result if the update ends here, with nothing to write."""
+        """Apply the user's function. Return a result only if the update ends without a write."""
         ticket = self._ticket
         queue = ticket.queue
         current = queue.round
@@ -213,7 +216,7 @@ class Update:
         return None
 
     async def _back_off(self, current: Round) -> None:
-        """Pause after a conflict; raises `DeadlineExceeded` if no time is left for an attempt."""
+        """Pause after a conflict. Raises `DeadlineExceeded` if no time is left for an attempt."""
         queue = self._ticket.queue
         if current.draft is not None:
             return
@@ -224,7 +227,7 @@ class Update:
             await self._requests.pause(pause_s)
 
     def _is_too_late_to_write(self) -> bool:
-        """Whether the timeout would cut off the write, and with it the changes of other members."""
+        """Return whether the timeout would cut off the write, including other updates' changes."""
         last_writes_s = self._ticket.queue.last_writes_s
         return self._left() <= backoff.write_reserve_s(last_writes_s, self._timeout_s or TIMEOUT_S)
 
@@ -234,7 +237,7 @@ class Update:
         return expected(wire.Fetched, await requests.ask(message, timeout_s=self._left()), message)
 
     def _change_stored(self, found: Fetched) -> Draft | None:
-        """Return the draft that the function makes of ``found``; None if there is no change."""
+        """Apply the user's function to the stored value. Return the draft, or None if unchanged."""
         _refuse_data_type(found)
         if self._target.is_strong and len(found.siblings) > 1 and not found.are_equal:
             raise strong.siblings_from_before(found.key, len(found.siblings))
@@ -244,9 +247,12 @@ class Update:
         return self._draft(value, _ttl_ms_of(found), found.context.data)
 
     def _change_draft(self, draft: Draft) -> Draft | None:
-        """As `_change_stored`, for the result of the previous member of the round."""
+        """Apply the user's function to the previous update's draft, and return the new draft.
+
+        Returns None if there is nothing to change, or if the function raised an exception.
+        """
         try:
-            # Decoding gives the function a value of its own, exactly as a read would.
+            # Decoding gives the function its own copy of the value, exactly as a read would.
             before = None if draft.data is None else self._target.codec.decode(draft.data)
             value = _checked(self._change(before))
             if value is DELETE and draft.data is None:
@@ -295,7 +301,8 @@ class Update:
     async def _merge_siblings(self, done: Stored) -> Stored:
         """Put the merged value until the key has no siblings, or another client has merged them.
 
-        Only nodes before release 0.3 leave any: they put a changed value beside another one.
+        This is needed only for nodes before release 0.3, which store a conflicting update as a
+        sibling instead of rejecting it.
         """
         key, pause_s = self._target.key, MERGE_PAUSE_S
         while done.siblings_count > 1:
@@ -332,9 +339,10 @@ class Update:
 async def wait_for_abandoned(
     requests: Requests, queues: UpdateQueues, key: bytes, timeout_s: float
 ) -> float:
-    """Wait until no cancelled update of ``key`` is being written; return the seconds left.
+    """Wait until no cancelled update of ``key`` is being written, and return the seconds left.
 
-    A get of a strong key that does not show a cancelled change promises that it is never applied.
+    A get of a strong key needs this for its guarantee: if the get does not show a cancelled change,
+    that change will never be applied.
     """
     has_ended = queues.abandoned_write(key)
     if has_ended is None:
@@ -366,7 +374,7 @@ def _may_be_changed(key: str | bytes) -> NodeUnavailable:
 
 
 def _ttl_ms_of(found: Fetched) -> int:
-    """Return the longest remaining lifetime of the values; 0 if one of them never expires."""
+    """Return the longest remaining TTL of the values, or 0 if any of them never expires."""
     left = [sibling.ttl for sibling in found.siblings]
     return 0 if None in left else ttl_ms(max(filter(None, left), default=None))
 

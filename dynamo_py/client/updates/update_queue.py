@@ -2,7 +2,7 @@
 
 Concurrent compare-and-set loops waste work: every attempt has one winner, so n updates need about
 n²/2 attempts. A plain queue avoids that, but still needs one read and one durable write for each
-update. So updates that wait share a *round*:
+update. Waiting updates therefore share a *round*, of which they are the *members*:
 
 1. The first update in the queue reads the key and applies its function. The result is the *draft*.
 2. It passes the *turn* to the waiting updates, and each applies its function to the draft. Every
@@ -11,15 +11,15 @@ update. So updates that wait share a *round*:
    ends before any member's timeout.
 4. All members get the result of that write. After a conflict they return to the head of the queue.
 
-An update that is alone forms a round of one, and never waits.
+An update without competitors forms a round by itself, and never waits.
 
-Two rules keep this equivalent to updates that run one after the other:
+Two rules make this equivalent to running the updates one after the other:
 
-- An update that writes nothing (its function raised, for example) may only report a value that the
-  key really had during the call. If it saw a draft, it waits until the draft is stored. If it saw a
-  read, that read must have started after the call did.
+- An update that writes nothing (because its function raised, for example) may only report a value
+  that the key really had during the call. If it saw a draft, it waits until the draft is stored. If
+  it saw a read, that read must have started after the call did.
 - If a member leaves before the write is sent, the draft contains a change that must not be stored.
-  The round is void, and the other members start again.
+  The round is then *void*, and the other members start again.
 
 A queue exists only while an update of its key is running. All methods are thread-safe.
 """
@@ -46,13 +46,13 @@ MEMBERS_MAX = 256
 GATHER_S_MAX = 0.1
 """Maximum time for which a round admits members, which matters if their functions are slow."""
 GATHER_SHARE_MAX = 1 / 4
-"""Maximum share of the first member's remaining timeout that is spent admitting members."""
+"""Maximum fraction of the first member's remaining timeout that is spent admitting members."""
 TIMEOUT_RATIO_MAX = 2.0
 """Updates share a round only if their remaining timeouts differ by at most this factor, so that a
 call with a short timeout cannot cut off the write of a call with a long one."""
 STALL_S = 1.0
-"""The queue goes on without an update whose function runs for longer than this. The function may be
-waiting for another thread that is itself in the queue."""
+"""If an update's function runs for longer than this, the queue continues without that update. This
+prevents a deadlock if the function waits for another thread that is itself in the queue."""
 
 
 class NextStep(Enum):
@@ -60,7 +60,8 @@ class NextStep(Enum):
 
     WAIT = auto()
     CHANGE = auto()
-    """Apply the function to the draft; if there is none, to the round's read."""
+    """Apply the function to the round's draft or, if there is none yet, to the value that was
+    read."""
     WRITE = auto()
     DONE = auto()
 
@@ -84,15 +85,15 @@ class Ticket:
     step = NextStep.WAIT
     wakeup: Wakeup | None = None
     changing_since_s = math.inf
-    """When its function was called; infinite unless the function is running."""
+    """The time at which the update's function was called, or infinity if it is not running."""
     has_changed = False
-    """Whether the current draft contains its change."""
+    """Whether the current draft contains this update's change."""
     changes_seen = 0
-    """The number of changes in the draft after its turn."""
+    """The number of changes in the draft after this update's turn."""
     is_solitary = False
-    """Whether it needs a round of its own."""
+    """Whether this update must be written in a round of its own."""
     result: Stored | DynamoError | None = None
-    """The result of its round's write, once the step is `NextStep.DONE`."""
+    """The result of the round's write, once the step is `NextStep.DONE`."""
 
     def __init__(self, left: Callable[[], float]) -> None:
         """``left`` returns the remaining timeout in seconds."""
@@ -106,7 +107,7 @@ class Ticket:
 
 
 class Round:
-    """One read, the changes of several updates, and one write."""
+    """A batch of updates of one key that share one read and one write."""
 
     backs_off = False
     """Whether to pause before the read, because the previous round had a conflict."""
@@ -131,7 +132,7 @@ class Round:
 
 
 class _Table:
-    """The queues of one process. After a fork, the parent's threads and lock are unusable."""
+    """The update queues of one process. A forked child cannot use its parent's threads or lock."""
 
     def __init__(self, monotonic: Callable[[], float]) -> None:
         self.monotonic = monotonic
@@ -175,10 +176,13 @@ class KeyQueue:
             self._waiting[ticket] = None
 
     def changed(self, ticket: Ticket, draft: Draft | None) -> None:
-        """Add the update that has the turn to the round. ``draft`` is None if it writes nothing."""
+        """Add the update that has the turn to the round, after its function has run.
+
+        ``draft`` is the function's result, or None if the update has nothing to write.
+        """
         with self._table.lock:
             ticket.changing_since_s = math.inf
-            if ticket.queue is not self:  # It stalled, and was moved to a queue of its own.
+            if ticket.queue is not self:  # It stalled, and was moved to a private queue.
                 ticket.queue.changed(ticket, draft)
                 return
             current = self.round
@@ -214,7 +218,7 @@ class KeyQueue:
     def stored(self, result: Stored, superseded: Callable[[], Stored]) -> None:
         """End the round after a successful write.
 
-        The last change gets ``result``. All earlier ones get ``superseded()``.
+        The update that made the last change gets ``result``. Earlier updates get ``superseded()``.
         """
         with self._table.lock:
             members, self.round.members = self.round.members, []
@@ -235,8 +239,8 @@ class KeyQueue:
             assert current.sent_s is not None, "the write was started"
             now_s = self._table.monotonic()
             if current.sent_s - current.invited_s > now_s - current.sent_s:
-                # Gathering took longer than writing. Such a round would always lose against a
-                # client that makes single updates.
+                # Collecting the changes took longer than writing them. Such a round would always
+                # lose against a client that makes single updates.
                 self._shrink_rounds()
             self.conflicts += 1
             following = Round()
@@ -247,12 +251,13 @@ class KeyQueue:
             self._end_round(following)
 
     def failed(self, error: Callable[[], DynamoError], *, is_applied_maybe: bool) -> None:
-        """End the round after any other failure. ``error`` makes each member's exception."""
+        """End the round after a failure other than a conflict. ``error`` creates each exception."""
         with self._table.lock:
             current = self.round
             changers = [ticket for ticket in current.members if ticket.has_changed]
             if not is_applied_maybe and len(current.members) > 1 and not error().retryable:
-                # The node may object to the value of one member, which must not fail the others.
+                # The node may have rejected one member's value. Retry each member separately, so
+                # that this does not fail the others.
                 for ticket in changers:
                     ticket.is_solitary = True
             else:
@@ -263,7 +268,7 @@ class KeyQueue:
             self._end_round()
 
     def expire(self, ticket: Ticket) -> bool:
-        """Remove a waiting update whose timeout is over, unless its change is being written."""
+        """Remove a timed-out update and return True, unless it is running or being written."""
         with self._table.lock:
             is_sent = self.round.sent_s is not None and ticket in self.round.members
             if ticket.step is not NextStep.WAIT or (is_sent and ticket.has_changed):
@@ -291,7 +296,7 @@ class KeyQueue:
                 self.failed(_interrupted, is_applied_maybe=True)
 
     def skip_stalled(self) -> None:
-        """Go on without the update that has the turn, if its function has run for `STALL_S`."""
+        """Continue without the update that has the turn, if its function has run for `STALL_S`."""
         with self._table.lock:
             stalled = self._turn
             if stalled and self._table.monotonic() - stalled.changing_since_s >= STALL_S:
@@ -355,7 +360,7 @@ class KeyQueue:
 
 
 class UpdateQueues:
-    """The queues of one client, by routing key."""
+    """The update queues of one client, by routing key."""
 
     def __init__(self, monotonic: Callable[[], float]) -> None:
         self._monotonic = monotonic
@@ -366,7 +371,7 @@ class UpdateQueues:
         return len(self._table().queues)
 
     def join(self, key: bytes, ticket: Ticket, *, is_private: bool) -> None:
-        """Queue an update. A private one gets a queue of its own, and so never waits."""
+        """Queue an update. With ``is_private``, it gets a queue of its own, and so never waits."""
         table = self._table()
         if is_private:
             KeyQueue(table, key).add(ticket)
@@ -378,9 +383,10 @@ class UpdateQueues:
             queue.add(ticket)
 
     def abandoned_write(self, key: bytes) -> Callable[[], bool] | None:
-        """If the change of a cancelled update is being written, return a test for the write's end.
+        """Check whether a write in flight contains the change of a cancelled update of ``key``.
 
-        The other members of its round keep that write going.
+        This happens because the other members of the round continue the write. Returns a function
+        that tests whether the write has ended, or None if there is no such write.
         """
         queue = self._table().queues.get(key)
         if queue is None:
@@ -392,7 +398,10 @@ class UpdateQueues:
         return lambda: not (queue.round is current and current.members)
 
     def adopt(self, ticket: Ticket) -> None:
-        """Take over an update whose function has forked. The other members are the parent's."""
+        """Move an update whose function has forked to a private queue in the child process.
+
+        The other members of its round belong to the parent process.
+        """
         _isolate(ticket, self._table())
 
     def _table(self) -> _Table:

@@ -1,1 +1,1 @@
-"""Converts the values of users to bytes and back."""
+"""Converts users' values to bytes and back."""

@@ -1,4 +1,4 @@
-"""Codecs: how the values that users put and get become bytes, and back."""
+"""The codecs ``raw``, ``json`` and ``cbor``, which serialize users' values, and CRDT decoding."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from dynamo_py.errors import InvalidRequest
 
 
 class Codec(msgspec.Struct, frozen=True):
-    """A pair of functions between a user's values and bytes."""
+    """A named pair of functions that convert a user's values to bytes and back."""
 
     name: str
     encode: Callable[[Any], bytes]
@@ -27,13 +27,13 @@ class Codec(msgspec.Struct, frozen=True):
 
 
 _BYTES = (bytes, bytearray, memoryview)
-"""A tuple, since each run of a function would make a new union."""
+"""A tuple rather than a union, because a union in a function is rebuilt on every call."""
 
 
 def _only_bytes(value: Any) -> bytes:
     if not isinstance(value, _BYTES):
         refuse_coroutine(value)
-        why = "" if _is_taken_by_json(value) else _why_no_json(value)
+        why = "" if _is_json_encodable(value) else _why_no_json(value)
         raise InvalidRequest(
             f"a value is bytes, not {type(value).__name__}; for other types name a codec:"
             f' store.bucket("name", codec="json"){why and f". For that one, {why}"}'
@@ -49,7 +49,7 @@ def _not_written_by(codec: str, reason: str) -> InvalidRequest:
 
 
 def refuse_coroutine(value: Any) -> None:
-    """Raise `InvalidRequest` for the result of an ``async`` function that nobody awaited."""
+    """Raise `InvalidRequest` if ``value`` is a coroutine, which indicates a missing ``await``."""
     if iscoroutine(value):
         value.close()
         raise InvalidRequest(
@@ -70,10 +70,10 @@ def _to_json(value: Any) -> bytes:
 
 
 def _why_no_json(value: Any) -> str:
-    return reason_and_advice(value, _is_taken_by_json, by_cbor=_is_taken_by_cbor)
+    return reason_and_advice(value, _is_json_encodable, cbor_can_encode=_is_cbor_encodable)
 
 
-def _is_taken_by_json(value: Any) -> bool:
+def _is_json_encodable(value: Any) -> bool:
     try:
         json.dumps(value)
     except (TypeError, ValueError, RecursionError):
@@ -81,7 +81,7 @@ def _is_taken_by_json(value: Any) -> bool:
     return True
 
 
-def _is_taken_by_cbor(value: Any) -> bool:
+def _is_cbor_encodable(value: Any) -> bool:
     try:
         _check_depth(value, CBOR_DEPTH_MAX)
         cbor2.dumps(value)
@@ -97,7 +97,7 @@ def _from_json(data: bytes) -> Any:
     try:
         text = data.decode()
         value, end = _decode_start(text)
-        if end == len(text):  # `loads` takes twice as long, to look for blanks and encodings.
+        if end == len(text):  # `loads` is half as fast, as it checks whitespace and encodings.
             return value
     except (ValueError, RecursionError):
         pass
@@ -113,12 +113,15 @@ def _to_cbor(value: Any) -> bytes:
         return cbor2.dumps(value)
     except (cbor2.CBOREncodeError, ValueError) as error:
         refuse_coroutine(value)
-        why = reason_and_advice(value, _is_taken_by_cbor) or error
+        why = reason_and_advice(value, _is_cbor_encodable) or error
         raise InvalidRequest(f"the value cannot be written as CBOR: {why}") from None
 
 
 def _check_depth(value: Any, depth_left: int) -> None:
-    """Refuse what could be written but not read again. cbor2 crashes on far deeper values."""
+    """Reject a value that is nested too deeply to be decoded again.
+
+    This check also protects cbor2, which crashes on much deeper values.
+    """
     if isinstance(value, dict):
         inner: Iterable[Any] = chain(value.keys(), value.values())
     elif isinstance(value, list | tuple | set | frozenset):
@@ -134,13 +137,13 @@ def _check_depth(value: Any, depth_left: int) -> None:
 
 
 def _from_cbor(data: bytes) -> Any:
-    """Decode exactly one item: cbor2 by itself ignores trailing bytes."""
+    """Decode exactly one CBOR item, and reject trailing bytes, which cbor2 would ignore."""
     stream = io.BytesIO(data)
     try:
         value = cbor2.load(stream, max_depth=CBOR_DEPTH_MAX)
     except (cbor2.CBORDecodeError, ValueError) as error:
         raise _not_written_by("CBOR", str(error)) from None
-    # For a lone stop code cbor2 5 returns an object of its own.
+    # For a lone "break" stop code, cbor2 5 returns an internal object instead of failing.
     if stream.tell() != len(data) or data == b"\xff":
         raise _not_written_by("CBOR", "bytes follow its end")
     return value
@@ -155,7 +158,7 @@ _CODECS = {
 
 
 def codec_named(name: object) -> Codec:
-    """The codec ``name``; raises `InvalidRequest` if there is none."""
+    """Return the codec called ``name``. Raises `InvalidRequest` if there is none."""
     found = _CODECS.get(name) if isinstance(name, str) else None
     if found is None:
         raise InvalidRequest(f'there is no codec {name!r}: use "json", "cbor" or "raw"')
@@ -166,16 +169,17 @@ _decode = msgspec.msgpack.Decoder().decode
 
 
 def value_of(data_type: str, state: TypeState) -> Any:
-    """A counter as an int, a set as a frozenset, a map as a dict.
+    """Convert a CRDT's state to an int (counter), a frozenset (set) or a dict (map).
 
-    A field that two clients made at once as different types is a tuple of its values.
+    If two clients concurrently created a map field with different types, the field is returned as a
+    tuple of its values.
     """
     if data_type == "counter":
         return state.amount()
     if data_type == "set":
         return _members_of(state, "")
     found: dict[str, Any] = {}
-    for name, types in sorted(state.types.items()):  # A map comes before its fields.
+    for name, types in sorted(state.types.items()):  # Sorting puts each map before its fields.
         *maps, last = name.split(WITHIN)
         inner = found
         for each in maps:
@@ -186,7 +190,7 @@ def value_of(data_type: str, state: TypeState) -> Any:
 
 
 def _map_in(value: Any) -> dict[str, Any]:
-    """The map that a field holds, perhaps beside values of other types."""
+    """Return the nested map in a field, which may also hold values of other types."""
     if isinstance(value, dict):
         return value
     return next(each for each in value if isinstance(each, dict))
@@ -203,4 +207,5 @@ _READ: dict[str, Callable[[TypeState, str], Any]] = {
     "register": lambda state, name: _decode(state.value(name)),
     "set": _members_of,
 }
-"""How the value of a field is read, by its type. A map is filled by its fields."""
+"""The function that reads each type of field. A map starts empty, and its fields are added
+later."""

@@ -1,4 +1,4 @@
-"""What to store in place of a value that a codec cannot write, and where in the value it is."""
+"""Explains why a codec cannot encode a value: which part is at fault, and how to convert it."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from enum import Enum
 from typing import Any
 
 DEPTH_MAX = 100
-"""How deep a refused part is looked for."""
+"""Maximum nesting depth at which to look for the part that cannot be encoded."""
 
 _BY_ATTRIBUTE = {
     "model_dump": '{}.model_dump(mode="json")',  # pydantic
@@ -21,63 +21,67 @@ _BY_ATTRIBUTE = {
     "total_seconds": "{}.total_seconds()",
     "isoformat": "{}.isoformat()",
     "__next__": "list({})",
-    "__reversed__": "list({})",  # What `dict.keys()` and its like return.
+    "__reversed__": "list({})",  # Dict views, such as `dict.keys()`.
 }
-"""What gives plain values, by an attribute of the type."""
-_TEXTS = ("decimal", "uuid", "pathlib", "ipaddress", "fractions")
-"""Modules whose values have a text that can be read again."""
+"""Expressions that convert an object to plain values, by an attribute that identifies its type."""
+_STRING_MODULES = ("decimal", "uuid", "pathlib", "ipaddress", "fractions")
+"""Modules whose objects can be stored as `str(value)` and parsed again."""
 
 
 def reason_and_advice(
-    value: Any, is_taken: Callable[[Any], bool], *, by_cbor: Callable[[Any], bool] | None = None
+    value: Any,
+    can_encode: Callable[[Any], bool],
+    *,
+    cbor_can_encode: Callable[[Any], bool] | None = None,
 ) -> str:
-    """Which part of a value is refused, of what type it is, and what to store in its place.
+    """Return a message that names the unsupported part of ``value``, its type, and a conversion.
 
-    ``is_taken`` says whether the codec can write something, and ``by_cbor`` whether the codec
-    "cbor" can, where that is another one. Empty where the type is not the reason.
+    ``can_encode`` tests whether the codec can encode a value. ``cbor_can_encode`` is the same test
+    for the "cbor" codec, if that is worth suggesting as an alternative. The message is empty if the
+    failure is not caused by an unsupported type.
     """
-    place, part = _refused_part(value, is_taken)
+    path, part = _refused_part(value, can_encode)
     if isinstance(part, str | dict | list | tuple):
         return ""
-    if isinstance(part, datetime) and is_taken(datetime.fromtimestamp(0, UTC)):
-        return f"{place} has no time zone: use datetime.now(UTC), or {place}.astimezone()"
-    options = [f"store {instead}"] if (instead := _instead(place, part)) else []
-    if by_cbor is not None and by_cbor(part):
+    if isinstance(part, datetime) and can_encode(datetime.fromtimestamp(0, UTC)):
+        return f"{path} has no time zone: use datetime.now(UTC), or {path}.astimezone()"
+    options = [f"store {instead}"] if (instead := _conversion(path, part)) else []
+    if cbor_can_encode is not None and cbor_can_encode(part):
         options.append('use codec="cbor", which takes it')
     options = options or ["make dicts, lists, texts and numbers of it"]
-    return f"{place} is of type {_name_of(type(part))}: {', or '.join(options)}"
+    return f"{path} is of type {_name_of(type(part))}: {', or '.join(options)}"
 
 
-def _refused_part(value: Any, is_taken: Callable[[Any], bool]) -> tuple[str, Any]:
-    """The innermost part that is refused, and how a program writes it."""
-    place = "value"
+def _refused_part(value: Any, can_encode: Callable[[Any], bool]) -> tuple[str, Any]:
+    """Return the path, such as ``value["a"][0]``, and the innermost part that cannot be encoded."""
+    path = "value"
     for _ in range(DEPTH_MAX):
         inner: Iterable[tuple[Any, Any]] = ()
         if isinstance(value, dict):
             inner = value.items()
         elif isinstance(value, list | tuple):
             inner = enumerate(value)
-        found = next(((key, each) for key, each in inner if not is_taken(each)), None)
+        found = next(((key, each) for key, each in inner if not can_encode(each)), None)
         if found is None:
             break
         key, value = found
-        place += f"[{json.dumps(key) if isinstance(key, str) else repr(key)}]"
-    return place, value
+        path += f"[{json.dumps(key) if isinstance(key, str) else repr(key)}]"
+    return path, value
 
 
-def _instead(place: str, part: Any) -> str:
-    """An expression for what to store; empty if there is none for this type."""
+def _conversion(path: str, part: Any) -> str:
+    """Return an expression that converts ``part`` to a storable value, or "" if none is known."""
     kind = type(part)
     if is_dataclass(part):
-        return f"dataclasses.asdict({place})"
+        return f"dataclasses.asdict({path})"
     if isinstance(part, Enum):
-        return f"{place}.value"
+        return f"{path}.value"
     if hasattr(kind, "item") and getattr(part, "ndim", None) == 0:
-        return f"{place}.item()"
-    if kind.__module__.partition(".")[0] in _TEXTS:
-        return f"str({place})"
+        return f"{path}.item()"
+    if kind.__module__.partition(".")[0] in _STRING_MODULES:
+        return f"str({path})"
     template = next((text for name, text in _BY_ATTRIBUTE.items() if hasattr(kind, name)), "")
-    return template.format(place)
+    return template.format(path)
 
 
 def _name_of(kind: type) -> str:

@@ -132,14 +132,14 @@ async def test_after_a_pause_a_silent_node_holds_up_no_get(running_cluster):
             node.copy = partial(sound_copy, node=node.name)
         router, bucket = store._requests._router, store.bucket("carts")
         while not all(node.asked for node in cluster.nodes):  # Until there are links to all.
-            router.note_pause(trio.current_time())
+            router.start_hedging(trio.current_time())
             await bucket.get("alice")
         for silent in cluster.nodes:
             silent.copy = lambda message: None
             for node in cluster.nodes:
                 node.asked.clear()
             router._stats.reset_latencies()
-            router.note_pause(trio.current_time())
+            router.start_hedging(trio.current_time())
             found = await bucket.get("alice")
             others = {node.name for node in cluster.nodes if node is not silent}
             assert (found.one(), set(found.replied)) == (b"apples", others)

@@ -307,7 +307,7 @@ def test_copies_are_compared_of_two_quick_primaries_while_no_other_get_is_in_fli
 def test_after_a_pause_three_copies_are_compared_though_one_get_is_not_answered():
     router = routed({})
     everybody = [address(0), address(1), address(2)]
-    router.note_pause(1.0)
+    router.start_hedging(1.0)
     assert router.copies(0, 1.0) == everybody
     assert router.copies(0, 1.0, may_hedge=False) == everybody[:2]
     router._stats.gets.sent(address(0), 1.0)
@@ -321,7 +321,7 @@ def test_after_a_pause_three_copies_are_compared_though_one_get_is_not_answered(
     router._stats.gets.end(address(0), 1.0, 1.0, is_answered=True)
     router._stats.gets.end(address(1), 1.0, 1.0, is_answered=True)
     assert router.copies(0, 1.0 + HEDGED_S) == everybody[:2]
-    router.forget_pause()
+    router.stop_hedging()
     assert router.copies(0, 1.0) == everybody[:2]
 
 

@@ -219,7 +219,7 @@ async def test_several_partitions_are_read_at_once(memory):
 
     memory.ask = watch
     assert len(await collected(Store(memory).bucket("carts").scan())) == 100
-    assert 4 <= most <= scanning.PARTITIONS_AT_ONCE
+    assert 4 <= most <= scanning.CONCURRENT_PARTITIONS_MAX
 
 
 async def test_what_is_read_ahead_is_bounded(new_memory, monkeypatch):
@@ -234,7 +234,7 @@ async def test_what_is_read_ahead_is_bounded(new_memory, monkeypatch):
         await anext(scan)
         await anext(scan)
         assert len(scans(memory)) <= (1 if values else 2)
-        assert max(len(scan._ahead), 1) < 1 + scanning.PARTITIONS_AT_ONCE
+        assert max(len(scan._ahead), 1) < 1 + scanning.CONCURRENT_PARTITIONS_MAX
         assert len(await collected(scan)) == 98
 
 
