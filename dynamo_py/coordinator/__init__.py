@@ -1,1 +1,1 @@
-"""Coordinates gets, puts and scans over the replicas of their keys."""
+"""Coordinates gets, puts and scans across the replicas of their keys."""

@@ -1,11 +1,11 @@
-"""Requests that arrive together are carried out together: fewer messages, timers, calls.
+"""Runs requests that arrive together as one batch, to save messages, timers and function calls.
 
-Requests come in batches by themselves: one commit answers twenty puts, whose clients then send the
-next twenty. Those of a `Batch` whose keys have the same replicas form a `Group`, sent, counted and
-answered as one. What several groups ask of one replica leaves as one message. A request that
-arrived alone is a batch of one.
+Batches form naturally under load. One commit answers twenty puts, and their clients then send the
+next twenty together. Within a `Batch`, the requests whose keys have the same replicas form a
+`Group`, which is sent, counted and answered as a unit. If several groups need the same replica,
+their requests are combined into one message. A request that arrives alone is a batch of one.
 
-Knows nothing of what the requests mean: `put` and `get` do.
+This module does not interpret the requests. The modules `put` and `get` do that.
 """
 
 from __future__ import annotations
@@ -35,13 +35,14 @@ from dynamo_py.wire.peer.replicas import (
 )
 
 OnOutcome: TypeAlias = Callable[[Message | DynamoError], None]
-"""Called once with a request's outcome. After a `retries.Retry` it has to be started again."""
+"""A callback that receives a request's outcome, exactly once. If the outcome is a `retries.Retry`,
+the request has to be started again."""
 
 _Waiting = list[tuple[ReplicaGets | ReplicaPuts, OnReply]]
 
 
 class Outcomes(dict[int, Message | DynamoError]):
-    """What became of the requests of a batch, by number, for a task that waits for all."""
+    """Collects the outcomes of a batch of requests by index, so that a task can wait for all."""
 
     def __init__(self, awaited: int) -> None:
         super().__init__()
@@ -49,7 +50,7 @@ class Outcomes(dict[int, Message | DynamoError]):
         self._are_complete = Latch()
 
     def answers(self, numbers: Iterable[int]) -> list[OnOutcome]:
-        """For each of these requests the call that takes its outcome."""
+        """Return one callback for each request index, which stores that request's outcome."""
         return list(map(partial, repeat(self._take), numbers))
 
     def _take(self, number: int, outcome: Message | DynamoError) -> None:
@@ -58,26 +59,26 @@ class Outcomes(dict[int, Message | DynamoError]):
             self._are_complete.set()
 
     async def wait(self) -> None:
-        """Wait until all are there."""
+        """Wait until all outcomes have arrived."""
         if self._awaited:
             await self._are_complete.wait()
 
 
 class Pace(Protocol):
-    """How fast background work may go (`dynamo_py.maintenance.throttle.Throttle`)."""
+    """The throttle for background work. See `dynamo_py.maintenance.throttle.Throttle`."""
 
     async def permit(self) -> None:
-        """Wait until a piece of it may be done."""
+        """Wait until the next small step of background work may run."""
         ...
 
     @property
     def rate(self) -> float:
-        """Permits a second: few while clients feel such work, infinite without clients."""
+        """Permits per second: low if background work slows clients, infinite without clients."""
         ...
 
 
 class CoordinatorDependencies(NamedTuple):
-    """What a coordinator uses of its node, whatever is asked."""
+    """The parts of a node that a coordinator needs for every kind of request."""
 
     peers: Peers
     clock: Clock
@@ -90,7 +91,7 @@ class CoordinatorDependencies(NamedTuple):
 
 
 class Group(ABC):
-    """Requests of one batch whose keys have the same replicas."""
+    """The requests of one batch whose keys have the same replicas. They are handled as a unit."""
 
     def __init__(self, batch: Batch, timeline: Timeline) -> None:
         batch.open[self] = None
@@ -102,61 +103,67 @@ class Group(ABC):
         self.is_decided = False
 
     def decide(self) -> None:
-        """Answer the requests: there is nothing left to wait for. Safe to call more than once."""
+        """Stop waiting for replicas, and answer the requests. Safe to call more than once."""
         if not self.is_decided:
             self.is_decided = True
             self._batch.answer(self)
 
     @abstractmethod
     def outcomes(self) -> Sequence[Message | DynamoError]:
-        """The outcome of each request, in the order in which they were added."""
+        """Return the outcome of each request, in the order in which the requests were added."""
 
 
 G = TypeVar("G", bound=Group)
 
 
 class Batch:
-    """The groups that are not decided yet, what they ask of each replica, and their timers.
+    """A batch of requests: its unanswered groups, their messages to replicas, and their timer.
 
-    Until `send`, what they ask is collected: a message costs hardly more for twenty keys than for
-    one. This node's own part comes after the messages, so that the others work at the same time.
+    The groups' messages are collected until `send` is called, because a message for twenty keys
+    costs little more than a message for one key. This node does its own share of the work after
+    sending them, so that the other nodes work at the same time.
     """
 
     def __init__(
         self, dependencies: CoordinatorDependencies, view: ClusterView, wait_s: float
     ) -> None:
-        """Every request is answered within ``wait_s`` seconds."""
+        """Every request in the batch is answered within ``wait_s`` seconds."""
         self.view = view
         self.wait_s = wait_s
         self._dependencies = dependencies
         self.open: dict[Group, None] = {}
         self._timer: Timer | None = None
         self._waiting: dict[tuple[type[Message], bytes], _Waiting] | None = {}
-        """By kind of message and by node; None once they were sent."""
-        self._own_part: list[Callable[[], None]] = []
+        """The collected messages by type and node, or None after they have been sent."""
+        self._local_work: list[Callable[[], None]] = []
 
     def ask(self, node: bytes, message: ReplicaGets | ReplicaPuts, on_reply: OnReply) -> None:
-        """Ask ``node``, with what else is sent to it; ``on_reply`` gets its answer or an error."""
+        """Send ``message`` to ``node``, combined with the batch's other messages to that node.
+
+        ``on_reply`` is called with the reply to this message, or with an error.
+        """
         if self._waiting is None:
             self.ask_alone(node, message, on_reply, wait_s=self.wait_s)
         else:
             self._waiting.setdefault((type(message), node), []).append((message, on_reply))
 
     def ask_alone(self, node: bytes, message: Message, on_reply: OnReply, *, wait_s: float) -> None:
-        """Ask ``node`` at once, apart from everything else."""
+        """Send ``message`` to ``node`` immediately, without combining it with other messages."""
         self._dependencies.peers.ask(self.view, node, message, wait_s=wait_s, on_reply=on_reply)
 
-    def do_here(self, call: Callable[[], None]) -> None:
-        """Make a call once the messages have left."""
+    def run_locally(self, call: Callable[[], None]) -> None:
+        """Run ``call``, which is this node's share of the work, after the messages are sent."""
         if self._waiting is None:
             call()
         else:
-            self._own_part.append(call)
+            self._local_work.append(call)
 
     def send(self, *steps: tuple[float, Callable[[G], None]]) -> None:
-        """Send what was collected, and call each step with the groups still open at its time.
+        """Send the collected messages, and schedule ``steps`` for the groups that have to wait.
 
-        Times are in seconds. After the last step every group is decided.
+        Each step is a (delay in seconds, function) pair. After the delay, the function is called
+        with each group that is still unanswered. After ``wait_s`` seconds, all remaining groups are
+        answered.
         """
         assert self._waiting is not None, "sent once"
         peers, all_waiting, self._waiting = self._dependencies.peers, self._waiting, None
@@ -167,8 +174,9 @@ class Batch:
                     message, on_reply = _joined(portion), partial(_split_reply, portion)
                 peers.ask(self.view, node, message, wait_s=self.wait_s, on_reply=on_reply)
         self._dependencies.phases().send_now()  # Other nodes start before the local work.
-        own_part, self._own_part = self._own_part, []  # The groups refer to this batch.
-        for call in own_part:
+        # Clear the list, because its groups refer back to this batch.
+        local_work, self._local_work = self._local_work, []
+        for call in local_work:
             call()
         if self.open:
             calls = [
@@ -182,13 +190,14 @@ class Batch:
             step(group)
 
     def answer(self, group: Group) -> None:
-        """Hand each request of ``group`` its outcome."""
+        """Pass each request of ``group`` its outcome."""
         del self.open[group]
         if not self.open and self._timer is not None:
             self._timer.cancel()
-            self._timer = None  # The timer refers to this batch: a cycle for each is garbage.
+            # The timer refers to this batch. Break the cycle, or each batch would leave garbage.
+            self._timer = None
         group.timeline.mark("answered")
-        self._dependencies.slow.note(group.keys, group.timeline)
+        self._dependencies.slow.record(group.keys, group.timeline)
         try:
             outcomes = group.outcomes()
         except DynamoError as error:  # A replica sent a record that this node cannot read.
@@ -201,7 +210,7 @@ class Batch:
 
 
 def _portions(waiting: _Waiting) -> Iterator[_Waiting]:
-    """Cut so that no message has more than about `BATCH_BYTES_MAX` of records."""
+    """Split ``waiting`` so that no message has much more than `BATCH_BYTES_MAX` of records."""
     portion: _Waiting = []
     size_bytes = 0
     for message, on_reply in waiting:
@@ -215,14 +224,14 @@ def _portions(waiting: _Waiting) -> Iterator[_Waiting]:
 
 
 def _joined(portion: _Waiting) -> ReplicaGets | ReplicaPuts:
-    """One message in place of several of one kind."""
+    """Combine several messages of the same type into a single message."""
     gets = [get for asked, _ in portion if isinstance(asked, ReplicaGets) for get in asked.gets]
     puts = [put for asked, _ in portion if isinstance(asked, ReplicaPuts) for put in asked.puts]
     return ReplicaGets(gets) if gets else ReplicaPuts(puts)
 
 
 def _split_reply(portion: _Waiting, reply: Message | DynamoError) -> None:
-    """Hand each of the joined messages its part of the reply."""
+    """Split the reply to a combined message, and pass each part to its original callback."""
     begin = 0
     for message, on_reply in portion:
         end = begin + len(message.gets if isinstance(message, ReplicaGets) else message.puts)

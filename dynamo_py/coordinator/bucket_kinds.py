@@ -1,4 +1,4 @@
-"""What strong and sorted buckets refuse."""
+"""Rejects the requests that strong buckets and sorted buckets do not support."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from dynamo_py.wire.levels import LEVEL_WITH_SORTED, release_of
 
 
 def check_strong(message: Get | Put, view: ClusterView) -> None:
-    """Refuse what a strong bucket cannot do."""
+    """Raise an error if ``message`` is not a valid request for a strong bucket."""
     if any(message.quorum):
         raise InvalidRequest(
             "a majority decides in a strong bucket: leave the quorum out, or read one copy with r=1"
@@ -28,13 +28,16 @@ def check_strong(message: Get | Put, view: ClusterView) -> None:
 
 
 def _is_too_large(put: Put) -> bool:
-    # A restore puts a whole set or map, which changes may have made larger than a plain value.
+    # A restore puts a whole set or map, which may have grown beyond the limit for plain values.
     is_state = TYPE_FIELD in put.fields
     return len(put.value or b"") > (STATE_BYTES_MAX if is_state else STRONG_VALUE_BYTES_MAX)
 
 
 def check_sorted(key: bytes, view: ClusterView, *, is_new: bool = False) -> None:
-    """Refuse what a sorted bucket cannot do, if ``key`` is in one: also a new key without group."""
+    """If ``key`` is in a sorted bucket, raise an error unless all members support such buckets.
+
+    If ``is_new`` is true, also reject a key whose group name is empty.
+    """
     if not is_sorted(key):
         return
     check_members("sorted buckets", view)
@@ -47,14 +50,14 @@ def check_sorted(key: bytes, view: ClusterView, *, is_new: bool = False) -> None
 
 
 def check_scan(scan: Scan, view: ClusterView) -> None:
-    """Refuse a scan to which older members would add other keys."""
+    """Reject a scan for which members with an older release would return the wrong keys."""
     check_sorted(scan.prefix, view)
     if scan.low or scan.high or scan.reverse:
         check_members("scans with a start, a stop or in reverse", view)
 
 
 def check_members(what: str, view: ClusterView) -> None:
-    """Raise `WrongState` where some member's release does not know ``what``."""
+    """Raise `WrongState` if some member's release does not support the feature ``what``."""
     if older := older_members(view):
         raise WrongState(
             f"{what} need release {release_of(LEVEL_WITH_SORTED)} on every node: upgrade"
@@ -63,6 +66,6 @@ def check_members(what: str, view: ClusterView) -> None:
 
 
 def older_members(view: ClusterView) -> list[str]:
-    """The names of members that know neither strong nor sorted buckets, as far as that is known."""
+    """Return the names of the members known to support neither strong nor sorted buckets."""
     members = view.nodes.values()
     return sorted(node.name for node in members if 0 <= node.level < LEVEL_WITH_SORTED)

@@ -1,7 +1,7 @@
-"""The interface through which the coordinator hands strong keys to `dynamo_py.strong`.
+"""The interface through which the coordinator passes strong keys to `dynamo_py.strong`.
 
-The coordinator validates a request, applies its bucket's properties and forwards it to the right
-primary, as for any key. Consensus replaces only the counting of R and W.
+As for any other key, the coordinator validates the request, applies its bucket's properties and
+forwards it to the right primary. Consensus replaces only the counting of R and W replies.
 """
 
 from __future__ import annotations
@@ -16,24 +16,24 @@ from dynamo_py.wire.messages import Message
 
 
 class StrongRequest(NamedTuple):
-    """A client's get or put of a strong key in ``partition``."""
+    """A client's get or put of a key in a strong bucket."""
 
     partition: int
     key: bytes
     write: Write | None
-    """None for a get."""
+    """The write to apply, or None for a get."""
     answer: OnOutcome
 
 
 class Consensus(Protocol):
-    """Decides on the strong keys that this node coordinates."""
+    """Runs the consensus protocol for the strong keys that this node coordinates."""
 
     def can_begin(self, view: ClusterView, partition: int) -> bool:
         """Return whether requests for ``partition`` can start without waiting."""
         ...
 
     def begin(self, view: ClusterView, requests: Iterable[StrongRequest], *, wait_s: float) -> None:
-        """Start requests. Each is answered within ``wait_s`` seconds, perhaps during this call.
+        """Start ``requests``. Each is answered within ``wait_s`` seconds, possibly in this call.
 
         An answer may be a `dynamo_py.coordinator.retries.Retry`.
         """
@@ -42,8 +42,9 @@ class Consensus(Protocol):
     async def carry_out(
         self, request: StrongRequest, *, deadline: float, unable: Collection[bytes]
     ) -> Message:
-        """Return the answer to one request, or raise its error. ``request.answer`` is not called.
+        """Run one request, and return its reply or raise its error.
 
-        ``unable`` names the earlier primaries that have declined to coordinate it.
+        ``request.answer`` is not called. ``unable`` lists the primaries earlier in the preference
+        list that have declined to coordinate the request.
         """
         ...

@@ -1,14 +1,18 @@
-"""Carries out a client's request, whichever node it reached.
+"""Carries out a client's request on whichever node received it.
 
-A put is coordinated by a primary of its key. Another node forwards it, once, and coordinates it
-itself only where no primary answers, since the store is to stay writable. Any node coordinates gets
-and scans.
+Any node can coordinate gets and scans. A put is coordinated by a primary of its key, so any other
+node forwards it, at most once. If no primary answers, that node coordinates the put itself, because
+the store must remain writable.
 
-Gets, and most puts, begin at once, in batches: `Coordinator.begin`. A put that must wait for
-something first has a task, in `Coordinator.carry_out`: one that is forwarded, one that depends on
-what is stored, and one that is not the first attempt of its write, since no dot is issued for a
-write of which a quorum knows an earlier attempt. That is also the only place where a request is
-started again after a `Retry`.
+There are two entry points. `Coordinator.begin` starts gets and most puts immediately, in batches.
+`Coordinator.carry_out` runs in a task, and handles the puts that have to wait for something first:
+
+- a put that is forwarded to another node;
+- a put that depends on the stored value;
+- a retried put. Its coordinator first asks a quorum whether it knows an earlier attempt, because
+  the write must not get a second dot in that case.
+
+Every request whose outcome is a `Retry` is also restarted by `Coordinator.carry_out`.
 """
 
 from __future__ import annotations
@@ -45,7 +49,7 @@ from dynamo_py.coordinator.earlier_writes import EarlierWrites
 from dynamo_py.coordinator.forwarding import Forwarding
 from dynamo_py.coordinator.get import GetCoordinator, GetRequest, OwnCopies
 from dynamo_py.coordinator.put import PutCoordinator, PutRequest
-from dynamo_py.coordinator.retries import BEGINNINGS_MAX, OtherCoordinator, PlacementChanged, Retry
+from dynamo_py.coordinator.retries import STARTS_MAX, OtherCoordinator, PlacementChanged, Retry
 from dynamo_py.coordinator.scan import ScanCoordinator
 from dynamo_py.errors import (
     DeadlineExceeded,
@@ -77,17 +81,17 @@ from dynamo_py.wire.levels import LEVEL_WITH_FIELDS, LEVEL_WITH_LANES
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.replicas import ReplicaPut
 
-ALONE_AT_ONCE = 16
-"""Of many requests that cannot go as a batch, so many are carried out at once."""
-SETTLED_WITHIN_S = 5.0
-"""How long a key may take whose proposal was left undecided."""
+UNBATCHED_MAX = 16
+"""Maximum number of concurrent requests for the keys of a bulk operation that cannot be batched."""
+SETTLE_TIMEOUT_S = 5.0
+"""Timeout for resolving a strong key's proposal that was left undecided."""
 
 GetOrPut: TypeAlias = Get | Put
-"""Made once: `isinstance` would have it made for each request."""
+"""Defined here because `isinstance(x, Get | Put)` would build the union again for each request."""
 
 
 class KeyRequest(NamedTuple):
-    """A client's get or put, the partition of its key, and the call that takes its outcome."""
+    """A client's get or put, its key's partition, and the callback that receives its outcome."""
 
     partition: int
     message: Message
@@ -95,7 +99,7 @@ class KeyRequest(NamedTuple):
 
 
 class Coordinator:
-    """The entry to gets, puts and scans on one node."""
+    """The entry point for gets, puts and scans on one node."""
 
     def __init__(
         self,
@@ -110,10 +114,10 @@ class Coordinator:
         is_voting: Callable[[int], bool],
         latest_ms: Callable[[], int],
     ) -> None:
-        """``links`` forward puts. ``is_voting`` says whether the own copy of a partition may vote.
+        """``links`` are used to forward puts, and ``strong`` handles the keys of strong buckets.
 
-        ``strong`` decides on the keys of strong buckets. The life of a value with a ``ttl`` counts
-        from ``latest_ms()``, by default the time of the clock.
+        ``is_voting`` returns whether this node's replica of a partition is in sync. The expiry time
+        of a value with a ``ttl`` is counted from ``latest_ms()``.
         """
         self._replica = replica
         self._own_copies = own_copies
@@ -143,24 +147,26 @@ class Coordinator:
 
     @property
     def view(self) -> ClusterView:
-        """The cluster as this node sees it now."""
+        """This node's current view of the cluster."""
         return self._view()
 
     @property
     def boot(self) -> int:
-        """64 random bits that name this process."""
+        """A random 64-bit number that identifies this process."""
         return self._replica.boot
 
-    # --- requests that begin at once --------------------------------------------------------------
+    # --- requests that start immediately ----------------------------------------------------------
 
     def batch_partition(self, request: Message) -> int | None:
-        """The partition of a request that can begin at once; None for one that needs a task."""
+        """Return the request's partition if `begin` can start it, or None if it needs a task."""
         if not isinstance(request, GetOrPut):
             return None
         view = self._view()
         partition = view.partition_of(request.key)
         if request.is_decided:
-            is_ready = _decides(view, partition) and self._strong.can_begin(view, partition)
+            is_ready = _is_first_primary_up(view, partition) and self._strong.can_begin(
+                view, partition
+            )
             return partition if is_ready else None
         if isinstance(request, Put) and (
             request.attempt
@@ -172,10 +178,10 @@ class Coordinator:
         return partition
 
     def begin(self, requests: Sequence[KeyRequest], *, wait_s: float) -> None:
-        """Begin gets and puts, each with the partition that `batch_partition` gave.
+        """Start a batch of gets and puts, each with the partition from `batch_partition`.
 
-        Each is answered within ``wait_s`` seconds, perhaps before this returns. One that ends with
-        a `Retry` has to be started again by `carry_out`.
+        Each request is answered within ``wait_s`` seconds, possibly before this method returns. If
+        its outcome is a `Retry`, the caller has to restart it with `carry_out`.
         """
         view = self._view()
         gets: list[GetRequest] = []
@@ -220,7 +226,7 @@ class Coordinator:
     def put_request(
         self, view: ClusterView, partition: int, put: Put, answer: OnOutcome
     ) -> PutRequest:
-        """``put`` with its bucket's defaults."""
+        """Build the `PutRequest` for ``put``, with its bucket's defaults applied."""
         bucket = view.buckets.properties_of_key(put.key)
         put = apply_put_defaults(bucket, put)
         expires_ms = put.expires_ms
@@ -233,7 +239,8 @@ class Coordinator:
             put.attempt > 0,
             expires_ms,
             self.wall_ms() - put.age_ms if put.attempt else 0,
-            # A strong bucket may have a resolver from a release in which its name meant nothing.
+            # A strong bucket may have a resolver from a release in which the prefix `strong/` had
+            # no special meaning.
             put.replaces_all or (is_last_write_wins(bucket) and not put.is_decided),
             put.fields,
             put.data_type,
@@ -244,10 +251,10 @@ class Coordinator:
         return PutRequest(partition, put.key, write, put.quorum, answer)
 
     def own_copy(self, asked: GetCopy, *, is_busy: bool = False) -> Copy:
-        """This node's copy, for a client that compares two (`dynamo_py.coordinator.copies`)."""
+        """Return this node's record for a direct read. See `dynamo_py.coordinator.copies`."""
         return own_copy(self._view(), self._own_copies, asked, self.wall_ms(), is_busy=is_busy)
 
-    # --- requests that a task waits for -----------------------------------------------------------
+    # --- requests that run in a task --------------------------------------------------------------
 
     async def carry_out(
         self,
@@ -258,12 +265,13 @@ class Coordinator:
         was_begun: bool = False,
         is_local: bool = False,
     ) -> Message:
-        """Return the answer to a get, put or scan. Start it again after each `Retry`.
+        """Run a get, put or scan and return its reply. Restart it if its outcome is a `Retry`.
 
-        ``is_forwarded`` says that another node has sent it on. ``was_begun`` says that `begin` may
-        have stored it already. ``is_local`` says that the caller cannot turn to another node.
+        ``is_forwarded`` means that another node forwarded the request. ``was_begun`` means that
+        `begin` may already have stored the write. ``is_local`` means that the caller cannot retry
+        on another node.
         """
-        began_s, tries_left = self._monotonic(), BEGINNINGS_MAX - was_begun
+        began_s, tries_left = self._monotonic(), STARTS_MAX - was_begun
         successor: bytes | None = None
         while True:
             if isinstance(message, Put) and (was_begun or message.attempt):
@@ -281,7 +289,8 @@ class Coordinator:
                 was_begun, successor = error.outcome == "unknown", None
                 if isinstance(error, OtherCoordinator):
                     is_forwarded = False  # The sender may be unable to reach that primary.
-                    if is_local:  # Forwarding skips later primaries, and cuts off slow ones.
+                    # Normal forwarding would skip later primaries, and time out on slow primaries.
+                    if is_local:
                         successor = error.node
 
     async def _carry_out_once(
@@ -304,7 +313,10 @@ class Coordinator:
                 return await reply.wait()
 
     async def get_all(self, gets: Sequence[Get], *, deadline: float) -> list[Fetched | DynamoError]:
-        """The outcome of each get: in one batch, but for those that need `carry_out`."""
+        """Run ``gets`` and return the result or the error of each.
+
+        They run as one batch, except for the gets that need `carry_out`.
+        """
         partitions = [self.batch_partition(get) for get in gets]
         together = {n: partition for n, partition in enumerate(partitions) if partition is not None}
         found = Outcomes(len(together))
@@ -322,11 +334,11 @@ class Coordinator:
         numbers = range(len(gets))
         alone = [n for n in numbers if n not in found or isinstance(found[n], Retry)]
         if alone:
-            await for_each(alone, get_alone, at_once=ALONE_AT_ONCE)
+            await for_each(alone, get_alone, at_once=UNBATCHED_MAX)
         return cast("list[Fetched | DynamoError]", [found[number] for number in numbers])
 
     def left_s(self, deadline: float) -> float:
-        """The seconds until ``deadline``; 0 after it."""
+        """Return the seconds left until ``deadline``, or 0 if it has passed."""
         return max(0.0, deadline - self._monotonic())
 
     async def _decide(
@@ -337,14 +349,15 @@ class Coordinator:
         is_forwarded: bool,
         is_local: bool,
     ) -> Message:
-        """Return the answer to a get or put of a strong bucket.
+        """Run a get or put on a strong bucket, and return its reply.
 
-        The key's first primary that is up coordinates, or the one that it was forwarded to.
+        The coordinator is the key's first primary that is up, or the primary to which the request
+        was forwarded.
         """
         partition = view.partition_of(message.key)
         is_primary = view.me in view.route(partition).primaries
         request = self._strong_request(view, partition, message, _ignore)
-        if (is_primary and is_forwarded) or _decides(view, partition):
+        if (is_primary and is_forwarded) or _is_first_primary_up(view, partition):
             return await self._strong.carry_out(request, deadline=deadline, unable=())
         asked = await self._forwarding.ask_primaries(view, partition, message, deadline)
         if asked.reply is not None:
@@ -360,7 +373,7 @@ class Coordinator:
         except DynamoError as error:
             raise _final(error, asked.message) from None
 
-    # --- who coordinates a put --------------------------------------------------------------------
+    # --- choosing the coordinator of a put --------------------------------------------------------
 
     async def _put(
         self, view: ClusterView, put: Put, deadline: float, is_forwarded: bool
@@ -381,7 +394,7 @@ class Coordinator:
     async def _forward(
         self, view: ClusterView, partition: int, put: Put, deadline: float
     ) -> Stored:
-        """Have a primary coordinate the put; where none answers, coordinate it here."""
+        """Forward the put to a primary. If no primary answers, coordinate it on this node."""
         asked = await self._forwarding.ask_primaries(view, partition, put, deadline)
         if asked.reply is not None:
             assert isinstance(asked.reply, Stored)
@@ -401,9 +414,10 @@ class Coordinator:
         deadline: float,
         unanswered: Collection[bytes] = (),
     ) -> Stored:
-        """Coordinate the put here, after a look for what it depends on.
+        """Coordinate the put on this node, after reading any stored state that it depends on.
 
-        A node that is no primary passes those that it asked in vain, the surest first.
+        If this node is not a primary, ``unanswered`` lists the primaries that it asked without
+        success, starting with the primaries that certainly did not apply the put.
         """
         found = None
         if put.if_absent:
@@ -417,7 +431,7 @@ class Coordinator:
             found = await self._earlier.find(view, partition, put, deadline)
             put = repeated(put, 0, self._monotonic() - began_s)
             if self._view().placement.digest(partition) != view.placement.digest(partition):
-                raise PlacementChanged  # This node may have given its copy away meanwhile.
+                raise PlacementChanged  # This node may have handed its replica over meanwhile.
         wait_s = deadline - self._monotonic()
         if wait_s <= 0:
             text = "the time was up before the write began here"
@@ -426,7 +440,7 @@ class Coordinator:
         target = None if view.me in route.primaries else _to_stand_in_for(view, route, unanswered)
         reply = AwaitedReply()
         request = self.put_request(view, partition, put, reply)
-        # On a node that is alone it was its own copy, which may have been trimmed meanwhile.
+        # On a single node, `found` came from the local replica, which may have been trimmed since.
         if found is not None and len(view.nodes) > 1:
             record = ReplicaPut(partition, put.key, route.placement_digest, found, target)
             self._replica.merge([record], _ignore)
@@ -436,16 +450,16 @@ class Coordinator:
         return stored
 
     async def _check_absent(self, put: Put, deadline: float) -> Put:
-        """Raise `WrongState` where the key has a value.
+        """Raise `WrongState` if the key has a value. Otherwise return a conditional put.
 
-        The put that is returned replaces what was found, values that have expired and tombstones,
-        and is refused where anything was written since.
+        The returned put replaces any expired values and tombstones that were found, and is rejected
+        if the key has been written since.
         """
         fetched = await self.carry_out(Get(put.key, Quorum(), put.ring), deadline=deadline)
         assert isinstance(fetched, Fetched)
         record = EMPTY if fetched.record is None else decode_record(fetched.record)
         if record.has_write(put.write_id):
-            return put  # The value is, or was, this put's own.
+            return put  # The value is, or was, written by an earlier attempt of this put.
         if is_last_write_wins(self._view().buckets.properties_of_key(put.key)):
             is_there = record.winner(fetched.now_ms) is not None
         else:
@@ -456,22 +470,23 @@ class Coordinator:
         return replace(put, context=encode_context(context), if_unchanged=True)
 
     async def settle(self, key: bytes) -> None:
-        """Have a strong key decided that has a proposal here, if this node is a primary of it."""
-        # Also if another primary coordinates: it may not know the proposal until it is asked.
+        """Force a decision on a strong key's leftover proposal, if this node is its primary."""
+        # Do this even if another primary coordinates, because that node may not learn of the
+        # proposal until the key is read.
         view = self._view()
         if view.is_primary(view.partition_of(key), view.me):
-            deadline = self._monotonic() + SETTLED_WITHIN_S
+            deadline = self._monotonic() + SETTLE_TIMEOUT_S
             await self.carry_out(Get(key, Quorum(), 0), deadline=deadline)
 
     # --- settings and metrics ---------------------------------------------------------------------
 
     def configure(self, config: CoordinatorConfig) -> None:
-        """Use other settings from the next request on."""
+        """Apply new settings, starting with the next request."""
         self.gets.config = self.puts.config = config
         self.gets.hedging.hedge_s = self._scans.hedging.hedge_s = config.hedge_s
 
     def metrics(self) -> dict[str, float]:
-        """The metrics by name."""
+        """Return the metrics by name."""
         return self.gets.hedging.metrics()
 
     def _check(self) -> None:
@@ -485,38 +500,42 @@ def _is_in_lane(put: Put, view: ClusterView) -> bool:
 
 
 def _final(error: DynamoError, message: Message) -> DynamoError:
-    """Return ``error`` with the outcome of all attempts of ``message``."""
+    """Return ``error`` with an outcome that accounts for all attempts of ``message``."""
     is_retried = isinstance(message, Put) and message.attempt > 0
     is_write = isinstance(message, Put)
     return with_final_outcome(error, is_write=is_write, has_earlier_attempt=is_retried)
 
 
 def _get_request(view: ClusterView, partition: int, get: Get, answer: OnOutcome) -> GetRequest:
-    """``get`` with its bucket's defaults."""
+    """Build the `GetRequest` for ``get``, with its bucket's defaults applied."""
     split_routing_key(get.key)
     check_sorted(get.key, view)
     quorum = apply_read_defaults(view.buckets.properties_of_key(get.key), get.quorum)
     return GetRequest(partition, get.key, quorum, answer)
 
 
-def _decides(view: ClusterView, partition: int) -> bool:
-    """Whether this node is the first primary that is up."""
+def _is_first_primary_up(view: ClusterView, partition: int) -> bool:
+    """Return whether this node is the partition's first primary that is up."""
     return view.me == next(filter(view.is_up, view.route(partition).primaries), None)
 
 
 def _may_coordinate(view: ClusterView, partition: int, put: Put) -> bool:
-    """Whether this node carries out ``put`` itself: if it is a primary of the key.
+    """Return whether this node may coordinate ``put`` itself, which any primary usually may.
 
-    Some all go to the first primary that is up, so that its copy can tell which of two came first.
+    Puts with ``needs_arbiter`` must all go to the first primary that is up, so that one replica
+    determines their order.
     """
     primaries = view.route(partition).primaries
     if put.needs_arbiter:
-        return _decides(view, partition)
+        return _is_first_primary_up(view, partition)
     return view.me in primaries
 
 
 def _to_stand_in_for(view: ClusterView, route: Route, unanswered: Collection[bytes]) -> bytes:
-    """A primary that is believed down, else one of those that did not answer."""
+    """Choose the primary for which this node stores a hint.
+
+    Prefer a primary that is believed to be down, and otherwise take the first in ``unanswered``.
+    """
     down = [node for node in route.replicas if not view.is_up(node)]
     for node in (*down, *unanswered):
         return node
@@ -527,7 +546,7 @@ def _to_stand_in_for(view: ClusterView, route: Route, unanswered: Collection[byt
 
 
 def _check(put: Put, view: ClusterView) -> None:
-    """Refuse a malformed key, too large a value, and fields that an older member cannot read."""
+    """Reject a malformed key, an oversized value, or fields that an older member cannot read."""
     split_routing_key(put.key)
     check_sorted(put.key, view, is_new=put.value is not None)
     if put.value is not None and len(put.value) > VALUE_BYTES_MAX:
@@ -541,4 +560,4 @@ def _check(put: Put, view: ClusterView) -> None:
 
 
 def _ignore(error: object) -> None:
-    """The write that follows is committed no earlier, and is waited for."""
+    """Ignore the commit result. The write that follows is awaited, and commits no earlier."""

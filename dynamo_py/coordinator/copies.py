@@ -1,13 +1,12 @@
-"""This node's copy of a key, for a client that compares two copies by itself.
+"""Answers direct reads, in which a client compares the records of two primaries itself.
 
-That is a get without a coordinator (DeCandia et al. 2007, section 6.4): a client whose get is alone
-asks two primaries at once, and saves the way from the one to the other and back. Where their copies
-differ, or one of them does not count and has no placement, it asks a coordinator after all, which
-merges and repairs.
+A direct read is a get without a coordinator (DeCandia et al. 2007, section 6.4). A client that has
+no other get in flight asks two primaries concurrently, which saves the round trip between them. If
+their records differ, or if one replica cannot count towards the quorum (its reply then has no
+placement digest), the client falls back to a coordinator, which merges and repairs the records.
 
-Two such requests cost the nodes half as much again as a get that a coordinator carries out with
-others. So a node that is busy with others says so, and its clients turn to coordinators for a
-while.
+The two requests cost the nodes about 1.5 times as much as a get that a coordinator runs in a batch.
+A busy node therefore says so in its reply, and its clients use coordinators for a while.
 """
 
 from __future__ import annotations
@@ -25,14 +24,18 @@ from dynamo_py.wire.keys import split_routing_key
 from dynamo_py.wire.peer.replicas import ReplicaGet
 
 COPIES = 2
-"""How many copies such clients compare."""
+"""Number of replicas that a client compares in a direct read."""
 
 
 def own_copy(
     view: ClusterView, own_copies: OwnCopies, asked: GetCopy, now_ms: int, *, is_busy: bool
 ) -> Copy:
-    """The answer to ``asked``."""
-    split_routing_key(asked.key)  # Raises if it is none.
+    """Answer a direct read from this node's replica.
+
+    If the replica cannot count towards the quorum, the reply has no record and its placement digest
+    is 0.
+    """
+    split_routing_key(asked.key)  # Raises if the key is malformed.
     partition = view.partition_of(asked.key)
     route, name = view.route(partition), view.name_of(view.me)
     if is_strong(asked.key) or (is_sorted(asked.key) and older_members(view)):
@@ -44,7 +47,8 @@ def own_copy(
         or not found.complete
         or view.me not in route.primaries
         or max(needs_of_get(quorum, len(route.primaries))) != COPIES
-        # A node for which others keep hints lacks what those hold. One that is down is not asked.
+        # A primary for which other nodes hold hints is missing those writes. A primary that is down
+        # does not matter, because it is not asked.
         or any(node in view.hinted and node in view.up for node in route.primaries)
     ):
         return Copy(None, 0, now_ms, name, 0, is_busy)

@@ -1,4 +1,4 @@
-"""What a put depends on: earlier attempts of it, and the state that its change is made to."""
+"""Reads the stored state that a put depends on: its earlier attempts, or the CRDT it changes."""
 
 from __future__ import annotations
 
@@ -7,18 +7,18 @@ from collections.abc import Callable
 from dynamo_py.causality import decode_record
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.get import GetCoordinator, GetRequest
-from dynamo_py.coordinator.replicas.quorum import read_before_repeating
+from dynamo_py.coordinator.replicas.quorum import retry_read_quorum
 from dynamo_py.errors import Damaged, NodeUnavailable, QuorumNotMet
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.replica.replica import Replica
 from dynamo_py.wire.client.values import Fetched, Put
 
 READ_SHARE = 0.5
-"""The part of a repeated put's time that finding out about its earlier attempts may take."""
+"""Fraction of a retried put's remaining time that the search for its earlier attempts may take."""
 
 
 class EarlierWrites:
-    """Looks for what was written to a key before a put."""
+    """Looks up the earlier writes to a key, before a put that depends on them."""
 
     def __init__(
         self, replica: Replica, gets: GetCoordinator, monotonic: Callable[[], float]
@@ -28,7 +28,7 @@ class EarlierWrites:
         self._monotonic = monotonic
 
     def knows(self, partition: int, put: Put) -> bool:
-        """Whether an attempt of ``put`` is in this node's copy or hint."""
+        """Return whether this node's record or hint for the key contains an attempt of ``put``."""
         try:
             held, _ = self._replica.read(partition, put.key)
         except Damaged:
@@ -38,12 +38,13 @@ class EarlierWrites:
     async def find(
         self, view: ClusterView, partition: int, put: Put, deadline: float
     ) -> bytes | None:
-        """What a quorum knows of the key. Half of the time is left to the write itself.
+        """Read the key's record from a quorum, leaving half of the time for the write itself.
 
-        Raises `QuorumNotMet`: no dot may be issued then, since the earlier attempt may have been
-        carried out, and superseded. Raises `PlacementChanged` too.
+        Raises `QuorumNotMet` if too few replicas answer. The caller must not issue a dot for a
+        retry in that case, because an earlier attempt may have been applied and since been
+        superseded. May also raise `PlacementChanged`.
         """
-        quorum = read_before_repeating(put.quorum, len(view.route(partition).primaries))
+        quorum = retry_read_quorum(put.quorum, len(view.route(partition).primaries))
         now_s = self._monotonic()
         reply = AwaitedReply()
         get = GetRequest(partition, put.key, quorum, reply)
@@ -64,11 +65,12 @@ class EarlierWrites:
     async def find_state(
         self, view: ClusterView, partition: int, put: Put, deadline: float
     ) -> bytes | None:
-        """What a quorum has of a counter, set or map: its change is made to all that was stored.
+        """Read a counter, set or map from a quorum, so that a change applies to its full state.
 
-        A change is never made twice: a repeated one is looked for, and where it is not found its
-        outcome stays unknown, since a node that took it may be cut off. A first one goes on without
-        a quorum, from this node's copy.
+        A change must never be applied twice. If ``put`` is a retry and no earlier attempt is found,
+        this raises an error with the outcome `unknown`, because the node that applied the change
+        may be cut off. If a first attempt finds no quorum, this returns None, and the change is
+        applied to this node's record.
         """
         try:
             found = await self.find(view, partition, put, deadline)

@@ -1,4 +1,4 @@
-"""Has other primaries of a key carry out a get or put that this node does not coordinate."""
+"""Forwards a get or put that this node does not coordinate to the primaries of its key."""
 
 from __future__ import annotations
 
@@ -23,27 +23,31 @@ from dynamo_py.wire.client.values import Fetched, Get, Put, Stored, repeated
 from dynamo_py.wire.messages import Message
 
 FORWARD_S = 1.0
-"""How long one primary may take with a forwarded write before the next one is asked. It never gets
-more than half of the time that is left. A slow coordinator of strong keys may take longer."""
+"""How long to wait for one primary to handle a forwarded write before trying the next primary.
+
+A primary never gets more than half of the remaining time. A coordinator of strong keys that is
+known to be slow may get longer.
+"""
 SLOW_FACTOR = 2.0
-"""A slow coordinator of strong keys gets this multiple of the time that its last answer took."""
+"""The timeout for a slow coordinator of strong keys, as a multiple of its last reply's latency."""
 WATCH_S = 0.1
-"""Interval at which a request that waits for a slow coordinator checks that it is still up."""
+"""Interval at which a request that waits for a slow coordinator checks that the node is still
+up."""
 
 
 class Asked(NamedTuple):
-    """What came of asking other primaries to carry out a request."""
+    """The result of forwarding a request to other primaries."""
 
     reply: Message | None
     message: Get | Put
-    """The request, which counts how often it was sent."""
+    """The request, with its attempt counter updated for the times that it was sent."""
     unreached: list[bytes]
     silent: list[bytes]
-    """Those that may have carried it out."""
+    """The primaries whose outcome is unknown, so they may have applied the request."""
 
 
 class Forwarding:
-    """Sends requests on over the node's links."""
+    """Forwards requests to other nodes over this node's connections."""
 
     def __init__(
         self,
@@ -57,16 +61,16 @@ class Forwarding:
         self._view = view
         self._monotonic = monotonic
         self._slow_s: dict[bytes, float] = {}
-        """By node: how long its last strong answer took, if that was close to `FORWARD_S`."""
+        """Each node's latency for its last strong request, if that came close to `FORWARD_S`."""
 
     async def ask_coordinator(self, node: bytes, message: Message, deadline: float) -> Message:
-        """Have ``node`` carry out a strong ``message``. Wait until the deadline, while it is up."""
+        """Forward a strong request to ``node``, and wait until the deadline or until it is down."""
         if not self._view().is_up(node):
             raise NodeUnavailable("the key's coordinator is down", outcome="not_applied")
         try:
             return await self._ask_while_up(node, message, max(0.0, deadline - self._monotonic()))
         except DynamoError as error:
-            self._in_flight.note_answer(node, error)
+            self._in_flight.record_reply(node, error)
             raise
 
     async def _ask_while_up(self, node: bytes, message: Message, wait_s: float) -> Message:
@@ -77,7 +81,8 @@ class Forwarding:
                 try:
                     answer = await reply.wait()
                 except DynamoError as error:
-                    if not error.retryable:  # Such as a failed condition: the node has decided.
+                    # The node has reached a decision, such as a failed condition.
+                    if not error.retryable:
                         self._measure(node, began_s)
                     raise
                 self._measure(node, began_s)
@@ -104,16 +109,17 @@ class Forwarding:
     async def ask_primaries(
         self, view: ClusterView, partition: int, message: Get | Put, deadline: float
     ) -> Asked:
-        """Ask the key's primaries that come before this node to carry out ``message``, in turn.
+        """Forward ``message`` to each primary in turn, until one of them handles it.
 
-        One that cannot use its disk is passed over, like one that does not answer.
+        If this node is a primary, only the primaries before it in the preference list are asked. A
+        primary that does not answer, or cannot use its disk, is skipped.
         """
         began_s, first = self._monotonic(), message
         unreached: list[bytes] = []
         silent: list[bytes] = []
         for node in view.route(partition).primaries:
             if node == view.me:
-                break  # Those before this one have not answered.
+                break  # No earlier primary has answered, so it is this node's turn.
             left_s = deadline - self._monotonic()
             if not view.is_up(node) or left_s <= 0:
                 continue
@@ -122,7 +128,7 @@ class Forwarding:
             try:
                 reply = await self._ask_primary(view, node, message, left_s)
             except (NodeUnavailable, DeadlineExceeded, StorageError) as error:
-                self._in_flight.note_answer(node, error)
+                self._in_flight.record_reply(node, error)
                 (silent if error.outcome == "unknown" else unreached).append(node)
                 continue
             except DynamoError as error:

@@ -1,16 +1,17 @@
-"""A get, from the first question to its answer: the coordinator's state machine.
+"""The coordinator's state machine for a get, from the first request to the reply.
 
-    ask       R - 1 other primaries, and then this node's own copy; those that are slow come last
-    hedge     when one of them takes longer than usual, the next primary is asked as well
-    follow    after longer still, all primaries are asked, and then their fallbacks
-    merge     the records of all who answered become one
-    repair    a primary that was behind is sent the merged record, in the background
+    ask       ask R - 1 other primaries, then read this node's replica; slow nodes are asked last
+    hedge     if a replica takes longer than usual, also ask the next primary
+    follow    after a longer wait, ask all remaining primaries, and later their fallbacks
+    merge     merge the records of all nodes that answered
+    repair    in the background, send the merged record to each primary that was out of date
 
 (DeCandia et al. 2007, section 4.5)
 
-Any node can coordinate a get, since it issues no dot. A copy that may not vote yet, or a fallback's
-hint, answers too, but does not count towards R: where such answers are needed, the result is
-*degraded*. What has been reached is counted in `quorum.GetTally`, who is slow in `hedging`.
+Any node can coordinate a get, because a get issues no dot. A replica that is not in sync also
+answers, and so does a fallback with a hint, but they do not count towards R. If the get needs their
+answers, its result is *degraded*. `quorum.GetTally` counts the answers, and `hedging` tracks which
+nodes are slow.
 """
 
 from __future__ import annotations
@@ -57,14 +58,15 @@ from dynamo_py.wire.peer.replicas import (
 )
 
 REPAIR_S = 5.0
-"""How long a record sent by read repair may take; nobody waits for it."""
+"""Timeout for a record that read repair sends. No request waits for the reply."""
 
 OwnCopies = Callable[[Sequence[ReplicaGet]], ReplicaRecords]
-"""Reads this node's own copies, as another replica would answer."""
+"""A function that reads this node's own replicas, and returns the same reply as a remote
+replica."""
 
 
 class GetRequest(NamedTuple):
-    """A client's get of a key in ``partition``."""
+    """A client's get of one key, and the callback that receives its outcome."""
 
     partition: int
     key: bytes
@@ -87,13 +89,13 @@ class GetCoordinator:
         self.hedging = Hedging(config.hedge_s)
 
     def begin(self, view: ClusterView, gets: Iterable[GetRequest], *, wait_s: float) -> None:
-        """Begin ``gets``; each is answered within ``wait_s`` seconds, perhaps during this call.
+        """Start ``gets``. Each is answered within ``wait_s`` seconds, possibly during this call.
 
-        Outcomes are `Fetched`, `QuorumNotMet`, and a `dynamo_py.coordinator.retries.Retry`.
+        The outcome is `Fetched`, `QuorumNotMet` or a `dynamo_py.coordinator.retries.Retry`.
         """
         batch = Batch(self._dependencies, view, wait_s)
         groups: dict[Hashable, GetGroup] = {}
-        """By what the gets of a group have in common."""
+        """The groups, by the replicas, fallbacks and quorum that their gets share."""
         for get in gets:
             route = view.route(get.partition)
             common = (route.nearest_first, route.fallbacks_up, get.quorum)
@@ -121,7 +123,7 @@ class GetCoordinator:
         )
 
     def begin_at(self, view: ClusterView, get: GetRequest, node: bytes, *, wait_s: float) -> None:
-        """Get what ``node`` itself holds, or the error that it answers with."""
+        """Read the key from ``node`` alone, and answer with that node's record or its error."""
 
         def on_reply(reply: Message | DynamoError) -> None:
             name = view.name_of(node)
@@ -141,9 +143,10 @@ class GetCoordinator:
 
 
 class GetGroup(Group):
-    """Gets of one batch whose keys have the same replicas, until their outcome.
+    """Runs the gets of one batch whose keys have the same replicas.
 
-    Each replica is asked for all keys at once, and votes if it may vote for each of them.
+    Each replica is asked for all keys in one message. Its reply counts towards R if it is in sync
+    for every one of these keys.
     """
 
     def __init__(
@@ -164,36 +167,38 @@ class GetGroup(Group):
         self._usual_order = route.nearest_first
         self._needs = needs
         self._tally = GetTally(route.primaries, needs)
-        self._order = hedging.order(self._view, route, self._tally.lacking, clock.monotonic())
+        self._order = hedging.order(
+            self._view, route, self._tally.primaries_to_ask, clock.monotonic()
+        )
         self._to_ask = list(self._order)
         self._fallbacks = list(route.fallbacks_up[: len(route.primaries)])
         self._gets: list[ReplicaGet] = []
         self._records: dict[bytes, Sequence[ReplicaRecord | None]] = {}
-        """What each node answered, in the order of `_gets`; None: its copy is damaged."""
+        """Each node's records, in the order of `_gets`. None marks a damaged record."""
         self._answered_count = 0
-        """How many gets, from the first on, everybody who answered has answered."""
+        """Number of gets, counted from the first, that are covered by every reply so far."""
         self._is_damaged = False
-        """Whether a node has found a copy damaged."""
+        """Whether any node has reported a damaged record."""
         self._placement_changed = False
 
     # --- the steps, in their order ----------------------------------------------------------------
 
     def add(self, get: GetRequest, placement_digest: int) -> None:
-        """One more key to read; before `start`."""
+        """Add a key to read. Call this before `start`."""
         self._gets.append(ReplicaGet(get.partition, get.key, placement_digest))
         self.keys.append(get.key)
         self.answers.append(get.answer)
 
     def start(self) -> None:
-        """Ask as many primaries as votes are needed."""
+        """Ask just enough primaries to meet the quorum."""
         self._answered_count = len(self._gets)
-        self._ask_lacking()
+        self._ask_for_quorum()
         if self._order is not self._usual_order:
             self._probe_slow()
         self._decide_if_settled()
 
     def hedge_waits_s(self) -> tuple[float, float]:
-        """Seconds until `hedge`, and until `ask_remaining_primaries`."""
+        """Return the seconds to wait before `hedge`, and before `ask_remaining_primaries`."""
         asked_count = len(self._order) - len(self._to_ask)
         return self._hedging.waits_s(self._order[:asked_count])
 
@@ -208,25 +213,26 @@ class GetGroup(Group):
             self._decide_if_settled()
 
     def ask_remaining_primaries(self) -> None:
-        """Ask all other primaries: one that was asked may never answer."""
+        """Ask all remaining primaries, because a primary that was asked may never answer."""
         while self._to_ask:
-            self._hedging.note_followed()
+            self._hedging.count_followed()
             self._ask(self._to_ask.pop(0))
         self._decide_if_settled()
 
     def ask_fallbacks(self) -> None:
-        """Ask the fallbacks: the primaries do not suffice.
+        """Ask the fallbacks, because too few primaries have answered.
 
-        From here on a silent primary does not delay an answer that is sufficient.
+        From now on, the get does not wait for a silent primary if it already has enough answers.
         """
         self._tally.stop_waiting_for_silent()
-        # One by one: the first may fail at once, and must not seem to be the last.
+        # Remove them one at a time. The first may fail immediately, and must not appear to be the
+        # last.
         while self._fallbacks:
             self._ask(self._fallbacks.pop(0))
         self._decide_if_settled()
 
     def outcomes(self) -> list[Fetched | DynamoError]:
-        """The merged record or the error of each get, in the order in which they were added."""
+        """Return the merged record or the error of each get, in the order they were added."""
         tally = self._tally
         if not tally.is_met and self._placement_changed:
             return [PlacementChanged(outcome="not_applied") for _ in self._gets]
@@ -234,11 +240,11 @@ class GetGroup(Group):
             sound = [node for node, records in self._records.items() if any(records)]
             return [self._not_met(sound) for _ in self._gets]
         now_ms, answered = self._wall_ms(), range(self._answered_count)
-        # What did not fit into one message is read by itself.
+        # The keys that did not fit into one reply are retried individually.
         left_out = self._gets[self._answered_count :]
         unanswered = [RetryAlone(outcome="not_applied") for _ in left_out]
         nodes = self._records.keys()
-        if self._is_damaged or not tally.is_met or self._lacks_hints(nodes):
+        if self._is_damaged or not tally.is_met or self._has_pending_hints(nodes):
             return [*(self._fetched_singly(at, now_ms) for at in answered), *unanswered]
         names = [self._view.name_of(node) for node in nodes]  # The usual case.
         fetched = (
@@ -248,20 +254,20 @@ class GetGroup(Group):
         return [*fetched, *unanswered]
 
     def _fetched_singly(self, at: int, now_ms: int) -> Fetched | QuorumNotMet:
-        """The outcome of one get, counted for its key alone: not every node voted for all keys."""
+        """Count the quorum for one key alone, because some node did not count for all keys."""
         answered = {
             node: record for node, records in self._records.items() if (record := records[at])
         }
         primaries = sum(node in self._primaries for node in answered)
         if len(answered) < self._needs.answers or primaries < self._needs.primaries:
-            return self._not_met(answered)  # Some copies of it are damaged.
+            return self._not_met(answered)  # Some of this key's records are damaged.
         voters = [n for n in self._primaries if n in answered and answered[n].complete]
-        is_degraded = len(voters) < self._needs.answers or self._lacks_hints(voters)
+        is_degraded = len(voters) < self._needs.answers or self._has_pending_hints(voters)
         names = [self._view.name_of(node) for node in answered]
         return Fetched(self._merge_and_repair(at), now_ms, names, is_degraded, primaries)
 
-    def _lacks_hints(self, nodes: Iterable[bytes]) -> bool:
-        """Whether others keep hints for one of ``nodes``."""
+    def _has_pending_hints(self, nodes: Iterable[bytes]) -> bool:
+        """Return whether any of ``nodes`` is missing writes that other nodes hold as hints."""
         return not self._view.hinted.isdisjoint(nodes)
 
     def _not_met(self, answered: Collection[bytes]) -> QuorumNotMet:
@@ -279,7 +285,7 @@ class GetGroup(Group):
     # --- read repair ------------------------------------------------------------------------------
 
     def _merge_and_repair(self, at: int) -> bytes | None:
-        """The merged record of all answers; it is sent to the primaries that hold less."""
+        """Return the merge of all answers, and send it to the primaries that are out of date."""
         answers = [
             None if (found := records[at]) is None else found.record
             for records in self._records.values()
@@ -298,22 +304,22 @@ class GetGroup(Group):
         put = ReplicaPut(get.partition, get.key, get.placement_digest, record, is_repair=True)
         self._batch.ask_alone(node, ReplicaPuts([put]), _ignore, wait_s=REPAIR_S)
 
-    # --- whom to ask, and what comes back ---------------------------------------------------------
+    # --- asking replicas and handling their replies -----------------------------------------------
 
     def _probe_slow(self) -> None:
-        """Ask slow primaries that were passed over, to learn whether they still are slow."""
+        """Probe the primaries that were skipped as slow, to learn whether they are still slow."""
         now = self._monotonic()
         for node in self._hedging.to_probe(self._usual_order, self._to_ask, now):
             self._ask_measured(node, _ignore)
 
-    def _ask_lacking(self) -> None:
-        while self._to_ask and self._tally.lacking:
+    def _ask_for_quorum(self) -> None:
+        while self._to_ask and self._tally.primaries_to_ask:
             self._ask(self._to_ask.pop(0))
 
     def _ask(self, node: bytes) -> None:
         self._tally.asked(node)
         if node == self._view.me:
-            self._batch.do_here(self._read_here)
+            self._batch.run_locally(self._read_here)
         else:
             self._ask_measured(node, partial(self._on_reply, node))
 
@@ -326,7 +332,7 @@ class GetGroup(Group):
         self._on_reply(self._view.me, reply)
 
     def _ask_measured(self, node: bytes, on_reply: OnReply) -> None:
-        """Ask ``node``, and note how long it takes."""
+        """Ask ``node``, and record its latency."""
         began = self._monotonic()
         self._hedging.latencies.sent(node, began)
 
@@ -360,11 +366,11 @@ class GetGroup(Group):
         if self._placement_changed:
             self.decide()
         else:
-            self._ask_lacking()
+            self._ask_for_quorum()
             self._decide_if_settled()
 
     def _decide_if_settled(self) -> None:
-        """Decide once nothing more can be gained by waiting."""
+        """Answer the gets if waiting longer cannot improve the result."""
         if self._tally.is_met:
             self.decide()
         elif not self._tally.is_waiting and not self._to_ask:
@@ -375,4 +381,4 @@ class GetGroup(Group):
 
 
 def _ignore(reply: Message | DynamoError) -> None:
-    """Takes the answer to a probe or a repair, for which nobody waits."""
+    """Ignore the reply to a probe or a read repair, which no request waits for."""

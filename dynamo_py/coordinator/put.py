@@ -1,19 +1,21 @@
-"""A put, from its dot to its acknowledgement: the coordinator's state machine.
+"""The coordinator's state machine for a put, from issuing its dot to acknowledging it.
 
-    store     this node issues the write's dot, and puts the record that it makes into its own copy
-    send      the record goes to the other primaries; a fallback takes the place of one that is down
-    commit    this node's own disk gets it, while theirs do
-    count     acknowledgements come in, that of this node's own disk among them
-    replace   a replica that is silent for `replica_budget_s` is replaced by the next fallback
-    answer    once W places have the record, or it is certain that they will not
+    store     issue the write's dot, and put the resulting record into this node's replica
+    send      send the record to the other primaries; a fallback stands in for each that is down
+    commit    write the record to this node's disk, while the other nodes write it to theirs
+    count     count the acknowledgements, including the one from this node's own disk
+    replace   if a replica is silent for `replica_budget_s`, send the record to the next fallback
+    answer    reply when W replicas have the record, or when it is certain that they will not
 
 (DeCandia et al. 2007, sections 4.5 and 4.6)
 
-The coordinator is a primary of the key or, where none answered, any node: then its copy is a hint
-for one of them. It stores first, since only it may issue this dot; nothing is awaited between
-reading its copy and storing the new one. It commits last: should it crash before that, the dot is
-not issued again, since its actor lives in memory only. What has been reached is counted in
-`quorum.PutTally`.
+The coordinator is normally a primary of the key. If no primary answered, it can be any node, and it
+then stores the record as a hint for one of the primaries.
+
+The coordinator stores the record first, because only it may issue this dot. It awaits nothing
+between reading the old record and storing the new record. It is safe for it to commit after
+sending: if it crashes before the commit, the dot is still never issued again, because the dot's
+actor exists only in memory. `quorum.PutTally` counts the acknowledgements.
 """
 
 from __future__ import annotations
@@ -52,11 +54,11 @@ from dynamo_py.wire.peer.replicas import (
 )
 
 REPLICA_BYTES_PER_S = 10 * 1024 * 1024
-"""A replica has a second more for so many bytes, before a fallback takes its place."""
+"""A replica gets one extra second for this many bytes of records, before a fallback replaces it."""
 
 
 class PutRequest(NamedTuple):
-    """A client's write to a key in ``partition``."""
+    """A client's write to one key, and the callback that receives its outcome."""
 
     partition: int
     key: bytes
@@ -77,9 +79,9 @@ class PutCoordinator:
         is_durable: bool,
         is_voting: Callable[[int], bool],
     ) -> None:
-        """``is_durable`` says whether what is committed has been synced to the disk.
+        """``is_durable`` is true if a commit includes syncing to disk.
 
-        ``is_voting`` says whether this node's copy of a partition may vote.
+        ``is_voting`` returns whether this node's replica of a partition is in sync.
         """
         self._replica = replica
         self._dependencies = dependencies
@@ -95,20 +97,20 @@ class PutCoordinator:
         wait_s: float,
         stands_in_for: bytes | None = None,
     ) -> None:
-        """Begin ``puts``; each is answered within ``wait_s`` seconds, perhaps before this returns.
+        """Start ``puts``. Each is answered within ``wait_s`` seconds, possibly during this call.
 
-        Outcomes are `Stored`, `QuorumNotMet` (the write may still happen), `PlacementChanged` (it
-        is to be begun again by the newer view, with the same write id), and what the store and the
-        limits refuse with (the write has not happened then). A node that is no primary of the keys
-        ``stands_in_for`` one: its own copies are hints for that.
+        - `Stored` means success. After `QuorumNotMet`, the write may still be applied.
+        - After `PlacementChanged`, restart the put with the newer view and the same write id.
+        - After an error from the store or from a limit, the write has not been applied.
+
+        A node that is not a primary of the keys passes the primary that it ``stands_in_for``, and
+        stores its records as hints for that primary.
         """
         accepted = self._accepted(view, puts, is_primary=stands_in_for is None)
         if not accepted:
             return
-        batch, began_s = (
-            Batch(self._dependencies, view, wait_s),
-            self._dependencies.clock.monotonic(),
-        )
+        batch = Batch(self._dependencies, view, wait_s)
+        began_s = self._dependencies.clock.monotonic()
         groups: list[PutGroup] = []
 
         def on_commit(error: StorageError | None) -> None:
@@ -130,8 +132,8 @@ class PutCoordinator:
             group = open_.get(common)
             if group is None or group.size_bytes >= BATCH_BYTES_MAX:
                 timeline = Timeline("put", self._dependencies.clock.monotonic, began_s)
-                own_place = route.replicas.index(stands_in_for or view.me)
-                group = PutGroup(batch, timeline, route, needs, own_place, self._is_voting)
+                own_slot = route.replicas.index(stands_in_for or view.me)
+                group = PutGroup(batch, timeline, route, needs, own_slot, self._is_voting)
                 open_[common] = group
                 groups.append(group)
             group.add(put, route.placement_digest, written)
@@ -144,7 +146,11 @@ class PutCoordinator:
     def _accepted(
         self, view: ClusterView, puts: Iterable[PutRequest], *, is_primary: bool
     ) -> list[tuple[PutRequest, Route, Needs]]:
-        """Those whose quorum can be met, and for which this node is what it is taken for."""
+        """Return the puts that can start, and answer the others with an error.
+
+        A put cannot start if its quorum is invalid, or if this node is expected to be its primary
+        but is not.
+        """
         accepted: list[tuple[PutRequest, Route, Needs]] = []
         for put in puts:
             route = view.route(put.partition)
@@ -162,9 +168,10 @@ class PutCoordinator:
 
 
 class PutGroup(Group):
-    """Puts of one batch whose keys have the same replicas, from their dots to their outcome.
+    """Replicates the puts of one batch whose keys have the same replicas, and answers them.
 
-    A *place* is the index of a primary: a hint at a fallback fills the place of its target.
+    Each primary has a *slot*, which is its index in the list of primaries. A slot is filled when
+    its primary stores the record, or when a fallback stores a hint for that primary.
     """
 
     def __init__(
@@ -173,33 +180,33 @@ class PutGroup(Group):
         timeline: Timeline,
         route: Route,
         needs: Needs,
-        own_place: int,
+        own_slot: int,
         is_voting: Callable[[int], bool],
     ) -> None:
-        """``own_place`` is the one that this node fills."""
+        """``own_slot`` is the index of the primary that this node is, or stands in for."""
         super().__init__(batch, timeline)
         self._primaries = route.replicas
         self._fallbacks = [node for node in route.fallbacks_up if node != self._view.me]
-        self._own_place = own_place
+        self._own_slot = own_slot
         self._is_voting = is_voting
         self._tally = PutTally(self._primaries, needs)
         self._primaries_asked = {self._view.me}
         self._placement_changed = False
         self._is_sent = False
         self._is_committing = True
-        """Whether this node's own commit has not ended yet."""
+        """Whether this node's own commit is still running."""
         self._puts: list[ReplicaPut] = []
         self._written: list[Written] = []
         self._are_retried: list[bool] = []
         self.size_bytes = 0
-        """Size of the records."""
+        """Total size of the records."""
         self._non_voting: list[int] = []
-        """Indices of puts, once for each primary whose copy of the partition may not vote."""
+        """The index of each put, once for every acknowledging primary that is not in sync."""
 
     # --- the steps, in their order ----------------------------------------------------------------
 
     def add(self, put: PutRequest, placement_digest: int, written: Written) -> None:
-        """One more put, which this node has stored; before `send`."""
+        """Add a put that this node has stored. Call this before `send`."""
         partition, key, write, _, answer = put
         self._puts.append(
             ReplicaPut(partition, key, placement_digest, written.encoded, base=written.base)
@@ -212,51 +219,51 @@ class PutGroup(Group):
 
     def send(self) -> None:
         """Send the records to the other replicas."""
-        self._tally.asked(self._own_place, self._view.me)
+        self._tally.asked(self._own_slot, self._view.me)
         self.timeline.mark("minted", self._view.me)
-        for place, primary in enumerate(self._primaries):
-            if place == self._own_place:
+        for slot, primary in enumerate(self._primaries):
+            if slot == self._own_slot:
                 continue
-            if self._view.is_up(primary) or not self._ask_fallback(place):
-                self._ask(place, primary)
-        self._ask_lacking_primaries()
+            if self._view.is_up(primary) or not self._ask_fallback(slot):
+                self._ask(slot, primary)
+        self._ask_primaries_for_pw()
         self._is_sent = True
         self._decide_if_settled()
 
     def on_own_commit(self, error: StorageError | None) -> None:
-        """The records are on this node's own disk, or failed to get there."""
+        """Count this node's own commit of the records, which has succeeded or failed."""
         self._is_committing = False
         is_voting = self._is_voting
         non_voting = [at for at, put in enumerate(self._puts) if not is_voting(put.partition)]
-        self._on_reply(self._own_place, self._view.me, error or ReplicaAcks(True, non_voting))
+        self._on_reply(self._own_slot, self._view.me, error or ReplicaAcks(True, non_voting))
 
-    def _on_reply(self, place: int, node: bytes, reply: Message | DynamoError) -> None:
+    def _on_reply(self, slot: int, node: bytes, reply: Message | DynamoError) -> None:
         if isinstance(reply, ReplicaAcks):
-            self._tally.acked(place, node)
+            self._tally.acked(slot, node)
             self.timeline.mark("stored", node)
-            if node == self._primaries[place]:
+            if node == self._primaries[slot]:
                 self._non_voting += reply.non_voting
         else:
-            self._tally.failed(place, node)
+            self._tally.failed(slot, node)
             self.timeline.mark("failed", node)
             if isinstance(reply, OtherPlacement):
                 self._placement_changed = True
             elif not self.is_decided:
-                if place in self._tally.silent_places():
-                    self._ask_fallback(place)
+                if slot in self._tally.unfilled_slots():
+                    self._ask_fallback(slot)
                 if self._is_sent:
-                    self._ask_lacking_primaries()
+                    self._ask_primaries_for_pw()
         self._decide_if_settled()
 
     def replace_silent(self) -> None:
-        """Ask a fallback for each place that nobody has filled yet."""
-        for place in self._tally.silent_places():
-            self._ask_fallback(place)
+        """Send the records to a fallback for each primary that has not acknowledged them."""
+        for slot in self._tally.unfilled_slots():
+            self._ask_fallback(slot)
 
     def _decide_if_settled(self) -> None:
-        """Decide once waiting longer changes nothing.
+        """Answer the puts if waiting longer cannot change the result.
 
-        A quorum that cannot be met any more still waits for this node's own commit, so that the
+        If the quorum can no longer be met, this still waits for this node's own commit, so that the
         error names every node that has the write.
         """
         if self._is_sent and (
@@ -267,7 +274,7 @@ class PutGroup(Group):
             self.decide()
 
     def outcomes(self) -> list[Message | DynamoError]:
-        """The acknowledgement or the error of each put, in the order in which they were added."""
+        """Return the acknowledgement or the error of each put, in the order they were added."""
         name_of = self._view.name_of
         tally = self._tally
         acked = [name_of(node) for node in tally.holders()]
@@ -300,27 +307,27 @@ class PutGroup(Group):
             for _ in self._puts
         ]
 
-    # --- whom to ask ------------------------------------------------------------------------------
+    # --- asking replicas --------------------------------------------------------------------------
 
-    def _ask(self, place: int, node: bytes) -> None:
-        """Send the records to ``node``: to the primary of ``place``, or as hints for it."""
-        primary, puts = self._primaries[place], self._puts
+    def _ask(self, slot: int, node: bytes) -> None:
+        """Send the records to ``node``, as hints unless it is the primary of ``slot``."""
+        primary, puts = self._primaries[slot], self._puts
         if node == primary:
             self._primaries_asked.add(node)
         else:
             puts = [replace(put, hinted_for=primary) for put in puts]
-        self._tally.asked(place, node)
-        self._batch.ask(node, ReplicaPuts(puts), partial(self._on_reply, place, node))
+        self._tally.asked(slot, node)
+        self._batch.ask(node, ReplicaPuts(puts), partial(self._on_reply, slot, node))
 
-    def _ask_fallback(self, place: int) -> bool:
-        """Ask the next fallback to fill ``place``; False if none is left."""
+    def _ask_fallback(self, slot: int) -> bool:
+        """Ask the next fallback to fill ``slot``. Return False if no fallback is left."""
         if not self._fallbacks:
             return False
-        self._ask(place, self._fallbacks.pop(0))
+        self._ask(slot, self._fallbacks.pop(0))
         return True
 
-    def _ask_lacking_primaries(self) -> None:
-        """For PW, which no hint satisfies, ask primaries that are believed down as well."""
-        for place, primary in enumerate(self._primaries):
+    def _ask_primaries_for_pw(self) -> None:
+        """Also ask primaries that are believed down if PW needs them. Hints do not count for PW."""
+        for slot, primary in enumerate(self._primaries):
             if self._tally.lacks_primaries and primary not in self._primaries_asked:
-                self._ask(place, primary)
+                self._ask(slot, primary)

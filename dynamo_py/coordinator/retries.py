@@ -1,19 +1,20 @@
-"""The reasons why a coordinator starts a request again.
+"""The errors after which a coordinator restarts a request.
 
-Each is the outcome of one try. Its ``outcome`` says whether that try may have stored a write, which
-then makes the next try a retry. If the last try ends so, the client sees a `NodeUnavailable`.
+Each error is the outcome of one try. Its ``outcome`` says whether that try may have stored the
+write, in which case the next try is treated as a retry of the write. If the last allowed try also
+ends with such an error, the client sees it as a `NodeUnavailable`.
 """
 
 from __future__ import annotations
 
 from dynamo_py.errors import NodeUnavailable, Outcome
 
-BEGINNINGS_MAX = 5
+STARTS_MAX = 5
 """Maximum number of times that a coordinator starts one request."""
 
 
 class Retry(NodeUnavailable):
-    """The request has to be started again, by `Coordinator.carry_out`."""
+    """The request has to be restarted by `Coordinator.carry_out`."""
 
     reason: str
 
@@ -29,13 +30,13 @@ class PlacementChanged(Retry):
 
 
 class RetryAlone(Retry):
-    """The request has failed because of others in its batch, for instance by their size."""
+    """The request failed because of other requests in its batch, for example their total size."""
 
     reason = "the request could not be served together with others"
 
 
 class BallotNeeded(Retry):
-    """This node holds no ballot for the strong key's partition, or has just lost it."""
+    """This node holds no Paxos ballot for the strong key's partition, or has just lost it."""
 
     reason = "the coordinator of this key is changing"
 

@@ -1,10 +1,12 @@
-"""One page of the keys of a partition, read from a quorum.
+"""Reads one page of a partition's keys from a quorum of its replicas.
 
-The result is the union of the pages of R primaries, cut where the shortest of them ends, so that no
-key before the cut is missing. Keys whose merged record has no value are left out.
+The result is the union of the pages from R primaries. It is cut off where the shortest of these
+pages ends, so that no key before the cut is missing. Keys whose merged record has no value are left
+out.
 
-A change of a strong key is acknowledged before most of its replicas have it as a copy. So pages
-name their proposals, and a key is read by a get where one is newer than all copies.
+In a strong bucket, a write is acknowledged while most replicas still hold it only as a Paxos
+proposal, not as a regular record. Each replica's page therefore also lists its proposals. If a key
+has a proposal that is newer than all its records, the coordinator reads that key with a get.
 """
 
 from __future__ import annotations
@@ -42,42 +44,48 @@ from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.replicas import GetPage, OtherPlacement, Page
 
 LIMIT_MAX = 200
-"""Keys of one page: a node reads and merges so many in some two milliseconds."""
-PATIENT_ROWS_MIN = 32
+"""Maximum number of keys in a page. A node reads and merges that many in about two milliseconds."""
+BACKGROUND_ROWS_MIN = 32
 ROWS_BY_RATE = 0.5
-"""A page that is read as background work has so many records for each permit a second. Gets and
-puts wait behind it on two nodes: where they feel it, it has to be shorter as well as rarer."""
+"""Size of a page that is read as background work, in records per throttle permit per second.
+
+Gets and puts wait behind such a page on two nodes. If that slows them down, pages have to become
+shorter as well as less frequent.
+"""
 EMPTY_PAGES_MAX = 32
-"""How many further pages are read for one answer, while no key has a value."""
+"""Maximum number of additional pages read for one reply, as long as no key has a value."""
 VOTE_S = 0.25
-"""How long one more vote is waited for, where there are enough answers for a degraded page."""
+"""How long to wait for another in-sync replica, once there are enough replies for a degraded
+page."""
 READ_AHEAD_ROWS = 500
-"""Records of each such page: tombstones are small, and fewer round trips take less time."""
+"""Number of records in each additional page that is read to skip tombstones. Tombstones are small,
+and larger pages save round trips."""
 
 
 class MergedRow(NamedTuple):
-    """A key and its record."""
+    """A key and its record, merged from the replicas' pages."""
 
     key: bytes
     record: Record
     encoded: bytes
-    """The record as a replica sent it; empty if it was merged from several."""
+    """The record as a replica sent it, or empty if it was merged from several different records."""
 
 
 class GetAll(Protocol):
-    """`dynamo_py.coordinator.coordinator.Coordinator.get_all`."""
+    """The signature of `dynamo_py.coordinator.coordinator.Coordinator.get_all`."""
 
     async def __call__(
         self, gets: Sequence[Get], *, deadline: float
     ) -> list[Fetched | DynamoError]:
-        """The outcome of each get."""
+        """Return the result or the error of each get."""
         ...
 
 
 class _Pages:
-    """Pages on their way from the replicas. Asks as many as votes are needed, slow ones last.
+    """Requests one page from enough replicas to form a quorum, asking slow replicas last.
 
-    Nothing that it refers to refers back: pages are large, and must not wait for the collector.
+    This object must not be part of a reference cycle, because pages are large and must be freed
+    without waiting for the garbage collector.
     """
 
     def __init__(
@@ -104,13 +112,13 @@ class _Pages:
         self._to_ask = list(hedging.order(view, route, required, monotonic()))
         self._waiting = 0
         self.votes = 0
-        """Answers of copies that lack no acknowledged write."""
+        """Number of replies from replicas that are not missing any acknowledged write."""
         self.by_node: dict[bytes, Page] = {}
         self.placement_changed = False
         self.decided = trio.Event()
 
-    def ask_lacking(self) -> None:
-        """Ask as many replicas as votes are missing, and decide if no more can be gained."""
+    def ask_for_quorum(self) -> None:
+        """Ask as many more replicas as the quorum needs. Set `decided` if waiting cannot help."""
         if self.decided.is_set():
             return
         self._ask(max(0, self._required - self.votes - self._waiting))
@@ -118,12 +126,12 @@ class _Pages:
             self.decided.set()
 
     def ask_all(self) -> None:
-        """Ask every replica that is left: some are slow."""
+        """Ask all remaining replicas, because some of the replicas already asked are slow."""
         if not self.decided.is_set():
             self._ask(len(self._to_ask))
 
     def _ask(self, count: int) -> None:
-        """Ask the next replicas, this node last: the others read while it does."""
+        """Ask the next ``count`` replicas. This node goes last, so the others read meanwhile."""
         nodes, self._to_ask = self._to_ask[:count], self._to_ask[count:]
         self._waiting += len(nodes)
         for node in sorted(nodes, key=self._view.me.__eq__):
@@ -143,7 +151,7 @@ class _Pages:
             self.by_node[node] = reply
             is_hinted = node in self._view.lacking_hints(self._message.prefix)
             self.votes += reply.complete and not is_hinted
-        self.ask_lacking()
+        self.ask_for_quorum()
 
 
 class ScanCoordinator:
@@ -159,9 +167,9 @@ class ScanCoordinator:
         pace: Pace | None,
         phases: Callable[[], Phases],
     ) -> None:
-        """After ``hedge_s`` seconds without enough answers all primaries are asked.
+        """If a scan has too few replies after ``hedge_s`` seconds, it asks all primaries.
 
-        ``pace`` is for pages that are read as background work.
+        ``pace`` throttles the pages that are read as background work.
         """
         self._get_all = get_all
         self._pace = pace
@@ -172,10 +180,10 @@ class ScanCoordinator:
         self._wall_ms = clock.wall_ms
 
     async def scan(self, view: ClusterView, scan: Scan, *, deadline: float) -> ScanPage:
-        """A page of live keys; raises `QuorumNotMet` or `PlacementChanged`.
+        """Return a page of keys that have a value. Raises `QuorumNotMet` or `PlacementChanged`.
 
-        Goes on behind tombstones, with larger pages: their keys may be many, and the client would
-        ask for each page.
+        If a page contains only tombstones, the scan continues with larger pages. There may be many
+        deleted keys, and the client would otherwise need a request for each empty page.
         """
         if scan.partition >= view.ring.partitions:
             raise InvalidRequest(f"there is no partition {scan.partition}")
@@ -191,31 +199,34 @@ class ScanCoordinator:
         return msgspec.structs.replace(page, degraded=is_degraded)
 
     async def _page(self, view: ClusterView, scan: Scan, rows: int, deadline: float) -> ScanPage:
-        """The live keys, up to the limit, among the next ``rows`` records."""
+        """Read the next ``rows`` records, and return up to ``scan.limit`` keys with a value."""
         primaries = view.route(scan.partition).primaries
         bucket = view.buckets.properties_of_key(scan.prefix)
         required = needs_of_get(apply_read_defaults(bucket, scan.quorum), len(primaries)).answers
         if scan.patient and self._pace is not None:
             await self._pace.permit()
-            rows = int(min(rows, max(PATIENT_ROWS_MIN, self._pace.rate * ROWS_BY_RATE)))
+            rows = int(min(rows, max(BACKGROUND_ROWS_MIN, self._pace.rate * ROWS_BY_RATE)))
         answers = await self._pages(view, scan, rows, required, deadline)
         pages = list(answers.by_node.values())
         is_degraded = answers.votes < required
         seen = KeyRange(is_reversed=scan.reverse).until(_end_of(pages, scan.reverse))
         if undecided := _undecided(pages, seen):
-            pages.append(await self._decided(undecided, seen, deadline))
+            pages.append(await self._read_strong_keys(undecided, seen, deadline))
             is_degraded |= not pages[-1].complete
             seen = seen.until(pages[-1].next_start)
-        # Who deletes keys by their contexts also deletes values that a younger tombstone hides.
+        # A caller that asks for contexts in order to delete the keys must also see values that a
+        # newer tombstone hides.
         has_one_winner = not scan.with_contexts and is_last_write_wins(bucket)
         found = self._live_records(pages, seen, has_one_winner)
-        if SEPARATOR not in scan.prefix:  # Keys of any bucket.
+        if SEPARATOR not in scan.prefix:  # The scan covers several buckets.
             found = self._seen_by_readers(view, found)
         if scan.until:
             found = (row for row in found if row.record.timestamp() <= scan.until)
-        return self._shown(scan, found, _end_of(pages, scan.reverse), has_one_winner, is_degraded)
+        return self._build_page(
+            scan, found, _end_of(pages, scan.reverse), has_one_winner, is_degraded
+        )
 
-    def _shown(
+    def _build_page(
         self,
         scan: Scan,
         found: Iterable[MergedRow],
@@ -223,7 +234,7 @@ class ScanCoordinator:
         has_one_winner: bool,
         is_degraded: bool,
     ) -> ScanPage:
-        """What ``scan`` asks for of the first rows, up to its limit."""
+        """Build the reply from the first rows, with the parts that ``scan`` asks for."""
         live: list[MergedRow] = []
         fields: list[list[bytes]] = []
         for row in found:
@@ -240,10 +251,10 @@ class ScanCoordinator:
             live.append(row)
             if scan.field:
                 fields.append(contents)
-        of_contexts = live if scan.with_contexts else ()
-        contexts = [encode_context(row.record.context()) for row in of_contexts]
-        of_records = live if scan.with_records else ()
-        records = [row.encoded or encode_record(row.record) for row in of_records]
+        context_rows = live if scan.with_contexts else ()
+        contexts = [encode_context(row.record.context()) for row in context_rows]
+        record_rows = live if scan.with_records else ()
+        records = [row.encoded or encode_record(row.record) for row in record_rows]
         return ScanPage(
             [row.key for row in live],
             cut,
@@ -254,8 +265,10 @@ class ScanCoordinator:
             degraded=is_degraded,
         )
 
-    async def _decided(self, keys: Sequence[bytes], seen: KeyRange, deadline: float) -> Page:
-        """The records of strong keys as a majority decides; not complete where none does."""
+    async def _read_strong_keys(
+        self, keys: Sequence[bytes], seen: KeyRange, deadline: float
+    ) -> Page:
+        """Read strong keys with gets, and return them as a page. It is incomplete if any fails."""
         outcomes = await self._get_all([Get(key, Quorum(), 0) for key in keys], deadline=deadline)
         found = {k: each for k, each in zip(keys, outcomes, strict=True) if type(each) is Fetched}
         rows = [(key, each.record) for key, each in found.items() if each.record is not None]
@@ -265,7 +278,7 @@ class ScanCoordinator:
     def _seen_by_readers(
         self, view: ClusterView, found: Iterable[MergedRow]
     ) -> Iterator[MergedRow]:
-        """Without keys whose last write is a delete, in buckets where that wins."""
+        """Skip the keys of last-write-wins buckets whose last write is a delete."""
         properties_of, now_ms = view.buckets.properties_of_key, self._wall_ms()
         for row in found:
             if (
@@ -282,7 +295,7 @@ class ScanCoordinator:
         required: int,
         deadline: float,
     ) -> _Pages:
-        """Pages of ``required`` voting copies; of others where those do not suffice."""
+        """Fetch pages from ``required`` replicas, preferring replicas that are in sync."""
         wait_s = max(0.0, deadline - self._monotonic())
         message = GetPage(
             scan.partition,
@@ -305,7 +318,7 @@ class ScanCoordinator:
             phases=self._phases(),
             wait_s=wait_s,
         )
-        pages.ask_lacking()
+        pages.ask_for_quorum()
         with trio.move_on_after(min(self.hedging.hedge_s, wait_s)):
             await pages.decided.wait()
         pages.ask_all()
@@ -332,9 +345,9 @@ class ScanCoordinator:
     def _live_records(
         self, pages: Sequence[Page], seen: KeyRange, has_one_winner: bool
     ) -> Iterator[MergedRow]:
-        """The merged records that have a value, in the order of the pages."""
+        """Yield the merged records that have a value, in scan order."""
         now_ms = self._wall_ms()
-        for key, copies in _copies(pages, seen):
+        for key, copies in _distinct_records(pages, seen):
             first, *others = copies
             record = reduce(Record.merge, map(decode_record, others), decode_record(first))
             if _is_live(record, now_ms, has_one_winner):
@@ -342,13 +355,13 @@ class ScanCoordinator:
 
 
 def _end_of(pages: Sequence[Page], is_reversed: bool) -> bytes | None:
-    """The key up to which all pages were read; None: all are whole."""
+    """Return the key up to which all pages reach, or None if all of them reach the end."""
     ends = [page.next_start for page in pages if page.next_start is not None]
     return (max if is_reversed else min)(ends, default=None)
 
 
 def _undecided(pages: Sequence[Page], seen: KeyRange) -> list[bytes]:
-    """The keys of which some replica has accepted something newer than all copies."""
+    """Return the keys for which some replica has a proposal that is newer than all records."""
     numbers: dict[bytes, int] = {}
     for key, number in sorted(chain.from_iterable(page.undecided for page in pages)):
         if key in seen:
@@ -360,10 +373,12 @@ def _undecided(pages: Sequence[Page], seen: KeyRange) -> list[bytes]:
     return list(numbers)
 
 
-def _copies(pages: Sequence[Page], seen: KeyRange) -> Iterator[tuple[bytes, Iterable[bytes]]]:
-    """Each key with those of its copies that differ, in the order of the pages."""
+def _distinct_records(
+    pages: Sequence[Page], seen: KeyRange
+) -> Iterator[tuple[bytes, Iterable[bytes]]]:
+    """Yield each key with its distinct records from ``pages``, in scan order."""
     first, *others = (page.rows for page in pages)
-    if all(rows == first for rows in others):  # As nearly always, and compared at once.
+    if all(rows == first for rows in others):  # The usual case, which one comparison detects.
         for key, record in first:
             yield key, (record,)
         return
@@ -385,7 +400,7 @@ def _is_live(record: Record, now_ms: int, has_one_winner: bool) -> bool:
 
 
 def _contents(record: Record, field: str, now_ms: int, has_one_winner: bool) -> list[bytes]:
-    """The field's content in each sibling that readers see."""
+    """Return the content of ``field`` in each sibling that readers can see."""
     winner = record.winner(now_ms) if has_one_winner else None
     return [
         content

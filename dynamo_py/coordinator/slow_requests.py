@@ -1,4 +1,4 @@
-"""Where slow requests spent their time: a short memory for ``dyn-cli explain``."""
+"""Remembers where recent slow requests spent their time, for ``dyn-cli explain``."""
 
 from __future__ import annotations
 
@@ -7,26 +7,26 @@ from collections.abc import Callable, Sequence
 from itertools import islice
 
 SLOW_S = 0.05
-"""A request that took longer is remembered."""
+"""A request that takes at least this long is remembered as slow."""
 KEYS_MAX = 1024
 
 
 class Timeline:
-    """The steps of one request, or of several that went together, with their moments."""
+    """The steps of one request, or of one batched group of requests, with their times."""
 
     __slots__ = ("_monotonic", "_started", "_steps", "what")
 
     def __init__(
         self, what: str, monotonic: Callable[[], float], began_s: float | None = None
     ) -> None:
-        """It begins now, or at ``began_s``."""
+        """The timeline starts at ``began_s``, or now if that is None."""
         self.what = what
         self._monotonic = monotonic
         self._started = monotonic() if began_s is None else began_s
         self._steps: list[tuple[float, str, bytes]] = []
 
     def mark(self, step: str, node: bytes = b"") -> None:
-        """``step`` is done, by ``node`` where another node did it."""
+        """Record that ``step`` has just finished. ``node`` is the node that did it, if any."""
         self._steps.append((self._monotonic(), step, node))
 
     @property
@@ -36,11 +36,11 @@ class Timeline:
 
     @property
     def ended_s(self) -> float:
-        """When the last step was done, by the clock that was given."""
+        """The time of the last step, on the timeline's monotonic clock."""
         return self._started + self.took_s
 
     def stages(self, name_of: Callable[[bytes], str]) -> list[tuple[str, int]]:
-        """Each step as text, and how many microseconds after the one before it."""
+        """Return each step's description, and the microseconds since the previous step."""
         moments = [self._started, *(moment for moment, _, _ in self._steps)]
         return [
             (f"{name_of(node)} {step}" if node else step, round((moment - before) * 1e6))
@@ -48,7 +48,7 @@ class Timeline:
         ]
 
     def lines(self, name_of: Callable[[bytes], str]) -> list[str]:
-        """The steps as text, a line each."""
+        """Return one line of text for each step."""
         return [
             f"{(moment - self._started) * 1000:8.1f} ms  {self.what}: "
             + (f"{name_of(node)} {step}" if node else step)
@@ -57,34 +57,35 @@ class Timeline:
 
 
 class SlowRequests:
-    """The last slow requests, with `KEYS_MAX` keys in all."""
+    """The timelines of the most recent slow requests, for at most `KEYS_MAX` keys in total."""
 
     def __init__(self) -> None:
-        self._noted: deque[tuple[Sequence[bytes], Timeline]] = deque()
-        """Keys that went together, and their timeline; the latest last."""
+        self._recent: deque[tuple[Sequence[bytes], Timeline]] = deque()
+        """The keys of each slow group of requests and its timeline, oldest first."""
         self._keys_count = 0
 
-    def note(self, keys: Sequence[bytes], timeline: Timeline) -> None:
-        """A request for each of ``keys`` has ended: remember its steps if it was slow.
+    def record(self, keys: Sequence[bytes], timeline: Timeline) -> None:
+        """Remember the timeline of the finished requests for ``keys``, if they were slow.
 
-        O(1): while many thousand values are stored at once, nearly all requests are slow.
+        This has to be O(1), because nearly all requests are slow while thousands of values are
+        being stored concurrently.
         """
         if timeline.took_s < SLOW_S:
             return
-        self._noted.append((keys, timeline))
+        self._recent.append((keys, timeline))
         self._keys_count += len(keys)
-        while self._keys_count > KEYS_MAX and len(self._noted) > 1:
-            dropped, _ = self._noted.popleft()
+        while self._keys_count > KEYS_MAX and len(self._recent) > 1:
+            dropped, _ = self._recent.popleft()
             self._keys_count -= len(dropped)
 
     def find(self, key: bytes) -> Timeline | None:
-        """The last slow request for ``key``. O(`KEYS_MAX`)."""
-        return next((line for keys, line in reversed(self._noted) if key in keys), None)
+        """Return the timeline of the last slow request for ``key``, if any. O(`KEYS_MAX`)."""
+        return next((line for keys, line in reversed(self._recent) if key in keys), None)
 
     def latest(self, count: int) -> list[tuple[bytes, Timeline]]:
-        """The last slow requests, the latest first, each with one of its keys."""
-        return [(keys[-1], line) for keys, line in islice(reversed(self._noted), count)]
+        """Return the last ``count`` slow timelines, newest first, each with one of its keys."""
+        return [(keys[-1], line) for keys, line in islice(reversed(self._recent), count)]
 
     def _check(self) -> None:
-        assert self._keys_count == sum(len(keys) for keys, _ in self._noted)
-        assert self._keys_count <= KEYS_MAX or len(self._noted) == 1
+        assert self._keys_count == sum(len(keys) for keys, _ in self._recent)
+        assert self._keys_count <= KEYS_MAX or len(self._recent) == 1

@@ -28,7 +28,7 @@ from dynamo_py.config import CoordinatorConfig
 from dynamo_py.coordinator.batch import Batch, CoordinatorDependencies
 from dynamo_py.coordinator.consensus import StrongRequest
 from dynamo_py.coordinator.put import REPLICA_BYTES_PER_S
-from dynamo_py.coordinator.retries import BEGINNINGS_MAX, BallotNeeded, RetryAlone
+from dynamo_py.coordinator.retries import STARTS_MAX, BallotNeeded, RetryAlone
 from dynamo_py.coordinator.slow_requests import Timeline
 from dynamo_py.errors import (
     DeadlineExceeded,
@@ -126,7 +126,7 @@ class StrongCoordinator:
         self, request: StrongRequest, *, deadline: float, unable: Collection[bytes]
     ) -> Message:
         """See `Consensus.carry_out`."""
-        begun_ms, rounds_left = self._dependencies.clock.wall_ms(), BEGINNINGS_MAX
+        begun_ms, rounds_left = self._dependencies.clock.wall_ms(), STARTS_MAX
         while True:
             write, reply = request.write, AwaitedReply()
             try:

@@ -13,7 +13,7 @@ from dynamo_py.coordinator.replicas.quorum import (
     majority,
     needs_of_get,
     needs_of_put,
-    read_before_repeating,
+    retry_read_quorum,
 )
 from dynamo_py.errors import InvalidRequest
 from dynamo_py.wire.client.values import ALL, MAJORITY, Quorum
@@ -75,6 +75,6 @@ def test_dw_is_refused_without_durable_acknowledgements(n):
 def test_a_repeated_put_reads_from_a_majority_or_from_w_replicas(n, data):
     w, dw = data.draw(st.integers(0, n)), data.draw(st.integers(0, n))
     write = Quorum(w, dw, data.draw(st.integers(0, n)))
-    needs = needs_of_get(read_before_repeating(write, n), n)
+    needs = needs_of_get(retry_read_quorum(write, n), n)
     assert needs.primaries == 0
     assert needs.answers == min(majority(n), needs_of_put(write, n, is_durable=True).answers)

@@ -14,24 +14,24 @@ def trail_of(took_s: float, *, what: str = "get") -> Timeline:
 
 def test_only_slow_requests_are_kept():
     slow = SlowRequests()
-    slow.note([b"fast"], trail_of(SLOW_S / 2))
-    slow.note([b"slow"], trail_of(SLOW_S * 2))
+    slow.record([b"fast"], trail_of(SLOW_S / 2))
+    slow.record([b"slow"], trail_of(SLOW_S * 2))
     assert slow.find(b"fast") is None
     assert slow.find(b"slow") is not None
 
 
 def test_the_last_slow_request_of_a_key_is_kept():
     slow = SlowRequests()
-    slow.note([b"k"], trail_of(1))
+    slow.record([b"k"], trail_of(1))
     last = trail_of(2)
-    slow.note([b"k"], last)
+    slow.record([b"k"], last)
     assert slow.find(b"k") is last
 
 
 def test_a_bounded_number_of_keys_is_kept_the_latest():
     slow = SlowRequests()
     for k in range(KEYS_MAX + 1):
-        slow.note([b"%d" % k], trail_of(1))
+        slow.record([b"%d" % k], trail_of(1))
     slow._check()
     assert slow.find(b"0") is None
     assert slow.find(b"%d" % KEYS_MAX) is not None

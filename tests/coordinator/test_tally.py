@@ -69,7 +69,7 @@ def test_a_put_tally_agrees_with_a_simple_model(n, data):
             (node, PRIMARIES[place]) for place, node in model.acked if node != PRIMARIES[place]
         }
         filled = {place for place, _ in model.acked}
-        assert tally.silent_places() == [place for place in range(n) if place not in filled]
+        assert tally.unfilled_slots() == [place for place in range(n) if place not in filled]
 
 
 def test_a_place_counts_once_however_many_fill_it():
@@ -175,7 +175,7 @@ def test_a_get_tally_agrees_with_a_simple_model(n, data):
         coming = len([p for p in model.open if p in PRIMARIES])
         votes = wanted.answers - len(model.votes()) - coming
         primaries = wanted.primaries - len([p for p in model.said if p in PRIMARIES]) - coming
-        assert tally.lacking == max(0, votes, primaries)
+        assert tally.primaries_to_ask == max(0, votes, primaries)
         assert tally.votes == len(model.votes())
 
 

@@ -1,1 +1,1 @@
-"""Requests about many keys: bulk writes, restores and queries by secondary index."""
+"""Requests that involve many keys: bulk writes, restores and queries by secondary index."""

@@ -1,7 +1,8 @@
-"""Writes many keys at once. Those of a partition go together, from the look for their copies on.
+"""Bulk writes: overwrites or deletes many keys, handling each partition's keys as one batch.
 
-Where this node's own copy is all that a get would ask for, the values replace what it holds in the
-same step. Else a batch of gets comes first.
+An overwrite has to replace the key's current values. If a get would read only this node's replica
+anyway, the new values replace the local values in a single step. Otherwise, a batch of gets first
+reads the current contexts.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from dynamo_py.cluster.view import ClusterView
 from dynamo_py.config import VALUE_BYTES_MAX
 from dynamo_py.coordinator.batch import OnOutcome, Outcomes
 from dynamo_py.coordinator.bucket_kinds import check_sorted
-from dynamo_py.coordinator.coordinator import ALONE_AT_ONCE, Coordinator
+from dynamo_py.coordinator.coordinator import UNBATCHED_MAX, Coordinator
 from dynamo_py.coordinator.put import PutRequest
 from dynamo_py.coordinator.replicas.quorum import needs_of_get
 from dynamo_py.coordinator.retries import Retry
@@ -58,18 +59,19 @@ Outcome = Message | DynamoError
 
 
 class _Portion(NamedTuple):
-    """The values for one partition and bucket, by their numbers in the message."""
+    """The values of a bulk write that share a partition and a bucket, as indices in the message."""
 
     partition: int
     put: Put
-    """That of the first of them."""
+    """The put for the first of these values, which serves as a template for the others."""
     numbers: list[int]
 
 
 def raise_if_refused(outcomes: Iterable[object]) -> None:
-    """Raise the first outcome if this node has too much to do for all, or cannot use its disk.
+    """Raise the first error if every outcome is `Overloaded` or a `StorageError`.
 
-    The client sends them once more then, perhaps to another node, and not one by one.
+    The client then resends the whole request, possibly to another node, instead of retrying the
+    keys one by one.
     """
     first = None
     for outcome in outcomes:
@@ -81,17 +83,18 @@ def raise_if_refused(outcomes: Iterable[object]) -> None:
 
 
 class BulkWriter:
-    """Carries out `OverwriteMany`, and deletes the pages of scans."""
+    """Handles `OverwriteMany` requests, and deletes the keys that a page of a scan has found."""
 
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
         self._deletes = 0
-        """How many pages of keys were deleted."""
+        """Number of pages of keys deleted so far."""
 
     async def overwrite(self, message: OverwriteMany, *, deadline: float) -> StoredMany:
-        """Write each value; one that fails keeps no other from being written.
+        """Write each value. The failure of one value does not stop the others.
 
-        Raises why all were refused, as `raise_if_refused`.
+        If all values are rejected because of overload or a disk error, raise that error. See
+        `raise_if_refused`.
         """
         values = message.values
         if len(values) > VALUES_MAX:
@@ -112,27 +115,28 @@ class BulkWriter:
         alone = [n for n in range(len(values)) if n not in outcomes or n in interrupted]
 
         async def overwrite_alone(number: int) -> None:
-            # A change of the placement may have left the record on some replica.
+            # A try that a placement change interrupted may have left the record on some replica.
             put = _put(message, values[number], message.attempt + (number in interrupted))
             outcomes[number] = await self._overwrite_alone(put, deadline)
 
         if alone:
-            await for_each(alone, overwrite_alone, at_once=ALONE_AT_ONCE)
+            await for_each(alone, overwrite_alone, at_once=UNBATCHED_MAX)
         for number, outcome in outcomes.items():
             if isinstance(outcome, DynamoError) and (message.attempt or number in interrupted):
                 outcomes[number] = with_final_outcome(outcome, has_earlier_attempt=True)
         return _answer(outcomes[number] for number in range(len(values)))
 
     async def delete(self, scan: Scan, page: ScanPage, *, deadline: float) -> ScanPage:
-        """Delete the keys of a page of ``scan``; returns the page with those that were left.
+        """Delete the keys in ``page``, and return a page with the keys that were not deleted.
 
-        Those are all of a strong bucket, of which each is decided by itself, and all of a scan
-        through several buckets, which differ in that and in their properties.
+        No keys are deleted in a strong bucket, because each key needs its own consensus decision.
+        The same goes for a scan across several buckets, because they can differ in their kind and
+        their properties.
         """
         if is_strong(scan.prefix) or SEPARATOR not in scan.prefix:
             return page
         self._deletes += 1
-        # Another attempt at the same page must not look like a repetition of these writes.
+        # Use new write ids, so that deleting the same page again does not look like a retry.
         salt = struct.pack(">QQ", self._coordinator.boot, self._deletes)
         keys = page.keys
         written = Outcomes(len(keys))
@@ -162,14 +166,16 @@ class BulkWriter:
         contexts: Iterable[Context | bytes | None],
         answers: Sequence[OnOutcome],
     ) -> list[PutRequest]:
-        """Requests that differ from one for ``put`` in their `NewValue` and context alone.
+        """Build one request per value, using ``put`` as the template for all other fields.
 
-        None in place of a value deletes the key.
+        Each item of ``values`` is (key, value, write id). A value of None deletes the key.
         """
         coordinator = self._coordinator
-        _, _, one, quorum, _ = coordinator.put_request(coordinator.view, partition, put, answers[0])
-        retried, expires_ms = one.retried, one.expires_ms
-        begun_ms, is_last = one.begun_ms, one.is_last_alone
+        _, _, template, quorum, _ = coordinator.put_request(
+            coordinator.view, partition, put, answers[0]
+        )
+        retried, expires_ms = template.retried, template.expires_ms
+        begun_ms, is_last = template.begun_ms, template.is_last_alone
         return [
             PutRequest(
                 partition,
@@ -187,8 +193,8 @@ class BulkWriter:
         coordinator = self._coordinator
         coordinator.puts.begin(coordinator.view, puts, wait_s=coordinator.left_s(deadline))
 
-    def _suffices_alone(self, portion: _Portion) -> bool:
-        """Whether this node's own copy is all that a get of these keys asks for."""
+    def _is_local_read_enough(self, portion: _Portion) -> bool:
+        """Return whether a get of these keys would read only this node's replica."""
         view = self._coordinator.view
         primaries = view.route(portion.partition).primaries
         bucket = view.buckets.properties_of_key(portion.put.key)
@@ -199,8 +205,10 @@ class BulkWriter:
     async def _read(
         self, message: OverwriteMany, portions: Sequence[_Portion], deadline: float
     ) -> dict[int, Outcome]:
-        """What a quorum has of the keys for which this node's own copy does not suffice."""
-        asked = [n for each in portions if not self._suffices_alone(each) for n in each.numbers]
+        """Read the keys for which this node's replica is not enough, each from a quorum."""
+        asked = [
+            n for each in portions if not self._is_local_read_enough(each) for n in each.numbers
+        ]
         gets = [Get(message.values[number].key, Quorum(), message.ring) for number in asked]
         found = await self._coordinator.get_all(gets, deadline=deadline)
         return dict(zip(asked, found, strict=True))
@@ -212,9 +220,9 @@ class BulkWriter:
         found: dict[int, Outcome],
         deadline: float,
     ) -> dict[int, Outcome]:
-        """Write the values in place of what was ``found``; returns their outcomes.
+        """Write the values in place of the records in ``found``, and return their outcomes.
 
-        Those that cannot go with others are missing.
+        Values that cannot be batched are not written, and are missing from the result.
         """
         failed = {n: each for n, each in found.items() if isinstance(each, DynamoError)}
         written = Outcomes(sum(len(portion.numbers) for portion in portions) - len(failed))
@@ -244,21 +252,23 @@ class BulkWriter:
 
 
 def _portions(view: ClusterView, message: OverwriteMany) -> Iterator[_Portion]:
-    """The values that can go with others.
+    """Group the values that can be written in batches, by partition and bucket.
 
-    Those that will be refused go alone, and those of strong buckets.
+    Invalid values and values for strong buckets are left out, because they are written
+    individually.
     """
     values = message.values
     if len({value.key for value in values}) < len(values):
         return
     partitions = view.ring.partitions
-    places: dict[tuple[int, bytes], list[int]] = defaultdict(list)
+    groups: dict[tuple[int, bytes], list[int]] = defaultdict(list)
     for number, (key, _, _) in enumerate(values):
         bucket = key.partition(SEPARATOR)[0]
-        places[partition_of(position_of(key), partitions), bucket].append(number)
-    for (partition, _), numbers in places.items():
+        groups[partition_of(position_of(key), partitions), bucket].append(number)
+    for (partition, _), numbers in groups.items():
         primaries = view.route(partition).primaries
-        # What may have been written before is looked for on other replicas, if there are any.
+        # A retry has to look for earlier attempts on the other replicas, if there are any, so it is
+        # not batched.
         if is_strong(values[numbers[0]].key):
             continue
         if view.me in primaries and (not message.attempt or len(primaries) == 1):
@@ -268,7 +278,7 @@ def _portions(view: ClusterView, message: OverwriteMany) -> Iterator[_Portion]:
 
 
 def _are_valid(values: Sequence[NewValue], view: ClusterView) -> bool:
-    """Whether these values of one bucket may be stored."""
+    """Return whether all these values, which belong to one bucket, may be stored."""
     keys = sorted((value.key for value in values), key=len)
     try:
         split_routing_key(keys[0])
@@ -282,7 +292,7 @@ def _are_valid(values: Sequence[NewValue], view: ClusterView) -> bool:
 
 
 def _seen(found: Outcome | None) -> Context | None:
-    """The context of what a get has found; None if there was none."""
+    """Return the context of a get's result, or None if no get was made."""
     if found is None:
         return None
     assert isinstance(found, Fetched), "a get is answered by nothing else"

@@ -1,10 +1,13 @@
-"""Finds records by a field, in the indexes of a quorum of every partition.
+"""Finds records by a field, using the secondary indexes of a quorum of every partition.
 
-Each node is asked once for its entries, whatever their partitions. All entries up to the end of the
-shortest page are known then. Each is compared with the merged record of its key: a replica may have
-missed the last change. Where indexes are not built yet, or a node is of an older release, all
-records of a partition are read in their place, which is slow, and gives the same. So are
-partitions with more oversized records than their replicas search (`dynamo_py.replica.index.index`).
+Each node is asked once, for a page of its index entries from all its partitions. The coordinator
+then knows all entries up to the end of the shortest page. It checks each entry against the merged
+record of its key, because a replica may have missed the latest write.
+
+If a partition's index is not built yet, or a node runs an older release, all records of that
+partition are read instead. That is slow, but gives the same results. The same happens for a
+partition that has more oversized records than its replicas will search
+(`dynamo_py.replica.index.index`).
 """
 
 from __future__ import annotations
@@ -36,43 +39,46 @@ from dynamo_py.wire.peer.index import Entries, GetEntries
 from dynamo_py.wire.terms import HEADER_INDEX
 
 LIMIT_MAX = 128
-"""Records of one page."""
+"""Maximum number of records in one page."""
 SCANNED_KEYS = 200
-"""Keys read at a time where there is no index yet."""
+"""Number of keys read at a time from a partition that has no index yet."""
 READ_TOGETHER = 32
-"""Records read at a time, before their sizes are known."""
+"""Number of records read in one batch, before their sizes are known."""
 PAGE_BYTES_MAX = 4 * 1024 * 1024
 EMPTY_PAGES_MAX = 16
-"""How many further pages are read for one answer, while no record has what is wanted."""
+"""Maximum number of additional pages read for one reply, as long as no record matches."""
 
 
 class _Source(NamedTuple):
-    """Entries in order, and the last one that was looked at; None: there are no more."""
+    """A sorted page of index entries.
+
+    ``end`` is the last entry that was examined, or None if there are no more entries.
+    """
 
     entries: Sequence[bytes]
     end: bytes | None
     degraded: bool
-    """Whether it may lack acknowledged writes."""
+    """Whether the page may be missing acknowledged writes."""
 
 
 class _Answers:
-    """The answers of all nodes, until they are a quorum of every partition."""
+    """Collects the nodes' index entries until a quorum of every partition has answered."""
 
     def __init__(self, view: ClusterView, bucket: bytes, required: int) -> None:
-        """``required`` says how many replicas of a partition have to answer."""
+        """``required`` is the number of replicas of each partition that have to answer."""
         self._view = view
         self._hinted = view.lacking_hints(bucket)
         self._required = required
         self._waiting = 0
         self._votes = [0] * view.ring.partitions
-        """By partition."""
+        """Number of replies that count towards the quorum, by partition."""
         self.sources: list[_Source] = []
-        self.lacking = set(range(view.ring.partitions))
-        """The partitions of which no quorum has answered."""
+        self.without_quorum = set(range(view.ring.partitions))
+        """The partitions that do not have a quorum of replies yet."""
         self.decided = trio.Event()
 
     def ask(self, peers: Peers, message: GetEntries, *, wait_s: float) -> None:
-        """Ask every node that is up and has an index."""
+        """Ask every node that is up and whose release supports indexes."""
         nodes = [
             each.node
             for each in self._view.nodes.values()
@@ -91,12 +97,12 @@ class _Answers:
             for partition in self._counted(node, reply):
                 self._votes[partition] += 1
                 if self._votes[partition] == self._required:
-                    self.lacking.discard(partition)
-        if not self._waiting or not self.lacking:
+                    self.without_quorum.discard(partition)
+        if not self._waiting or not self.without_quorum:
             self.decided.set()
 
     def _counted(self, node: bytes, answer: Entries) -> frozenset[int]:
-        """The partitions of which the node's index counts."""
+        """Return the partitions for which this node's reply counts towards the quorum."""
         placement = self._view.placement
         counted = placement.partitions_of(node)
         if answer.voting is not None:
@@ -108,7 +114,7 @@ class _Answers:
 
 
 class FindCoordinator:
-    """Answers `Find` on one node."""
+    """Coordinates the `Find` requests (queries by secondary index) that reach one node."""
 
     def __init__(self, peers: Peers, coordinator: Coordinator) -> None:
         """``coordinator`` carries out gets and scans."""
@@ -117,7 +123,7 @@ class FindCoordinator:
         self._coordinator = coordinator
 
     async def find(self, asked: Find, *, deadline: float) -> FoundPage:
-        """A page of records; raises `QuorumNotMet`."""
+        """Return a page of matching records. Raises `QuorumNotMet` if too few replicas answer."""
         view = self._coordinator.view
         properties = view.buckets.properties_of_key(asked.bucket)
         _check(view, asked, properties)
@@ -178,7 +184,7 @@ class FindCoordinator:
     async def _sources(
         self, view: ClusterView, asked: Find, match: _Match, deadline: float
     ) -> list[_Source]:
-        """What the nodes' indexes have, and what else there is in partitions without."""
+        """Fetch entries from the nodes' indexes, and scan the partitions that have no quorum."""
         required = needs_of_get(match.quorum, view.ring.replicas_in_force).answers
         answers = _Answers(view, asked.bucket, required)
         message = GetEntries(
@@ -197,14 +203,14 @@ class FindCoordinator:
         with trio.move_on_after(wait_s / 2):
             await answers.decided.wait()
         sources = answers.sources
-        for partition in sorted(answers.lacking):
+        for partition in sorted(answers.without_quorum):
             sources.append(await self._read_all(partition, asked, match, deadline))
         return sources
 
     async def _read_all(
         self, partition: int, asked: Find, match: _Match, deadline: float
     ) -> _Source:
-        """The next entries of a partition, from all of its records."""
+        """Compute a partition's next index entries by reading all of its records."""
         entries: list[bytes] = []
         start: bytes | None = b""
         is_cut = is_degraded = False
@@ -225,12 +231,12 @@ class FindCoordinator:
 
 
 class _Match:
-    """What is looked for."""
+    """The condition of a `Find` request, which can be checked against a record."""
 
     def __init__(
         self, asked: Find, properties: BucketProperties, left_s: Callable[[], float]
     ) -> None:
-        """``left_s`` returns the time until the request's deadline."""
+        """``left_s`` returns the seconds until the request's deadline."""
         self._left_s = left_s
         self._search = EntrySearch(indexed_fields(properties), asked)
         self.left = self._search.left
@@ -238,10 +244,11 @@ class _Match:
         self.quorum = apply_read_defaults(properties, asked.quorum)
 
     async def positions(self, key: bytes, record: bytes, now_ms: int) -> Sequence[bytes]:
-        """Return the next entries at which to return a record, judged by its visible values.
+        """Return the record's next index entries that match, based on the values readers see.
 
-        They come from the record and not from the indexes, because it may have changed meanwhile.
-        There is one more than fits on a page, so that the caller notices that the page is full.
+        The entries are derived from the record instead of taken from the indexes, because the
+        record may have changed meanwhile. The limit is one more than fits on a page, so that the
+        caller notices when the page is full.
         """
         decoded = decode_record(record)
         seen = decoded.values(now_ms)
@@ -261,7 +268,7 @@ class _Match:
 
 
 def _fitting(found: Sequence[tuple[bytes, bytes, bytes]]) -> int:
-    """Return how many of these results fit on a page that repeats a record for each term."""
+    """Return how many results fit on one page if a record is repeated for each matching term."""
     size_bytes = 0
     for count, result in enumerate(found, 1):
         size_bytes += sum(map(len, result))
@@ -271,8 +278,9 @@ def _fitting(found: Sequence[tuple[bytes, bytes, bytes]]) -> int:
 
 
 def _check(view: ClusterView, asked: Find, properties: BucketProperties) -> None:
-    """Refuse what cannot be found, with what makes it possible."""
-    # More would pass for a prefix that its user may read, and lead into the entries of any key.
+    """Reject an invalid query. If the field is not indexed, the error says how to index it."""
+    # A longer string would pass the permission check as a readable key prefix, and could then reach
+    # the index entries of any key.
     if asked.bucket.find(SEPARATOR) != len(asked.bucket) - 1:
         raise InvalidRequest("a find names a whole bucket: its name, and a byte 0")
     if asked.field.startswith(HEADER_INDEX) or asked.field in indexed_fields(properties).names:

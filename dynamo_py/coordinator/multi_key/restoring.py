@@ -1,15 +1,18 @@
-"""Makes keys what they were when a backup was taken.
+"""Restores keys to the values that they had when a backup was taken.
 
-The table of ``dyn-cli restore``: what the key has now, and what becomes of it.
+This module implements the rules of ``dyn-cli restore``:
 
-    deleted, expired, or never there    as in the backup
-    written later than the backup's     stays; with ``since`` as in the backup
-    written earlier                     as in the backup
+    current state of the key             result
+    deleted, expired, or never written   restored
+    written before the backup's value    restored
+    written after the backup's value     kept; with ``since``, restored unless written after that
 
-Earlier and later go by hybrid time, since version vectors are trimmed and no longer tell what a
-record of last month has seen. A restored value counts as written at its original time. A key is
-written in one step, with all its siblings, and only if no other client has written to it since it
-was read. Otherwise it is read again.
+Writes are ordered by their hybrid logical clock timestamps. Version vectors cannot be used, because
+they are trimmed, and no longer show which writes a month-old record has seen. A restored value
+counts as written at its original time.
+
+A key is written in one step, with all its siblings, and only if no other client has written to it
+since it was read. Otherwise it is read again.
 """
 
 from __future__ import annotations
@@ -30,7 +33,7 @@ from dynamo_py.causality import (
 from dynamo_py.causality.write_ids import ORIGINAL_TIMESTAMP_END, restored_write_id
 from dynamo_py.cluster.maps.buckets import apply_write_defaults, is_last_write_wins
 from dynamo_py.coordinator.batch import Outcomes
-from dynamo_py.coordinator.coordinator import ALONE_AT_ONCE, Coordinator
+from dynamo_py.coordinator.coordinator import UNBATCHED_MAX, Coordinator
 from dynamo_py.coordinator.multi_key.bulk import Outcome, raise_if_refused
 from dynamo_py.coordinator.put import PutRequest
 from dynamo_py.errors import (
@@ -59,24 +62,24 @@ from dynamo_py.wire.client.values import VALUES_MAX, Get, Put, Quorum
 from dynamo_py.wire.failures import to_message
 from dynamo_py.wire.keys import split_routing_key, text_or_bytes
 
-LOOKS_MAX = 5
-"""How often a key is looked at that others write to meanwhile."""
+ATTEMPTS_MAX = 5
+"""Maximum number of attempts to restore a key that other clients keep changing."""
 
 
 class Restorer:
-    """Carries out `RestoreMany`."""
+    """Handles `RestoreMany` requests, which restore a batch of keys from a backup."""
 
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
         self._wall_ms = coordinator.wall_ms
 
     async def restore(self, message: RestoreMany, *, deadline: float) -> RestoredMany:
-        """Restore each key; one that fails keeps no other from being restored."""
+        """Restore each key. The failure of one key does not stop the others."""
         if len(message.saved) > VALUES_MAX:
             raise InvalidRequest(f"{len(message.saved)} keys at once: at most {VALUES_MAX}")
         outcomes: dict[int, int | DynamoError] = {}
         left = dict(enumerate(message.saved))
-        for _ in range(LOOKS_MAX):
+        for _ in range(ATTEMPTS_MAX):
             outcomes |= await self._restore(left, message, deadline)
             changed = {n for n in left if isinstance(outcomes[n], ConditionFailed)}
             left = {n: left[n] for n in changed}
@@ -93,7 +96,7 @@ class Restorer:
     async def _restore(
         self, saved: dict[int, SavedKey], message: RestoreMany, deadline: float
     ) -> dict[int, int | DynamoError]:
-        """Look at these keys once, and write those that are to change."""
+        """Make one attempt: read these keys, and write the keys that need to change."""
         gets = [Get(each.key, Quorum(), message.ring) for each in saved.values()]
         found = await self._coordinator.get_all(gets, deadline=deadline)
         outcomes: dict[int, int | DynamoError] = {}
@@ -103,8 +106,8 @@ class Restorer:
                 outcomes[number] = fetched
                 continue
             record = EMPTY if fetched.record is None else decode_record(fetched.record)
-            wanted = _alive(each.values, self._wall_ms())
-            kept = self._kept(each, wanted, record, message)
+            wanted = _unexpired(each.values, self._wall_ms())
+            kept = self._status_if_kept(each, wanted, record, message)
             if kept is None:
                 now = timestamp_at(self._wall_ms())
                 writes[number] = each.key, _write(each, wanted, record, message, now)
@@ -117,7 +120,7 @@ class Restorer:
             written[number] = await self._write_strong(*strong[number], message.ring, deadline)
 
         if strong:
-            await for_each(strong, decide, at_once=ALONE_AT_ONCE)
+            await for_each(strong, decide, at_once=UNBATCHED_MAX)
         for number, outcome in written.items():
             outcomes[number] = outcome if isinstance(outcome, DynamoError) else RESTORED
         return outcomes
@@ -125,7 +128,7 @@ class Restorer:
     async def _write_together(
         self, writes: dict[int, tuple[bytes, Write]], deadline: float
     ) -> Outcomes:
-        """Write to each key, in one batch."""
+        """Apply ``writes`` as one batch of puts."""
         view, written = self._coordinator.view, Outcomes(len(writes))
         properties_of = view.buckets.properties_of_key
         puts = [
@@ -143,7 +146,7 @@ class Restorer:
         return written
 
     async def _write_strong(self, key: bytes, write: Write, ring: int, deadline: float) -> Outcome:
-        """Write to a key of a strong bucket, of which each is decided by itself."""
+        """Write one key of a strong bucket, in which each key needs its own consensus decision."""
         if write.siblings:
             name = text_or_bytes(split_routing_key(key)[1])
             return InvalidRequest(
@@ -161,24 +164,24 @@ class Restorer:
             ring,
             ttl_ms=max(1, write.expires_ms - self._wall_ms()) if write.expires_ms else 0,
             fields=dict(write.fields),
-            expires_ms=write.expires_ms,  # A coordinator of release 0.3 has only `ttl_ms`.
+            expires_ms=write.expires_ms,  # A coordinator of release 0.3 understands only `ttl_ms`.
         )
         try:
             return await self._coordinator.carry_out(put, deadline=deadline)
         except DynamoError as error:
             return without_frames(error)
 
-    def _kept(
+    def _status_if_kept(
         self, saved: SavedKey, wanted: list[SavedValue], held: Record, message: RestoreMany
     ) -> int | None:
-        """The outcome where the key stays as it is; None if it is to have the ``wanted`` values."""
+        """Return the status for a key that is left unchanged, or None to write ``wanted`` to it."""
         if not wanted:
             return EXPIRED
         now_ms, since = self._wall_ms(), message.since
         values = held.values(now_ms)
         bucket = self._coordinator.view.buckets.properties_of_key(saved.key)
         if is_last_write_wins(bucket) and held.winner(now_ms) is None:
-            values = ()  # A later delete hides them from readers.
+            values = ()  # A later delete hides these values from readers.
         if message.is_once and held.has_write(_write_id(saved.write_id, saved.timestamp, 0)):
             return RESTORED
         if not values:
@@ -186,7 +189,8 @@ class Restorer:
         written = max(sibling.timestamp for sibling in values)
         original = max(sibling.original_timestamp for sibling in values)
         if written > since and [saved_value(sibling) for sibling in values] == wanted:
-            # Otherwise a backup from between the two times would win a later merge.
+            # Rewrite equal values if they are dated earlier than in the backup. Otherwise, a backup
+            # from between the two times would win a later merge.
             needs_its_time = original < saved.timestamp < ORIGINAL_TIMESTAMP_END
             return None if needs_its_time and not message.is_trial else SAME
         if original > saved.timestamp and (message.is_trial or not since):
@@ -199,14 +203,15 @@ class Restorer:
 def _write(
     saved: SavedKey, wanted: list[SavedValue], held: Record, message: RestoreMany, now: int
 ) -> Write:
-    """The write that gives a key the ``wanted`` values in place of what was ``held``."""
+    """Build the write that replaces the record ``held`` with the ``wanted`` values."""
     # Later writes must be dated after the original time, even if the old cluster's clock was ahead.
     original = saved.timestamp if now < saved.timestamp < ORIGINAL_TIMESTAMP_END else 0
-    seen, seed = _seen(held, max(message.since, original)), saved.write_id
+    seen, seed = _replacing_context(held, max(message.since, original)), saved.write_id
     if is_strong(saved.key) and not message.is_once:
-        # A get does not show which writes a deleted strong key remembers.
+        # A get does not show which write ids a deleted strong key remembers.
         seed = blake2b(seed + encode_context(seen), digest_size=16).digest()
-    # A known id would be taken for a retry, although that value has been deleted since.
+    # A write id that the record knows would be mistaken for a retry, even though that value has
+    # since been deleted.
     while True:
         write_ids = [_write_id(seed, saved.timestamp, number) for number in range(len(wanted))]
         if not any(map(held.has_write, write_ids)):
@@ -227,21 +232,23 @@ def _write(
     return replace(first, siblings=tuple(others)) if others else first
 
 
-def _seen(held: Record, since: int) -> Context:
-    """The context of a write that replaces ``held``, and is later than ``since`` by any clock.
+def _replacing_context(held: Record, since: int) -> Context:
+    """Return the context for a write that replaces ``held`` and is dated after ``since``.
 
-    A client of release 0.3 deletes all earlier values in the end, as keys that its backup lacks.
+    The date must be later regardless of this node's clock. At the end of a restore, a client of
+    release 0.3 deletes all earlier values, because it takes them for keys that are not in its
+    backup.
     """
     seen = NOTHING_SEEN if held is EMPTY else held.context()
     return replace(seen, timestamp=since) if since > seen.timestamp else seen
 
 
-def _alive(values: list[SavedValue], now_ms: int) -> list[SavedValue]:
+def _unexpired(values: list[SavedValue], now_ms: int) -> list[SavedValue]:
     return [value for value in values if not 0 < value.expires_ms <= now_ms]
 
 
 def _write_id(seed: bytes, timestamp: int, number: int) -> bytes:
-    """Return the id of one sibling's write. It holds the original timestamp, if there is one."""
+    """Return the write id for one sibling. It encodes the original timestamp, if there is any."""
     if 0 < timestamp < ORIGINAL_TIMESTAMP_END:
         return restored_write_id(timestamp, int.from_bytes(seed[-4:], "big") + number)
     salt = number.to_bytes(4, "big")

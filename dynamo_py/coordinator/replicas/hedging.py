@@ -1,9 +1,13 @@
-"""Which replicas a get asks, and when it asks more of them. Pure: the caller passes in the time.
+"""Decides which replicas a get asks, and when it asks more. The caller passes in the time.
 
-Replicas are asked in the order of the preference list, so that the load stays spread; slow ones
-(`dynamo_py.net.links.latencies`) come last. One that stays silent past its p95 is *hedged*: another
-primary is asked as well, for one get in ten at most. One that stays silent for longer is *followed*
-whatever the budget, since it may never answer.
+Replicas are asked in the order of the preference list, which keeps the load spread evenly, except
+that slow replicas (`dynamo_py.net.links.latencies`) are asked last. If a replica does not answer,
+the get escalates in two steps:
+
+1. *Hedge*: after the replica's p95 latency, the get also asks another primary. A budget limits this
+   to one get in ten.
+2. *Follow*: after a longer wait, the get asks the remaining primaries regardless of the budget,
+   because the silent replica may never answer.
 """
 
 from __future__ import annotations
@@ -14,30 +18,33 @@ from dynamo_py.cluster.view import ClusterView, Route
 from dynamo_py.net.links.latencies import Latencies
 
 READS_PER_HEDGE = 10
-"""One hedge for so many gets: 10 % extra requests."""
+"""Number of gets that earn one hedge, so that hedging adds at most 10 % extra requests."""
 HEDGES_SAVED_MAX = 20
-"""Hedges that may be sent in a row after many gets without any."""
+"""Maximum number of unused hedges that can be saved up and then sent in a row."""
 HEDGE_S_MIN = 0.01
-"""The shortest wait before a hedge: timers are no finer."""
+"""Minimum wait before a hedge. Timers are not more precise than this."""
 FOLLOW_FACTOR = 2.0
-"""A silent replica is followed after so many times its p95, or after ``hedge_s`` if that is longer:
-otherwise every get would be followed where replicas are far away."""
+"""Multiple of a silent replica's p95 latency after which a get asks all remaining primaries.
+
+The wait is at least ``hedge_s``. With a fixed wait, every get would ask all primaries if the
+replicas are far away.
+"""
 
 
 class HedgeBudget:
-    """Allows one hedge for `READS_PER_HEDGE` gets, and saves up `HEDGES_SAVED_MAX` of them."""
+    """Allows one hedge per `READS_PER_HEDGE` gets, and saves up at most `HEDGES_SAVED_MAX`."""
 
     def __init__(self) -> None:
         self._saved = HEDGES_SAVED_MAX * READS_PER_HEDGE
-        """The savings, in gets."""
+        """The available budget, measured in gets."""
 
-    def note_read(self) -> None:
-        """Count one more get: so many of them pay for a hedge."""
+    def count_read(self) -> None:
+        """Add one get to the budget. It takes `READS_PER_HEDGE` gets to pay for a hedge."""
         if self._saved < HEDGES_SAVED_MAX * READS_PER_HEDGE:
             self._saved += 1
 
     def take(self) -> bool:
-        """Pay for one hedge; returns False if the savings do not suffice."""
+        """Pay for one hedge and return True, or return False if the budget is too low."""
         if self._saved < READS_PER_HEDGE:
             return False
         self._saved -= READS_PER_HEDGE
@@ -48,22 +55,24 @@ class HedgeBudget:
 
 
 class Hedging:
-    """Chooses the replicas of one node's gets, or of its scans."""
+    """Chooses the replicas that one node's gets or scans ask, based on measured latencies."""
 
     def __init__(self, hedge_s: float) -> None:
-        """An unmeasured replica is hedged, and followed, after ``hedge_s`` seconds."""
+        """``hedge_s`` is how long to wait for an unmeasured replica before asking others."""
         self.hedge_s = hedge_s
         self._budget = HedgeBudget()
         self.latencies: Latencies[bytes] = Latencies()
-        """How long the other nodes take as replicas, by node id."""
+        """The measured latencies of the other nodes as replicas, by node id."""
         self._hedged = self._refused = self._followed = self._avoided = self._probes = 0
 
     def order(self, view: ClusterView, route: Route, count: int, now: float) -> Sequence[bytes]:
-        """The primaries in the order to ask them: this node, the others, slow ones, down ones.
+        """Return the primaries in the order in which to ask them.
 
-        Returns ``route.nearest_first`` itself if none of its first ``count`` is slow.
+        This node comes first, then the other healthy nodes, then slow nodes, and then nodes that
+        are down. If none of the first ``count`` nodes is slow, the result is the object
+        ``route.nearest_first`` itself.
         """
-        self._budget.note_read()
+        self._budget.count_read()
         latencies, nearest_first = self.latencies, route.nearest_first
         for node in nearest_first[:count]:
             if latencies.is_suspect(node, now):
@@ -81,14 +90,14 @@ class Hedging:
         return frozenset(self.latencies.slow(others, now))
 
     def to_probe(self, usual: Sequence[bytes], unasked: Sequence[bytes], now: float) -> list[bytes]:
-        """The nodes of ``unasked`` that were passed over as slow, and are due for a probe."""
+        """Return the nodes in ``unasked`` that were skipped as slow and are due for a probe."""
         usually = usual[: len(usual) - len(unasked)]
         due = [n for n in unasked if n in usually and self.latencies.probe(n, now)]
         self._probes += len(due)
         return due
 
     def waits_s(self, asked: Iterable[bytes]) -> tuple[float, float]:
-        """Seconds to wait for the nodes ``asked`` before a hedge, and before following them."""
+        """Return the seconds to wait for ``asked`` before hedging, and before asking all others."""
         p95_s = self.latencies.p95_s(asked)
         if not p95_s:
             return self.hedge_s, self.hedge_s
@@ -98,9 +107,10 @@ class Hedging:
     def may_hedge(
         self, view: ClusterView, primaries: Iterable[bytes], node: bytes, now: float
     ) -> bool:
-        """Whether ``node`` may be asked as a hedge; pays for it then.
+        """Return whether ``node`` may be asked as a hedge, and if so, charge the budget.
 
-        A node that is down or slow would hardly answer before the one that it is to replace.
+        A node that is down or slow is never used, because it is unlikely to answer sooner than the
+        node that was asked first.
         """
         if node not in view.up or node in self._slow(view, primaries, now):
             return False
@@ -109,13 +119,13 @@ class Hedging:
         self._refused += not allowed
         return allowed
 
-    def note_followed(self) -> None:
-        """Count a replica that is asked whatever the budget; it is paid for if possible."""
+    def count_followed(self) -> None:
+        """Count an extra request that ignores the budget, but charge the budget if possible."""
         self._budget.take()
         self._followed += 1
 
     def metrics(self) -> dict[str, float]:
-        """The metrics by name."""
+        """Return the metrics by name."""
         return {
             "reads_hedged_total": self._hedged,
             "reads_not_hedged_total": self._refused,

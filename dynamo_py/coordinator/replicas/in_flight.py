@@ -1,10 +1,12 @@
-"""Work that this node has begun and not finished, and messages that others may not have read yet.
+"""Tracks this node's unfinished work, and the messages that other nodes may not have read yet.
 
-Before a tombstone is collected, nothing older than it may be on its way any more. So each piece of
-work that may carry a record has a ticket from its beginning to its end. For each other node it is
-known whether a record or a forwarded put that was sent to it may still lie unread: from the start
-of this process, since an earlier one may have sent something, until the node has answered a `Flush`
-that was sent after everything else.
+A tombstone may be purged only when no older record is still in transit. So each piece of work that
+may carry a record holds a *ticket* from its start to its end.
+
+This module also tracks, for each other node, whether a record or a forwarded put that was sent to
+it may still be unread. This is assumed for all nodes when the process starts, because an earlier
+process may have sent something. It ends when the node answers a `Flush` that was sent after all
+those messages.
 """
 
 from __future__ import annotations
@@ -16,10 +18,10 @@ from dataclasses import dataclass
 from dynamo_py.errors import DeadlineExceeded, NodeUnavailable, Overloaded
 
 WAITERS_MAX = 256
-"""Barriers that may wait at the same time; one more is refused."""
+"""Maximum number of tombstone collection barriers that may wait concurrently. More are rejected."""
 
 _SILENCE = (NodeUnavailable, DeadlineExceeded)
-"""Errors that may stand for silence."""
+"""The errors that can mean that the other node never answered."""
 
 
 @dataclass(slots=True)
@@ -29,7 +31,7 @@ class _Waiter:
 
 
 class InFlight:
-    """The tickets of work in flight, and the nodes with unread messages."""
+    """Tracks unfinished work with tickets, and the nodes that may have unread messages."""
 
     def __init__(self) -> None:
         self._open: dict[int, int | None] = {}
@@ -42,13 +44,20 @@ class InFlight:
     # --- work ---------------------------------------------------------------------------------
 
     def register(self, partition: int | None) -> int:
-        """A ticket for work on ``partition``, or on any (None). O(1): every request calls it."""
+        """Return a ticket for new work on ``partition``, or on any partition if it is None.
+
+        This is O(1), because every request calls it.
+        """
         ticket = self._next = self._next + 1
         self._open[ticket] = partition
         return ticket
 
     def end(self, ticket: int) -> None:
-        """End a piece of work: what it sent was answered, or its receiver is noted as unsure."""
+        """Release a ticket.
+
+        Call this only when each message that the work sent has been answered, or has been reported
+        to `record_reply` as unanswered.
+        """
         del self._open[ticket]
         if self._waiters:
             self._pass_waiters(ticket)
@@ -63,7 +72,7 @@ class InFlight:
 
     @contextmanager
     def work_on(self, partition: int) -> Iterator[None]:
-        """Hold a ticket for ``partition`` while the body runs."""
+        """Hold a ticket for ``partition`` while the ``with`` block runs."""
         ticket = self.register(partition)
         try:
             yield
@@ -71,9 +80,10 @@ class InFlight:
             self.end(ticket)
 
     def when_finished(self, partition: int, on_finished: Callable[[], None]) -> None:
-        """Call back once all work now in flight on ``partition`` has ended, perhaps at once.
+        """Call ``on_finished`` when all current work on ``partition`` has finished.
 
-        Raises `Overloaded` if too many barriers wait already.
+        If there is no such work, it is called immediately. Raises `Overloaded` if too many barriers
+        are already waiting.
         """
         tickets = {t for t, its in self._open.items() if its is None or its == partition}
         if not tickets:
@@ -85,10 +95,10 @@ class InFlight:
 
     # --- unread messages -----------------------------------------------------------------------
 
-    def note_answer(self, node: bytes, answer: object) -> None:
-        """Note the answer of ``node`` to a record or a put, or the error in its place.
+    def record_reply(self, node: bytes, answer: object) -> None:
+        """Record the reply or the error after sending a record or a put to ``node``.
 
-        If that is silence, the message may lie unread there.
+        If the error means that the node did not answer, the message may still be unread there.
         """
         if isinstance(answer, _SILENCE) and answer.outcome == "unknown":
             self._last_unsure += 1
@@ -96,13 +106,16 @@ class InFlight:
             self._read_all.pop(node, None)
 
     def may_have_unread(self, nodes: Iterable[bytes]) -> dict[bytes, int]:
-        """Those of ``nodes`` that may have something unread, each with a number for `flushed`."""
+        """Return the nodes that may have unread messages, each with a number for `flushed`."""
         return {
             node: self._unsure_since.get(node, 0) for node in nodes if node not in self._read_all
         }
 
     def flushed(self, node: bytes, number: int) -> None:
-        """Note that ``node`` answered a flush, sent after `may_have_unread` gave it ``number``."""
+        """Record that ``node`` has answered a `Flush`.
+
+        ``number`` is the value that `may_have_unread` returned before the flush was sent.
+        """
         if self._unsure_since.get(node, 0) == number:
             self._read_all[node] = None
             self._unsure_since.pop(node, None)

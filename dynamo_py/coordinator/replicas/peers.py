@@ -1,8 +1,9 @@
-"""Asks the replicas of other nodes, and settles which node knows the newer placement.
+"""Sends requests to other nodes' replicas, and resolves disagreements about the placement.
 
-A request names the digest of the placement by which its sender found the primaries. A replica that
-knows another placement does nothing and answers `OtherPlacement`. Where this node's is the newer
-one, it is sent to the other node, which is asked once more; else the request is begun again.
+Each request carries a digest of the placement that its sender used to find the primaries. A replica
+that knows a different placement does nothing, and replies with `OtherPlacement`. If this node's
+placement is the newer one, this node sends it to the replica and repeats the request once.
+Otherwise, it adopts the newer placement, and the caller restarts the request.
 """
 
 from __future__ import annotations
@@ -22,19 +23,19 @@ from dynamo_py.wire.peer.replicas import HandOff, OtherPlacement, ReplicaPuts
 
 
 class Tables(Protocol):
-    """The part of the cluster's state that is needed here."""
+    """The part of the cluster's state that `Peers` needs: the ownership table."""
 
     def merge_entries(self, entries: Iterable[TableEntry]) -> bool:
-        """Take in the entries that are newer; returns whether there were any."""
+        """Merge the entries that are newer than this node's. Return whether there were any."""
         ...
 
     def message(self) -> Table:
-        """All that this node knows, to be sent to another."""
+        """Return this node's whole table as a message for another node."""
         ...
 
 
 class PeerAsking(Protocol):
-    """What maintenance needs of `Peers`."""
+    """The part of `Peers` that background work uses."""
 
     in_flight: InFlight
 
@@ -47,12 +48,12 @@ class PeerAsking(Protocol):
         wait_s: float,
         on_reply: OnReply,
     ) -> None:
-        """Ask ``node``; ``on_reply`` gets its answer or an error."""
+        """Send ``message`` to ``node``, and call ``on_reply`` with the reply or an error."""
         ...
 
 
 class _Asked(NamedTuple):
-    """What a node was asked."""
+    """A request that was sent to a node, kept so that it can be repeated."""
 
     address: str
     message: Message
@@ -60,11 +61,11 @@ class _Asked(NamedTuple):
     node: bytes
     on_reply: OnReply
     ticket: int | None
-    """That of a record, which is in flight until the answer."""
+    """If the message carries records, the `InFlight` ticket that it holds until the reply."""
 
 
 class Peers:
-    """The replicas of the cluster, as this node asks them."""
+    """Sends this node's requests to the replicas on any node of the cluster."""
 
     def __init__(
         self,
@@ -74,7 +75,7 @@ class Peers:
         *,
         in_flight: InFlight | None = None,
     ) -> None:
-        """``local`` answers what this node asks itself."""
+        """``local`` handles the requests that this node sends to itself."""
         self._links = links
         self._tables = tables
         self._local = local
@@ -89,9 +90,10 @@ class Peers:
         wait_s: float,
         on_reply: OnReply,
     ) -> None:
-        """Ask ``node``; ``on_reply`` gets its answer or an error, perhaps before this returns.
+        """Send ``message`` to ``node``, and call ``on_reply`` with the reply or an error.
 
-        `OtherPlacement` arrives only where the other node's placement was the newer one.
+        ``on_reply`` may be called before this method returns. It receives `OtherPlacement` if the
+        other node's placement was newer, or if the placements still differ after one retry.
         """
         if node == view.me:
             self._local(message, on_reply)
@@ -122,12 +124,12 @@ class Peers:
         if asked.ticket is None:
             asked.on_reply(reply)
             return
-        self.in_flight.note_answer(asked.node, reply)
+        self.in_flight.record_reply(asked.node, reply)
         try:
             asked.on_reply(reply)
         finally:
             self.in_flight.end(asked.ticket)
 
     def tell(self, view: ClusterView, node: bytes, message: Message) -> None:
-        """Send ``node`` a message without waiting for an answer. It may be lost."""
+        """Send ``node`` a message without waiting for a reply. The message may be lost."""
         self._links.tell(view.address_of(node), message)

@@ -1,8 +1,11 @@
-"""Quorums: how many answers a request needs, and whether they are there. Pure.
+"""Quorums: computes how many replies a request needs, and counts whether it has them.
 
-Knows nothing of messages, links or time. `put` and `get` report what happened, and ask what it
-means. N is the number of replicas in force, the smaller of the cluster's N and its owners; it
-changes with the membership only, never with a failure. (DeCandia et al. 2007, section 4.5)
+This module knows nothing about messages, connections or time. `put` and `get` report each event to
+it, and ask whether the quorum is met.
+
+N is the effective number of replicas: the cluster's configured N, or the number of nodes that own
+tokens if that is smaller. It changes only with the membership, never because of a failure.
+(DeCandia et al. 2007, section 4.5)
 """
 
 from __future__ import annotations
@@ -18,26 +21,26 @@ from dynamo_py.wire.client.values import ALL, MAJORITY, Quorum
 
 
 class Needs(NamedTuple):
-    """What must have happened before a request is answered."""
+    """The replies that a request needs before it can be answered."""
 
     answers: int
-    """Replicas that must have answered; a primary and its fallbacks count once."""
+    """Number of replicas that must answer (R or W). A primary and its fallbacks count as one."""
     primaries: int
-    """Primaries among them that must have answered themselves."""
+    """Number of those answers that must come from primaries instead of fallbacks (PR or PW)."""
 
 
 def majority(n: int) -> int:
-    """The smallest number of which two always overlap among ``n``."""
+    """Return the size of a majority of ``n``. Any two groups of this size overlap."""
     return n // 2 + 1
 
 
 @lru_cache
 def needs_of_put(quorum: Quorum, n: int, *, is_durable: bool) -> Needs:
-    """W, DW and PW of a put; raises `InvalidRequest`.
+    """Compute the replies that a put needs from its W, DW and PW. Raises `InvalidRequest`.
 
-    Where ``is_durable`` every acknowledgement comes after an fsync, so that DW adds something only
-    where it is larger than W. Elsewhere nothing is on disk when it is acknowledged, and DW is
-    refused.
+    If ``is_durable`` is true, every acknowledgement follows an fsync, so DW matters only if it is
+    larger than W. Otherwise, writes are acknowledged before they are on disk, and any DW is
+    rejected.
     """
     answers = _count("w", quorum.answers, n, default=majority(n))
     durable = _count("dw", quorum.durable, n, default=0)
@@ -48,16 +51,17 @@ def needs_of_put(quorum: Quorum, n: int, *, is_durable: bool) -> Needs:
 
 @lru_cache
 def needs_of_get(quorum: Quorum, n: int) -> Needs:
-    """R and PR of a get; raises `InvalidRequest`."""
+    """Compute the replies that a get needs from its R and PR. Raises `InvalidRequest`."""
     answers = _count("r", quorum.answers, n, default=majority(n))
     return Needs(answers, _count("pr", quorum.primaries, n, default=0))
 
 
-def read_before_repeating(quorum: Quorum, n: int) -> Quorum:
-    """The quorum of the read with which a repeated put begins.
+def retry_read_quorum(quorum: Quorum, n: int) -> Quorum:
+    """Return the quorum for the read with which a retried put looks for its earlier attempts.
 
-    A majority, so that it meets a replica that took an earlier attempt or superseded it; but no
-    more answers than the put itself waits for: a client that could write at first can repeat it.
+    It is a majority, so that the read reaches a replica that has stored or superseded an earlier
+    attempt. But it is never larger than the put's own quorum, so that a client that could make the
+    first attempt can also retry.
     """
     return Quorum(min(majority(n), needs_of_put(quorum, n, is_durable=True).answers))
 
@@ -75,7 +79,7 @@ def _count(name: str, asked: int, n: int, *, default: int) -> int:
 
 
 def missing_nodes(view: ClusterView, partition: int, needs: Needs) -> tuple[str, ...]:
-    """The primaries that are down, by name, if the quorum cannot be met without them."""
+    """Return the names of the down primaries if the quorum is impossible without them."""
     route = view.route(partition)
     down = [view.name_of(node) for node in route.primaries if not view.is_up(node)]
     primaries_up = len(route.primaries) - len(down)
@@ -86,53 +90,53 @@ def missing_nodes(view: ClusterView, partition: int, needs: Needs) -> tuple[str,
 
 
 def because_of(down: Sequence[str]) -> str:
-    """The end of a clause that says which nodes are missing; empty if none is."""
+    """Return the clause of an error message that names the ``down`` nodes, or "" if none."""
     return f", since {', '.join(down)} {'is' if len(down) == 1 else 'are'} down" if down else ""
 
 
 def shortfall(needs: Needs, answers: int, primaries: int) -> str:
-    """What a quorum lacks, to begin a sentence with: ``1 of the 2 replicas needed``."""
+    """Describe an unmet quorum for an error message, as in ``1 of the 2 replicas needed``."""
     if answers >= needs.answers or needs.primaries > needs.answers:
         return f"{primaries} of the {needs.primaries} primaries needed"
     return f"{answers} of the {needs.answers} replicas needed"
 
 
 class PutTally:
-    """Acknowledgements of a put, by the places of the primaries.
+    """Counts the acknowledgements of a put, with one *slot* for each primary.
 
-    A place is filled by its primary, or by a fallback with a hint for it. It counts once, also
-    where both have the record in the end: one node's failure could otherwise take two of the copies
-    that were counted.
+    A slot is filled when its primary stores the record, or when a fallback stores a hint for that
+    primary. A slot counts only once, even if both nodes end up with the record. Otherwise, the
+    failure of one node could destroy two of the replicas that were counted.
     """
 
     def __init__(self, primaries: tuple[bytes, ...], needs: Needs) -> None:
         self._primaries = primaries
         self.needs = needs
         self._asked: set[tuple[int, bytes]] = set()
-        """Each node that was sent the record and has not answered, with the place it is to fill."""
+        """The (slot, node) pairs that were sent the record and have not answered."""
         self._acked: dict[tuple[int, bytes], None] = {}
-        """Likewise those that have stored it, in their order."""
+        """The (slot, node) pairs that have stored the record, in the order of their replies."""
         self.filled = 0
-        """Places that have the record."""
+        """Number of slots whose primary or fallback has stored the record."""
         self.primaries = 0
-        """Primaries that have the record themselves."""
+        """Number of primaries that have stored the record themselves."""
 
-    def asked(self, place: int, node: bytes) -> None:
-        """``node`` was sent the record, to fill ``place``."""
-        self._asked.add((place, node))
+    def asked(self, slot: int, node: bytes) -> None:
+        """Record that the write was sent to ``node``, to fill ``slot``."""
+        self._asked.add((slot, node))
 
-    def acked(self, place: int, node: bytes) -> None:
-        """``node`` has stored the record."""
-        assert (place, node) in self._asked, "only a node that was asked acknowledges"
-        self._asked.discard((place, node))
-        if (place, node) not in self._acked:
-            self.filled += all(place != other for other, _ in self._acked)
-            self.primaries += node == self._primaries[place]
-            self._acked[place, node] = None
+    def acked(self, slot: int, node: bytes) -> None:
+        """Count an acknowledgement from ``node``."""
+        assert (slot, node) in self._asked, "only a node that was asked acknowledges"
+        self._asked.discard((slot, node))
+        if (slot, node) not in self._acked:
+            self.filled += all(slot != other for other, _ in self._acked)
+            self.primaries += node == self._primaries[slot]
+            self._acked[slot, node] = None
 
-    def failed(self, place: int, node: bytes) -> None:
-        """``node`` has not stored the record, as far as is known."""
-        self._asked.discard((place, node))
+    def failed(self, slot: int, node: bytes) -> None:
+        """Record that ``node`` has not stored the write, as far as is known."""
+        self._asked.discard((slot, node))
 
     @property
     def is_met(self) -> bool:
@@ -141,81 +145,83 @@ class PutTally:
 
     @property
     def is_hopeless(self) -> bool:
-        """Whether the nodes that were asked cannot meet the quorum any more."""
-        silent = self.silent_places()
-        open_places = {place for place, _ in self._asked if place in silent}
-        return self.filled + len(open_places) < self.needs.answers or self.lacks_primaries
+        """Whether the quorum is out of reach, even if all outstanding requests succeed."""
+        silent = self.unfilled_slots()
+        open_slots = {slot for slot, _ in self._asked if slot in silent}
+        return self.filled + len(open_slots) < self.needs.answers or self.lacks_primaries
 
     @property
     def lacks_primaries(self) -> bool:
-        """Whether the primaries that were asked are too few for PW."""
+        """Whether too few primaries have acknowledged, or may still acknowledge, to meet PW."""
         needed = self.needs.primaries
         if not needed:
             return False
         awaited = self._asked - self._acked.keys()
-        return self.primaries + sum(n == self._primaries[place] for place, n in awaited) < needed
+        return self.primaries + sum(n == self._primaries[slot] for slot, n in awaited) < needed
 
     def is_degraded(self, non_voting: int = 0) -> bool:
-        """Whether fewer voting primaries than W have the record.
+        """Return whether fewer than W primaries that are in sync have stored the record.
 
-        ``non_voting`` counts the primaries whose copy may not vote. By an earlier placement such a
-        node may be no primary, and a reader that still goes by that one does not ask it.
+        ``non_voting`` is the number of acknowledging primaries that are not in sync. Such a node
+        may not have been a primary under an earlier placement, so a reader that still uses that
+        placement would not ask it.
         """
         return self.primaries - non_voting < self.needs.answers
 
     @property
     def shortfall(self) -> str:
-        """As the function `shortfall`."""
+        """The unmet quorum, described for an error message. See the function `shortfall`."""
         return shortfall(self.needs, self.filled, self.primaries)
 
-    def silent_places(self) -> list[int]:
-        """The places that nobody has filled yet."""
-        filled = {place for place, _ in self._acked}
-        return [place for place in range(len(self._primaries)) if place not in filled]
+    def unfilled_slots(self) -> list[int]:
+        """Return the slots that neither a primary nor a fallback has filled yet."""
+        filled = {slot for slot, _ in self._acked}
+        return [slot for slot in range(len(self._primaries)) if slot not in filled]
 
     def holders(self) -> list[bytes]:
-        """Every node that has acknowledged, each once, by place."""
+        """Return each node that has acknowledged the write once, ordered by slot."""
         return list(dict.fromkeys(node for _, node in sorted(self._acked, key=itemgetter(0))))
 
     def hinted(self) -> list[tuple[bytes, bytes]]:
-        """The hints that were stored, as (holder, target)."""
+        """Return the hints that were stored, as (holder, target) pairs."""
         primaries = self._primaries
         return [(node, primaries[p]) for p, node in self._acked if node != primaries[p]]
 
     def _check(self) -> None:
-        assert self.filled == len({place for place, _ in self._acked})
-        assert self.primaries == sum(n == self._primaries[place] for place, n in self._acked)
+        assert self.filled == len({slot for slot, _ in self._acked})
+        assert self.primaries == sum(n == self._primaries[slot] for slot, n in self._acked)
 
 
 class GetTally:
-    """Answers to a get.
+    """Counts the replies to a get.
 
-    A *vote* is the answer of a primary whose copy may vote. Where there are too few votes, other
-    answers count as well, and the get is degraded.
+    Only a reply from a primary whose replica is in sync counts towards R. The code calls such a
+    reply a *vote*. If there are too few votes, other replies count as well, and the get is
+    degraded.
     """
 
     def __init__(self, primaries: tuple[bytes, ...], needs: Needs) -> None:
         self._primaries = primaries
         self._needs = needs
         self._asked: set[bytes] = set()
-        """Nodes that were asked and have not answered."""
+        """The nodes that were asked and have not answered."""
         self._not_waited_for: set[bytes] = set()
         self._answers: dict[bytes, bool] = {}
-        """Every node that answered, and whether its copy may vote."""
+        """For each node that has answered, whether its replica is in sync."""
         self._asked_primaries = 0
         self.votes = 0
-        """Voting primaries that have answered."""
+        """Number of primaries that have answered and are in sync."""
         self.primaries = 0
-        """Primaries that have answered, voting or not."""
+        """Number of primaries that have answered, whether or not they are in sync."""
 
     def asked(self, node: bytes) -> None:
-        """``node`` was asked."""
+        """Record that a request was sent to ``node``."""
         assert node not in self._asked, "a node is asked once at a time"
         self._asked.add(node)
         self._asked_primaries += node in self._primaries
 
     def answered(self, node: bytes, *, is_voting: bool) -> None:
-        """``node`` has answered."""
+        """Count a reply from ``node``. ``is_voting`` is true if its replica is in sync."""
         self.failed(node)
         if node not in self._answers and node in self._primaries:
             self.primaries += 1
@@ -223,33 +229,33 @@ class GetTally:
         self._answers.setdefault(node, is_voting)
 
     def failed(self, node: bytes) -> None:
-        """``node`` is not going to answer."""
+        """Record that ``node`` will not answer."""
         if node in self._asked:
             self._asked.discard(node)
             self._asked_primaries -= node in self._primaries
 
     def stop_waiting_for_silent(self) -> None:
-        """From now on wait for the nodes asked so far only while there are too few answers."""
+        """Stop waiting for the nodes asked so far, unless their replies are indispensable."""
         self._not_waited_for |= self._asked
 
     @property
     def is_met(self) -> bool:
-        """Whether the get may be answered with all that its quorum promises."""
+        """Whether the full quorum is met, so that the get can be answered as not degraded."""
         return self.votes >= self._needs.answers and self.primaries >= self._needs.primaries
 
     @property
     def is_enough(self) -> bool:
-        """Whether the get may be answered as degraded, once no other node is going to answer."""
+        """Whether there are enough replies for a degraded result, if no better replies arrive."""
         return len(self._answers) >= self._needs.answers and self.primaries >= self._needs.primaries
 
     @property
     def is_waiting(self) -> bool:
-        """Whether an answer that is worth waiting for may still come."""
+        """Whether a reply that is worth waiting for may still arrive."""
         return bool(self._asked - self._not_waited_for) or bool(self._asked and not self.is_enough)
 
     @property
-    def lacking(self) -> int:
-        """How many more primaries to ask, provided that those asked so far all answer and vote."""
+    def primaries_to_ask(self) -> int:
+        """Number of further primaries to ask, assuming that all pending replies will count."""
         needs = self._needs
         missing = max(needs.answers - self.votes, needs.primaries - self.primaries)
         missing -= self._asked_primaries

@@ -215,7 +215,7 @@ def test_one_get_in_ten_may_be_hedged_and_savings_count(wants):
     """Each item is a read; whether it would be hedged."""
     budget, hedges = HedgeBudget(), 0
     for reads, wanted in enumerate(wants, start=1):
-        budget.note_read()
+        budget.count_read()
         hedges += wanted and budget.take()
         budget._check()
         assert hedges <= reads / READS_PER_HEDGE + HEDGES_SAVED_MAX
@@ -224,5 +224,5 @@ def test_one_get_in_ten_may_be_hedged_and_savings_count(wants):
 def test_the_savings_of_the_hedge_budget_are_bounded():
     budget = HedgeBudget()
     for _ in range(100_000):
-        budget.note_read()
+        budget.count_read()
     assert sum(budget.take() for _ in range(1000)) == HEDGES_SAVED_MAX

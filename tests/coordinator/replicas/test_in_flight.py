@@ -92,7 +92,7 @@ def test_at_first_every_node_may_have_something_unread(in_flight):
 )
 def test_a_silent_node_may_have_something_unread_until_a_flush(in_flight, answer, is_doubted):
     in_flight.flushed(A, 0)
-    in_flight.note_answer(A, answer)
+    in_flight.record_reply(A, answer)
     doubted = in_flight.may_have_unread([A])
     assert bool(doubted) is is_doubted
     for node, doubt in doubted.items():
@@ -103,6 +103,6 @@ def test_a_silent_node_may_have_something_unread_until_a_flush(in_flight, answer
 
 def test_a_flush_does_not_clear_what_was_sent_after_it(in_flight):
     doubt = in_flight.may_have_unread([A])[A]
-    in_flight.note_answer(A, DeadlineExceeded("it was silent"))
+    in_flight.record_reply(A, DeadlineExceeded("it was silent"))
     in_flight.flushed(A, doubt)
     assert A in in_flight.may_have_unread([A])

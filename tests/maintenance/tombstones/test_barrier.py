@@ -60,7 +60,7 @@ def test_later_barriers_flush_only_members_that_left_a_record_unanswered(home):
     home.pass_barrier()
     home.answer(A)
     home.answer(B)
-    home.in_flight.note_answer(B, DeadlineExceeded("it was silent"))
+    home.in_flight.record_reply(B, DeadlineExceeded("it was silent"))
     home.pass_barrier()
     assert list(home.flushes) == [B]
 
@@ -69,7 +69,7 @@ def test_members_are_flushed_only_after_earlier_work_has_ended(home):
     ticket = home.in_flight.register(3)
     home.pass_barrier()
     assert home.flushes == {}
-    home.in_flight.note_answer(A, DeadlineExceeded("it was silent"))
+    home.in_flight.record_reply(A, DeadlineExceeded("it was silent"))
     home.in_flight.end(ticket)
     assert sorted(home.flushes) == [A, B]
 

@@ -84,7 +84,7 @@ def test_a_slow_request_is_shown_once_with_the_time_of_each_stage(clock):
     line.mark("stored", b"\1")
     clock.now_s += 1
     line.mark("answered")
-    meter.slow.note([b"b\0k", b"b\0l"], line)
+    meter.slow.record([b"b\0k", b"b\0l"], line)
     (found,) = meter.report("n1", 0).nodes[0].slow
     assert found.stages == [("01 stored", 50_000), ("answered", 1_000_000)]
 
