@@ -1,1 +1,1 @@
-"""Backups of a running cluster: taken, checked and restored by a client."""
+"""Client-side code that takes, checks and restores backups of a running cluster."""

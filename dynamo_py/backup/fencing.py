@@ -1,8 +1,8 @@
-"""Keeps fencing tokens increasing when a backup is restored into another cluster.
+"""Keeps the fencing tokens of locks increasing when a backup is restored into another cluster.
 
-A backup records an upper bound of the tokens that its cluster has issued. A restore raises the
-tokens of all partitions above that bound plus a margin. The target depends only on the backup, so
-repeating a restore does not add the margin again.
+A backup records an upper bound on the fencing tokens that its cluster has issued. A restore makes
+every partition of the new cluster issue tokens above that bound plus a safety margin. This target
+depends only on the backup, so repeating a restore does not add the margin again.
 """
 
 from __future__ import annotations
@@ -14,16 +14,19 @@ from dynamo_py.strong.ballots import COUNT_BITS
 from dynamo_py.wire.client.fencing import GetTokenBound, RaiseTokens
 
 MARGIN_BALLOTS = 128
-"""Number of ballots that a partition of the old cluster may have used after the backup.
+"""The safety margin, as the number of Paxos ballots that a partition of the old cluster may have
+used after the backup was taken.
 
-Tokens stay below 2^53 for 8,192 ballots, so each move to a new cluster uses 1/64 of that range.
+Fencing tokens stay below 2^53 for 8,192 ballots, so each move to a new cluster uses up 1/64 of that
+range.
 """
 
 
 async def read_token_bound(requests: Requests, *, wait_s: float) -> int | None:
-    """Return an upper bound of the cluster's tokens, or None if the cluster cannot tell.
+    """Return an upper bound on the fencing tokens that the cluster has issued.
 
-    A backup without the bound is better than no backup, so this raises no `DynamoError`.
+    If the request fails, this returns None instead of raising `DynamoError`, because a backup
+    without the bound is better than no backup.
     """
     try:
         return (await ask_for(requests, GetTokenBound(), timeout_s=wait_s)).bound
@@ -34,10 +37,13 @@ async def read_token_bound(requests: Requests, *, wait_s: float) -> int | None:
 async def raise_tokens_after(
     manifest: Manifest, requests: Requests, cluster_id: str, *, wait_s: float
 ) -> str | None:
-    """Raise the fencing tokens above the bound in the backup; return a warning or None.
+    """Make the cluster issue fencing tokens above the bound that the backup records.
 
-    If the user is no admin or the cluster's release is too old, waiting would not help, so the
-    result is a warning. Raises `DynamoError` if a partition has no majority for ``wait_s`` seconds.
+    Does nothing if the backup is from the same cluster. Returns a warning for the user if the
+    backup has no bound, or if the request fails in a way that retrying cannot fix (the user is not
+    an admin, or the cluster's release is too old). Otherwise, returns None.
+
+    Raises `DynamoError` if a partition has no majority for ``wait_s`` seconds.
     """
     if manifest.cluster_id == cluster_id:
         return None
@@ -45,7 +51,7 @@ async def raise_tokens_after(
     above = min(max(0, above), 2**63 - 1)  # Another program may have written the manifest.
     reason = "this backup does not record them"
     try:
-        # Forced, because the old cluster's tokens were that high already.
+        # Force the increase, because the old cluster's tokens were already this high.
         await ask_for(requests, RaiseTokens(above, force=True), timeout_s=wait_s)
     except DynamoError as error:
         if error.retryable:

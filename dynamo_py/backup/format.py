@@ -1,11 +1,12 @@
-"""The files of a backup. docs/BACKUPS.md describes them for other programs.
+"""The file format of a backup. docs/BACKUPS.md specifies it for other programs.
 
-    manifest.json               names all other files, with their checksums; written last
-    settings.json               properties of buckets, users and rights
-    records-000001.jsonl.zst    a key and its values in each line
+    manifest.json               lists all other files with their checksums; written last
+    settings.json               bucket properties, users and rights
+    records-000001.jsonl.zst    one line per key, with all of the key's values
 
-A folder without a manifest holds a backup that is unfinished: `unfinished.json` says which, and
-each file of records has a `Receipt` beside it once it is complete.
+A folder without a manifest holds an unfinished backup. In that case, `unfinished.json` identifies
+the cluster and the keys being backed up, and each completed records file is accompanied by a
+`Receipt` that lets a later run resume.
 """
 
 from __future__ import annotations
@@ -29,11 +30,11 @@ UNFINISHED = "unfinished.json"
 
 
 class BackupError(WrongState):
-    """A backup cannot be taken, checked or restored as it is."""
+    """The state of a backup or its location prevents taking, checking or restoring it."""
 
 
 class Base64(msgspec.Struct, forbid_unknown_fields=True):
-    """Bytes that are no text."""
+    """The JSON representation of bytes that are not valid UTF-8."""
 
     base64: bytes
 
@@ -42,20 +43,20 @@ Data = str | Base64
 
 
 class Value(msgspec.Struct, omit_defaults=True):
-    """A value of a key: the only one, or a sibling."""
+    """One value of a key. A key with siblings (concurrent values) has several."""
 
     value: Data
     timestamp: int
-    """When it was written: milliseconds since 1970 in the upper 48 bits, a counter in the lower
-    16."""
+    """The hybrid logical clock time of the write. The upper 48 bits are milliseconds since 1970,
+    and the lower 16 bits are a counter."""
     expires_ms: int = 0
-    """When it expires, in milliseconds since 1970; 0: never."""
+    """The expiry time in milliseconds since 1970, or 0 if the value never expires."""
     fields: dict[str, Data] = {}
-    """Named fields, such as the content type."""
+    """Named metadata of the value, such as its content type."""
 
 
 class BackupRow(msgspec.Struct):
-    """A key and its values, oldest first."""
+    """One line of a records file: a key and its values, oldest first."""
 
     bucket: str
     key: Data
@@ -63,14 +64,15 @@ class BackupRow(msgspec.Struct):
 
     @property
     def routing_key(self) -> bytes:
-        """The bucket and the key as nodes know them."""
+        """The bucket name and the key, joined into the byte string that nodes use."""
         return self.bucket.encode() + SEPARATOR + bytes_of(self.key)
 
 
 class Scope(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What is in a backup, or wanted of it.
+    """A selection of keys by bucket and key prefix, for a backup or a restore.
 
-    Where no bucket is named that is all of them but the locks, which belong to running programs.
+    If ``buckets`` is empty, all buckets are selected except the bucket of locks, because locks
+    belong to running programs.
     """
 
     buckets: tuple[str, ...] = ()
@@ -78,12 +80,20 @@ class Scope(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def prefixes(self) -> list[bytes]:
-        """What to scan. One that is empty stands for all buckets, and finds more than it `has`."""
+        """The routing key prefixes to scan in order to find all selected keys.
+
+        If no bucket is named, this is a single empty prefix, which matches every key. The caller
+        must then filter the results with `has`.
+        """
         prefix = self.prefix.encode()
         return [bucket.encode() + SEPARATOR + prefix for bucket in self.buckets] or [b""]
 
     def narrowed(self, wanted: Scope) -> Scope:
-        """What is ``wanted`` of a backup of this; raises `BackupError` if that has less."""
+        """Return the keys to restore if the user asks for ``wanted`` from a backup of this scope.
+
+        Raises `BackupError` if ``wanted`` names a bucket that this scope excludes, or if the two
+        prefixes have no keys in common.
+        """
         buckets = wanted.buckets or self.buckets
         prefix = max(self.prefix, wanted.prefix, key=len)
         if (
@@ -97,7 +107,7 @@ class Scope(msgspec.Struct, frozen=True, omit_defaults=True):
         raise BackupError(f"this backup has only keys{of}{begin}")
 
     def has(self, routing_key: bytes) -> bool:
-        """Whether a key is in it."""
+        """Return whether this scope includes the key."""
         name, _, key = routing_key.partition(SEPARATOR)
         bucket = name.decode()
         has_bucket = bucket in self.buckets if self.buckets else bucket != LOCKS
@@ -105,29 +115,33 @@ class Scope(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class BackupFile(msgspec.Struct, omit_defaults=True):
-    """A file that is complete."""
+    """The name, size and checksum of a completely written file of a backup."""
 
     name: str
     bytes: int
     sha256: str
     keys: dict[str, int] = {}
-    """How many keys of each bucket are in it."""
+    """The number of keys in the file, by bucket."""
 
 
 class Receipt(msgspec.Struct):
-    """A file of records while the backup is unfinished, and how far it has come with it."""
+    """A checkpoint that an unfinished backup stores after each records file, so that a later run
+    can resume from there."""
 
     file: BackupFile
     read: dict[int, bytes | None]
-    """The last routing key of each range (`dynamo_py.backup.taking`); None: it is complete."""
+    """For each range that the file covers, the last routing key that was read, or None if the range
+    is complete. `dynamo_py.backup.taking` defines ranges."""
     degraded: bool = False
-    """As in `Manifest`."""
+    """See `Manifest.degraded`."""
     previous: str = ""
-    """The checksum of the receipt before it, or of `Unfinished`. Release 0.3 did not write it."""
+    """The checksum of the previous receipt, or of `Unfinished` for the first receipt. Empty in
+    receipts written by release 0.3."""
 
 
 class Unfinished(msgspec.Struct):
-    """What an unfinished backup is of."""
+    """The content of `unfinished.json`: the cluster, scope and start time of a backup that is still
+    being taken."""
 
     format: int
     cluster: str
@@ -138,11 +152,11 @@ class Unfinished(msgspec.Struct):
 
 
 class Manifest(msgspec.Struct, omit_defaults=True):
-    """What a backup has."""
+    """The content of `manifest.json`: the origin of a finished backup and the list of its files."""
 
     format: int
     release: str
-    """The release of dynamo-py that has taken it."""
+    """The release of dynamo-py that took the backup."""
     cluster: str
     cluster_id: str
     began: str
@@ -151,13 +165,14 @@ class Manifest(msgspec.Struct, omit_defaults=True):
     settings: BackupFile
     records: list[BackupFile]
     degraded: bool = False
-    """Whether acknowledged writes may be missing, since too few replicas had all of them."""
+    """Whether the backup may lack acknowledged writes, because too few replicas were up to date
+    when it was taken."""
     token_bound: int | None = None
-    """An upper bound of the fencing tokens issued until the backup ended; None if unknown."""
+    """An upper bound on the fencing tokens issued before the backup ended, or None if unknown."""
 
     @property
     def keys(self) -> dict[str, int]:
-        """How many keys each bucket has."""
+        """The number of keys in the backup, by bucket."""
         found: dict[str, int] = {}
         for file in self.records:
             for bucket, count in file.keys.items():
@@ -166,15 +181,16 @@ class Manifest(msgspec.Struct, omit_defaults=True):
 
 
 class BucketSettings(msgspec.Struct):
-    """The properties of a bucket or of a bucket type, as nodes store them."""
+    """The properties of a bucket or bucket type, in the form in which nodes store them."""
 
     bucket: str
     properties: dict[str, Any]
-    """A restore checks each value, so that an invalid one does not make the file unreadable."""
+    """Left untyped so that one invalid value does not make the whole file unreadable. A restore
+    validates each value separately."""
 
 
 class SavedSettings(msgspec.Struct):
-    """What a cluster has beside its keys."""
+    """The content of `settings.json`: a cluster's bucket properties, users and rights."""
 
     buckets: list[BucketSettings] = []
     access: list[AccessEntry] = []
@@ -186,7 +202,7 @@ _rows = msgspec.json.Decoder(BackupRow)
 
 
 def data_of(data: bytes) -> Data:
-    """``data`` as it stands in JSON."""
+    """Return ``data`` as a string if it is valid UTF-8, and as `Base64` otherwise."""
     try:
         return data.decode()
     except UnicodeDecodeError:
@@ -194,12 +210,12 @@ def data_of(data: bytes) -> Data:
 
 
 def bytes_of(data: Data) -> bytes:
-    """What `data_of` was given."""
+    """Return the original bytes. This is the inverse of `data_of`."""
     return data.encode() if isinstance(data, str) else data.base64
 
 
 def row_of(routing_key: bytes, record: bytes) -> BackupRow:
-    """The line for an encoded record that has a value."""
+    """Convert a node's encoded record, which must have at least one value, to a backup row."""
     bucket, _, key = routing_key.partition(SEPARATOR)
     values = [
         Value(
@@ -216,12 +232,12 @@ def row_of(routing_key: bytes, record: bytes) -> BackupRow:
 
 
 def lines_of(rows: Iterable[BackupRow]) -> bytes:
-    """``rows`` as lines of a file."""
+    """Encode ``rows`` as JSON lines."""
     return b"".join(_encode(row) + b"\n" for row in rows)
 
 
 def row_from(line: bytes) -> BackupRow:
-    """The row in a line; raises `BackupError`."""
+    """Decode one line of a records file. Raises `BackupError` if the line is invalid."""
     try:
         return _rows.decode(line)
     except UNREADABLE as error:
@@ -229,6 +245,7 @@ def row_from(line: bytes) -> BackupRow:
 
 
 def document(content: Any) -> bytes:
-    """A JSON document whose first line has the checksum of the others."""
+    """Encode ``content`` as a JSON object whose first line holds the SHA-256 checksum of the
+    remaining lines."""
     lines = msgspec.json.format(_encode(content), indent=1).partition(b"\n")[2] + b"\n"
     return b'{"sha256": "%s",\n' % hashlib.sha256(lines).hexdigest().encode() + lines

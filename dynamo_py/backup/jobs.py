@@ -1,8 +1,8 @@
-"""Progress notes that let an interrupted restore, import or export resume.
+"""Progress files that let an interrupted restore, import or export resume.
 
-A note only saves time. It may be missing, damaged or outdated, because the cluster and the files
-can change between two runs. So a job resumes only after its caller has checked the note against
-the real state, and a note that cannot be written is no error.
+A progress file only saves time. It may be missing, damaged or outdated, because the cluster and the
+data files can change between two runs. A job therefore resumes only after its caller has checked
+the saved progress against the real state, and a failure to write the file is ignored.
 """
 
 from __future__ import annotations
@@ -19,31 +19,36 @@ import msgspec
 State = TypeVar("State")
 
 
-class _Note(msgspec.Struct, Generic[State]):
+class _SavedProgress(msgspec.Struct, Generic[State]):
     identity: str
     state: State
 
 
 class ResumableJob(Generic[State]):
-    """The progress note of one job."""
+    """Saves and loads the progress of one restore, import or export."""
 
     def __init__(self, path: Path, arguments: object, kind: type[State]) -> None:
-        """A later run resumes only if it has the same ``arguments``."""
+        """Keep the progress in the file at ``path``. Progress that was saved with different
+        ``arguments`` is ignored."""
         self._path = path
         self._identity = digest_of(arguments)
         self._kind = kind
 
     def unchecked(self) -> State | None:
-        """Return the state that an earlier run has saved, without checking that it still holds."""
+        """Return the state that an earlier run saved, or None, without checking that it is still
+        valid."""
         with suppress(OSError, msgspec.MsgspecError):
-            kind = _Note[self._kind]  # type: ignore[name-defined]
-            note: _Note[State] = msgspec.json.decode(self._path.read_bytes(), type=kind)
-            if note.identity == self._identity:
-                return note.state
+            kind = _SavedProgress[self._kind]  # type: ignore[name-defined]
+            saved: _SavedProgress[State] = msgspec.json.decode(self._path.read_bytes(), type=kind)
+            if saved.identity == self._identity:
+                return saved.state
         return None
 
     async def resume(self, still_holds: Callable[[State], Awaitable[bool]]) -> State | None:
-        """Return the saved state if it ``still_holds``. Otherwise discard it and return None."""
+        """Return the state that an earlier run saved, if the check ``still_holds`` accepts it.
+
+        If the check fails, delete the progress file. Returns None if there is no valid state.
+        """
         state = self.unchecked()
         if state is None or await still_holds(state):
             return state
@@ -51,24 +56,25 @@ class ResumableJob(Generic[State]):
         return None
 
     def save(self, state: State) -> None:
-        """Replace the note atomically. It may contain keys, so only its owner can read it."""
+        """Replace the progress file atomically. Only the file's owner can read it, because it may
+        contain keys."""
         new = self._path.with_name(f"{self._path.name}.new")
         try:
             with open(new, "wb", opener=open_private) as file:
-                file.write(msgspec.json.encode(_Note(self._identity, state)))
+                file.write(msgspec.json.encode(_SavedProgress(self._identity, state)))
             os.replace(new, self._path)
         except OSError:
             with suppress(OSError):
                 new.unlink()
 
     def finish(self) -> None:
-        """Remove the note."""
+        """Delete the progress file."""
         with suppress(OSError):
             self._path.unlink()
 
 
 def digest_of(arguments: object) -> str:
-    """Return a short name for a job with these arguments."""
+    """Return a short hash that identifies a job with these arguments."""
     return sha256(ascii(arguments).encode()).hexdigest()[:16]
 
 
@@ -78,6 +84,7 @@ def open_private(path: str | Path, flags: int) -> int:
 
 
 def state_folder() -> Path:
-    """Return the folder for state that outlasts a run, by the XDG specification."""
+    """Return the folder in which dyn-cli keeps state between runs, as the XDG Base Directory
+    Specification defines it."""
     base = os.environ.get("XDG_STATE_HOME", "")
     return Path(base if os.path.isabs(base) else os.path.expanduser("~/.local/state"), "dyn-cli")

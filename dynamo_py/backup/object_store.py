@@ -1,4 +1,7 @@
-"""A backup in an object store such as S3, by its URL. Needs fsspec, and a package for the store."""
+"""Stores backups at a URL, in an object store such as S3 or on a file server.
+
+Requires fsspec and its driver for the store.
+"""
 
 from __future__ import annotations
 
@@ -13,17 +16,18 @@ from contextlib import contextmanager, suppress
 from typing import IO, Any
 
 from dynamo_py.backup.format import BackupError
-from dynamo_py.backup.places import MADE, BackupPlace
+from dynamo_py.backup.places import TEMP_PREFIX, BackupPlace
 from dynamo_py.backup.urls import without_secrets
 
 SSH_SCHEMES = ("sftp", "ssh")
 FILE_SERVER_SCHEMES = (*SSH_SCHEMES, "ftp", "smb", "webdav", "dav", "hdfs", "webhdfs", "arrow_hdfs")
-"""Stores that have real directories and show partly uploaded files.
+"""URL schemes of servers that have real directories and expose partly uploaded files.
 
-Directories are created only in these stores, because in the others fsspec would create a bucket.
+Directories are created only for these schemes, because in an object store fsspec would create a
+bucket instead.
 """
 CONFLICT_ATTEMPTS_MAX = 3
-"""Maximum number of attempts if S3 answers that a conditional write raced with another request."""
+"""Maximum number of attempts at a conditional write if S3 reports a race with another request."""
 
 
 class ObjectStore(BackupPlace):
@@ -33,7 +37,10 @@ class ObjectStore(BackupPlace):
     """
 
     def __init__(self, files: Any, path: str, url: str, shown: str) -> None:
-        """``files`` is the fsspec file system for ``url``; ``shown`` names ``path`` in messages."""
+        """Wrap the folder ``path`` of ``files``, the fsspec file system for ``url``.
+
+        ``shown`` is the name to use for the folder in messages.
+        """
         self._files = files
         self._path = path.rstrip("/")
         self._url = url
@@ -45,13 +52,15 @@ class ObjectStore(BackupPlace):
 
     @classmethod
     def at(cls, url: str) -> ObjectStore:
-        """Connect to the store. Raises `BackupError` for a bad URL, and otherwise `OSError`."""
+        """Connect to the store at ``url``.
+
+        Raises `BackupError` if the URL is invalid or a required package is missing, and `OSError`
+        for any other failure.
+        """
         try:
             from fsspec.core import url_to_fs
         except ImportError:
-            raise BackupError(
-                "backups to a URL need fsspec: pip install 'dynamo-py[object-store]'"
-            ) from None
+            raise BackupError("backups to a URL need fsspec: pip install fsspec") from None
         shown = without_secrets(url, url)
         with _as_os_errors(shown, url):
             try:
@@ -68,11 +77,11 @@ class ObjectStore(BackupPlace):
         return self._shown
 
     def sizes(self) -> dict[str, int]:
-        """As `BackupPlace.sizes`."""
+        """See `BackupPlace.sizes`."""
         return {name: entry.get("size") or 0 for name, entry in self._entries().items()}
 
     def folders(self) -> list[str]:
-        """As `BackupPlace.folders`."""
+        """See `BackupPlace.folders`."""
         return [name for name, entry in self._entries().items() if entry["type"] == "directory"]
 
     def _entries(self) -> dict[str, dict[str, Any]]:
@@ -81,7 +90,7 @@ class ObjectStore(BackupPlace):
             try:
                 found = self._files.ls(self._path, detail=True)
             except FileNotFoundError as error:
-                # Some servers create a missing bucket on the first write, so refuse before that.
+                # Some servers create a missing bucket on the first write, so fail before writing.
                 if _s3_code(error) == "NoSuchBucket":
                     raise BackupError(
                         f"the bucket of {self} does not exist: check its name, or create it"
@@ -92,23 +101,26 @@ class ObjectStore(BackupPlace):
             path = entry["name"].strip("/")
             if path != self._path.strip("/"):
                 entries[path.rpartition("/")[2]] = entry
-            elif entry["type"] == "file" and entry.get("size"):  # An empty one marks a folder.
+            # An empty object is only a folder marker.
+            elif entry["type"] == "file" and entry.get("size"):
                 raise BackupError(f"{self} is a file: a backup is a folder")
         return entries
 
     def child(self, name: str) -> ObjectStore:
-        """As `BackupPlace.child`."""
+        """See `BackupPlace.child`."""
         return ObjectStore(self._files, f"{self._path}/{name}", self._url, f"{self}/{name}")
 
     def open(self, name: str) -> IO[bytes]:
-        """As `BackupPlace.open`. Loads all of it first: no connection waits for its reader."""
+        """Download the whole file and open the local copy, so that a slow reader never keeps a
+        connection waiting."""
         file = self.new_file()
         try:
             with self._accessing(name) as path:
                 self._files.get_file(path, file.name)
         except BaseException as error:
             file.close()
-            # FTP, and S3 without the right to list the whole bucket, deny access to a missing file.
+            # FTP reports a missing file as "access denied". So does S3 if the user may not list the
+            # whole bucket.
             if isinstance(error, OSError) and self._is_missing(name):
                 raise FileNotFoundError(errno.ENOENT, "No such file", error.filename) from None
             raise
@@ -121,22 +133,23 @@ class ObjectStore(BackupPlace):
             return False
 
     def new_file(self) -> IO[bytes]:
-        """A file on this machine, until it is complete."""
+        """Return a local temporary file, which `store` uploads once it is complete."""
         return tempfile.NamedTemporaryFile()
 
-    def store(self, made: IO[bytes], name: str) -> None:
-        """As `BackupPlace.store`."""
-        made.flush()
+    def store(self, temp_file: IO[bytes], name: str) -> None:
+        """See `BackupPlace.store`."""
+        temp_file.flush()
         try:
             with self._accessing(name) as path:
                 if self._scheme in FILE_SERVER_SCHEMES:
-                    self._upload_and_rename(made.name, path)
+                    self._upload_and_rename(temp_file.name, path)
                 else:
-                    self._put(made.name, path)
+                    self._put(temp_file.name, path)
         except FileExistsError:
-            # If a reply is lost, the library retries the write, which then conflicts with itself.
+            # If a response is lost, the library retries the write, and the retry conflicts with the
+            # first attempt. This is a success if the stored content is ours.
             with self.open(name) as stored:
-                if not filecmp.cmp(stored.name, made.name, shallow=False):
+                if not filecmp.cmp(stored.name, temp_file.name, shallow=False):
                     raise
 
     def _upload_and_rename(self, source: str, path: str) -> None:
@@ -144,7 +157,7 @@ class ObjectStore(BackupPlace):
         if self._files.exists(path):
             raise FileExistsError
         if self._can_rename:
-            temporary = f"{self._path}/{MADE}{os.path.basename(source)}"  # A random name.
+            temporary = f"{self._path}/{TEMP_PREFIX}{os.path.basename(source)}"  # A random name.
             self._files.put_file(source, temporary)
             try:
                 self._files.mv(temporary, path)
@@ -157,7 +170,10 @@ class ObjectStore(BackupPlace):
         self._files.put_file(source, path)
 
     def _put(self, source: str, path: str) -> None:
-        """Upload with ``If-None-Match: *``, unless the store or its library rejects that."""
+        """Upload a file with ``If-None-Match: *``, so that an existing object is not overwritten.
+
+        Falls back to a plain upload if the store or its library does not support that header.
+        """
         attempts = 0
         while self._is_conditional:
             attempts += 1
@@ -176,12 +192,15 @@ class ObjectStore(BackupPlace):
         self._files.put_file(source, path)
 
     def remove(self, name: str) -> None:
-        """As `BackupPlace.remove`."""
+        """See `BackupPlace.remove`."""
         with suppress(FileNotFoundError), self._accessing(name) as path:
             self._files.rm_file(path)
 
     def remove_if_empty(self) -> None:
-        """As `BackupPlace.remove_if_empty`. A folder of objects disappears with its last file."""
+        """Remove the directory on a file server, if it is empty.
+
+        An object store needs no such step, because a folder disappears with its last object.
+        """
         if self._scheme in FILE_SERVER_SCHEMES:
             with suppress(OSError), _as_os_errors(self._shown, self._url):
                 if not self._entries():
@@ -189,7 +208,7 @@ class ObjectStore(BackupPlace):
 
     @contextmanager
     def writing(self) -> Iterator[None]:
-        """As `BackupPlace.writing`."""
+        """See `BackupPlace.writing`."""
         if re.search(r"\?|^[^/:]+//", self._path):  # Listings would not find the files again.
             raise BackupError(f"{self}: a backup's path cannot contain ?, or // after the bucket")
         if self._scheme in FILE_SERVER_SCHEMES:
@@ -206,9 +225,10 @@ class ObjectStore(BackupPlace):
 
 @contextmanager
 def _as_os_errors(shown: str, url: str) -> Iterator[None]:
-    """Turn any library's error into an `OSError` about ``shown``, without the secrets of ``url``.
+    """Convert any library's exception to an `OSError` whose file name is ``shown``.
 
-    The cause is dropped, because a traceback would print its text.
+    The secrets in ``url`` are removed from the message. The original exception is not chained,
+    because a traceback would print its text, including the secrets.
     """
     try:
         yield
@@ -218,7 +238,7 @@ def _as_os_errors(shown: str, url: str) -> Iterator[None]:
         kinds = (FileNotFoundError, FileExistsError, PermissionError)
         kind = next((each for each in kinds if isinstance(error, each)), OSError)
         reason = getattr(error, "strerror", None) or str(error) or type(error).__name__
-        # An object that is archived or forbidden is unreadable, whereas other errors may pass.
+        # An archived or forbidden object stays unreadable, whereas other errors may be transient.
         is_refused = _s3_code(error) in ("InvalidObjectState", "AccessDenied")
         raise kind(
             errno.EACCES if is_refused else None, without_secrets(str(reason), url), shown
@@ -226,6 +246,9 @@ def _as_os_errors(shown: str, url: str) -> Iterator[None]:
 
 
 def _s3_code(error: BaseException) -> str | None:
-    """The error code in the reply of S3. s3fs keeps botocore's error as the cause of its own."""
+    """Return the S3 error code behind ``error``, or None if there is none.
+
+    The code is in botocore's exception, which s3fs attaches as the cause of its own exception.
+    """
     response = getattr(error.__cause__ or error, "response", None)
     return response.get("Error", {}).get("Code") if isinstance(response, dict) else None

@@ -1,4 +1,4 @@
-"""Where a backup is kept: a folder, or a URL of an object store."""
+"""The interface to the location of a backup, and its implementation for local folders."""
 
 from __future__ import annotations
 
@@ -18,43 +18,44 @@ import msgspec
 from dynamo_py.backup.format import BackupError, BackupFile
 from dynamo_py.backup.urls import without_secrets
 
-MADE = ".made-"
-"""Begins the names of files that are not complete yet."""
+TEMP_PREFIX = ".made-"
+"""The name prefix of temporary files that are still being written."""
 T = TypeVar("T")
 
 
 class BackupPlace(Protocol):
-    """Files that are stored whole or not at all, and never change.
+    """A local or remote folder whose files are stored atomically and never modified.
 
-    Its ``str`` is the path or the URL without secrets. Errors contain no secrets either.
+    ``str()`` returns the path, or the URL with its secrets hidden. Error messages contain no
+    secrets either.
     """
 
     def sizes(self) -> dict[str, int]:
-        """The size in bytes of each entry, by name; empty if the folder does not exist."""
+        """Return the size in bytes of each entry, by name. A missing folder has no entries."""
         ...
 
     def names(self) -> list[str]:
-        """The sorted names of all entries."""
+        """Return the sorted names of all entries."""
         return sorted(self.sizes())
 
     def folders(self) -> list[str]:
-        """The names of the subfolders, without symbolic links."""
+        """Return the names of the subfolders, excluding symbolic links."""
         ...
 
     def child(self, name: str) -> BackupPlace:
-        """The subfolder with this name, which need not exist."""
+        """Return the subfolder with this name, which need not exist."""
         ...
 
     def open(self, name: str) -> IO[bytes]:
-        """Read a file; raises `FileNotFoundError`."""
+        """Open a file for reading. Raises `FileNotFoundError` if it does not exist."""
         ...
 
     def new_file(self) -> IO[bytes]:
-        """A temporary file to pass to `store`."""
+        """Return a temporary file to write to and then pass to `store`."""
         ...
 
-    def store(self, made: IO[bytes], name: str) -> None:
-        """Durably store the content of ``made`` under a new name.
+    def store(self, temp_file: IO[bytes], name: str) -> None:
+        """Durably store the content of ``temp_file`` under a new name.
 
         Raises `FileExistsError` if the name is taken. Some object stores overwrite the file
         instead, so callers must not depend on the error.
@@ -62,30 +63,35 @@ class BackupPlace(Protocol):
         ...
 
     def remove(self, name: str) -> None:
-        """Remove a file, if it is there."""
+        """Remove a file if it exists."""
         ...
 
     def remove_if_empty(self) -> None:
-        """Remove the folder itself, if it is empty and that is permitted."""
+        """Remove the folder itself if it is empty and the user may remove it."""
         ...
 
     def writing(self) -> AbstractContextManager[None]:
-        """Create the folder, but never a bucket.
+        """Return a context manager that prepares the folder for writing.
 
-        Raises `BackupError` if another command is known to be writing. Most places cannot tell,
-        so the safety of concurrent commands rests on `dynamo_py.backup.claims` instead.
+        It creates the folder if necessary, but never creates a bucket in an object store. It raises
+        `BackupError` if it detects that another command is writing to the folder. Most kinds of
+        storage cannot detect this, so concurrent commands rely on `dynamo_py.backup.claims` for
+        safety.
         """
         ...
 
 
 def read(place: BackupPlace, name: str) -> bytes:
-    """The content of a small file."""
+    """Return the content of a small file."""
     with place.open(name) as file:
         return file.read()
 
 
 def read_document(place: BackupPlace, name: str, kind: type[T]) -> T:
-    """What `document` was given for this file; raises `BackupError` if a byte has changed."""
+    """Read a JSON file that `document` encoded, and decode it as ``kind``.
+
+    Raises `BackupError` if the file's checksum does not match.
+    """
     first, _, lines = read(place, name).partition(b"\n")
     if first != b'{"sha256": "%s",' % sha256(lines).hexdigest().encode():
         raise BackupError(f"{name} is damaged: its checksum does not match")
@@ -100,7 +106,7 @@ def write(place: BackupPlace, name: str, content: bytes) -> None:
 
 
 def is_intact(place: BackupPlace, file: BackupFile) -> bool:
-    """Whether the file exists and has its checksum."""
+    """Return whether the file exists and its content matches its recorded checksum."""
     try:
         with place.open(file.name) as opened:
             return file_digest(opened, "sha256").hexdigest() == file.sha256  # type: ignore[arg-type]
@@ -109,7 +115,7 @@ def is_intact(place: BackupPlace, file: BackupFile) -> bool:
 
 
 def place_of(where: str) -> BackupPlace:
-    """The place that a user has named."""
+    """Return the backup location for a path or URL that the user has entered."""
     if not where:  # Probably an unset variable in a script.
         raise BackupError("the name of the backup is empty: write . for the current folder")
     if local := re.fullmatch(r"(?:\w+::)*(?:file|local)://(?:localhost(?=/))?(.+)", where, re.I):
@@ -131,7 +137,7 @@ def place_of(where: str) -> BackupPlace:
 
 
 class Folder(BackupPlace):
-    """A folder, for its owner alone."""
+    """A backup location in the local file system. A new folder is accessible only to its owner."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -142,7 +148,7 @@ class Folder(BackupPlace):
         return str(self._path)
 
     def sizes(self) -> dict[str, int]:
-        """As `BackupPlace.sizes`."""
+        """See `BackupPlace.sizes`."""
         found = {}
         for entry in self._entries():
             with suppress(FileNotFoundError):  # Another command has just removed it.
@@ -150,7 +156,7 @@ class Folder(BackupPlace):
         return found
 
     def folders(self) -> list[str]:
-        """As `BackupPlace.folders`."""
+        """See `BackupPlace.folders`."""
         return [entry.name for entry in self._entries() if entry.is_dir(follow_symlinks=False)]
 
     def _entries(self) -> list[os.DirEntry[str]]:
@@ -160,49 +166,49 @@ class Folder(BackupPlace):
             return []
 
     def child(self, name: str) -> Folder:
-        """As `BackupPlace.child`."""
+        """See `BackupPlace.child`."""
         return Folder(self._path / name)
 
     def open(self, name: str) -> IO[bytes]:
-        """As `BackupPlace.open`."""
+        """See `BackupPlace.open`."""
         return (self._path / name).open("rb")
 
     def new_file(self) -> IO[bytes]:
-        """As `BackupPlace.new_file`."""
-        made = tempfile.NamedTemporaryFile(dir=self._path, prefix=MADE, delete=False)  # noqa: SIM115
-        self._incomplete.add(made.name)
-        return made
+        """See `BackupPlace.new_file`."""
+        temp_file = tempfile.NamedTemporaryFile(dir=self._path, prefix=TEMP_PREFIX, delete=False)  # noqa: SIM115
+        self._incomplete.add(temp_file.name)
+        return temp_file
 
-    def store(self, made: IO[bytes], name: str) -> None:
-        """As `BackupPlace.store`."""
-        made.flush()
-        os.fsync(made.fileno())
+    def store(self, temp_file: IO[bytes], name: str) -> None:
+        """See `BackupPlace.store`."""
+        temp_file.flush()
+        os.fsync(temp_file.fileno())
         target = self._path / name
         try:
-            os.link(made.name, target)  # Unlike a rename, this fails if the target exists.
+            os.link(temp_file.name, target)  # Unlike a rename, this fails if the target exists.
         except OSError:
-            # NFS can report an error for a link that it has made.
-            if target.exists() and not target.samefile(made.name):
+            # NFS can report an error even though it has created the link.
+            if target.exists() and not target.samefile(temp_file.name):
                 raise FileExistsError(errno.EEXIST, "File exists", str(target)) from None
-            os.rename(made.name, target)  # FAT and many FUSE file systems have no hard links.
+            os.rename(temp_file.name, target)  # FAT and many FUSE file systems have no hard links.
         else:
             with suppress(OSError):
-                os.unlink(made.name)
-        self._incomplete.discard(made.name)
+                os.unlink(temp_file.name)
+        self._incomplete.discard(temp_file.name)
         _sync(self._path)
 
     def remove(self, name: str) -> None:
-        """As `BackupPlace.remove`."""
+        """See `BackupPlace.remove`."""
         (self._path / name).unlink(missing_ok=True)
 
     def remove_if_empty(self) -> None:
-        """As `BackupPlace.remove_if_empty`."""
+        """See `BackupPlace.remove_if_empty`."""
         with suppress(OSError):
             self._path.rmdir()
 
     @contextmanager
     def writing(self) -> Iterator[None]:
-        """As `BackupPlace.writing`. Detects other commands on this machine."""
+        """See `BackupPlace.writing`. A file lock detects other commands on this machine."""
         missing = [path for path in (self._path, *self._path.parents) if not path.exists()]
         self._path.mkdir(mode=0o700, parents=True, exist_ok=True)
         for path in missing:
@@ -215,7 +221,7 @@ class Folder(BackupPlace):
             except BlockingIOError:
                 raise BackupError(f"another command is writing to {self}") from None
             except OSError:
-                pass  # Network and FUSE file systems may not support it.
+                pass  # Network and FUSE file systems may not support flock.
             yield
         finally:
             os.close(folder)

@@ -1,4 +1,4 @@
-"""Reads backups, and finds what is damaged or missing in them."""
+"""Reads backups and detects damaged or missing files."""
 
 from __future__ import annotations
 
@@ -33,27 +33,33 @@ from dynamo_py.wire.keys import routing_key
 
 CHUNK_BYTES = 1024 * 1024
 LINE_BYTES_MAX = 256 * 1024 * 1024
-"""Longer lines are damaged. JSON can make the siblings of a key six times as long as they are."""
+"""Maximum length of a line in a records file. A longer line is treated as damage.
+
+The limit allows for JSON escaping, which can make a key's values six times as long.
+"""
 
 
 class FileFault(NamedTuple):
-    """A file that is damaged or missing."""
+    """A report of a damaged or missing file in a backup."""
 
     file: str
     what: str
     keys: dict[str, int]
-    """How many keys of each bucket are in it."""
+    """The number of keys that the file should contain, by bucket."""
 
 
 class _Format(msgspec.Struct):
-    """What manifests of all formats have."""
+    """The fields that a manifest has in every version of the format."""
 
     format: int
     release: str
 
 
 def read_manifest(place: BackupPlace) -> Manifest:
-    """The manifest of a finished backup; raises `BackupError`."""
+    """Return the manifest of a finished backup.
+
+    Raises `BackupError` if the manifest is missing or damaged, or if its format is too new.
+    """
     try:
         written = read_document(place, MANIFEST, _Format)
         if written.format > FORMAT:
@@ -75,7 +81,7 @@ def read_manifest(place: BackupPlace) -> Manifest:
 
 
 class DamagedBackupFile(BackupError):
-    """A file of a backup cannot be restored."""
+    """A file of a backup is damaged or missing, so it cannot be restored."""
 
     def __init__(self, file: BackupFile, what: str) -> None:
         super().__init__(f"{file.name} is {what}")
@@ -83,7 +89,10 @@ class DamagedBackupFile(BackupError):
 
 
 def faults_in(place: BackupPlace, manifest: Manifest) -> Iterator[FileFault | None]:
-    """Read every file as a restore does. Yields the fault of each file, or None if it has none."""
+    """Check a backup by reading every file the way a restore would.
+
+    Yields one item per file: a `FileFault`, or None if the file is intact.
+    """
     for file in (manifest.settings, *manifest.records):
         try:
             if file is manifest.settings:
@@ -98,7 +107,8 @@ def faults_in(place: BackupPlace, manifest: Manifest) -> Iterator[FileFault | No
 
 @contextmanager
 def _checked(place: BackupPlace, file: BackupFile) -> Iterator[IO[bytes]]:
-    """Open a file whose checksum is right; otherwise raise `DamagedBackupFile`."""
+    """Open a file after verifying its checksum. Raises `DamagedBackupFile` if the file is missing
+    or damaged."""
     if "/" in file.name or "\0" in file.name or file.name in ("", ".", ".."):
         raise DamagedBackupFile(file, "not a name of a file in the backup")
     try:
@@ -118,10 +128,11 @@ def _checked(place: BackupPlace, file: BackupFile) -> Iterator[IO[bytes]]:
 def rows_of(
     place: BackupPlace, file: BackupFile, scope: Scope | None = None
 ) -> Iterator[BackupRow]:
-    """Yield the keys in a file of records, which must lie in ``scope`` if one is given.
+    """Yield the rows of a records file. If ``scope`` is given, a key outside it counts as damage.
 
-    Raises `DamagedBackupFile`, possibly after some rows, because another program may have written a
-    file with a right checksum and wrong content.
+    Raises `DamagedBackupFile` if the file is damaged. This can happen after some rows have been
+    yielded, because a file written by another program may have a correct checksum but invalid
+    content.
     """
     counts: Counter[str] = Counter()
     with _checked(place, file) as opened:
@@ -154,7 +165,10 @@ def _check_row(row: BackupRow, scope: Scope | None) -> None:
 
 
 def settings_of(place: BackupPlace, manifest: Manifest) -> SavedSettings:
-    """Return the properties of buckets, users and rights; raises `DamagedBackupFile`."""
+    """Return the bucket properties, users and rights in a backup.
+
+    Raises `DamagedBackupFile` if the settings file is missing or damaged.
+    """
     file = manifest.settings
     with _checked(place, file):
         try:

@@ -1,12 +1,12 @@
-"""Keeps a series of dated backups in one parent folder, and deletes the old ones.
+"""Keeps a series of dated backups in one parent folder, and deletes the old backups.
 
 A backup's folder has a name such as ``2027-01-31T020000Z-000042-9f3c``: the time in UTC, a serial
-number, and random digits that separate concurrent runs. The serial number defines the order,
-because clocks can go back.
+number, and random digits that distinguish concurrent runs. Backups are ordered by serial number,
+because clocks can go backwards.
 
-Retention deletes only the files that a backup writes, and only in folders that have such a name
-and belong to the same cluster and scope. It spares a folder that has changed since this run
-started, because another run is using it.
+Only files that a backup writes are deleted, and only in folders that have such a name and belong to
+the same cluster and the same selection of keys (scope). A folder that has changed since this run
+started is left alone, because another run is using it.
 """
 
 from __future__ import annotations
@@ -26,17 +26,18 @@ from dynamo_py.backup.reading import read_manifest, settings_of
 from dynamo_py.backup.unfinished import COMMIT_MARKER, DATA, FINISHED, STATE
 
 NAME = re.compile(r"\d{4}-\d\d-\d\dT\d{6}Z-(\d{6,})-[0-9a-f]{4}")
-OLD_RESTORE_NOTE = re.compile(r"restoring-\w+\.json")
-"""Release 0.3 kept the progress of a restore in the backup's folder."""
+OLD_RESTORE_PROGRESS = re.compile(r"restoring-\w+\.json")
+"""Matches the progress files that a restore by release 0.3 left in the backup's folder."""
 RECENT_UNFINISHED = 2
-"""Number of unfinished backups that are spared before a run starts, as they may be in progress."""
+"""Number of most recent unfinished backups that the cleanup before a new backup keeps, because they
+may still be in progress."""
 
 _UNREADABLE = (BackupError, OSError, msgspec.MsgspecError)
 
 
 @dataclass
 class _Finished:
-    """A backup that has a manifest."""
+    """A finished backup, which is a backup that has a manifest."""
 
     place: BackupPlace
     manifest: Manifest
@@ -44,22 +45,27 @@ class _Finished:
 
     @cached_property
     def gaps(self) -> set[str]:
-        """The contents that this backup lacks. It cannot replace a backup that has any of them."""
+        """Labels for the kinds of content that this backup lacks, such as "users".
+
+        This backup cannot replace an older backup that has any of that content.
+        """
         keys = self.manifest.keys
         gaps = {f"bucket {name}" for name in self.manifest.scope.buckets if name not in keys}
         try:
             has_users = bool(settings_of(self.place, self.manifest).access)
         except (BackupError, FileNotFoundError, msgspec.MsgspecError):
             has_users = False
-        except OSError:  # The error may pass. With a gap of its own, the backup replaces no other.
+        # The error may be transient. Add a gap that is unique to this backup, so that it cannot
+        # replace any other backup.
+        except OSError:
             has_users = True
             gaps.add(f"readable settings ({self.place})")
         has = {"keys": bool(keys), "users": has_users, "all writes": not self.manifest.degraded}
         return gaps | {name for name, is_there in has.items() if not is_there}
 
     @cached_property
-    def is_sound(self) -> bool:
-        """Whether every file has its checksum. Reads the whole backup."""
+    def is_undamaged(self) -> bool:
+        """Whether every file matches its checksum. Computing this reads the whole backup."""
         try:
             for file in (self.manifest.settings, *self.manifest.records):
                 if not is_intact(self.place, file):
@@ -71,7 +77,8 @@ class _Finished:
 
 
 class Series:
-    """One run's view of the backups of one cluster and scope in a parent folder."""
+    """The backups of one cluster and scope in a parent folder, as one run of ``backup --keep``
+    found them when it started."""
 
     def __init__(
         self,
@@ -82,7 +89,10 @@ class Series:
         run_id: bytes,
         warn: Callable[[str], object],
     ) -> None:
-        """List the parent, and choose the new folder. Raises `BackupError` if it is a backup."""
+        """List the backups in ``parent``, and choose the folder for the new backup.
+
+        Raises `BackupError` if ``parent`` is itself a backup.
+        """
         if {MANIFEST, UNFINISHED} & set(parent.names()):
             raise BackupError(f"{parent} is a backup itself: --keep needs a folder for backups")
         self._parent = parent
@@ -90,7 +100,7 @@ class Series:
         self._warn = warn
         serials = {each[0]: int(each[1]) for each in map(NAME.fullmatch, parent.folders()) if each}
         self._found: dict[str, dict[str, int]] = {}
-        """The files of each folder when this run started, newest folder first."""
+        """The names and sizes of each folder's files when this run started, newest folder first."""
         for name in sorted(serials, key=lambda name: (serials[name], name), reverse=True):
             try:
                 self._found[name] = parent.child(name).sizes()
@@ -103,10 +113,11 @@ class Series:
         self.deleted: list[str] = []
         """The names of the finished backups that this run has deleted."""
         self.not_deleted: list[str] = []
-        """The names of the finished backups that it has failed to delete."""
+        """The names of the finished backups that this run has failed to delete."""
 
     def delete_unfinished(self, *, spared: int = 0) -> None:
-        """Delete what killed runs have left, except for the newest ``spared`` folders."""
+        """Delete the unfinished backups that killed runs left behind, except the newest
+        ``spared``."""
         names = [name for name, files in self._found.items() if MANIFEST not in files]
         for name in list(filter(self._is_own_unfinished, names))[spared:]:
             self._delete(name)
@@ -114,32 +125,34 @@ class Series:
     def _is_own_unfinished(self, name: str) -> bool:
         files = self._found[name]
         if UNFINISHED not in files:
-            # Data without either file may be a backup that is being copied here.
+            # Data files with neither a manifest nor `unfinished.json` may belong to a backup that
+            # someone is copying here.
             if any(map(DATA.fullmatch, files)):
                 self._warn(f"{self._parent.child(name)} is left alone: it has no manifest")
                 del self._found[name]
                 return False
             return all(map(_is_backup_file, files))
         try:
-            begun = read_document(self._parent.child(name), UNFINISHED, Unfinished)
+            description = read_document(self._parent.child(name), UNFINISHED, Unfinished)
         except _UNREADABLE:
             return False
-        return _identity(begun.cluster_id, begun.scope) == self._identity
+        return _identity(description.cluster_id, description.scope) == self._identity
 
     def delete_old(self, checked: Manifest, keep: int) -> None:
-        """Delete each backup that has ``keep`` sound and newer replacements.
+        """Delete each old backup for which at least ``keep`` newer backups exist that are intact
+        and lack none of its kinds of content.
 
-        ``checked`` is the manifest of the new backup, which has passed its check.
+        ``checked`` is the manifest of the new backup, which the caller has already verified.
         """
         newest = _Finished(self.new, checked, self._warn)
-        newest.is_sound = True
+        newest.is_undamaged = True
         kept = [newest]
         for name in [name for name, files in self._found.items() if MANIFEST in files]:
             if (old := self._finished(name)) is None:
                 continue
             newer = [each for each in kept if each.gaps <= old.gaps]
-            # The first test avoids reading any backup while the series is still short.
-            if len(newer) >= keep and sum(each.is_sound for each in newer) >= keep:
+            # The first condition avoids reading any backup while the series is still short.
+            if len(newer) >= keep and sum(each.is_undamaged for each in newer) >= keep:
                 if self._delete(name):
                     self.deleted.append(name)
                 continue
@@ -163,7 +176,7 @@ class Series:
         return _Finished(place, manifest, self._warn)
 
     def discard_new(self) -> None:
-        """Delete this run's own folder after a failure, because no later run will resume it."""
+        """Delete the new backup's folder after a failure, because no later run will resume it."""
         try:
             _delete_files(self.new)
         except OSError as error:
@@ -195,16 +208,19 @@ def _identity(cluster_id: str, scope: Scope) -> tuple[str, frozenset[str], str]:
 
 
 def _is_backup_file(name: str) -> bool:
-    patterns = (DATA, STATE, OLD_RESTORE_NOTE)
+    patterns = (DATA, STATE, OLD_RESTORE_PROGRESS)
     return name in (MANIFEST, UNFINISHED, FINISHED) or any(p.fullmatch(name) for p in patterns)
 
 
 def _stop_writers(place: BackupPlace, *, is_recent: bool) -> bool:
-    """Remove the claims of an unfinished backup, and return whether no run can finish it any more.
+    """Stop any run that is writing an unfinished backup, by removing its claim file.
 
-    A run stores its commit marker before it checks its claim for the last time. So it either finds
-    the claim gone, or its marker is in the second listing. A marker in a folder that is not recent
-    is from a run that was killed.
+    Returns whether it is now certain that no run can finish the backup.
+
+    A run that is about to finish stores a commit marker, and then checks its claim for the last
+    time. So either that run finds its claim gone, or this function sees the marker when it lists
+    the folder again. If the folder is not recent, a marker is ignored as the leftover of a killed
+    run.
     """
     for name in filter(CLAIM.fullmatch, place.names()):
         place.remove(name)
@@ -213,10 +229,11 @@ def _stop_writers(place: BackupPlace, *, is_recent: bool) -> bool:
 
 
 def _delete_files(place: BackupPlace) -> None:
-    """Delete a backup in an order that is safe to interrupt.
+    """Delete the files of a backup, in an order that is safe to interrupt.
 
-    Claims go first, which stops a paused writer. The files that identify the backup go last, so
-    that the next run recognizes the remains and deletes them.
+    Claim files are deleted first, which stops a paused writer. The files that identify the backup
+    are deleted last, so that after an interruption the next run recognizes the remains and deletes
+    them.
     """
     names = filter(_is_backup_file, place.names())
     for name in sorted(

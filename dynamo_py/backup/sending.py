@@ -1,4 +1,4 @@
-"""Sends many keys until each has an outcome, and waits for nodes that are down meanwhile."""
+"""Writes batches of keys for restores and imports, and retries while nodes are down."""
 
 from __future__ import annotations
 
@@ -13,11 +13,12 @@ from dynamo_py.wire.client.backups import RestoreMany, SavedKey
 from dynamo_py.wire.failures import to_error
 
 MESSAGE_S = 10.0
-"""How long one message may take before it is sent again."""
+"""How long to wait for the reply to a message before retrying it."""
 PAUSE_S = 0.5
-"""Before keys are sent again that no node could store."""
+"""How long to pause before retrying the keys that failed."""
 PROBED_KEYS_MAX = 8
-"""Number of keys whose rights one message checks. The longest keys have to fit."""
+"""Maximum number of keys in one message that checks write permission. It is low enough that keys of
+the maximum length fit."""
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -25,28 +26,30 @@ R = TypeVar("R")
 
 async def until_done(
     requests: Requests,
-    left: dict[bytes, T],
+    pending: dict[bytes, T],
     send: Callable[[dict[bytes, T]], Awaitable[Mapping[bytes, R | DynamoError]]],
     *,
     wait_s: float,
 ) -> dict[bytes, R | DynamoError]:
-    """The last outcome of each key; ``send`` is called again with those that may succeed later.
+    """Call ``send`` with the ``pending`` keys, and retry those that fail with a retryable error.
 
-    Raises the error of a key once ``wait_s`` seconds have brought nothing, and `PermissionDenied`.
+    Returns the final outcome of each key, which is either a result or an error that is not
+    retryable. Raises a key's retryable error after ``wait_s`` seconds without progress. Raises
+    `PermissionDenied` immediately.
     """
     outcomes: dict[bytes, R | DynamoError] = {}
-    ends_s = requests.monotonic() + wait_s
-    while left:
-        outcomes |= (latest := await send(left))
+    deadline_s = requests.monotonic() + wait_s
+    while pending:
+        outcomes |= (latest := await send(pending))
         errors = {key: each for key, each in latest.items() if isinstance(each, DynamoError)}
-        again = {key: left[key] for key, error in errors.items() if error.retryable}
-        if len(again) < len(left):
-            ends_s = requests.monotonic() + wait_s
-        is_over = requests.monotonic() >= ends_s
+        to_retry = {key: pending[key] for key, error in errors.items() if error.retryable}
+        if len(to_retry) < len(pending):
+            deadline_s = requests.monotonic() + wait_s
+        has_timed_out = requests.monotonic() >= deadline_s
         for error in errors.values():
-            if isinstance(error, PermissionDenied) or (error.retryable and is_over):
+            if isinstance(error, PermissionDenied) or (error.retryable and has_timed_out):
                 raise error
-        if left := again:
+        if pending := to_retry:
             await requests.pause(PAUSE_S)
     return outcomes
 
@@ -54,13 +57,14 @@ async def until_done(
 async def until_answered(
     requests: Requests, call: Callable[[], Awaitable[R]], *, wait_s: float
 ) -> R:
-    """Return the result of ``call``, and retry it for ``wait_s`` seconds if it may yet succeed."""
-    ends_s = requests.monotonic() + wait_s
+    """Return the result of ``call``, retrying it for up to ``wait_s`` seconds if it raises a
+    retryable error."""
+    deadline_s = requests.monotonic() + wait_s
     while True:
         try:
             return await call()
         except DynamoError as error:
-            if not error.retryable or requests.monotonic() >= ends_s:
+            if not error.retryable or requests.monotonic() >= deadline_s:
                 raise
         await requests.pause(PAUSE_S)
 
@@ -72,14 +76,15 @@ async def restore_keys(
     since: int = 0,
     wait_s: float,
 ) -> dict[bytes, int | DynamoError]:
-    """Return the outcome of `RestoreMany` for each key, or its refusal. Raises as `until_done`.
+    """Write keys with `RestoreMany`, and return each key's outcome or the error that rejected it.
 
-    Each write id in ``saved`` must be new.
+    Each write ID in ``saved`` must be new. See `until_done` for retries and exceptions.
     """
 
-    async def send(left: dict[bytes, SavedKey]) -> dict[bytes, int | DynamoError]:
+    async def send(pending: dict[bytes, SavedKey]) -> dict[bytes, int | DynamoError]:
         outcomes: dict[bytes, int | DynamoError] = {}
-        batches = list(in_batches(requests, left.values()))  # Owners may have changed.
+        # Regroup on every attempt, because the keys' owners may have changed.
+        batches = list(in_batches(requests, pending.values()))
         while batches:
             batch = batches.pop()
             message = RestoreMany(batch, requests.ring_digest, since, is_once=True)
@@ -87,7 +92,8 @@ async def restore_keys(
                 reply = await ask_for(requests, message, timeout_s=MESSAGE_S)
             except DynamoError as error:
                 if len(batch) > 1 and not (error.retryable or isinstance(error, PermissionDenied)):
-                    batches += ([each] for each in batch)  # One key must not stop the others.
+                    # Retry singly, so one bad key fails alone.
+                    batches += ([each] for each in batch)
                 else:
                     outcomes |= {each.key: error for each in batch}
                 continue
@@ -108,16 +114,16 @@ async def check_may_write(requests: Requests, keys: Sequence[bytes]) -> None:
 
 
 async def hybrid_time(requests: Requests) -> int:
-    """A node's hybrid timestamp."""
+    """Return the current time of a node's hybrid logical clock."""
     message = RestoreMany([], requests.ring_digest, is_trial=True)
     return (await ask_for(requests, message, timeout_s=MESSAGE_S)).now
 
 
 def in_batches(requests: Requests, saved: Iterable[SavedKey]) -> Iterator[list[SavedKey]]:
-    """``saved`` in batches for one message each."""
-    return by_node(requests, saved, partial(_place_of, requests))
+    """Group ``saved`` by node, into batches that each fit in one message."""
+    return by_node(requests, saved, partial(_partition_and_size, requests))
 
 
-def _place_of(requests: Requests, saved: SavedKey) -> tuple[int, int]:
+def _partition_and_size(requests: Requests, saved: SavedKey) -> tuple[int, int]:
     size_bytes = len(saved.key) + sum(len(value.value) for value in saved.values)
     return requests.partition_of(saved.key), size_bytes

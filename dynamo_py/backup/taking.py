@@ -1,9 +1,9 @@
-"""Takes a backup, partition by partition: nodes keep nothing for it.
+"""Takes a backup by scanning one partition after another. Nodes keep no state for the backup.
 
-The keys of one partition that begin with one prefix are a *range*. `READERS` of them are read at
-once, a page at a time. One task writes the pages to a file in the order in which they come. Each
-complete file has a `Receipt` beside it, with the last key of each range so far, so that a later
-run can resume (`dynamo_py.backup.unfinished`).
+A *range* is the set of keys in one partition that start with one prefix. `READERS` ranges are read
+concurrently, one page at a time. A single task writes the pages to a file in the order in which
+they arrive. After each completed file, it stores a `Receipt` with the last key read from each
+range, so that a later run can resume (see `dynamo_py.backup.unfinished`).
 """
 
 from __future__ import annotations
@@ -39,17 +39,20 @@ from dynamo_py.runtime.lifetimes import background
 from dynamo_py.wire.client.values import Quorum, Scan
 
 READERS = 3
-"""Ranges that are read at once: so many keep three nodes and this client busy."""
+"""Number of ranges that are read concurrently. This is enough to keep three nodes and the client
+busy."""
 FILE_BYTES = 64 * 1024 * 1024
-"""A file ends once it has so much, before compression. Values have up to 16 MiB."""
+"""Uncompressed size at which a records file is closed and the next file is started. For comparison,
+a single value can be up to 16 MiB."""
 FILE_S = 0.5
-"""A file ends after this time, too. So little is done again after an interruption."""
+"""How long a records file stays open at most, so that an interruption loses little work."""
 LEVEL = 1
-"""Of the compression: higher ones take longer than the nodes do."""
+"""The zstd compression level. At higher levels, compressing takes longer than the nodes need to
+deliver the data."""
 
 
-class Taken(NamedTuple):
-    """How far a backup has come."""
+class BackupProgress(NamedTuple):
+    """The progress of a backup."""
 
     partitions: int
     partitions_done: int
@@ -57,17 +60,17 @@ class Taken(NamedTuple):
 
 
 class _Page(NamedTuple):
-    """What was read of a range."""
+    """One page of keys and records that was read from a range."""
 
     range: int
     keys: Sequence[bytes]
     records: Sequence[bytes]
     last: bytes | None
-    """The last key until here; None: the range is complete."""
+    """The key after which the next page starts, or None if the range is complete."""
 
 
 class Backup:
-    """One run of the command."""
+    """One run of the backup command, which reads keys from the cluster and writes them to files."""
 
     def __init__(
         self,
@@ -78,10 +81,13 @@ class Backup:
         *,
         now: Callable[[], str],
         wait_s: float,
-        on_progress: Callable[[Taken], object],
+        on_progress: Callable[[BackupProgress], object],
     ) -> None:
-        """``now`` returns the time as text. A partition that cannot be read is waited for, until
-        ``wait_s`` seconds have brought nothing."""
+        """Prepare a backup of the keys in ``scope`` to ``place``.
+
+        ``now`` returns the current time as a string. If a partition cannot be read, the backup
+        retries it, and gives up on it after ``wait_s`` seconds without progress.
+        """
         self._requests = requests
         self._place = place
         self._scope = scope
@@ -91,15 +97,18 @@ class Backup:
         self._wait_s = wait_s
         self._on_progress = on_progress
         self._read: dict[int, bytes | None] = {}
-        """As `Receipt.read`, of all complete files."""
+        """The position reached in each range: `Receipt.read`, merged over all completed files."""
         self._keys = 0
         self._pages = RecordPages(requests, wait_s=wait_s)
         self.unread: dict[int, DynamoError] = {}
-        """The partitions that could not be read, and why."""
+        """The error for each partition that could not be read."""
 
     async def take(self, settings: SavedSettings) -> Manifest | None:
-        """Take the backup, or go on with it; None if some partitions could not be read."""
-        for prefix in self._prefixes:  # Raises where the user may not read them.
+        """Take or resume the backup, and return its manifest.
+
+        Returns None, and leaves the backup unfinished, if some partitions could not be read.
+        """
+        for prefix in self._prefixes:  # Fail early if the user may not read these keys.
             scan = Scan(0, prefix, b"", 1, Quorum(1), self._requests.ring_digest)
             await ask_for(self._requests, scan, timeout_s=self._wait_s)
         requests = self._requests
@@ -130,9 +139,9 @@ class Backup:
             manifest = Manifest(
                 FORMAT,
                 self._release,
-                backup.begun.cluster,
-                backup.begun.cluster_id,
-                backup.begun.began,
+                backup.description.cluster,
+                backup.description.cluster_id,
+                backup.description.began,
                 self._now(),
                 self._scope,
                 backup.settings,
@@ -170,40 +179,40 @@ class Backup:
     async def _write_all(
         self, pages: trio.MemoryReceiveChannel[_Page], backup: UnfinishedBackup
     ) -> None:
-        made: _RecordFile | None = None
+        current: _RecordFile | None = None
         try:
             async for page in pages:
-                if made is None:
-                    made = _RecordFile(backup.new_file(), self._requests.monotonic())
-                await trio.to_thread.run_sync(made.add, page, self._scope)
-                is_old = self._requests.monotonic() >= made.began_s + FILE_S
-                if made.size_bytes >= FILE_BYTES or (is_old and made.size_bytes):
-                    await trio.to_thread.run_sync(self._complete, made, backup)
-                    made = None
-            if made is not None and (made.size_bytes or not backup.files):
-                await trio.to_thread.run_sync(self._complete, made, backup)
+                if current is None:
+                    current = _RecordFile(backup.new_file(), self._requests.monotonic())
+                await trio.to_thread.run_sync(current.add, page, self._scope)
+                is_old = self._requests.monotonic() >= current.started_s + FILE_S
+                if current.size_bytes >= FILE_BYTES or (is_old and current.size_bytes):
+                    await trio.to_thread.run_sync(self._complete, current, backup)
+                    current = None
+            if current is not None and (current.size_bytes or not backup.files):
+                await trio.to_thread.run_sync(self._complete, current, backup)
         finally:
-            if made is not None:
-                with suppress(OSError):  # A disk that is full refuses what was not written yet.
-                    made.file.close()
+            if current is not None:
+                with suppress(OSError):  # Closing flushes, which fails if the disk is full.
+                    current.file.close()
 
-    def _complete(self, made: _RecordFile, backup: UnfinishedBackup) -> None:
-        with made.file:
-            receipt = Receipt(made.end(backup.next_name), made.read, self._pages.is_degraded)
-            backup.add(made.file, receipt)
+    def _complete(self, current: _RecordFile, backup: UnfinishedBackup) -> None:
+        with current.file:
+            receipt = Receipt(current.end(backup.next_name), current.read, self._pages.is_degraded)
+            backup.add(current.file, receipt)
         self._count(receipt)
         done = sum(last is None for last in self._read.values()) // len(self._prefixes)
-        self._on_progress(Taken(self._requests.partitions, done, self._keys))
+        self._on_progress(BackupProgress(self._requests.partitions, done, self._keys))
 
 
 class _RecordFile:
-    """A file of records that is being written."""
+    """A records file that is being written."""
 
-    def __init__(self, file: IO[bytes], began_s: float) -> None:
+    def __init__(self, file: IO[bytes], started_s: float) -> None:
         self.file = file
-        self.began_s = began_s
+        self.started_s = started_s
         self.size_bytes = 0
-        """Before compression."""
+        """The number of bytes added so far, before compression."""
         self.read: dict[int, bytes | None] = {}
         self._keys: Counter[str] = Counter()
         self._compressor = zstandard.ZstdCompressor(LEVEL).compressobj()
@@ -211,7 +220,7 @@ class _RecordFile:
         self._written_bytes = 0
 
     def add(self, page: _Page, scope: Scope) -> None:
-        """Write the keys of a page that are wanted."""
+        """Write the keys of ``page`` that are in ``scope``."""
         for key, record in zip(page.keys, page.records, strict=True):
             if scope.has(key):
                 row = row_of(key, record)
@@ -222,7 +231,7 @@ class _RecordFile:
         self.read[page.range] = page.last
 
     def end(self, name: str) -> BackupFile:
-        """Write the rest; returns what the file has."""
+        """Flush the compressor, and return the file's entry for the manifest."""
         self._write(self._compressor.flush())
         return BackupFile(name, self._written_bytes, self._hash.hexdigest(), dict(self._keys))
 

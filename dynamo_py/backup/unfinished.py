@@ -1,18 +1,21 @@
-"""The files of a backup while it is being taken: how a run starts, resumes and finishes it.
+"""Manages the files of a backup in progress. A run of the backup command takes these steps:
 
-1. The run claims the folder (`dynamo_py.backup.claims`), and stores `unfinished.json` and the
+1. It claims the folder (see `dynamo_py.backup.claims`), and stores `unfinished.json` and the
    settings.
-2. It adopts the files of earlier runs. Each `Receipt` has the checksum of the one before it, so
-   the receipts form a chain. The run follows the chain as long as the files are intact, and reads
-   the remaining keys again.
-3. It stores files of records, each followed by its receipt.
-4. It stores a *commit marker*, checks its claim, and stores the manifest with a conditional write.
-5. It removes the files that the manifest does not list, if it is permitted to.
+2. It adopts the files of earlier, interrupted runs. Each `Receipt` contains the checksum of the
+   previous receipt, so the receipts form a chain. The run follows the chain for as long as the
+   files are intact, and reads the remaining keys from the cluster again.
+3. It stores records files, each followed by its receipt.
+4. It stores a *commit marker* file, checks that it still holds the claim, and stores the manifest
+   with a conditional write.
+5. It removes the files that the manifest does not list, if it has permission to delete.
 
-No stored file is removed before step 5, because a paused run would remove it too late. If the
-store ignores conditional writes, a run that was paused in step 4 may replace its successor's
-manifest. The successor sees that run's commit marker and keeps all records and settings, so both
-manifests describe a complete backup.
+No stored file is removed before step 5, because a run that was paused could carry out the removal
+later, when another run depends on the file.
+
+If the store ignores conditional writes, a run that was paused in step 4 may overwrite its
+successor's manifest. The successor sees the paused run's commit marker and therefore keeps all
+records and settings files, so either manifest describes a complete backup.
 """
 
 from __future__ import annotations
@@ -40,66 +43,75 @@ from dynamo_py.backup.format import (
     Unfinished,
     document,
 )
-from dynamo_py.backup.places import MADE, BackupPlace, is_intact, read_document, write
+from dynamo_py.backup.places import TEMP_PREFIX, BackupPlace, is_intact, read_document, write
 from dynamo_py.backup.reading import read_manifest
 
 FINISHED = "finished"
-"""A file that cancels `unfinished.json` if that cannot be removed."""
+"""A marker file that shows that the backup is finished if `unfinished.json` cannot be removed."""
 _SUFFIX = r"(-\d{6}[0-9a-f]{8})?"
 DATA = re.compile(rf"records-\d{{6,}}{_SUFFIX}\.jsonl\.zst|settings{_SUFFIX}\.json")
-"""The files that a manifest can list."""
+"""Matches the data files, which are the files that a manifest can list."""
 RECEIPT = re.compile(rf"records-(\d+){_SUFFIX}\.part\.json")
 COMMIT_MARKER = re.compile(r"run-\d{6}[0-9a-f]{8}\.commit")
-SCRATCH = re.compile(rf"{CLAIM.pattern}|{re.escape(MADE)}.*|writing\.json")
-"""The files that can precede `unfinished.json`. Release 0.3 used `writing.json` as a lock."""
+SCRATCH = re.compile(rf"{CLAIM.pattern}|{re.escape(TEMP_PREFIX)}.*|writing\.json")
+"""Matches the files that can exist before `unfinished.json` is written. They include
+`writing.json`, which release 0.3 used as a lock."""
 STATE = re.compile("|".join(each.pattern for each in (RECEIPT, COMMIT_MARKER, SCRATCH)))
-"""The files that only an unfinished backup needs, other than `unfinished.json`."""
+"""Matches the files that only an unfinished backup needs, except `unfinished.json`."""
 FILES_PER_LISTING = 250
-"""With N files, a run checks its claim once per N / 250 files, so listing takes linear time."""
+"""A run that has stored N files checks its claim about once every N / 250 files. Each check lists
+the folder, so this keeps the total cost of listing linear in N."""
 
 
 def recover_finished(place: BackupPlace, wanted: Unfinished) -> Manifest | None:
-    """Return the manifest if the last run was interrupted in step 5, or None if there is none.
+    """Complete a backup whose last run stored the manifest but was interrupted while cleaning up.
 
-    Raises `BackupError` for any other finished backup, which must not pass for a new one.
+    Returns that backup's manifest, or None if the folder has no manifest. Raises `BackupError` for
+    any other finished backup, so that an old backup is never reported as newly taken.
     """
     names = place.names()
     if MANIFEST not in names:
         return None
     if UNFINISHED in names and FINISHED not in names:
-        _read_begun(place, wanted)
+        _read_description(place, wanted)
         manifest = read_manifest(place)
-        is_sound = all(is_intact(place, file) for file in (manifest.settings, *manifest.records))
-        if is_sound and _clean_up(place, filter(STATE.fullmatch, names)):
+        is_undamaged = all(
+            is_intact(place, file) for file in (manifest.settings, *manifest.records)
+        )
+        if is_undamaged and _clean_up(place, filter(STATE.fullmatch, names)):
             return manifest
     raise BackupError("there is a finished backup here: name another folder")
 
 
 class UnfinishedBackup:
-    """A backup that this run has claimed. Methods raise `BackupError` if another run takes over."""
+    """A backup in progress, in a folder that this run has claimed.
+
+    The methods raise `BackupError` if another run has taken over the folder.
+    """
 
     def __init__(
         self, place: BackupPlace, wanted: Unfinished, settings: SavedSettings, run_id: bytes
     ) -> None:
-        """Start in an empty folder, or take over a backup of the same cluster and scope."""
+        """Start a backup in an empty folder, or take over an unfinished backup of the same cluster
+        and scope."""
         self._place = place
         names = place.names()
-        # A command that is refused must not stop the run that it would have replaced.
+        # Validate before claiming, so that a rejected command does not stop a running backup.
         if UNFINISHED in names:
-            _read_begun(place, wanted)
+            _read_description(place, wanted)
         elif others := [name for name in names if not SCRATCH.fullmatch(name)]:
             raise BackupError(f"the folder has other files, such as {others[0]}: name a new one")
         self._claim = RunClaim(place, names, run_id)
-        _remove(place, (name for name in names if name.startswith(MADE)))
+        _remove(place, (name for name in names if name.startswith(TEMP_PREFIX)))
         with self._writing():
             if UNFINISHED not in self._claim.names:
                 with suppress(FileExistsError):
                     write(place, UNFINISHED, document(wanted))
-            self.begun = _read_begun(place, wanted)
+            self.description = _read_description(place, wanted)
             self.settings = self._store_settings(document(settings))
         self.files: list[BackupFile] = []
-        """The files of records so far."""
-        self._previous = _checksum(self.begun)
+        """The records files that have been stored or adopted so far."""
+        self._previous = _checksum(self.description)
         self._successors = _read_receipts(place, self._claim.names, self._previous)
 
     def _store_settings(self, content: bytes) -> BackupFile:
@@ -110,7 +122,10 @@ class UnfinishedBackup:
         return file
 
     def adopt_next(self) -> Receipt | None:
-        """Add the next file of an earlier run, if it is intact, and return its receipt."""
+        """Reuse the next records file that an earlier run wrote, and return its receipt.
+
+        Returns None if there is no further intact file.
+        """
         for receipt in self._successors.pop(self._previous, ()):
             if is_intact(self._place, receipt.file):
                 self._append(receipt)
@@ -119,7 +134,7 @@ class UnfinishedBackup:
 
     @property
     def next_name(self) -> str:
-        """The name of the next file of records."""
+        """The name of the next records file."""
         return f"records-{len(self.files) + 1:06}{self._claim.suffix}.jsonl.zst"
 
     def new_file(self) -> IO[bytes]:
@@ -127,14 +142,14 @@ class UnfinishedBackup:
         with self._writing():
             return self._place.new_file()
 
-    def add(self, made: IO[bytes], receipt: Receipt) -> None:
-        """Store a file of records under `next_name`, and then its receipt."""
+    def add(self, temp_file: IO[bytes], receipt: Receipt) -> None:
+        """Store a records file under `next_name`, and then store its receipt."""
         if len(self.files) % (1 + len(self.files) // FILES_PER_LISTING) == 0:
             self._claim.check()
         receipt.previous = self._previous
         name = receipt.file.name
         with self._writing():
-            self._place.store(made, name)
+            self._place.store(temp_file, name)
             write(self._place, name.replace(".jsonl.zst", ".part.json"), document(receipt))
         self._append(receipt)
 
@@ -143,7 +158,7 @@ class UnfinishedBackup:
         self._previous = _checksum(receipt)
 
     def finish(self, manifest: Manifest) -> None:
-        """Store the manifest, and clean up."""
+        """Store the manifest, and remove the files that are no longer needed."""
         marker = f"run-{self._claim.run}.commit"
         listed = {file.name: file.bytes for file in (manifest.settings, *manifest.records)}
         with self._writing():
@@ -159,14 +174,15 @@ class UnfinishedBackup:
             unused = list(filter(STATE.fullmatch, names))
             if list(filter(COMMIT_MARKER.fullmatch, names)) == [marker]:
                 unused += [name for name in filter(DATA.fullmatch, names) if name not in listed]
-            # The claim goes last: until then it tells earlier runs not to clean up.
+            # Remove the claim last, because it stops earlier runs from cleaning up.
             _clean_up(self._place, sorted(unused, key=lambda name: name == self._claim.name))
         elif UNFINISHED in names:
             _mark_finished(self._place)
 
     @contextmanager
     def _writing(self) -> Iterator[None]:
-        """Report a takeover as such, and not as the file error that it has caused."""
+        """If a file operation fails because another run has taken over, raise a `BackupError` that
+        says so instead of the file error."""
         try:
             yield
         except FileExistsError:
@@ -176,29 +192,33 @@ class UnfinishedBackup:
             raise
 
 
-def _read_begun(place: BackupPlace, wanted: Unfinished) -> Unfinished:
-    """Read `unfinished.json`; raises `BackupError` unless it describes the ``wanted`` backup."""
+def _read_description(place: BackupPlace, wanted: Unfinished) -> Unfinished:
+    """Return the content of `unfinished.json`. Raises `BackupError` unless it has the same format,
+    cluster and scope as ``wanted``."""
     try:
-        begun = read_document(place, UNFINISHED, Unfinished)
+        description = read_document(place, UNFINISHED, Unfinished)
     except FileNotFoundError:
         raise BackupError(f"another command has just finished or removed {place}") from None
     except (BackupError, msgspec.MsgspecError):
         raise BackupError(f"{UNFINISHED} is damaged: name another folder") from None
-    if begun.format != FORMAT:
-        difference = f"has format {begun.format}"
-    elif (begun.cluster_id, begun.partitions) != (wanted.cluster_id, wanted.partitions):
-        difference = f"is of another cluster, {begun.cluster}"
-    elif begun.scope != wanted.scope:
+    if description.format != FORMAT:
+        difference = f"has format {description.format}"
+    elif (description.cluster_id, description.partitions) != (wanted.cluster_id, wanted.partitions):
+        difference = f"is of another cluster, {description.cluster}"
+    elif description.scope != wanted.scope:
         difference = "is of other buckets, or another prefix"
     else:
-        return begun
+        return description
     raise BackupError(f"the unfinished backup here {difference}: name another folder")
 
 
 def _read_receipts(
     place: BackupPlace, names: Collection[str], root: str
 ) -> dict[str, list[Receipt]]:
-    """Return the readable receipts by the checksum of their predecessor, latest run first."""
+    """Return the readable receipts, grouped by the checksum of the preceding receipt.
+
+    Within each group, the receipt of the most recent run comes first.
+    """
     successors = defaultdict(list)
     unlinked = {0: root}  # The receipts of release 0.3 are linked only by their numbers.
     for found in filter(None, map(RECEIPT.fullmatch, sorted(names))):
@@ -221,7 +241,10 @@ def _checksum(content: Unfinished | Receipt) -> str:
 
 
 def _clean_up(place: BackupPlace, names: Iterable[str]) -> bool:
-    """Remove these files and then `unfinished.json`; return whether that was possible."""
+    """Remove these files and then `unfinished.json`, and return whether that succeeded.
+
+    On failure, store the `FINISHED` marker instead.
+    """
     if _remove(place, (*names, UNFINISHED)):
         return True
     _mark_finished(place)
@@ -234,7 +257,11 @@ def _mark_finished(place: BackupPlace) -> None:
 
 
 def _remove(place: BackupPlace, names: Iterable[str]) -> bool:
-    """Remove files until the first failure, because credentials often lack the right to delete."""
+    """Remove files, and return whether all of them were removed.
+
+    A failure stops the removal without raising, because backup credentials often lack permission to
+    delete.
+    """
     try:
         for name in names:
             place.remove(name)

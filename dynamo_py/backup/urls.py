@@ -1,4 +1,4 @@
-"""Keeps the passwords and signed queries of URLs out of messages."""
+"""Hides the secrets in a URL (its password and its query, which may be signed) from messages."""
 
 from __future__ import annotations
 
@@ -7,8 +7,11 @@ from urllib.parse import quote, unquote
 
 HIDDEN = "***"
 DISTINCT_CHARS_MIN = 6
-"""Shorter strings also occur in ordinary text. A shorter password is hidden only as a whole word,
-and a shorter value in a query, such as ``sp=r``, only as part of the query."""
+"""Minimum length of a secret that is hidden wherever it occurs.
+
+Shorter strings also occur in ordinary text. A shorter password is therefore hidden only where it is
+a whole word, and a shorter query value, as in ``sp=r``, only as part of the whole query.
+"""
 
 # Users do not always escape a password, so it extends to the last "@", even past a "/" or a "?".
 _PASSWORD = re.compile(r":/+[^:/]*:(.+)@", re.DOTALL)
@@ -18,7 +21,8 @@ _QUERY = re.compile(r":/[^?]*\?(.+)", re.DOTALL)
 def without_secrets(text: str, url: str) -> str:
     """Return ``text`` with the password and the query of ``url`` replaced by asterisks.
 
-    Libraries quote parts of a URL in their errors, escaped or not, so parts are replaced too.
+    Fragments and escaped forms of these secrets are replaced too, because libraries quote parts of
+    a URL in their error messages.
     """
     secrets: set[str] = set()
     for link in (url, *re.split(r"::(?=\w+://)", url)):  # fsspec chains URLs with "::".

@@ -1,12 +1,14 @@
-"""Decides which bucket properties a restore sets. Pure: `dynamo_py.backup.restore.settings` applies
-them.
+"""Decides which bucket properties a restore sets.
 
-Properties are handled one by one, as a dict without the unset ones, so that a property that this
-cluster rejects does not affect the others. ``index`` is an item of its own here, although nodes
-store it inside ``http``.
+This module does no I/O. `dynamo_py.backup.restore.settings` applies its plans.
 
-A bucket type is shared by all its buckets. A partial restore therefore leaves the type alone, and
-gives the restored bucket the properties that it inherited at the time of the backup.
+A bucket's properties are represented as a dict that omits unset properties. Each property is
+handled separately, so that a property that this cluster rejects does not affect the others.
+``index`` is a separate item in the dict, although nodes store it inside ``http``.
+
+A bucket type is shared by all buckets of that type. A partial restore therefore leaves the type
+unchanged. Instead, it sets on the restored bucket the properties that the bucket inherited when the
+backup was taken.
 """
 
 from __future__ import annotations
@@ -40,25 +42,26 @@ _SHOWN_CHARACTERS_MAX = 80
 
 
 class BucketPlan(NamedTuple):
-    """The change to one bucket or bucket type."""
+    """The planned change to the properties of one bucket or bucket type."""
 
     bucket: str
     before: Properties
     after: Properties
     failures: list[str]
-    """Properties of the backup that are invalid."""
+    """Messages about properties in the backup that are invalid."""
     notes: list[str]
-    """Properties of the backup that are left out on purpose."""
+    """Messages about properties in the backup that are deliberately not restored."""
 
     @property
     def changed(self) -> list[str]:
-        """The names of the properties that change, with the codec before the index."""
+        """The names of the properties that change. The codec comes before the index, which depends
+        on it."""
         names = (*BucketProperties._fields, INDEX)
         return [name for name in names if self.before.get(name) != self.after.get(name)]
 
 
 class Planner:
-    """Compares a backup's bucket properties with the cluster's current properties."""
+    """Plans property changes by comparing the bucket properties in a backup with the cluster's."""
 
     def __init__(
         self, saved: SavedSettings, current: Mapping[str, BucketProperties], *, replicas: int
@@ -73,14 +76,18 @@ class Planner:
             self._saved[each.bucket], self._unreadable[each.bucket] = _parse(each.properties)
 
     def everything(self, *, replaces: bool) -> list[BucketPlan]:
-        """Plan a restore of everything. Types come first, because an index needs their codec."""
+        """Return the plans for a full restore.
+
+        Bucket types come first, because a bucket's index may need the codec that its type provides.
+        """
         names = sorted(self._saved.keys() | self._current.keys())
         types = {
             name: self._plan(name, name, self._saved.get(name, {}), {}, replaces=replaces)
             for name in names
             if name.endswith(TYPE_END)
         }
-        # Buckets that lose their properties make room for the others.
+        # Clear the properties of buckets that are not in the backup first, because only a limited
+        # number of buckets can have properties.
         buckets = sorted((name for name in names if name not in types), key=self._is_saved)
         plans = list(types.values())
         for name in buckets:
@@ -90,16 +97,18 @@ class Planner:
         return plans
 
     def missing_types(self, buckets: Mapping[str, str]) -> set[str]:
-        """Return the types of ``buckets`` that have properties in the backup but not here."""
+        """Return the types of ``buckets`` that have properties in the backup but none in the
+        cluster."""
         kept = {type_of(old) for old, new in buckets.items() if type_of(old) == type_of(new)}
         return {name for name in kept if name and self._is_saved(name) and not self._is_set(name)}
 
     def selected(
         self, buckets: Mapping[str, str], own_types: Collection[str], *, replaces: bool
     ) -> list[BucketPlan]:
-        """Plan a partial restore. ``buckets`` maps names in the backup to names in the cluster.
+        """Return the plans for a restore of selected buckets.
 
-        ``own_types`` are the `missing_types` that no other bucket has, which are restored too.
+        ``buckets`` maps each bucket's name in the backup to its name in the cluster. ``own_types``
+        lists the bucket types to restore as well: the `missing_types` that no other bucket uses.
         """
         types = {
             name: self._plan(name, name, self._saved[name], {}, replaces=replaces)
@@ -113,7 +122,8 @@ class Planner:
             if new_type in types:
                 inherited = types[new_type].after
             wanted = self._saved.get(old, {})
-            # As for a bucket, a merge respects the properties that its type has been given since.
+            # A merge keeps the properties that were set on the type after the backup, just as it
+            # does for a bucket.
             if replaces or old_type != new_type or not self._is_set(new_type):
                 wanted = _not_in(inherited, saved_type) | wanted
             plan = self._plan(old, new, wanted, inherited, replaces=replaces)
@@ -164,7 +174,8 @@ class Planner:
         return plan
 
     def _add(self, plan: BucketPlan, name: str, value: Any, inherited: Properties) -> None:
-        """Add a property to ``plan``, or the reason why this cluster would reject it."""
+        """Add a property to ``plan``. If this cluster would reject it, record the reason
+        instead."""
         bucket = plan.bucket
         left_out = f"{title(bucket)}: {listed({name: value}, [name])} is not restored"
         if is_strong(bucket.encode()) and name in (*QUORUMS, "resolver"):
@@ -186,7 +197,8 @@ class Planner:
 
 
 def _not_in(inherited: Properties, saved_type: Properties) -> Properties:
-    """Return the properties of ``saved_type`` that a bucket no longer gets from its type."""
+    """Return the properties that a bucket inherited from its type in the backup (``saved_type``),
+    but that it does not inherit with the same value now (``inherited``)."""
     return {
         name: value
         for name, value in saved_type.items()
@@ -195,7 +207,8 @@ def _not_in(inherited: Properties, saved_type: Properties) -> Properties:
 
 
 def _type_notes(plan: BucketPlan, was: Properties, inherited: Properties) -> Iterator[str]:
-    """Name the properties that a bucket inherits now, and that had other values in the backup."""
+    """Yield a message if the bucket now inherits properties from its type that differ from the
+    bucket's properties in the backup (``was``)."""
     names = [name for name in _not_in(was, inherited) if name not in plan.after]
     if names:
         yield (
@@ -205,7 +218,11 @@ def _type_notes(plan: BucketPlan, was: Properties, inherited: Properties) -> Ite
 
 
 def _parse(saved: Mapping[str, object]) -> tuple[Properties, dict[str, str]]:
-    """Return the properties that have a known name and type, and the reason for each other one."""
+    """Parse a bucket's saved properties.
+
+    Returns the properties whose name and type are valid, and the reason for rejecting each of the
+    others.
+    """
     properties: Properties = {}
     unreadable = {}
     for name, value in saved.items():
@@ -223,14 +240,17 @@ def _parse(saved: Mapping[str, object]) -> tuple[Properties, dict[str, str]]:
 
 
 def split(properties: BucketProperties) -> Properties:
-    """Return the properties that are set. Raises `msgspec.MsgspecError` for an invalid ``http``."""
+    """Return the properties that are set as a dict, with ``index`` separated from ``http``.
+
+    Raises `msgspec.MsgspecError` if ``http`` is invalid.
+    """
     index = properties.indexed
     rest = properties.with_indexed("") if index else properties
     return {name: value for name, value in (rest._asdict() | {INDEX: index}).items() if value}
 
 
 def change_message(bucket: str, properties: Properties, names: Collection[str]) -> SetBucket:
-    """Return the message that gives the properties ``names`` their values in ``properties``."""
+    """Return the request that sets each property in ``names`` to its value in ``properties``."""
     index = properties.get(INDEX, "")
     own = {name: value for name, value in properties.items() if name != INDEX}
     whole = BucketProperties(**own)
@@ -241,12 +261,12 @@ def change_message(bucket: str, properties: Properties, names: Collection[str]) 
 
 
 def title(bucket: str) -> str:
-    """Return how messages refer to a bucket or bucket type."""
+    """Return the name of a bucket or bucket type as it appears in messages."""
     return f"bucket {'type ' if bucket.endswith(TYPE_END) else ''}{shown(bucket)}"
 
 
 def listed(properties: Properties, names: Collection[str]) -> str:
-    """Return the properties ``names`` in the notation of ``dyn-cli bucket set``."""
+    """Format the properties in ``names`` in the notation of ``dyn-cli bucket set``."""
     return " ".join(_assignment(name, properties.get(name)) for name in names)
 
 
@@ -259,6 +279,6 @@ def _assignment(name: str, value: Any) -> str:
 
 
 def shown(text: str) -> str:
-    """Return text from a backup in a form that is safe to print on one line."""
+    """Escape and truncate text from a backup, so that it is safe to print on one line."""
     text = text if text.isprintable() and text else repr(text)
     return text if len(text) <= _SHOWN_CHARACTERS_MAX else f"{text[:_SHOWN_CHARACTERS_MAX]}…"

@@ -1,8 +1,9 @@
-"""Compares the keys of a cluster with the keys that it should have.
+"""Compares the keys in a cluster with the keys in a *source*: a backup or an imported file.
 
 A restore compares twice: first to find the keys that it has to write or delete, and at the end to
-verify the result. An import compares before it resumes. The cluster is read from a majority of each
-key's replicas, either by a scan, or key by key. Only a scan can find extra keys.
+verify the result. An import compares before it resumes. Each key is read from a majority of its
+replicas, either in a scan or with a separate get. Only a scan can find *extra* keys, which exist in
+the cluster but not in the source.
 """
 
 from __future__ import annotations
@@ -33,25 +34,28 @@ from dynamo_py.wire.keys import split_routing_key
 CONCURRENT_PAGES = 4
 CONCURRENT_GETS = 16
 LARGE_RECORD_BYTES = 1024 * 1024
-"""After a record of this size, keys are read one at a time, to bound the memory."""
+"""Once a record of this size has been read, keys are read one at a time to limit memory use."""
 BUCKETS_MAX = 16
-"""With more buckets, one scan of all keys is faster than a scan of each bucket."""
+"""Maximum number of buckets to scan separately. With more, a single scan of all keys is faster."""
 SCANNED_PER_GET = 5
-"""Number of keys that a scan reads in the time of one get."""
+"""Number of keys that a scan reads in the time that one get takes."""
 EXAMPLES_MAX = 5
 STRONG_EXPIRY_ERROR_MS = 10_000
-"""Nodes of release 0.3 restore the expiry time of a strong key only approximately."""
+"""Tolerance for comparing expiry times in strong buckets, because nodes of release 0.3 restore
+those times only approximately."""
 
 
 class KeyStatus(IntEnum):
-    """How a key in the cluster compares with the source."""
+    """The result of comparing a key in the cluster with the same key in the backup or imported file
+    (the source)."""
 
     SAME = 1
     SAME_BUT_OLDER = 2
-    """The values are equal, but the source's were written later. A restore updates their time."""
+    """The values are equal, but the source has a later timestamp. A restore updates the timestamp
+    in the cluster."""
     MISSING = 3
     OLDER = 4
-    """The values differ, and the cluster's were not written later."""
+    """The values differ, and the cluster's timestamp is not later than the source's."""
     NEWER = 5
     EXPIRED = 6
     """All values in the source have expired."""
@@ -64,7 +68,7 @@ def _ignore(*event: object) -> None:
 
 
 class Comparison:
-    """One comparison, and its result."""
+    """Compares a cluster with a table of expected keys once, and holds the results."""
 
     def __init__(
         self,
@@ -75,7 +79,10 @@ class Comparison:
         *,
         wait_s: float,
     ) -> None:
-        """Replicas that are down are waited for until ``wait_s`` seconds pass without progress."""
+        """Prepare a comparison with ``expected``.
+
+        If replicas are down, reads are retried until ``wait_s`` seconds pass without progress.
+        """
         self._requests = requests
         self._expected = expected
         self._wait_s = wait_s
@@ -85,15 +92,16 @@ class Comparison:
         self.examples: defaultdict[KeyStatus, list[bytes]] = defaultdict(list)
         """Up to `EXAMPLES_MAX` routing keys for each status."""
         self.same_by_restore = 0
-        """Number of equal keys that a restore has written."""
+        """The number of matching keys whose value in the cluster was written by a restore."""
         self.latest_timestamp = 0
-        """The highest timestamp of a value that differs from the source."""
+        """The highest timestamp among the cluster's values that differ from the source."""
         self.is_degraded = False
-        """Whether acknowledged writes may have been overlooked, because replicas were behind."""
+        """Whether the comparison may have missed acknowledged writes, because replicas were
+        behind."""
 
     @property
     def same(self) -> int:
-        """The number of keys that have the source's values."""
+        """The number of keys whose values are the same in the cluster and the source."""
         return self.counts[KeyStatus.SAME] + self.counts[KeyStatus.SAME_BUT_OLDER]
 
     async def scan(
@@ -103,10 +111,11 @@ class Comparison:
         *,
         saves_extra_until: float = -1,
     ) -> None:
-        """Compare by scanning ``prefixes``, which must cover all expected keys.
+        """Compare by scanning the cluster for ``prefixes``, which must cover all expected keys.
 
-        Other keys are extra if they are ``is_wanted``. They are added to the table unless they were
-        written after the hybrid time ``saves_extra_until``.
+        A key that the scan finds but that is not expected counts as extra if ``is_wanted`` returns
+        true for it. An extra key is also recorded in the table for deletion, unless it was written
+        after the hybrid logical clock time ``saves_extra_until``.
         """
         pages = RecordPages(self._requests, wait_s=self._wait_s, is_background=False)
 
@@ -131,10 +140,13 @@ class Comparison:
         self.is_degraded = pages.is_degraded
 
     async def look_up(self) -> None:
-        """Compare by reading each expected key. This needs no right on any other key."""
+        """Compare by reading each expected key separately.
+
+        Unlike a scan, this requires no permission to read any other key.
+        """
         keys, largest_bytes = self._expected.everything(), 0
 
-        async def look_up_in_turn(*, is_last: bool = False) -> None:
+        async def look_up_keys(*, is_last: bool = False) -> None:
             nonlocal largest_bytes
             for each in keys:
                 fetched = await self._get(each.key)
@@ -145,8 +157,8 @@ class Comparison:
                 if largest_bytes >= LARGE_RECORD_BYTES and not is_last:
                     return
 
-        await self._requests.in_parallel(look_up_in_turn, CONCURRENT_GETS)
-        await look_up_in_turn(is_last=True)
+        await self._requests.in_parallel(look_up_keys, CONCURRENT_GETS)
+        await look_up_keys(is_last=True)
 
     async def _get(self, key: bytes) -> Fetched:
         get = Get(key, Quorum() if is_strong(key) else MAJORITY, self._requests.ring_digest)
@@ -154,7 +166,8 @@ class Comparison:
         return await until_answered(self._requests, ask, wait_s=self._wait_s)
 
     def _visible(self, key: bytes, fetched: Fetched) -> Record:
-        """Return the record, unless a later delete hides its values from readers."""
+        """Return the fetched record as a reader would see it: empty if the bucket uses
+        last-write-wins and the last write was a delete."""
         record = EMPTY if fetched.record is None else decode_record(fetched.record)
         resolver = self._requests.properties_of(split_routing_key(key)[0]).resolver
         is_hidden = resolver == LAST_WRITE_WINS and record.winner(fetched.now_ms) is None
@@ -177,12 +190,16 @@ class Comparison:
 
 
 def prefixes_for(of_buckets: Sequence[bytes]) -> Sequence[bytes]:
-    """Return the prefixes of the fastest scan that covers these, one for each bucket."""
+    """Return the prefixes to scan, given one prefix for each bucket of interest.
+
+    With many buckets, the result is a single empty prefix, because scanning all keys is faster.
+    """
     return of_buckets if len(of_buckets) <= BUCKETS_MAX else [b""]
 
 
 def status_of(expected: ExpectedKey, record: Record, now_ms: int) -> KeyStatus:
-    """Return how ``record`` compares with the expected values that are alive at ``now_ms``."""
+    """Compare the cluster's ``record`` with ``expected``, ignoring values that have expired by
+    ``now_ms``."""
     wanted = [
         (digest, expires_ms)
         for digest, expires_ms in FINGERPRINT.iter_unpack(expected.fingerprint)

@@ -1,8 +1,9 @@
-"""A sorted table of the keys that a cluster should have, with a fingerprint of their values.
+"""An on-disk table of the keys that a cluster should have, with fingerprints of their values.
 
-A backup or an imported file lists keys in any order, and may not fit into memory. A scan returns
-them by partition and key. This table sorts them on disk, so that both sides can be compared in one
-pass. It takes about 100 bytes plus twice the length of each key.
+The source (a backup or an imported file) lists keys in any order, and may not fit in memory. A scan
+of the cluster returns keys sorted by partition and key. This table sorts the source's keys the same
+way, so that both sides can be compared in one pass. Each key takes about 100 bytes of disk space
+plus twice its length.
 """
 
 from __future__ import annotations
@@ -23,7 +24,8 @@ from dynamo_py.backup.jobs import open_private
 from dynamo_py.wire.keys import SEPARATOR
 
 ANY_EXPIRY = -1
-"""In a fingerprint: the value gets its bucket's ttl, so its expiry time is not known."""
+"""The expiry time in the fingerprint of a value that will get its bucket's TTL. The real expiry
+time is unknown, so any time matches."""
 FINGERPRINT = struct.Struct("16sq")
 """The fingerprint of one value: a hash of its bytes and fields, and its expiry time."""
 
@@ -46,10 +48,10 @@ _COLUMNS = "number, partition, key, timestamp, fingerprint"
 
 
 class ExpectedKey(NamedTuple):
-    """A key as the source has it."""
+    """A key from a backup or an imported file, with a fingerprint of its values."""
 
     number: int
-    """The position of its row in the source."""
+    """The position of the key's row in the backup or file."""
     partition: int
     key: bytes
     timestamp: int
@@ -67,7 +69,7 @@ def fingerprint_of(value: bytes, expires_ms: int, fields: Iterable[tuple[str, by
 
 @contextmanager
 def as_os_errors() -> Iterator[None]:
-    """Report a full or failing disk under the table as `OSError`."""
+    """Convert SQLite errors, such as a full or failing disk, to `OSError`."""
     try:
         yield
     except sqlite3.DatabaseError as error:
@@ -75,14 +77,17 @@ def as_os_errors() -> Iterator[None]:
 
 
 class ExpectedKeys:
-    """The table. Use it within `as_os_errors`, and close it.
+    """A SQLite table of the keys that a cluster should have.
 
-    If several rows have the same key, the row with the highest timestamp counts, and of those the
-    last.
+    Use it inside `as_os_errors`, and close it afterwards. If several rows have the same key, the
+    row with the highest timestamp wins. If their timestamps are equal, the last row wins.
     """
 
     def __init__(self, path: Path | None = None) -> None:
-        """Without a ``path`` the table is temporary. Raises if another process has it open."""
+        """Open the table at ``path``, or create a temporary table if ``path`` is None.
+
+        Raises `sqlite3.DatabaseError` if another process has the table open.
+        """
         if path is not None:
             os.close(open_private(path, os.O_CREAT | os.O_RDWR))
         self._db = sqlite3.connect(path or "", timeout=0)
@@ -94,7 +99,8 @@ class ExpectedKeys:
 
     @classmethod
     def reopened(cls, path: Path) -> ExpectedKeys:
-        """Return the table at ``path``; an empty one if it is missing or a crash has damaged it."""
+        """Open the table at ``path``. Start with an empty table if the file is missing or a crash
+        has damaged it."""
         try:
             table = cls(path)
         except sqlite3.DatabaseError as error:
@@ -109,17 +115,17 @@ class ExpectedKeys:
         return cls(path)
 
     def close(self) -> None:
-        """Close the table. A temporary one is removed."""
+        """Close the table, and delete it if it is temporary."""
         self._db.close()
 
     def add(self, keys: Iterable[ExpectedKey]) -> None:
-        """Add rows, whose numbers rise."""
+        """Add rows. Their row numbers must be increasing."""
         with self._db:
-            self._db.execute("DROP INDEX IF EXISTS sorted")  # Sorting once is much faster.
+            self._db.execute("DROP INDEX IF EXISTS sorted")  # Sorting once, later, is faster.
             self._db.executemany("INSERT INTO expected VALUES (?, ?, ?, ?, ?)", keys)
 
     def remove_from(self, number: int) -> None:
-        """Remove the rows from this number on."""
+        """Remove the row with this number and all later rows."""
         with self._db:
             self._db.execute("DELETE FROM expected WHERE number >= ?", (number,))
 
@@ -128,7 +134,7 @@ class ExpectedKeys:
         return self._count("expected")
 
     def distinct(self) -> int:
-        """Return the number of different keys."""
+        """Return the number of distinct keys."""
         self._db.execute(_SORT)
         return self._count("(SELECT DISTINCT partition, key FROM expected)")
 
@@ -152,9 +158,10 @@ class ExpectedKeys:
     def between(
         self, partition: int, prefix: bytes, after: bytes, until: bytes | None
     ) -> Iterator[ExpectedKey]:
-        """Yield a partition's keys that have ``prefix``, from ``after`` up to ``until`` in order.
+        """Yield, in order, a partition's keys that start with ``prefix`` and lie between two keys.
 
-        ``after`` is excluded, and ``until`` is included. None stands for no end.
+        ``after`` is exclusive and ``until`` is inclusive. If ``until`` is None, there is no upper
+        bound.
         """
         low = max(prefix, after + b"\0")
         for each in self._select("partition = ? AND key >= ?", (partition, low)):
@@ -173,9 +180,9 @@ class ExpectedKeys:
     # --- keys that the source does not have -------------------------------------------------------
 
     def add_extra(self, key: bytes, context: bytes) -> None:
-        """Remember a key that is to be deleted, with the context that was found."""
+        """Record a key to delete later, together with the causal context that the scan found."""
         self._db.execute("INSERT OR REPLACE INTO extra VALUES (?, ?)", (key, context))
 
     def extra(self) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the keys and contexts that `add_extra` was given."""
+        """Yield the keys and contexts that were recorded with `add_extra`."""
         return self._db.execute("SELECT key, context FROM extra")

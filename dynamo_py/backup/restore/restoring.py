@@ -1,13 +1,15 @@
-"""Restores the keys of a backup into a running cluster of any size and partition count.
+"""Restores the keys of a backup into a running cluster with any number of nodes and partitions.
 
-1. `Restoration.read` checks every file, and sorts the wanted keys into a table.
-2. `Restoration.survey` compares the cluster with that table, and changes nothing.
-3. `Restoration.write` sends the keys that differ. The nodes decide on each of them again
-   (`dynamo_py.coordinator.multi_key.restoring`), because clients may write meanwhile.
-4. `Restoration.verify` compares once more. Only this comparison decides the result.
+1. `Restoration.read` checks every file, and sorts the selected keys into a table.
+2. `Restoration.survey` compares the cluster with that table, without changing anything.
+3. `Restoration.write` sends the keys that differ. Because clients may have written in the meantime,
+   the nodes decide again for each key whether to restore it (see
+   `dynamo_py.coordinator.multi_key.restoring`).
+4. `Restoration.verify` compares again. Only this comparison determines whether the restore
+   succeeded.
 
-No step depends on an earlier run. After an interruption, the survey finds the keys that are already
-there, and they are not sent again.
+No step depends on state from an earlier run. After an interruption, the survey finds the keys that
+have already been restored, and they are not sent again.
 """
 
 from __future__ import annotations
@@ -47,29 +49,33 @@ from dynamo_py.wire.keys import routing_key
 
 ROWS_PER_STEP = 1024
 UNREADABLE_FILE = "unreadable"
-"""Starts the fault of a file that may be intact, but that the disk or store refuses to read."""
+"""The start of the fault description for a file that may be intact, but that the disk or object
+store refuses to read."""
 FAILURES_MAX = 100
-"""Maximum number of rejected keys that are named."""
+"""Maximum number of rejected keys that are reported individually."""
 
 _EQUAL = (KeyStatus.SAME, KeyStatus.SAME_BUT_OLDER)
 _ERRORS_OF_ONE_FILE = (errno.EIO, errno.EACCES, errno.EPERM, errno.ELOOP, errno.EISDIR)
-"""Errors of one file. Any other error, such as a lost connection, may go away by itself."""
+"""Error numbers that indicate a problem with one particular file. Any other error, such as a lost
+connection, may be transient."""
 _AHEAD = 0x80
-"""Added to a key's status if its value is dated after the start of the survey."""
+"""A flag that is added to a key's status if the cluster's value has a timestamp later than the
+start of the survey."""
 
 
 class Wanted(NamedTuple):
-    """The keys to restore, their target, and whether they replace newer values."""
+    """The user's choices for a restore: which keys, into which bucket, and whether to overwrite."""
 
     scope: Scope
     replaces: bool = False
-    """Whether newer values are replaced, and other keys deleted. Otherwise they stay."""
+    """Whether to overwrite values that are newer than the backup, and to delete keys that are not
+    in the backup. If false, both are kept."""
     rename_to: str = ""
-    """The bucket into which the only bucket of ``scope`` is restored."""
+    """If set, the single bucket in ``scope`` is restored under this name."""
 
 
 class Restoration:
-    """One run of a restore. Call its steps in order."""
+    """One run of a restore. Call `read`, `survey`, `write` and `verify`, in that order."""
 
     def __init__(
         self,
@@ -82,10 +88,10 @@ class Restoration:
         wait_s: float,
         on_progress: Callable[[str, int], object],
     ) -> None:
-        """``expected`` is an empty table.
+        """Prepare the restore. ``expected`` must be an empty table, which `read` fills.
 
-        Nodes that are down are waited for until ``wait_s`` seconds pass without progress. Raises
-        `BackupError` if the backup was taken of less than is wanted.
+        If nodes are down, requests are retried until ``wait_s`` seconds pass without progress.
+        Raises `BackupError` if ``wanted`` selects keys that the backup does not cover.
         """
         self._requests = requests
         self._place = place
@@ -98,45 +104,49 @@ class Restoration:
         self.scope = scope = manifest.scope.narrowed(wanted.scope)
         self._target = Scope((wanted.rename_to,), scope.prefix) if wanted.rename_to else scope
         self._files: list[tuple[BackupFile, range]] = []
-        """The sound files, each with the numbers of its wanted rows."""
+        """The intact records files, each with the row numbers of its selected keys."""
         self._statuses = bytearray()
-        """By row number: the `KeyStatus` that the survey has found. 0 for a repeated key."""
+        """The `KeyStatus` that the survey found for each row, indexed by row number. The status is
+        0 if another row has the same key and takes precedence."""
         self._bounds: dict[str, tuple[bytes, bytes]] = {}
         self._chooser = ValueChooser(SavedSettings(), 0)
         self._survey: Comparison | None = None
         self._counts_all = False
-        self._began = 0
-        """The hybrid time at the start of the survey."""
+        self._survey_started = 0
+        """The hybrid logical clock time at the start of the survey."""
         self.faults: list[FileFault] = []
         self.failures: dict[bytes, str] = {}
-        """Routing keys that the cluster has rejected, and why."""
+        """The error message for each routing key that the cluster has rejected."""
         self.restored = self.deleted = 0
         self.has_seen_all_buckets = True
-        """False if the user may not look for extra keys in buckets that the backup lacks."""
+        """False if the user lacks permission to scan the buckets that are not in the backup, so
+        that extra keys there cannot be found."""
 
     @property
     def buckets(self) -> dict[str, str]:
-        """The buckets that are restored: their names in the backup, and in the cluster."""
+        """Maps the name of each restored bucket in the backup to its name in the cluster."""
         return {name: self._wanted.rename_to or name for name in self.scope.buckets or self._bounds}
 
     @property
     def has_all_keys(self) -> bool:
-        """Whether no file of records is damaged."""
+        """Whether all records files of the backup are intact."""
         return len(self._files) == len(self._manifest.records)
 
     @property
     def is_exact(self) -> bool:
-        """Whether the cluster should have no keys other than those that were read."""
+        """Whether the restore deletes the keys that are not in the backup. This requires
+        ``--replace`` and a backup whose records files are all intact."""
         return self.replaces and self.has_all_keys
 
     @property
     def has_counted_all_keys(self) -> bool:
-        """Whether the survey has counted every key that a replace would delete."""
+        """Whether the survey has counted every key that ``--replace`` would delete."""
         is_wide = self.is_exact or self._counts_all or bool(self._target.buckets)
         return is_wide and self.has_seen_all_buckets
 
     def differences(self, comparison: Comparison) -> dict[KeyStatus, int]:
-        """Return the numbers of keys that are not as this restore should leave them."""
+        """Return, by status, the number of keys that are not in the state that this restore should
+        produce."""
         wrong = [KeyStatus.MISSING, KeyStatus.OLDER]
         wrong += [KeyStatus.NEWER] if self.replaces else []
         wrong += [KeyStatus.EXTRA] if self.is_exact else []
@@ -145,32 +155,34 @@ class Restoration:
     # --- reading the backup -----------------------------------------------------------------------
 
     async def read(self, *, skips_unreadable: bool = False) -> int:
-        """Check every file, set `faults`, and return the number of wanted rows.
+        """Check every file of the backup, load the selected keys into the table, and return their
+        number.
 
-        ``skips_unreadable`` also counts a file as damaged if the disk refuses to read it.
+        Damaged files are recorded in `faults`. If ``skips_unreadable`` is true, a file that the
+        disk refuses to read is recorded there too, instead of raising `OSError`.
         """
         settings = SavedSettings()
-        with self._noting_faults(self._manifest.settings, skips_unreadable):
+        with self._recording_faults(self._manifest.settings, skips_unreadable):
             settings = settings_of(self._place, self._manifest)
         self._chooser = ValueChooser(settings, milliseconds(await hybrid_time(self._requests)))
         count = 0
         for file in self._manifest.records:
-            first = sound = count
+            first = intact_count = count
             keys = (self._expected_key(*each) for each in enumerate(self._keys(file), first))
-            with self._noting_faults(file, skips_unreadable):
+            with self._recording_faults(file, skips_unreadable):
                 while step := list(islice(keys, ROWS_PER_STEP)):
                     self._expected.add(step)
                     count += len(step)
                     self._on_progress("checked", count)
                     await trio.lowlevel.checkpoint()
                 self._files.append((file, range(first, count)))
-                sound = count
-            self._expected.remove_from(count := sound)
+                intact_count = count
+            self._expected.remove_from(count := intact_count)
         self._statuses, self._bounds = bytearray(count), self._expected.bounds()
         return count
 
     @contextmanager
-    def _noting_faults(self, file: BackupFile, skips_unreadable: bool) -> Iterator[None]:
+    def _recording_faults(self, file: BackupFile, skips_unreadable: bool) -> Iterator[None]:
         try:
             yield
         except DamagedBackupFile as error:
@@ -183,7 +195,8 @@ class Restoration:
             )
 
     def _keys(self, file: BackupFile) -> Iterator[SavedKey]:
-        """Yield the wanted keys of a file as they are to be restored, without write ids."""
+        """Yield the selected keys of a file, with the names and values to restore but no
+        write IDs."""
         is_all, rename_to = self.scope == self._manifest.scope, self._wanted.rename_to
         for row in rows_of(self._place, file, self._manifest.scope):
             key = row.routing_key
@@ -205,12 +218,13 @@ class Restoration:
     # --- comparing --------------------------------------------------------------------------------
 
     async def survey(self, *, counts_all: bool = False) -> Comparison:
-        """Compare the cluster with the backup, and remember what `write` has to change.
+        """Compare the cluster with the backup, and record which keys `write` has to change.
 
-        ``counts_all`` also counts the keys in buckets that the backup lacks, as a replace does.
+        If ``counts_all`` is true, also count the keys in buckets that are not in the backup, as a
+        restore with ``--replace`` does.
         """
         self._counts_all = counts_all
-        began = self._began = await hybrid_time(self._requests)
+        began = self._survey_started = await hybrid_time(self._requests)
 
         def remember(key: ExpectedKey, status: KeyStatus, record: Record) -> None:
             is_ahead = bool(record.siblings) and record.timestamp() > began
@@ -221,20 +235,22 @@ class Restoration:
         return self._survey
 
     async def survey_again(self) -> None:
-        """Update the survey after a resolver has changed, which can reveal or hide old values.
+        """Repeat the comparison after a bucket's conflict resolver has changed, because that can
+        reveal or hide old values.
 
-        Values that were written after the first survey are left as that survey has planned.
+        A key that was written after the first survey started keeps the status from that survey.
         """
 
         def remember(key: ExpectedKey, status: KeyStatus, record: Record) -> None:
-            if not record.siblings or record.timestamp() <= self._began:
+            if not record.siblings or record.timestamp() <= self._survey_started:
                 self._statuses[key.number] = status
 
-        until = self._began if self.is_exact else -1
+        until = self._survey_started if self.is_exact else -1
         await self._compare("compared", remember, saves_extra_until=until)
 
     async def verify(self) -> Comparison:
-        """Compare the cluster with the backup again, and set `restored`."""
+        """Compare the cluster with the backup after writing, and count the restored keys in
+        `restored`."""
         assert self._survey is not None, "the survey comes first"
         restored = bytearray(len(self._statuses))
 
@@ -255,7 +271,8 @@ class Restoration:
         scans: bool = True,
         saves_extra_until: float = -1,
     ) -> Comparison:
-        """Compare by the widest scan that is needed and permitted; otherwise key by key."""
+        """Compare using the widest scan that is needed and that the user is permitted to run. If no
+        scan is permitted or ``scans`` is false, read the keys one by one."""
 
         def new() -> Comparison:
             def report(keys: int) -> None:
@@ -278,7 +295,7 @@ class Restoration:
         return result
 
     def _scans(self) -> list[Sequence[bytes]]:
-        """Return the prefixes of the scans to try, the widest first."""
+        """Return the scans to try, widest first. Each scan is a list of prefixes."""
         target = self._target
         if target.buckets:
             return [sorted(set(target.prefixes))]
@@ -289,16 +306,18 @@ class Restoration:
     # --- writing ----------------------------------------------------------------------------------
 
     async def write(self) -> None:
-        """Write the keys that the survey has found to differ, and delete the extra ones."""
+        """Write the keys that the survey found to differ. With ``--replace``, also delete the keys
+        that are not in the backup."""
         assert self._survey is not None, "the survey comes first"
         due = {KeyStatus.MISSING, KeyStatus.OLDER, KeyStatus.SAME_BUT_OLDER}
         if not self.replaces:
             await self._send({*due, *(each + _AHEAD for each in due)}, since=0)
             return
-        # Values that were written after the survey stay, because the user has not agreed to replace
-        # them. A value that the survey has seen must go even if a wrong clock has dated it ahead.
+        # Keep values that were written after the survey, because the user has not agreed to replace
+        # them. But replace every value that the survey has seen, even if a wrong clock gave it a
+        # timestamp in the future.
         due.add(KeyStatus.NEWER)
-        since = self._began
+        since = self._survey_started
         await self._send({*due}, since=since)
         ahead = {each + _AHEAD for each in due}
         await self._send(ahead, since=max(since, self._survey.latest_timestamp))
@@ -308,7 +327,7 @@ class Restoration:
         requests, sent = self._requests, 0
         batches = in_batches(requests, self._saved(statuses))
 
-        async def send_in_turn() -> None:
+        async def send_batches() -> None:
             nonlocal sent
             for batch in batches:
                 outcomes = await restore_keys(requests, batch, since=since, wait_s=self._wait_s)
@@ -318,10 +337,10 @@ class Restoration:
                 sent += len(batch)
                 self._on_progress("written", sent)
 
-        await requests.in_parallel(send_in_turn, IN_FLIGHT_MAX)
+        await requests.in_parallel(send_batches, IN_FLIGHT_MAX)
 
     def _saved(self, statuses: set[int]) -> Iterator[SavedKey]:
-        """Yield the keys for which the survey has found one of these statuses."""
+        """Yield the backup's keys whose status in the survey is one of ``statuses``."""
         for file, numbers in self._files:
             found = self._statuses[numbers.start : numbers.stop]
             if statuses.isdisjoint(found):
@@ -333,11 +352,11 @@ class Restoration:
     async def _delete_extra(self) -> None:
         requests, extra = self._requests, self._expected.extra()
 
-        async def delete_in_turn() -> None:
+        async def delete_batches() -> None:
             while keys := list(islice(extra, PAGE_KEYS)):
                 delete = partial(delete_each, requests, keys, MESSAGE_S, if_unchanged=True)
                 deleted = await until_answered(requests, delete, wait_s=self._wait_s)
                 self.deleted += deleted
                 self._on_progress("deleted", self.deleted)
 
-        await requests.in_parallel(delete_in_turn, IN_FLIGHT_MAX)
+        await requests.in_parallel(delete_batches, IN_FLIGHT_MAX)

@@ -35,32 +35,35 @@ class Selection(NamedTuple):
     """The part of a backup that is restored."""
 
     buckets: Mapping[str, str]
-    """Maps the name in the backup to the name in the cluster, for each bucket that has selected
-    keys or was named by ``--bucket``."""
+    """Maps a bucket's name in the backup to its name in the cluster. It includes each bucket that
+    has selected keys or was named with ``--bucket``."""
     is_everything: bool
-    """Whether neither the backup nor the restore was narrowed to buckets or a prefix."""
+    """Whether this is a full restore of a full backup, with no bucket or prefix filter on
+    either."""
     replaces: bool
 
 
 class SettingsReport(NamedTuple):
-    """The result of `apply_settings`, as lines for the user."""
+    """The result of `apply_settings`, as messages to show to the user."""
 
     changes: list[str]
     """The changes that were made, or that a dry run would make."""
     failures: list[str]
-    """The settings that should have been applied and could not be."""
+    """The settings that should have been restored but could not be."""
     notes: list[str]
-    """The settings that are left out on purpose, or for lack of rights or replicas."""
+    """The settings that were skipped deliberately, or because the user lacks permission or the
+    cluster has too few replicas."""
     differences: list[str]
-    """The bucket properties that differ from the backup at the end, and that ``--replace`` would
-    set."""
+    """The bucket properties that still differ from the backup afterwards, and that ``--replace``
+    would set."""
 
 
 async def saved_settings(requests: Requests, scope: Scope) -> tuple[SavedSettings, bool]:
-    """Return the properties of the buckets in ``scope`` and of their types.
+    """Read the settings to include in a backup of ``scope`` from the cluster.
 
-    A backup of everything also gets the users and their rights. The second result is true if those
-    are left out because the caller may not read them.
+    These are the properties of the selected buckets and their bucket types. A full backup also
+    includes the users and their rights. Returns the settings, and a flag that is true if the users
+    were omitted because the caller may not read them.
     """
     known = await _properties(requests)
     named = {*scope.buckets, *map(type_of, scope.buckets)}
@@ -86,10 +89,11 @@ async def apply_settings(
     *,
     is_dry_run: bool,
 ) -> SettingsReport:
-    """Restore the properties of the selected buckets, and with everything also the users.
+    """Restore the properties of the selected buckets. A full restore also restores the users.
 
-    A setting that the cluster rejects is reported, and does not stop the others. Raises a
-    `DynamoError` if the cluster does not answer; calling this function again is safe.
+    If the cluster rejects a setting, this is reported and the other settings are still applied.
+    Raises `DynamoError` if the cluster does not respond. It is then safe to call this function
+    again.
     """
     report = SettingsReport([], [], [], [])
     await _PropertyRestore(requests, saved, selection, report).run(is_dry_run=is_dry_run)
@@ -116,10 +120,10 @@ class _PropertyRestore:
         self._selection = selection
         self._report = report
         self._written: dict[str, BucketEntry] = {}
-        """The entries that nodes have returned for the changes of this restore."""
+        """The bucket entries that nodes returned in reply to this restore's changes, by bucket."""
 
     async def run(self, *, is_dry_run: bool) -> None:
-        """Apply the properties, then read them again and compare."""
+        """Apply the properties, then read them back and report any that differ from the backup."""
         report, selection = self._report, self._selection
         planner = await self._planner()
         own_types = set() if selection.is_everything else await self._own_types(planner)
@@ -155,7 +159,8 @@ class _PropertyRestore:
         return Planner(self._saved, current, replicas=min(ring.replicas, len(set(ring.owners))))
 
     async def _own_types(self, planner: Planner) -> set[str]:
-        """Return the types without properties that only the restored buckets have."""
+        """Return the bucket types that a partial restore can safely restore too, because they have
+        no properties in the cluster and only the restored buckets use them."""
         missing = planner.missing_types(self._selection.buckets)
         if not missing:
             return missing
@@ -169,11 +174,13 @@ class _PropertyRestore:
         return missing - {type_of(name) for name in used - {*self._selection.buckets.values()}}
 
     async def _apply(self, plan: BucketPlan) -> list[str]:
-        """Change the properties of one bucket, and return the names of those that were changed."""
+        """Apply the plan for one bucket, and return the names of the properties that were
+        changed."""
         if not plan.changed:
             return []
         try:
-            # One message if possible: a merge that is run again skips a bucket with properties.
+            # Try to set all properties in one request. If a merge is interrupted and repeated, it
+            # skips any bucket that already has some properties.
             await self._set(change_message(plan.bucket, plan.after, plan.changed), plan)
         except PermissionDenied:
             self._report.notes.append(
@@ -206,7 +213,8 @@ class _PropertyRestore:
 
     async def _set(self, change: SetBucket, plan: BucketPlan) -> None:
         requests = self._requests
-        # Each request may go to another node, which rejects an index until it has the type's codec.
+        # Each request may go to a different node, and a node rejects an index until it has learned
+        # the codec of the bucket's type.
         needs_type = INDEX in plan.after and type_of(plan.bucket) in self._written
         deadline_s = requests.monotonic() + SPREAD_S
         while True:

@@ -1,6 +1,6 @@
-"""Asks a node to restore the users of a backup, and puts the result into words.
+"""Asks a node to restore the users in a backup, and turns its reply into messages.
 
-The node decides what is added (`dynamo_py.server.admin.restored_users`).
+The node decides which entries to add (see `dynamo_py.server.admin.restored_users`).
 """
 
 from __future__ import annotations
@@ -22,11 +22,12 @@ from dynamo_py.wire.peer.membership import AccessEntry
 from dynamo_py.wire.rights import ROLE
 
 NAMES_MAX = 20
-"""Maximum number of users that one line names."""
+"""Maximum number of user names in one message."""
 
 
 class UsersReport(NamedTuple):
-    """Lines for the user, as in `dynamo_py.backup.restore.settings.SettingsReport`."""
+    """The messages that result from restoring users. See
+    `dynamo_py.backup.restore.settings.SettingsReport` for the fields."""
 
     changes: list[str]
     failures: list[str]
@@ -34,7 +35,7 @@ class UsersReport(NamedTuple):
 
 
 async def has_security(requests: Requests) -> bool:
-    """Return whether the cluster has users."""
+    """Return whether the cluster runs with security enabled, and therefore has users."""
     try:
         await ask_for(requests, GetUsers(), timeout_s=TIMEOUT_S)
     except (WrongState, ProtocolError):
@@ -47,7 +48,8 @@ async def has_security(requests: Requests) -> bool:
 async def restore_users(
     requests: Requests, saved: list[AccessEntry], manifest: Manifest, *, is_dry_run: bool
 ) -> UsersReport:
-    """Add the users, credentials and rights in ``saved`` that the cluster has never withdrawn."""
+    """Add the users, credentials and rights in ``saved`` to the cluster, except any that the
+    cluster has removed or revoked."""
     if not await has_security(requests):
         reason = "this cluster runs without security; turn it on, then restore again with --merge"
         return UsersReport([], [], [all_left_out(saved, reason)])
@@ -73,7 +75,7 @@ async def restore_users(
 
 
 def all_left_out(saved: Iterable[AccessEntry], reason: str) -> str:
-    """Return the line which says that no user of a backup is restored."""
+    """Return the message that says that none of the backup's users are restored, and why."""
     names = sorted({shown(entry.user) for entry in saved})
     more = f" and {len(names) - NAMES_MAX} more" if len(names) > NAMES_MAX else ""
     return f"the backup's users ({', '.join(names[:NAMES_MAX])}{more}) are not restored: {reason}"
@@ -82,9 +84,11 @@ def all_left_out(saved: Iterable[AccessEntry], reason: str) -> str:
 async def _missing_in_older_cluster(
     requests: Requests, saved: list[AccessEntry], manifest: Manifest
 ) -> list[AccessOutcome]:
-    """Name the entries that a cluster of release 0.3 lacks.
+    """Return a "not restored" outcome for each saved entry that a cluster running release 0.3
+    lacks.
 
-    Its nodes are never asked to add them, because they would also add withdrawn ones.
+    Nodes of that release are never asked to add the entries, because they would also bring back
+    revoked entries.
     """
     given = (await ask_for(requests, GetAccess(), timeout_s=TIMEOUT_S)).entries
     here = {(entry.user, entry.kind, entry.scope) for entry in given}
@@ -103,7 +107,7 @@ async def _missing_in_older_cluster(
 
 
 def _ms(text: str) -> int:
-    """Return a time of the manifest in milliseconds since 1970, or 0 if it is not valid."""
+    """Convert an ISO 8601 time from the manifest to milliseconds since 1970, or to 0 if invalid."""
     try:
         time = datetime.fromisoformat(text)
     except ValueError:

@@ -1,4 +1,4 @@
-"""Chooses the values of a saved key that a restore writes. Pure."""
+"""Chooses which of a key's saved values a restore writes. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -20,7 +20,8 @@ from dynamo_py.wire.client.buckets import FIRST_PROPERTIES, is_strong, type_of
 
 
 class ValueChooser:
-    """Reads rows as clients of the backed-up cluster would have read their keys at ``now_ms``."""
+    """Selects the values of a backup row that a client of the original cluster would see if it read
+    the key at ``now_ms``."""
 
     def __init__(self, settings: SavedSettings, now_ms: int) -> None:
         self._now_ms = now_ms
@@ -29,9 +30,9 @@ class ValueChooser:
         }
 
     def choose(self, row: BackupRow, routing_key: bytes) -> tuple[int, list[SavedValue]]:
-        """Return the time and the values with which to restore ``row`` as ``routing_key``.
+        """Return the timestamp and the values to write when restoring ``row`` as ``routing_key``.
 
-        If the key has expired, these are expired values.
+        If the key has expired, the returned values are expired too.
         """
         values = row.values if len(row.values) == 1 else self._visible(row)
         saved = [
@@ -47,7 +48,12 @@ class ValueChooser:
         return max(value.timestamp for value in values), saved
 
     def _visible(self, row: BackupRow) -> list[Value]:
-        """Leave out expired siblings, so that their time does not count for the others."""
+        """Return the siblings that have not expired, so that an expired sibling's timestamp is not
+        applied to the others.
+
+        If all siblings have expired, or if the winner under last-write-wins has, return only the
+        newest sibling, which is expired.
+        """
         alive = [value for value in row.values if not 0 < value.expires_ms <= self._now_ms]
         resolver = self._resolvers.get(row.bucket) or self._resolvers.get(type_of(row.bucket))
         is_winner_gone = resolver == LAST_WRITE_WINS and row.values[-1] not in alive
@@ -55,13 +61,14 @@ class ValueChooser:
 
 
 def with_merged_states(values: Sequence[SavedValue]) -> list[SavedValue]:
-    """Merge siblings that are all states of one counter, set or map, as readers do."""
+    """Merge siblings into one value if they are all states of the same kind of CRDT (counter, set
+    or map), as a reader would. Otherwise, return them unchanged."""
     kinds = {each.fields.get(TYPE_FIELD, b"").decode(errors="replace") for each in values}
     if len(values) == 1 or len(kinds) > 1 or not kinds <= {*DATA_TYPES}:
         return list(values)
     try:
         state = reduce(TypeState.merge, (decode_state(each.value) for each in values))
-    except DynamoError:  # A client has stored something else under this type.
+    except DynamoError:  # A client has stored a value that is not a valid state of this type.
         return list(values)
     times_ms = [each.expires_ms for each in values]
     return [SavedValue(encode_state(state), min(times_ms) and max(times_ms), values[-1].fields)]

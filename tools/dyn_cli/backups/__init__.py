@@ -1,1 +1,1 @@
-"""The commands `backup` and `restore`."""
+"""The `backup` and `restore` commands."""

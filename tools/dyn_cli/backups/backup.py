@@ -1,4 +1,4 @@
-"""`backup`: saves the keys of a cluster in a folder or an object store."""
+"""The `backup` command, which saves the keys of a cluster to a folder or an object store."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from dyn_cli.framework.terminal import progress_line
 if TYPE_CHECKING:
     from dynamo_py.backup.format import Manifest, Scope
     from dynamo_py.backup.places import BackupPlace
-    from dynamo_py.backup.taking import Taken
+    from dynamo_py.backup.taking import BackupProgress
     from dynamo_py.client.bucket import Store
 
 
@@ -87,7 +87,8 @@ def backup(
 
 
 def _save_in_series(settings: Settings, parent: BackupPlace, scope: Scope, keep: int) -> Answer:
-    """Take a backup in a new folder and check it. Only if both succeed, delete old backups."""
+    """Take a backup in a new subfolder of ``parent`` and verify it. If both steps succeed, delete
+    old backups."""
     from datetime import UTC, datetime
 
     import trio
@@ -109,7 +110,7 @@ def _save_in_series(settings: Settings, parent: BackupPlace, scope: Scope, keep:
             with suppress(OSError):
                 if MANIFEST not in series.new.names():
                     series.discard_new()
-            if isinstance(error, OutputFailed):  # The leftovers may be what fills the disk.
+            if isinstance(error, OutputFailed):  # Unfinished backups may be filling the disk.
                 series.delete_unfinished()
             raise
         return series
@@ -140,7 +141,8 @@ def _save_in_series(settings: Settings, parent: BackupPlace, scope: Scope, keep:
 
 
 def _saved_answer(manifest: Manifest) -> Answer:
-    """The summary. Its status is 1 if a bucket or a prefix that the user named has no keys."""
+    """Return the summary of a new backup. The exit status is 1 if a bucket or prefix that the user
+    named has no keys."""
     answer, prefix = _answer(manifest, "saved"), manifest.scope.prefix
     missing = [bucket for bucket in manifest.scope.buckets if bucket not in manifest.keys]
     if missing or (prefix and not manifest.keys):
@@ -154,24 +156,28 @@ def _saved_answer(manifest: Manifest) -> Answer:
 async def _save(
     store: Store, place: BackupPlace, scope: Scope, settings: Settings, *, resumes: bool = True
 ) -> Manifest:
-    """Take the backup with a progress line. ``resumes``: whether the same command resumes it."""
+    """Take the backup while showing a progress line.
+
+    ``resumes`` says whether error messages should tell the user that running the command again
+    resumes the backup.
+    """
     from dynamo_py.errors import DynamoError
 
-    and_resume = ", and it goes on" if resumes else ""
+    resume_hint = ", and it goes on" if resumes else ""
     with progress_line("reading keys") as show:
 
-        def on_progress(taken: Taken) -> None:
-            share = taken.partitions_done / taken.partitions
-            show(f"{counted(taken.keys, 'key')} saved, {share:.0%} of the ring")
+        def on_progress(progress: BackupProgress) -> None:
+            share = progress.partitions_done / progress.partitions
+            show(f"{counted(progress.keys, 'key')} saved, {share:.0%} of the ring")
 
         try:
-            return await _take(store, place, scope, settings, on_progress, and_resume)
+            return await _take(store, place, scope, settings, on_progress, resume_hint)
         except DynamoError:
-            raise  # Some are an OSError, too, such as `PermissionDenied`.
+            raise  # Some of these, such as `PermissionDenied`, are also an OSError.
         except OSError as error:
             raise OutputFailed(
                 f"{place} cannot be written: {(error.strerror or str(error)).lower()}; give the"
-                f" command again once it can{and_resume}"
+                f" command again once it can{resume_hint}"
             ) from None
 
 
@@ -180,8 +186,8 @@ async def _take(
     place: BackupPlace,
     scope: Scope,
     settings: Settings,
-    on_progress: Callable[[Taken], None],
-    and_resume: str,
+    on_progress: Callable[[BackupProgress], None],
+    resume_hint: str,
 ) -> Manifest:
     from datetime import UTC, datetime
 
@@ -204,9 +210,10 @@ async def _take(
     if manifest is None:
         numbers = ", ".join(map(str, sorted(run.unread)))
         is_all = len(run.unread) == requests.partitions
-        left = "no partition could" if is_all else f"partitions {numbers} could not"
+        subject = "no partition could" if is_all else f"partitions {numbers} could not"
         raise TimedOut(
-            f"{left} be read: {next(iter(run.unread.values()))}; give the command again{and_resume}"
+            f"{subject} be read: {next(iter(run.unread.values()))}; give the command"
+            f" again{resume_hint}"
         )
     if lacks_users:
         note("users and rights are not in it: only an admin of everything may read them")
@@ -219,7 +226,7 @@ async def _take(
 
 
 def _answer(manifest: Manifest, done: str) -> Answer:
-    """How many keys each bucket has in the backup."""
+    """Return a summary with the number of keys in each bucket of the backup."""
     keys = manifest.keys
     total = sum(keys.values())
     if manifest.degraded:

@@ -1,4 +1,4 @@
-"""`restore`: brings a backup into a running cluster, and verifies the result."""
+"""The `restore` command, which loads a backup into a running cluster and verifies the result."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Runs the steps of a restore, a dry run or a verification, and asks before replacing keys."""
+"""Runs a restore, a dry run or a verification, and asks for confirmation before replacing keys."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ NAMED_BUCKETS_MAX = 20
 
 
 class Flags(NamedTuple):
-    """The switches of the command."""
+    """The boolean options of the `restore` command."""
 
     merge: bool
     replace: bool
@@ -71,7 +71,7 @@ def run_restore(
 
 
 class _Run:
-    """The part of the command that needs the cluster."""
+    """The steps of the `restore` command that need a connection to the cluster."""
 
     def __init__(
         self,
@@ -101,12 +101,13 @@ class _Run:
             on_progress=lambda step, keys: self._show(f"{counted(keys, 'key')} {step}"),
         )
         arguments = (requests.cluster_id, manifest.cluster_id, manifest.began, wanted)
-        self._note_path = state_folder() / f"restoring-{digest_of(arguments)}.json"
-        self._job = ResumableJob(self._note_path, arguments, bool)
-        """Says only that a run was interrupted, so that its keys need no --merge."""
+        self._progress_path = state_folder() / f"restoring-{digest_of(arguments)}.json"
+        self._job = ResumableJob(self._progress_path, arguments, bool)
+        """Records only that a restore was started and not completed, so that the user can repeat it
+        without --merge although some of its keys already exist."""
 
     async def run(self) -> Answer:
-        """Carry out the steps that the flags ask for."""
+        """Run the restore, dry run or verification, and return the summary."""
         restoration, flags = self._restoration, self._flags
         await self._read()
         await self._warn_of_older_nodes()
@@ -121,19 +122,21 @@ class _Run:
         if flags.dry_run:
             settings = await self._apply_settings(is_dry_run=True)
             return restore_report.of_dry_run(restoration, survey, settings, needs_choice)
-        self._agree(survey, needs_choice)
+        self._confirm(survey, needs_choice)
         if warning := await raise_tokens_after(
             self._manifest, self._requests, self._requests.cluster_id, wait_s=self._wait_s
         ):
             note(warning)
         with suppress(OSError):
-            self._note_path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            self._progress_path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._job.save(True)
         resolvers = await self._resolvers()
         settings = await self._apply_settings(is_dry_run=False)
-        for line in settings.changes:  # Now, because an interrupted run would never show them.
+        # Print the changes now, because they would never be shown if the run were interrupted.
+        for line in settings.changes:
             note(line)
-        if await self._resolvers() != resolvers:  # They decide which values a delete hides.
+        # A bucket's resolver determines which values a delete hides.
+        if await self._resolvers() != resolvers:
             await self._step("comparing the cluster with the backup", restoration.survey_again)
         await self._step("restoring", restoration.write)
         result = await self._step("verifying", restoration.verify)
@@ -146,7 +149,7 @@ class _Run:
         return {each.bucket: name for each in known.entries if (name := each.properties.resolver)}
 
     async def _warn_of_older_nodes(self) -> None:
-        with suppress(DynamoError):  # It needs the right to read everything.
+        with suppress(DynamoError):  # The request needs permission to read everything.
             status = await ask_for(self._requests, GetStatus(), timeout_s=TIMEOUT_S)
             if status.release in RELEASES[:LEVEL_WITH_ORIGINAL_TIMES]:
                 note(
@@ -159,7 +162,11 @@ class _Run:
             return await step()
 
     async def _read(self) -> None:
-        """Check the backup, and raise unless it has something to restore."""
+        """Check the backup's files and load its keys.
+
+        Raises an error if files are damaged and --skip-damaged is not set, or if damage or the
+        prefix leaves no keys to restore.
+        """
         read = partial(self._restoration.read, skips_unreadable=self._flags.skip_damaged)
         rows = await self._step("checking the backup", read)
         faults, prefix = self._restoration.faults, self._wanted.scope.prefix
@@ -191,7 +198,11 @@ class _Run:
         )
 
     def _needs_choice(self, survey: Comparison) -> bool:
-        """Return whether keys exist, unless they are the unchanged work of an interrupted run."""
+        """Return whether the user must choose between --merge and --replace.
+
+        This is the case if neither is set and some of the backup's keys already exist in the
+        cluster, unless an interrupted restore wrote them and they have not changed since.
+        """
         if self._flags.merge or self._flags.replace:
             return False
         if survey.counts[KeyStatus.NEWER] or survey.counts[KeyStatus.OLDER]:
@@ -199,15 +210,18 @@ class _Run:
         is_half_done = survey.same_by_restore == survey.same and survey.counts[KeyStatus.MISSING]
         return bool(survey.same) and not (is_half_done or self._job.unchecked())
 
-    def _agree(self, survey: Comparison, needs_choice: bool) -> None:
-        """Show how many keys each line of the table concerns; raise if that is not wanted."""
+    def _confirm(self, survey: Comparison, needs_choice: bool) -> None:
+        """Show how the restore would affect existing keys, and ask for confirmation if necessary.
+
+        Raises an error if the user has yet to choose --merge or --replace, or does not confirm.
+        """
         flags, counts = self._flags, survey.counts
-        there = survey.same + counts[KeyStatus.NEWER] + counts[KeyStatus.OLDER]
-        if (flags.replace or (there and (flags.merge or needs_choice))) and not self._is_json:
+        existing = survey.same + counts[KeyStatus.NEWER] + counts[KeyStatus.OLDER]
+        if (flags.replace or (existing and (flags.merge or needs_choice))) and not self._is_json:
             click.echo(table_text(*restore_report.table_of(self._restoration, survey)), err=True)
         if needs_choice:
             raise Refused(
-                f"{counted(there, 'key')} of the backup exist there: nothing was restored; add"
+                f"{counted(existing, 'key')} of the backup exist there: nothing was restored; add"
                 " --merge or --replace"
             )
         if (

@@ -1,4 +1,4 @@
-"""Turns the comparisons of a restore into its summary and its exit status."""
+"""Builds the summary and exit status of a restore from its comparisons of cluster and backup."""
 
 from __future__ import annotations
 
@@ -24,7 +24,8 @@ _UNCERTAIN = (
 
 
 def table_of(restoration: Restoration, survey: Comparison) -> TextTable:
-    """Return the table of the manual, with the number of keys in each line."""
+    """Return a table that shows how many keys are in each state, and what --merge and --replace
+    would do with them."""
     counts, others = survey.counts, "deleted" if restoration.has_all_keys else "stays"
     where = "" if restoration.has_counted_all_keys else " (counted in its buckets only)"
     rows = [
@@ -38,7 +39,7 @@ def table_of(restoration: Restoration, survey: Comparison) -> TextTable:
 
 
 def of_restore(restoration: Restoration, result: Comparison, settings: SettingsReport) -> Answer:
-    """Return the summary of a restore, from its final comparison."""
+    """Return the summary of a restore, based on the final comparison of cluster and backup."""
     differences = restoration.differences(result)
     document = _counts(result, restoration.restored) | {"deleted": restoration.deleted}
     document["same"] -= restoration.restored
@@ -124,7 +125,8 @@ def _answer(
     if problems:
         status = ExitStatus.ANSWER_IS_NO
     elif comparison.is_degraded and restoration.replaces:
-        status = ExitStatus.NO_QUORUM_OR_TIMED_OUT  # An overlooked write would be a difference.
+        # A write that the comparison missed would be a difference from the backup.
+        status = ExitStatus.NO_QUORUM_OR_TIMED_OUT
     lines = {"settings": settings.changes, "notes": notes, "problems": problems}
     faults = [fault._asdict() for fault in restoration.faults]
     document = {**counts, **lines, "faults": faults, "degraded": comparison.is_degraded}
