@@ -1,4 +1,4 @@
-"""The node's HTTP side: a server on httptools, and what it serves.
+"""The node's HTTP server, which is built on httptools, and the routes that it serves.
 
-`resource` says how a route is added.
+See `dynamo_py.http.serving.resource` for how to add a route.
 """

@@ -1,4 +1,4 @@
-"""Everything that a node serves over HTTP."""
+"""Assembles a node's HTTP server from all its routes."""
 
 from __future__ import annotations
 
@@ -32,22 +32,22 @@ RESOURCES: tuple[type[Resource], ...] = (
     *(Objects, Lists, Indexes, Properties, BucketTypes, DataTypeRoutes, CounterRoutes),
     *(StaticFiles, ClusterPage, RequestsPage, Browser, ObjectPage, Members),
 )
-"""All that have routes (`dynamo_py.http.serving.resource`)."""
+"""All classes that declare routes. See `dynamo_py.http.serving.resource`."""
 
 
 def server_of(node: NodeApi) -> HttpServer:
-    """The server of one node, with all its routes."""
+    """Create the HTTP server for ``node``, with all routes registered."""
     routes = Routes()
     environment = node.environment
 
     def is_required() -> bool:
         return node.config.security.mode_in_force == "required"
 
-    of_machine = machine_names()
+    own_machine_names = machine_names()
     guard = Guard(
         is_writable=lambda: node.config.http.writable or is_required(),
         is_read_only=lambda: node.config.http.read_only,
-        names=lambda: of_machine | _names_of(node),
+        names=lambda: own_machine_names | _names_of(node),
     )
     logins = None
     if node.access_control is not None:
@@ -62,7 +62,7 @@ def server_of(node: NodeApi) -> HttpServer:
         offload=environment.offload,
         check=guard.check,
         logins=logins,
-        room=lambda: node.requests.upload_quota if node.has_cluster else None,
+        upload_quota=lambda: node.requests.upload_quota if node.has_cluster else None,
         process=f"{environment.random.getrandbits(48):012x}",
     )
     for kind in RESOURCES:
@@ -71,7 +71,8 @@ def server_of(node: NodeApi) -> HttpServer:
 
 
 def _names_of(node: NodeApi) -> set[str]:
-    """The names of a node: those in its settings, and those by which its cluster knows it."""
+    """Return the node's own host names, from its settings and from the addresses under which the
+    cluster knows it."""
     config = node.config
     addresses = [config.listen, config.peer_listen, config.http_listen]
     addresses += [config.advertise, config.peer_advertise, config.http_advertise]

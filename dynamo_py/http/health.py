@@ -1,7 +1,7 @@
-"""``/health``, ``/status`` and ``/metrics``: for load balancers, Kubernetes, people and Prometheus.
+"""The monitoring routes ``/health``, ``/status`` and ``/metrics``.
 
-All of it is read when it is asked for. Nothing can be changed here, and no keys or values are
-shown.
+They serve load balancers, Kubernetes probes, operators and Prometheus. Each response is computed
+when it is requested. The routes are read-only and never reveal keys or values.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ Histograms = dict[str, dict[str, Histogram]]
 
 
 class Health(Resource):
-    """The pages about one node."""
+    """The routes that report a node's health, status and metrics."""
 
     tag = "node"
 
     @route("GET", "/health", {200: PAGE})
     def get_health(self, request: HttpRequest, respond: Respond) -> None:
-        """Whether all is well."""
+        """Check whether the node is serving requests and is fully in sync."""
         node, reason = self.node, self.node.why_not_serving()
         if node.is_drained:
             respond(text_response("drained", 503))
@@ -48,12 +48,12 @@ class Health(Resource):
 
     @route("GET", "/health/live", {200: PAGE})
     def get_live(self, request: HttpRequest, respond: Respond) -> None:
-        """Whether the process runs."""
+        """Check whether the process is running (liveness probe)."""
         respond(text_response("live: the event loop runs"))
 
     @route("GET", "/health/ready", {200: PAGE})
     def get_ready(self, request: HttpRequest, respond: Respond) -> None:
-        """Whether it takes requests."""
+        """Check whether the node accepts requests (readiness probe)."""
         respond(self._readiness())
 
     def _readiness(self) -> HttpResponse:
@@ -63,21 +63,21 @@ class Health(Resource):
 
     @route("GET", "/status", {200: STATUS}, needs=to_see_the_status)
     async def get_status(self, request: HttpRequest) -> HttpResponse:
-        """The cluster as this node sees it."""
+        """Get the status of the cluster as this node sees it."""
         if not self.node.has_cluster:
             return self._readiness()
         status = await self.node.status()
-        # With the names of the fields, which the wire format leaves out.
+        # Convert to dicts, because messages are otherwise encoded without their field names.
         nodes = [msgspec.structs.asdict(node) for node in status.nodes]
         return json_response(msgspec.structs.asdict(status) | {"nodes": nodes})
 
     @route("GET", "/metrics", {200: PAGE})
     async def get_metrics(self, request: HttpRequest) -> HttpResponse:
-        """Metrics for Prometheus."""
+        """Get the node's metrics in Prometheus format."""
         node = self.node
         if not node.has_cluster:
             return self._readiness()
-        # In a thread, since its library takes long to load.
+        # Import in a thread, because the Prometheus library is slow to load.
         exposition = await node.environment.offload(_exposition)
         metrics = node.metrics() | self.server.metrics()
         metrics |= process_limits.metrics() | output.metrics()

@@ -1,4 +1,7 @@
-"""A node's metrics in the format of Prometheus. Imported late: its library takes long to load."""
+"""Renders a node's metrics in the Prometheus text format.
+
+This module is imported lazily, because the Prometheus library is slow to load.
+"""
 
 from __future__ import annotations
 
@@ -19,13 +22,13 @@ from dynamo_py.http.protocol.exchange import HttpResponse
 from dynamo_py.observability.histogram import BOUNDS_S, Histogram
 
 PREFIX = "dynamo_"
-"""All names of metrics begin with it."""
+"""The prefix of every metric name."""
 
 
 def exposition(
     metrics: Mapping[str, float], histograms: Mapping[str, Mapping[str, Histogram]]
 ) -> HttpResponse:
-    """The response with these metrics, and with the histograms of each operation."""
+    """Return the ``/metrics`` response for these metrics and per-operation histograms."""
     registry = CollectorRegistry()
     registry.register(_Metrics(metrics))
     registry.register(_Histograms(histograms))
@@ -33,13 +36,14 @@ def exposition(
 
 
 class _Metrics(Collector):
-    """Gives Prometheus a node's metrics; a name that ends in ``_total`` is a counter."""
+    """A Prometheus collector for a node's metrics. Names that end in ``_total`` are counters, and
+    all others are gauges."""
 
     def __init__(self, metrics: Mapping[str, float]) -> None:
         self._metrics = metrics
 
     def collect(self) -> Iterator[Metric]:
-        """One for each name."""
+        """Yield one counter or gauge for each metric name."""
         for name, value in sorted(self._metrics.items()):
             documentation = METRIC_TEXTS.get(name, name)
             if name.endswith("_total"):
@@ -49,13 +53,14 @@ class _Metrics(Collector):
 
 
 class _Histograms(Collector):
-    """Gives Prometheus a node's histograms, by operation where there are several."""
+    """A Prometheus collector for a node's histograms. A histogram that is kept separately for each
+    operation gets an ``operation`` label."""
 
     def __init__(self, histograms: Mapping[str, Mapping[str, Histogram]]) -> None:
         self._histograms = histograms
 
     def collect(self) -> Iterator[Metric]:
-        """One metric for each name."""
+        """Yield one histogram family for each metric name."""
         bounds = [*map(str, BOUNDS_S), "+Inf"]
         for name, by_operation in sorted(self._histograms.items()):
             labels = ["operation"] if any(by_operation) else []

@@ -1,4 +1,4 @@
-"""``/openapi.json``: all routes of a node, in OpenAPI 3.1, as their methods declare them."""
+"""Serves ``/openapi.json``, an OpenAPI 3.1 document generated from the route declarations."""
 
 from __future__ import annotations
 
@@ -26,25 +26,28 @@ from dynamo_py.wire.levels import RELEASES
 
 
 class OpenApi(Resource):
-    """Serves the description of the node's HTTP interface."""
+    """The route that serves the OpenAPI description of the node's HTTP API."""
 
     tag = "node"
 
-    @route("GET", "/openapi.json", {200: DOCUMENT | {"description": "OpenAPI 3.1."}})
+    @route("GET", "/openapi.json", {200: DOCUMENT | {"description": "An OpenAPI 3.1 document."}})
     async def get_description(self, request: HttpRequest) -> HttpResponse:
-        """This description."""
+        """Get this OpenAPI document."""
         replicas = self.node.view.ring.replicas if self.node.has_cluster else 3
         return json_response(document_of(self.server.routes, replicas))
 
 
 def document_of(routes: Routes, replicas: int) -> dict[str, Any]:
-    """The description of ``routes``. ``replicas`` is the cluster's N."""
+    """Return the OpenAPI document for ``routes``.
+
+    ``replicas`` is the cluster's N, which is the largest quorum that the document allows.
+    """
     paths: dict[str, dict[str, Any]] = {}
-    types: list[type] = [_by_name(Status, nodes=list[_by_name(NodeStatus)])]  # type: ignore[misc]
+    types: list[type] = [_with_named_fields(Status, nodes=list[_with_named_fields(NodeStatus)])]  # type: ignore[misc]
     for path, method, handler in routes.all():
         declaration = getattr(handler, "declaration", None)
         if declaration is not None:
-            paths.setdefault(path, {})[method.lower()] = _described(path, method, handler)
+            paths.setdefault(path, {})[method.lower()] = _operation_of(path, method, handler)
             types += [declaration.body] if isinstance(declaration.body, type) else []
     _, schemas = msgspec.json.schema_components(types, ref_template="#/components/schemas/{name}")
     return {
@@ -52,7 +55,7 @@ def document_of(routes: Routes, replicas: int) -> dict[str, Any]:
         "info": {
             "title": "dynamo-py",
             "version": RELEASES[-1],
-            "summary": "A leaderless key-value store, over HTTP in the form of Riak KV.",
+            "summary": "A leaderless key-value store with an HTTP API compatible with Riak KV.",
             "license": {"name": "Apache 2.0", "identifier": "Apache-2.0"},
         },
         "servers": [{"url": "/"}],
@@ -70,15 +73,19 @@ def document_of(routes: Routes, replicas: int) -> dict[str, Any]:
     }
 
 
-def _described(path: str, method: str, handler: Any) -> dict[str, Any]:
-    """One operation. Its name is that of the method, which may answer at several paths."""
+def _operation_of(path: str, method: str, handler: Any) -> dict[str, Any]:
+    """Return the OpenAPI operation object for one path and HTTP method.
+
+    The operation id is derived from the handler's name. One handler may serve several paths and
+    methods, so the ids for its additional paths and methods are altered to keep them unique.
+    """
     declaration: RouteDeclaration = handler.declaration
     name, summary = handler.__name__, handler.__doc__.partition("\n")[0].removesuffix(".")
     if method != declaration.methods[0]:
         name = f"{method.lower()}_{name.partition('_')[2]}"
-    is_old = path != declaration.paths[0] and path.startswith("/riak")
+    is_legacy = path != declaration.paths[0] and path.startswith("/riak")
     if path != declaration.paths[0]:
-        name += "_at_riak" if is_old else "_in_type"
+        name += "_at_riak" if is_legacy else "_in_type"
     parameters = [_parameter("path", each, PATH[each]) for each in re.findall(r"{(\w+)}", path)]
     parameters += [_parameter("query", each, QUERY[each]) for each in declaration.query.split()]
     parameters += [
@@ -99,13 +106,16 @@ def _described(path: str, method: str, handler: Any) -> dict[str, Any]:
     if body is not None:
         content = as_json(schema_named(body.__name__)) if isinstance(body, type) else body
         described["requestBody"] = {"required": True, "content": content}
-    if is_old:
+    if is_legacy:
         described["deprecated"] = True
     return described
 
 
-def _by_name(kind: type, **replaced: Any) -> type:
-    """A message as JSON has it: with the names of its fields."""
+def _with_named_fields(kind: type, **replaced: Any) -> type:
+    """Return a variant of a message type that is encoded as a JSON object with named fields.
+
+    ``replaced`` overrides the types of individual fields.
+    """
     fields = [
         (each.name, replaced.get(each.name, each.type)) for each in msgspec.structs.fields(kind)
     ]
@@ -118,7 +128,7 @@ def _parameter(where: str, name: str, described: dict[str, Any]) -> dict[str, An
 
 def _quorum(replicas: int) -> dict[str, Any]:
     return {
-        "description": "How many replicas; `quorum` is a majority.",
+        "description": "A number of replicas. `quorum` means a majority.",
         "anyOf": [
             {"type": "integer", "minimum": 0, "maximum": replicas},
             {"type": "string", "enum": ["one", "quorum", "all", "default"]},

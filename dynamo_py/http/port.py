@@ -1,8 +1,9 @@
-"""A node's HTTP port: bound before anything else starts, served once the rest runs.
+"""Starts serving a node's HTTP port once the rest of the node is running.
 
-Bound first, so that a port in use stops the start with one line. The modules that serve it are
-loaded afterwards, so that clients do not wait for them; or after a second, where the node has to
-wait itself: for a seed, for instance.
+The port is bound before anything else starts, so that a port that is already in use aborts the
+start with a one-line error. The HTTP modules are imported only after the node has started, so that
+the import does not delay clients. If the start takes more than a second, for example because the
+node is waiting for a seed, they are imported anyway.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
     from dynamo_py.http.serving.server import HttpServer
 
 START_S = 1.0
-"""How long the start of a node may take before its port is served nevertheless."""
+"""Maximum time to wait for the node to start before serving HTTP anyway."""
 
 
 async def serve_http(
@@ -31,9 +32,9 @@ async def serve_http(
     started: trio.Event,
     on_server: Callable[[HttpServer], None],
 ) -> None:
-    """Serve `dynamo_py.http.application` at ``listening``, until cancelled.
+    """Serve the routes of `dynamo_py.http.application` on ``listening`` until cancelled.
 
-    ``on_server`` gets the server, to bound what it holds.
+    ``on_server`` is called with the new server, so that the caller can limit its memory use.
     """
     with trio.move_on_after(START_S):
         await started.wait()
@@ -48,7 +49,10 @@ async def serve_http(
 
 
 async def _load_metrics() -> None:
-    """Load what `/metrics` needs soon: later, the files may be of another release."""
-    await trio.sleep(START_S)  # The first requests do not have to share the interpreter.
-    with suppress(ImportError):  # The node goes on without `/metrics`.
+    """Import the modules for ``/metrics`` soon after the start.
+
+    A later import could load the files of a different release, if one has been installed by then.
+    """
+    await trio.sleep(START_S)  # Wait, so that the import does not compete with the first requests.
+    with suppress(ImportError):  # The node can run without `/metrics`.
         await trio.to_thread.run_sync(import_module, "dynamo_py.http.metrics")

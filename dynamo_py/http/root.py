@@ -1,4 +1,4 @@
-"""``/``, ``/ping`` and ``/stats``, by which Riak's clients learn what a server can do."""
+"""The routes ``/``, ``/ping`` and ``/stats``, which Riak clients use to discover features."""
 
 from __future__ import annotations
 
@@ -22,26 +22,31 @@ RESOURCES = {
     "riak_kv_wm_stats": "/stats",
 }
 RIAK_VERSION = "2.1.0"
-"""The version of Riak KV whose features clients may use."""
+"""The Riak KV version that the node reports. Clients use it to decide which features to use."""
 
 
 class Root(Resource):
-    """Says what this server offers."""
+    """The routes that tell a client which features this server offers."""
 
     tag = "node"
 
     @route("GET", "/ping", {200: PAGE})
     def ping(self, request: HttpRequest, respond: Respond) -> None:
-        """Whether the node answers."""
+        """Check whether the node responds."""
         respond(HttpResponse(200, b"OK", {"Content-Type": TEXT}))
 
     @route(
         "GET",
         "/",
-        {200: answer("Paths by their names.", as_json({"type": "object"}) | {"text/html": {}})},
+        {
+            200: answer(
+                "The path of each resource, by name.",
+                as_json({"type": "object"}) | {"text/html": {}},
+            )
+        },
     )
     async def get_resources(self, request: HttpRequest) -> HttpResponse:
-        """What a client of Riak finds here; for browsers the console."""
+        """List the Riak resources of this server, or show the console to a browser."""
         if "text/html" in request.headers.get("accept", ""):
             return file_response("index.html", request)
         return json_response(RESOURCES)
@@ -53,6 +58,6 @@ class Root(Resource):
         needs=to_see_the_status,
     )
     async def get_stats(self, request: HttpRequest) -> HttpResponse:
-        """The node's metrics."""
+        """Get the node's metrics as JSON."""
         metrics = self.node.metrics() if self.node.has_cluster else {}
         return json_response({"riak_kv_version": RIAK_VERSION, **metrics})

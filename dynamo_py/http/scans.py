@@ -1,6 +1,6 @@
-"""Keys in order, by ranges and page by page: ``/buckets/B/keys`` with any of `PARAMETERS`.
+"""Ordered, paginated range scans: ``/buckets/B/keys`` with at least one of `PARAMETERS`.
 
-The same scan as that of the clients, with the rights of the request's user.
+This runs the same scan code as the Python client, with the rights of the request's user.
 """
 
 from __future__ import annotations
@@ -32,13 +32,13 @@ from dynamo_py.wire.messages import Message
 
 PARAMETERS = "prefix start stop reverse limit values cursor"
 PAGE_S = 60.0
-"""How long one page of a partition may take, unless the request says otherwise."""
-PIECE_BYTES = 64 * 1024
-"""A longer response is sent in pieces of about this size."""
+"""Default timeout for reading one page of a partition. A request can override it."""
+CHUNK_BYTES = 64 * 1024
+"""Approximate size of the chunks in which a long response is streamed."""
 
 
-class _Asking:
-    """Where the scan of a request goes: to this node, as far as its user may read."""
+class _LocalRequester:
+    """Sends a scan's requests to the local node, with the rights of the HTTP request's user."""
 
     def __init__(self, node: NodeApi, request: HttpRequest) -> None:
         self._node = node
@@ -59,7 +59,10 @@ class _Asking:
 
 
 async def scan_response(node: NodeApi, request: HttpRequest, bucket: bytes) -> HttpResponse:
-    """What the parameters ask for, of the bucket whose routing keys begin with ``bucket``."""
+    """Run the scan that the query parameters describe, and return its results as JSON.
+
+    ``bucket`` is the prefix that all routing keys of the bucket start with.
+    """
     query = request.query
     prefix, start, stop = (key_of(query.get(name, "")) for name in ("prefix", "start", "stop"))
     reverse, values = (_is_true(request, name) for name in ("reverse", "values"))
@@ -68,29 +71,33 @@ async def scan_response(node: NodeApi, request: HttpRequest, bucket: bytes) -> H
         raise HttpError(400, f"limit={query['limit'][:40]}: a whole number")
     properties = view_of(node).buckets.properties_of_key(bucket)
     scan = BucketScan(
-        _Asking(node, request),
+        _LocalRequester(node, request),
         scan_range(bucket, prefix, start, stop, reverse=reverse),
         show=partial(_item, properties) if values else None,
         limit=limit,
         cursor=query.get("cursor") or None,
     )
-    pieces = _pieces(scan)
-    first = await anext(pieces)  # An error of it has a status of its own.
-    second = await anext(pieces, None)
-    body = first if second is None else _joined(first, second, pieces)
+    chunks = _chunks(scan)
+    first = await anext(chunks)  # An error in the first chunk can still set the HTTP status.
+    second = await anext(chunks, None)
+    body = first if second is None else _joined(first, second, chunks)
     return HttpResponse(200, body, {"Content-Type": JSON})
 
 
 async def _joined(first: bytes, second: bytes, rest: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
     yield first
     yield second
-    async for piece in rest:
-        yield piece
+    async for chunk in rest:
+        yield chunk
 
 
-async def _pieces(scan: Scanned) -> AsyncIterator[bytes]:
-    """The response in pieces. An error after the first one ends it, with the cursor to go on."""
-    text, separator, is_begun = b'{"items":[', b"", False
+async def _chunks(scan: Scanned) -> AsyncIterator[bytes]:
+    """Yield the JSON response body in chunks.
+
+    An error is raised if no chunk has been yielded yet. A later error ends the body with an
+    ``error`` field and a cursor from which the client can resume.
+    """
+    text, separator, is_started = b'{"items":[', b"", False
     end: dict[str, str] = {}
     try:
         async for found in scan:
@@ -98,11 +105,11 @@ async def _pieces(scan: Scanned) -> AsyncIterator[bytes]:
                 found = {"key": found if isinstance(found, str) else text_of(found)}
             text += separator + msgspec.json.encode(found)
             separator = b","
-            if len(text) >= PIECE_BYTES:
+            if len(text) >= CHUNK_BYTES:
                 yield text
-                text, is_begun = b"", True
+                text, is_started = b"", True
     except DynamoError as error:
-        if not is_begun:
+        if not is_started:
             raise
         end = {"error": error.message}
     yield text + b"]," + msgspec.json.encode({"cursor": scan.cursor, **end})[1:]
@@ -119,14 +126,20 @@ def _is_true(request: HttpRequest, name: str) -> bool:
 
 
 def _item(properties: BucketProperties, found: Found) -> dict[str, Any]:
-    """A key with its value, or with several where a get would answer with status 300."""
+    """Return the JSON item for one key.
+
+    The item has a ``value``, or ``values`` if the key has siblings (a GET would return status 300).
+    """
     key, reply = text_of(found.key), Fetched(found.record, found.now_ms, [], False, 0)
     values = [_as_json(value) for value in found_in(reply, properties).values]
     return {"key": key, "value": values[0]} if len(values) == 1 else {"key": key, "values": values}
 
 
 def _as_json(value: RiakValue) -> Any:
-    """A value within a JSON document: what it is in JSON or CBOR, else a text, else base64."""
+    """Convert a stored value for embedding in a JSON document.
+
+    JSON and CBOR values are embedded as JSON, other text as a string, and binary data as base64.
+    """
     body, kind = value.body, value.content_type.partition(";")[0].strip().lower()
     with suppress(InvalidRequest, TypeError, ValueError, OverflowError, *UNREADABLE):
         if kind == "application/cbor":

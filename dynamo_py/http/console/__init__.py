@@ -1,5 +1,5 @@
-"""The console at ``/``: pages for browsers, and the data that they show.
+"""The web console at ``/``: its static files, and the JSON routes that supply its data.
 
-The pages are the files in ``static``, served as they are. All that they show or change goes through
-this node's requests, with the rights of the user who has them open.
+The files in ``static`` are served unchanged. The console reads and changes everything through the
+node's ordinary requests, with the rights of the logged-in user.
 """

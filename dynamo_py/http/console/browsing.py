@@ -1,8 +1,8 @@
-"""Pages of buckets and of keys.
+"""Paginated listings of buckets and keys for the console.
 
-The names of a page come from many partitions. A page is answered after a short while even if some
-partitions are left, and the browser asks for the rest. So the node does no work for a page that
-nobody looks at any more.
+One page of names is collected from many partitions. The node responds after a short time even if it
+has not read all of them, and the browser then asks for the rest. As a result, the node stops
+working on a page as soon as the user leaves it.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Any
 import trio
 
 from dynamo_py.errors import InvalidRequest
-from dynamo_py.http.console.requests import place_of
+from dynamo_py.http.console.requests import bucket_and_key
 from dynamo_py.http.protocol.exchange import HttpRequest, HttpResponse, json_response
 from dynamo_py.http.riak.names import key_of as key_bytes
 from dynamo_py.http.serving.descriptions import DOCUMENT
@@ -25,37 +25,39 @@ from dynamo_py.wire.client.values import Quorum, Scan, ScanPage
 from dynamo_py.wire.keys import bucket_prefix
 
 ANSWER_S = 0.15
-"""A page is answered after this time, with the names that were found by then."""
+"""Time after which the node responds with the names that it has found so far."""
 NAMES_MAX = 100
-"""How many names a page has."""
-AT_ONCE = 8
-"""How many partitions are asked for buckets at the same time."""
+"""Maximum number of names on one page."""
+PARTITIONS_IN_FLIGHT_MAX = 8
+"""Maximum number of partitions that are queried concurrently."""
 PARTITION_DIGITS_MAX = 9
 LISTINGS_MAX = 16
 LISTING_S = 20.0
-"""How many pages of buckets are kept, and for how long, to be completed or shown again."""
+"""How long a page of buckets is cached, so that later requests can complete or reuse it. The cache
+holds up to `LISTINGS_MAX` pages."""
 AFTER_BUCKET = b"\x01"
-"""A bucket's name with this behind it sorts after all routing keys of the bucket."""
+"""Appending this byte to a bucket's name gives a key that sorts after all of its routing keys."""
 
 
 class _Listing:
-    """One page of buckets, to which partitions are still being added."""
+    """One page of bucket names, which is built up from the replies of all partitions."""
 
     def __init__(self, prefix: bytes, start: bytes, partitions: int, now_s: float) -> None:
-        """``start`` is a routing key, after which the page begins."""
+        """The page starts after the routing key ``start``."""
         self.waiting = [(partition, max(start, prefix)) for partition in range(partitions)]
-        """What is left to be looked through: partitions, and from where on."""
-        self.began_s = now_s
-        self.patience_s = ANSWER_S
+        """The partitions that still have to be read, each with the key from which to continue."""
+        self.started_s = now_s
+        self.time_limit_s = ANSWER_S
         self._partitions = partitions
         self._prefix = prefix
         self._names: list[bytes] = []
-        """In order."""
+        """The bucket names found so far, sorted."""
         self._end: bytes | None = None
-        """The routing key at which the page ends; None while it has room."""
+        """The routing key at which the page ends, or None while the page is not full."""
 
     def add(self, partition: int, page: KeyCounts) -> None:
-        """Add buckets of one partition, and note whether more of it may belong to the page."""
+        """Merge one partition's buckets into the page, and queue the partition again if it may have
+        more buckets for this page."""
         new = {each.bucket.encode() for each in page.counts}
         names = sorted(new.union(self._names))
         self._names = [name for name in names if name.startswith(self._prefix)]
@@ -69,7 +71,10 @@ class _Listing:
             self.waiting.append((partition, start))
 
     def document(self) -> dict[str, Any]:
-        """The names so far; once the page is complete, ``next`` is where the next one begins."""
+        """Return the names found so far, as a JSON document.
+
+        Once the page is complete, ``next`` is the cursor for the following page, if there is one.
+        """
         return {
             "buckets": [name.decode() for name in self._names],
             "looked": 1 - len(self.waiting) / self._partitions,
@@ -78,7 +83,7 @@ class _Listing:
 
 
 class Browser(Resource):
-    """Lists buckets and keys through this node."""
+    """The console's routes that list buckets and keys."""
 
     tag = "console"
 
@@ -89,9 +94,9 @@ class Browser(Resource):
 
     @route("GET", "/console/data/buckets", {200: DOCUMENT}, query="prefix cursor")
     async def console_buckets(self, request: HttpRequest) -> HttpResponse:
-        """A page of buckets.
+        """List one page of buckets.
 
-        It is complete once ``looked`` is 1; until then the browser has to ask for it again.
+        The page is complete when ``looked`` is 1. Until then, the browser must repeat the request.
         """
         listing = self._listing(request)
 
@@ -108,41 +113,41 @@ class Browser(Resource):
                         listing.waiting.append(waiting)
 
         before = set(listing.waiting)
-        with trio.move_on_after(listing.patience_s):
-            await in_parallel(gather, AT_ONCE)
-        if before == set(listing.waiting):  # The node is under load: give it more time.
-            listing.patience_s *= 2
+        with trio.move_on_after(listing.time_limit_s):
+            await in_parallel(gather, PARTITIONS_IN_FLIGHT_MAX)
+        if before == set(listing.waiting):  # No progress, so allow the busy node more time.
+            listing.time_limit_s *= 2
         return json_response({"user": request.user, **listing.document()})
 
     def _listing(self, request: HttpRequest) -> _Listing:
         prefix, cursor = (request.query.get(name, "") for name in ("prefix", "cursor"))
         now_s, key = self._monotonic(), (request.user, prefix, cursor)
-        kept = self._listings.pop(key, None)
-        if kept is None or now_s - kept.began_s > LISTING_S:
+        listing = self._listings.pop(key, None)
+        if listing is None or now_s - listing.started_s > LISTING_S:
             partitions = self.node.view.ring.partitions
-            kept = _Listing(key_bytes(prefix), _from_hex(cursor), partitions, now_s)
+            listing = _Listing(key_bytes(prefix), _from_hex(cursor), partitions, now_s)
         while len(self._listings) >= LISTINGS_MAX:
             del self._listings[next(iter(self._listings))]
-        self._listings[key] = kept
-        return kept
+        self._listings[key] = listing
+        return listing
 
     @route("GET", "/console/data/keys", {200: DOCUMENT}, query="bucket prefix cursor")
     async def console_keys(self, request: HttpRequest) -> HttpResponse:
-        """A page of keys.
+        """List one page of keys.
 
-        They are in the order of the ring.
+        The keys are ordered by partition, following the ring.
         """
         bucket, prefix, cursor = (
             request.query.get(name, "") for name in ("bucket", "prefix", "cursor")
         )
         partitions = self.node.view.ring.partitions
         partition, start = _read_cursor(cursor)
-        begin = bucket_prefix(bucket) + key_bytes(prefix)
+        key_prefix = bucket_prefix(bucket) + key_bytes(prefix)
         found: list[bytes] = []
-        ends_s, at_once = self._monotonic() + ANSWER_S, 1
-        while partition < partitions and len(found) < NAMES_MAX and self._monotonic() < ends_s:
-            asked = range(partition, min(partition + at_once, partitions))
-            for page in await self._scan(request, asked, begin, start, NAMES_MAX - len(found)):
+        deadline_s, concurrency = self._monotonic() + ANSWER_S, 1
+        while partition < partitions and len(found) < NAMES_MAX and self._monotonic() < deadline_s:
+            asked = range(partition, min(partition + concurrency, partitions))
+            for page in await self._scan(request, asked, key_prefix, start, NAMES_MAX - len(found)):
                 found += page.keys
                 if page.next_start is not None:
                     start = page.next_start
@@ -150,19 +155,20 @@ class Browser(Resource):
                 partition, start = partition + 1, b""
                 if len(found) >= NAMES_MAX:
                     break
-            at_once = min(2 * at_once, AT_ONCE)  # Most partitions have few keys of the bucket.
+            # Most partitions hold only a few keys of the bucket.
+            concurrency = min(2 * concurrency, PARTITIONS_IN_FLIGHT_MAX)
         return json_response(
             {
-                "keys": [place_of(key)["key"] for key in found],
+                "keys": [bucket_and_key(key)["key"] for key in found],
                 "looked": partition / partitions,
                 "next": f"{partition}.{start.hex()}" if partition < partitions else None,
             }
         )
 
     async def _scan(
-        self, request: HttpRequest, partitions: range, begin: bytes, start: bytes, limit: int
+        self, request: HttpRequest, partitions: range, key_prefix: bytes, start: bytes, limit: int
     ) -> list[ScanPage]:
-        """A page of each partition's keys. In the first one it begins at ``start``."""
+        """Read one page of keys from each partition. ``start`` applies to the first one only."""
         pages: dict[int, ScanPage] = {}
         waiting = iter(partitions)
 
@@ -170,7 +176,7 @@ class Browser(Resource):
             partition = next(waiting)
             after = start if partition == partitions[0] else b""
             digest = self.node.view.client_digest
-            message = Scan(partition, begin, after, limit, Quorum(), digest)
+            message = Scan(partition, key_prefix, after, limit, Quorum(), digest)
             pages[partition] = await self.ask(request, message, ScanPage)
 
         await in_parallel(ask, len(partitions))

@@ -1,4 +1,4 @@
-"""The data of the first view: the summary, the members, what moves, and which copies differ."""
+"""The data for the console's cluster view: summary, members, transfers and replica differences."""
 
 from __future__ import annotations
 
@@ -41,21 +41,22 @@ from dynamo_py.wire.client.members import GetLoss, Loss
 
 STATUS_AGE_S = 1.0
 REST_AGE_S = 8.0
-"""Copies are compared every 10 s, and a large cluster has thousands of pairs."""
+"""How long slowly changing reports are cached. Replicas are compared only every 10 s, and a large
+cluster has thousands of replica pairs to report."""
 ROWS_MAX = 100
-"""Rows of a table; the page says how many more there are."""
+"""Maximum number of rows in a table. The page shows how many rows were omitted."""
 
 
 class ClusterPage(ConsolePage):
-    """The stats of the whole cluster."""
+    """The routes that supply the console's cluster view."""
 
     @route("GET", "/console/data/cluster", {200: DOCUMENT})
     async def console_cluster(self, request: HttpRequest) -> HttpResponse:
-        """The members and what they do."""
+        """Get the members of the cluster and their current activity."""
         return json_response({"user": request.user, **await self._document(request)})
 
     async def _document(self, request: HttpRequest) -> dict[str, Any]:
-        """All that the view shows, except the ring."""
+        """Return all data for the cluster view, except for the ring."""
         if not self.node.has_cluster:
             summary = starting(self.node.why_not_serving(), self.node.exposure)
             return {"name": self.node.config.name, "summary": _summary(summary)}
@@ -90,17 +91,21 @@ class ClusterPage(ConsolePage):
 
     @route("GET", "/console/data/ring", {200: DOCUMENT})
     async def console_ring(self, request: HttpRequest) -> HttpResponse:
-        """Who owns which token.
+        """Get the owner of each token on the ring.
 
-        It is the same as long as ``ring`` in the answer about the cluster is.
+        The result stays valid until the ``ring`` field of ``/console/data/cluster`` changes.
         """
         ring = await self.ask(request, GetRing(), Ring)
         names = [node.name for node in ring.nodes]
         return json_response({"ring": f"{ring.digest:x}", "nodes": names, "owners": ring.owners})
 
     async def _situation(self, request: HttpRequest) -> Situation:
-        """Ask only for what the status calls for: each answer costs all nodes some work."""
-        get = partial(self.ask_lately, request)
+        """Collect the reports that describe the cluster's state.
+
+        Each report causes work on every node, so hints and data loss are queried only if the status
+        shows that they are relevant.
+        """
+        get = partial(self.ask_cached, request)
         status = await get(GetStatus(), Status, age_s=STATUS_AGE_S)
         nodes = status.nodes
         hints, loss = NO_HINTS, NO_LOSS
@@ -144,31 +149,31 @@ def _grouped(
 
 
 def _moves(transfers: list[TransferFigures]) -> list[dict[str, Any]]:
-    """What each node copies to each other one, all partitions together."""
+    """Summarize the transfers for each pair of sending and receiving node, across partitions."""
     moves = []
-    for (giver, receiver), those in _grouped(transfers, lambda t: (t.giver, t.receiver)).items():
-        total = sum(max(each.bytes_total, each.bytes) for each in those)
-        done, rate = sum(each.bytes for each in those), sum(map(bytes_per_second, those))
+    for (giver, receiver), group in _grouped(transfers, lambda t: (t.giver, t.receiver)).items():
+        total = sum(max(each.bytes_total, each.bytes) for each in group)
+        done, rate = sum(each.bytes for each in group), sum(map(bytes_per_second, group))
         moves.append(
             {
                 "from": giver,
                 "to": receiver,
-                "partitions": len(those),
+                "partitions": len(group),
                 "bytes": done,
                 "bytes_total": total,
                 "rate": round(rate),
                 "left_s": (total - done) / rate if rate else None,
-                "problem": next((t.state for t in those if t.state not in _USUAL), ""),
+                "problem": next((t.state for t in group if t.state not in _HEALTHY_STATES), ""),
             }
         )
     return moves[:ROWS_MAX]
 
 
-_USUAL = ("copying", "copied")
+_HEALTHY_STATES = ("copying", "copied")
 
 
 def _sync(found: Sync) -> dict[str, Any]:
-    """How many pairs of copies are equal, and why the others are not known to be."""
+    """Count the replica pairs that are equal, and list why the others may differ."""
     problems = []
     open_pairs = [pair for pair in found.pairs if pair.problem]
     compared = [pair for pair in open_pairs if pair.problem != NOT_COMPARED]
@@ -182,7 +187,7 @@ def _sync(found: Sync) -> dict[str, Any]:
                 "problem": problem or f"{counted(differences, 'key')} differed",
                 "partitions": len(pairs),
                 "keys": differences,
-                # None if some were never equal since the start of the node that compares them.
+                # None if a pair has never been equal since the comparing node started.
                 "equal_s": max(known_ms) / 1000 if len(known_ms) == len(pairs) else None,
             }
         )
@@ -198,6 +203,9 @@ def _sync(found: Sync) -> dict[str, Any]:
 
 
 def _pair_problem(pair: PairSync) -> tuple[str, str, str]:
-    """The two nodes, and why their copies may differ; empty if only the number of keys is known."""
+    """Return the two nodes of a replica pair, and the reason why the replicas may differ.
+
+    The reason is empty if the report only gives the number of differing keys.
+    """
     is_count = pair.problem.startswith(f"{pair.differences} ")
     return pair.node, pair.peer, "" if is_count else pair.problem

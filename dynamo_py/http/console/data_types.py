@@ -1,4 +1,4 @@
-"""Counters, sets and maps as the page shows them, part by part, and the changes that it makes."""
+"""Converts counters, sets and maps for display in the console, and decodes the console's edits."""
 
 from __future__ import annotations
 
@@ -13,31 +13,31 @@ from dynamo_py.errors import InvalidRequest
 from dynamo_py.http.riak.operations import context_of, seen_in, text_of
 
 MEMBERS_MAX = 500
-"""Members of a set that are shown; the page says how many there are."""
+"""Maximum number of set members that are shown. The page also shows the total number."""
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder().decode
 
 
 class Step(msgspec.Struct, forbid_unknown_fields=True):
-    """One change of a counter, a set or a map. Whatever is not None is done."""
+    """One edit of a counter, set or map. Each operation that is not None is applied."""
 
     data_type: DataType
     context: str = ""
-    """As in the `document`, which the person has read: a removal takes no more than that."""
+    """The context from the `document` that the user saw. A removal affects only that data."""
     field: list[str] = []
-    """Names that lead to a field of a map; none for a counter or a set by itself."""
+    """The path of names to a map field. It is empty for a top-level counter or set."""
     amount: int | None = None
     add: str | None = None
     remove: str | None = None
-    """The ``id`` of a member."""
+    """The ``id`` of the set member to remove."""
     assign: str | None = None
     flag: bool | None = None
     drop: bool = False
-    """Whether the field is removed with all that it holds."""
+    """Whether to remove the field and all its contents."""
 
     def change(self) -> Operation:
-        """What a node is asked to do; raises `InvalidRequest`."""
+        """Convert this edit to an `Operation`. Raises `InvalidRequest` if the edit is invalid."""
         if not all(self.field) or (self.data_type == "map") != bool(self.field):
             raise InvalidRequest("a field of a map needs a name")
         name = WITHIN.join(self.field)
@@ -53,7 +53,10 @@ class Step(msgspec.Struct, forbid_unknown_fields=True):
 
 
 def document(state: TypeState, data_type: str) -> dict[str, Any]:
-    """The value with all of its parts. Without a state it is empty."""
+    """Return a counter, set or map as a JSON document for the console, including its context.
+
+    An empty ``state`` gives an empty value.
+    """
     return {**_parts(state, data_type), "context": context_of(state) if state.parts else ""}
 
 
@@ -62,9 +65,9 @@ def _parts(state: TypeState, data_type: str) -> dict[str, Any]:
         return _part(state, "", data_type)
     root = _part(state, "", "map")
     maps = {"": root["fields"]}
-    for path, types in sorted(state.types.items()):  # A map comes before its fields.
+    for path, types in sorted(state.types.items()):  # Sorting puts a map before its fields.
         parent, _, name = path.rpartition(WITHIN)
-        for each in sorted(types):  # Several if clients made the field at once.
+        for each in sorted(types):  # Concurrent writes can give a field several types.
             part = {"name": name, **_part(state, path, each)}
             maps[parent].append(part)
             if each == "map":
@@ -76,7 +79,7 @@ def _part(state: TypeState, path: str, data_type: str) -> dict[str, Any]:
     found: dict[str, Any] = {"type": data_type}
     match data_type:
         case "counter":
-            found["text"] = str(state.amount(path))  # Numbers in JavaScript have 53 bits.
+            found["text"] = str(state.amount(path))  # JavaScript numbers have only 53 bits.
         case "set":
             members = sorted((text_of(each), each) for each in state.members(path))
             found["total"] = len(members)

@@ -1,4 +1,4 @@
-"""The files of the page, as they are in ``static``."""
+"""Serves the console's files from the ``static`` folder, unchanged."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _TYPES = {
     "svg": "image/svg+xml",
 }
 _HEADERS = {
-    "Cache-Control": "no-cache",  # The browser asks each time whether the file is still the same.
+    "Cache-Control": "no-cache",  # Makes the browser revalidate the file on every use.
     "Content-Security-Policy": (
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self';"
         " connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
@@ -30,7 +30,7 @@ _HEADERS = {
 
 
 class StaticFiles(Resource):
-    """Serves the files."""
+    """The route that serves the console's static files."""
 
     tag = "console"
 
@@ -43,12 +43,12 @@ class StaticFiles(Resource):
         },
     )
     async def get_console_file(self, request: HttpRequest) -> HttpResponse:
-        """A file of the page."""
+        """Get a static file of the console."""
         return file_response(request.parameters["file"], request)
 
 
 def file_response(name: str, request: HttpRequest) -> HttpResponse:
-    """A file; raises `HttpError` 404 if there is none of this name."""
+    """Return the response for a static file. Raises `HttpError` 404 if it does not exist."""
     found = _files().get(name)
     if found is None:
         raise HttpError(404, "the console has no such file")
@@ -64,7 +64,7 @@ class _File(NamedTuple):
 
 @cache
 def _files() -> dict[str, _File]:
-    """The files by name."""
+    """Load all static files, and return them by name."""
     found = {}
     for file in files(__package__).joinpath("static").iterdir():
         if file.name.rpartition(".")[2] in _TYPES:

@@ -1,4 +1,4 @@
-"""Changes of the members: planned, shown with all that they would move, and then committed."""
+"""The console's routes for staging, previewing and committing membership changes."""
 
 from __future__ import annotations
 
@@ -26,29 +26,29 @@ from dynamo_py.wire.client.members import (
 from dynamo_py.wire.messages import Message
 
 ANSWER_S = 20.0
-"""How long an answer may take: the node asks all others first."""
+"""Timeout for these requests. It is long because the node first queries all other members."""
 
 
 class PlannedChange(msgspec.Struct, forbid_unknown_fields=True):
-    """A change of one member, as a person plans it."""
+    """A membership change that the user wants to stage."""
 
     kind: str
     """``join``, ``leave``, ``remove`` or ``replace``."""
     node: str
     other: str = ""
-    """The node that takes the place of a replaced one."""
+    """For ``replace``, the name of the replacement node."""
 
 
 class Members(Resource):
-    """Plans and commits changes through this node. Nothing is ever forced from here."""
+    """Stages and commits membership changes. The console never forces an unsafe change."""
 
     tag = "console"
 
     @route("GET", "/console/data/plan", {200: DOCUMENT})
     async def console_plan(self, request: HttpRequest) -> HttpResponse:
-        """What planned changes move.
+        """Get the data transfers that the staged membership changes would cause.
 
-        Or what a committed one has yet to move.
+        After a commit, this returns the transfers that are still outstanding.
         """
         plan = await self.ask(request, GetPlan(), Plan, timeout_s=ANSWER_S)
         found = msgspec.structs.asdict(plan)
@@ -57,26 +57,26 @@ class Members(Resource):
 
     @route("POST", "/console/data/stage", {200: DOCUMENT}, body=PlannedChange)
     async def console_stage(self, request: HttpRequest) -> HttpResponse:
-        """Plan a change of members."""
+        """Stage a membership change."""
         change = body_of(request, PlannedChange)
         message = ChangeMember(change.kind, change.node, change.other, is_staged=True)
         return await self._changed(request, message)
 
     @route("POST", "/console/data/commit", {200: DOCUMENT})
     async def console_commit(self, request: HttpRequest) -> HttpResponse:
-        """Begin the planned changes."""
+        """Commit the staged membership changes."""
         return await self._changed(request, CommitChanges())
 
     @route("POST", "/console/data/clear", {200: DOCUMENT})
     async def console_clear(self, request: HttpRequest) -> HttpResponse:
-        """Discard the planned changes."""
+        """Discard the staged membership changes."""
         return await self._changed(request, ClearChanges())
 
     @route("POST", "/console/data/drain", {200: DOCUMENT}, query="node")
     async def console_drain(self, request: HttpRequest) -> HttpResponse:
-        """Take a node out of service.
+        """Drain a node, which takes it out of service until it restarts.
 
-        Until it is restarted. Further calls return the progress.
+        Repeat the request to get the progress.
         """
         message = DrainNode(request.query.get("node", ""))
         drained = await self.ask(request, message, Drained, timeout_s=ANSWER_S)
@@ -85,9 +85,9 @@ class Members(Resource):
 
     @route("GET", "/console/data/loss", {200: DOCUMENT}, query="kind node")
     async def console_loss(self, request: HttpRequest) -> HttpResponse:
-        """What a change would lose.
+        """Estimate how much data a membership change could lose.
 
-        As shares of all keys; `Loss` explains them.
+        The results are fractions of all keys. See `Loss` for their meanings.
         """
         loss = Loss([], 1, 0, 0, 0)
         if request.query.get("kind") in (REMOVE, REPLACE):
@@ -101,7 +101,10 @@ class Members(Resource):
 
 
 def _moves(plan: Plan) -> list[dict[str, Any]]:
-    """The tokens that go from one node to another, and their size; None where it is not known."""
+    """Sum the tokens and bytes that the plan moves, for each pair of sending and receiving node.
+
+    The number of bytes is None if the size of any of those tokens is unknown.
+    """
     moves: dict[tuple[str, str], dict[str, Any]] = {}
     for move in plan.moves:
         pair = (move.giver, move.receiver)

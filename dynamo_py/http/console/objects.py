@@ -1,4 +1,4 @@
-"""One key: its siblings side by side, what each node has of it, and how it is changed."""
+"""The console's routes for a single key: show its siblings and replicas, and edit its value."""
 
 from __future__ import annotations
 
@@ -41,39 +41,37 @@ from dynamo_py.wire.client.values import Fetched, Stored
 from dynamo_py.wire.keys import split_routing_key
 
 TEXT_BYTES_MAX = 256 * 1024
-"""The page shows only the beginning of a longer value, and cannot change it."""
+"""Maximum size of an editable value. The console shows only the start of a larger value."""
 HEX_BYTES_MAX = 4096
 
 
 class ObjectEdit(msgspec.Struct, forbid_unknown_fields=True):
-    """A value that replaces the siblings which the page has shown."""
+    """An edit that replaces the siblings that the console displayed."""
 
     context: str
-    """The context from the document that the page has shown."""
+    """The causal context that the console received with those siblings."""
     text: str | None = None
-    """The new value; None: that of the sibling ``like``, unchanged."""
+    """The new value as text, or None to keep the value of the sibling that ``like`` names."""
     like: str = ""
-    """The dot of a sibling whose content type and other fields the new value takes over."""
+    """The dot (unique id) of a sibling whose content type and other fields the new value
+    inherits."""
 
 
 class ObjectPage(Resource):
-    """Reads and changes single keys through this node.
+    """The console's routes that read and change individual keys.
 
-    Names of buckets and keys come as parameters: in a path, a browser would take a key with the
-    name ``..`` for the folder above.
+    Bucket and key names are passed as query parameters, because a browser would treat a key named
+    ``..`` in a path as the parent folder.
     """
 
     tag = "console"
 
     @route("GET", "/console/data/object", {200: DOCUMENT}, query="bucket key")
     async def console_object(self, request: HttpRequest) -> HttpResponse:
-        """A key with its siblings.
-
-        Tombstones are included.
-        """
+        """Get all siblings of a key, including tombstones."""
         key = self._key(request)
         found = await self.get(request, key)
-        # In a thread: large values take some milliseconds to be read and written out.
+        # Use a thread, because decoding and formatting a large value takes several milliseconds.
         document = partial(self._document, key, found)
         return json_response(await self.node.environment.offload(document))
 
@@ -83,7 +81,7 @@ class ObjectPage(Resource):
         bucket, key = split_routing_key(routing)
         codec, resolver = self._codec(routing), self._properties(routing).resolver
         winner = record.winner(found.now_ms) if resolver == LAST_WRITE_WINS else None
-        # Counters, sets and maps that were changed at once are one value: the latest stands for it.
+        # Concurrent siblings of a counter, set or map form one value, so show only the newest.
         latest = {data_type_of(each) or each.dot: each for each in _in_order(values)}
         hidden = {each.dot for each in values} - {each.dot for each in latest.values()}
         return {
@@ -100,27 +98,27 @@ class ObjectPage(Resource):
             "replied": found.replied,
             "degraded": found.degraded,
             "path": path_of(bucket, key),
-            "new": [] if values else self._may_begin(routing, bucket),
+            "new": [] if values else self._creatable_types(routing, bucket),
         }
 
-    def _may_begin(self, routing: bytes, bucket: str) -> list[dict[str, Any]]:
-        """The data types that a key without a value can get, each as an empty value."""
+    def _creatable_types(self, routing: bytes, bucket: str) -> list[dict[str, Any]]:
+        """Return an empty value of each data type that can be created under this unused key."""
         if is_last_write_wins(self._properties(routing)):
             return []
-        only = self._only_type(bucket)
-        names = [IN_STORE[only]] if only else DATA_TYPES
+        required = self._required_type(bucket)
+        names = [IN_STORE[required]] if required else DATA_TYPES
         return [data_types.document(TypeState(), name) for name in names]
 
-    def _only_type(self, bucket: str) -> str | None:
-        """The data type that the bucket's type prescribes."""
+    def _required_type(self, bucket: str) -> str | None:
+        """Return the data type that the bucket's type requires, or None if it requires none."""
         bucket_type, found, _ = bucket.partition("/")
         return data_type_in(self.node.view.buckets, bucket_type) if found else None
 
     @route("PUT", "/console/data/object", {200: DOCUMENT}, query="bucket key", body=ObjectEdit)
     async def console_put(self, request: HttpRequest) -> HttpResponse:
-        """Store in place of siblings.
+        """Store a value that replaces the displayed siblings.
 
-        A text is written as the bucket's codec writes it.
+        The text is encoded with the bucket's codec.
         """
         key, edit = self._key(request), body_of(request, ObjectEdit)
         value, fields = None, {}
@@ -137,13 +135,15 @@ class ObjectPage(Resource):
             value = await self.node.environment.offload(encode)
         if value is None:
             raise InvalidRequest("there is nothing to store: send a text, or name a value")
-        return _done(await self.put(request, key, value, _seen(edit), fields=fields))
+        return _stored_response(
+            await self.put(request, key, value, _context_of(edit), fields=fields)
+        )
 
     @route("POST", "/console/data/delete", {200: DOCUMENT}, query="bucket key", body=ObjectEdit)
     async def console_delete(self, request: HttpRequest) -> HttpResponse:
-        """Delete what was seen."""
+        """Delete the displayed siblings of a key."""
         key, edit = self._key(request), body_of(request, ObjectEdit)
-        return _done(await self.put(request, key, None, _seen(edit)))
+        return _stored_response(await self.put(request, key, None, _context_of(edit)))
 
     @route(
         "POST", "/console/data/change", {200: DOCUMENT}, query="bucket key", body=data_types.Step
@@ -151,29 +151,30 @@ class ObjectPage(Resource):
     async def console_change(self, request: HttpRequest) -> HttpResponse:
         """Change a counter, set or map."""
         key, step = self._key(request), body_of(request, data_types.Step)
-        if step.remove is not None and self._only_type(split_routing_key(key)[0]) == "gset":
+        if step.remove is not None and self._required_type(split_routing_key(key)[0]) == "gset":
             raise InvalidRequest("nothing can be removed from a set of this bucket type")
         change = encode_change(step.change())
-        return _done(await self.put(request, key, change, data_type=step.data_type))
+        return _stored_response(await self.put(request, key, change, data_type=step.data_type))
 
     @route("GET", "/console/data/explain", {200: DOCUMENT}, query="bucket key")
     async def console_explain(self, request: HttpRequest) -> HttpResponse:
-        """Where a key lives.
+        """Show where a key is stored.
 
-        Which nodes should have it, which have it, and what differs.
+        The response lists the nodes that should hold the key, the nodes that do, and how their
+        replicas differ.
         """
         found = await self.ask(request, Explain(self._key(request)), Explanation)
         return json_response(
             {
                 **msgspec.structs.asdict(found),
-                "position": f"{found.position:016x}",  # Numbers in JavaScript have 53 bits.
+                "position": f"{found.position:016x}",  # JavaScript numbers have only 53 bits.
                 "verdict": verdict(found),
                 "holdings": [msgspec.structs.asdict(holding) for holding in found.holdings],
             }
         )
 
     def _key(self, request: HttpRequest) -> bytes:
-        """The routing key of a request, whose user may do with it what is asked for."""
+        """Return the request's routing key, after checking that the user may access it."""
         key = routing_key_of(request.query.get("bucket", ""), request.query.get("key", ""))
         check_key(key, self.node, request)
         return key
@@ -186,25 +187,25 @@ class ObjectPage(Resource):
         return codec_named(name) if name else RAW
 
 
-def _seen(edit: ObjectEdit) -> bytes:
-    """The context that came with what the page has shown."""
+def _context_of(edit: ObjectEdit) -> bytes:
+    """Decode the causal context of the siblings that the console displayed."""
     try:
         return base64.b64decode(edit.context, validate=True)
     except ValueError:
         raise InvalidRequest("not a context: pass the one that came with the key") from None
 
 
-def _done(stored: Stored) -> HttpResponse:
-    """What the page says of a write."""
+def _stored_response(stored: Stored) -> HttpResponse:
+    """Return the response that reports a successful write to the console."""
     hinted = [pair._asdict() for pair in stored.hinted]
     return json_response({"acked": stored.acked, "hinted": hinted, "siblings": stored.siblings})
 
 
 def verdict(found: Explanation) -> str:
-    """Whether each node has the copy of a key that it should have, in one sentence."""
-    copies = [holding for holding in found.holdings if holding.role == "primary"]
-    known = [each for each in copies if each.answer in ("record", "hint", "nothing")]
-    silent = [each.node for each in copies if each not in known]
+    """Summarize in one sentence whether all primaries of a key hold the same version of it."""
+    primaries = [holding for holding in found.holdings if holding.role == "primary"]
+    known = [each for each in primaries if each.answer in ("record", "hint", "nothing")]
+    silent = [each.node for each in primaries if each not in known]
     hinted = sorted({name for each in found.holdings for name in each.hinted_for})
     versions = Counter(frozenset(each.dots) for each in known).most_common()
     parts = []
@@ -243,7 +244,7 @@ def _in_order(siblings: Iterable[Sibling]) -> list[Sibling]:
 
 def _sibling(each: Sibling, now_ms: int, codec: Codec, values: Sequence[Sibling]) -> dict[str, Any]:
     fields = dict(each.fields) if isinstance(each, SiblingWithFields) else {}
-    text, form = _shown(each, fields, codec)
+    text, form = _displayed(each, fields, codec)
     if form != "deleted" and not each.is_value_at(now_ms):
         form = "expired"
     return {
@@ -260,8 +261,11 @@ def _sibling(each: Sibling, now_ms: int, codec: Codec, values: Sequence[Sibling]
     }
 
 
-def _shown(each: Sibling, fields: dict[str, bytes], codec: Codec) -> tuple[str, str]:
-    """A value as text, and its form. Only the form ``text`` can be edited."""
+def _displayed(each: Sibling, fields: dict[str, bytes], codec: Codec) -> tuple[str, str]:
+    """Return a sibling's value as text, and the name of its display form.
+
+    Only values in the form ``text`` can be edited.
+    """
     data = each.value
     if data is None:
         return "", "deleted"
@@ -273,7 +277,7 @@ def _shown(each: Sibling, fields: dict[str, bytes], codec: Codec) -> tuple[str, 
         try:
             return _decoded(data, codec)
         except InvalidRequest:
-            pass  # It was written with another codec.
+            pass  # The value was written with a different codec.
     try:
         if CONTENT_ENCODING not in fields:
             return data.decode(), "text"
@@ -283,7 +287,10 @@ def _shown(each: Sibling, fields: dict[str, bytes], codec: Codec) -> tuple[str, 
 
 
 def _decoded(data: bytes, codec: Codec) -> tuple[str, str]:
-    """A value as JSON. CBOR values that JSON cannot hold can be shown, but not edited."""
+    """Decode a value, and return it as JSON text with the name of its display form.
+
+    A CBOR value that JSON cannot represent exactly can be displayed, but not edited.
+    """
     value = codec.decode(data)
     text = _pretty(value)
     is_the_same = codec.encode(json.loads(text)) == codec.encode(value)
@@ -291,7 +298,10 @@ def _decoded(data: bytes, codec: Codec) -> tuple[str, str]:
 
 
 def _encoded(text: str, codec: Codec) -> bytes:
-    """The bytes of an edited text; raises `InvalidRequest` where the codec could not read it."""
+    """Encode edited text with the bucket's codec.
+
+    Unless the codec is raw, the text must be JSON. Otherwise this raises `InvalidRequest`.
+    """
     if codec is RAW:
         return text.encode()
     try:
@@ -306,7 +316,10 @@ _pretty: Callable[[Any], str] = partial(json.dumps, indent=2, ensure_ascii=False
 
 
 def _merged(values: Sequence[Sibling], codec: Codec, resolver: str) -> str | None:
-    """The siblings merged by the bucket's resolver, or by a union; None if that cannot be done."""
+    """Merge the siblings with the bucket's resolver (by default, a union), and return the text.
+
+    Returns None if there is nothing to merge, or if the siblings cannot be merged.
+    """
     if len(values) < 2 or any(data_type_of(each) for each in values):
         return None
     try:

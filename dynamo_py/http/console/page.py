@@ -1,4 +1,4 @@
-"""Keeps the node's answers for a moment, so that several open pages cost no more than one."""
+"""Briefly caches the node's replies, so that several open console tabs cost no more than one."""
 
 from __future__ import annotations
 
@@ -10,29 +10,29 @@ from dynamo_py.http.serving.resource import Resource
 from dynamo_py.http.serving.server import HttpServer
 from dynamo_py.wire.messages import Message
 
-KEPT_MAX = 64
+CACHED_MAX = 64
 
 M = TypeVar("M", bound=Message)
 
 
 class ConsolePage(Resource):
-    """A page that asks the same again and again, for each user by itself."""
+    """Base class for console views that poll the node. Replies are cached separately per user."""
 
     tag = "console"
 
     def __init__(self, node: NodeApi, server: HttpServer) -> None:
         super().__init__(node, server)
-        self._kept: dict[tuple[str | None, str], tuple[float, Message]] = {}
+        self._cache: dict[tuple[str | None, str], tuple[float, Message]] = {}
 
-    async def ask_lately(
+    async def ask_cached(
         self, request: HttpRequest, message: Message, kind: type[M], *, age_s: float
     ) -> M:
-        """As `ask`; the answer may be ``age_s`` old."""
+        """Like `ask`, but may return a cached reply that is up to ``age_s`` seconds old."""
         key, now_s = (request.user, repr(message)), self.node.environment.clock.monotonic()
-        at_s, answer = self._kept.pop(key, (0.0, None))
+        at_s, answer = self._cache.pop(key, (0.0, None))
         if not isinstance(answer, kind) or now_s - at_s >= age_s:
             at_s, answer = now_s, await self.ask(request, message, kind)
-        while len(self._kept) >= KEPT_MAX:
-            del self._kept[next(iter(self._kept))]
-        self._kept[key] = at_s, answer
+        while len(self._cache) >= CACHED_MAX:
+            del self._cache[next(iter(self._cache))]
+        self._cache[key] = at_s, answer
         return answer

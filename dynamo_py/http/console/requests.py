@@ -1,4 +1,4 @@
-"""The data of the second view: rates, latencies and errors of clients' requests."""
+"""The data for the console's requests view: rates, latencies and errors of client requests."""
 
 from __future__ import annotations
 
@@ -27,17 +27,17 @@ PERCENTILES = (50, 95, 99)
 
 
 class RequestsPage(ConsolePage):
-    """Requests, errors, and the keys that stand out."""
+    """The route that reports request stats, errors, and unusually busy or large keys."""
 
     @route("GET", "/console/data/requests", {200: DOCUMENT})
     async def console_requests(self, request: HttpRequest) -> HttpResponse:
-        """Requests and their latencies."""
-        found = await self.ask_lately(request, GetActivity(), Activity, age_s=AGE_S)
+        """Get the rates, latencies and errors of client requests."""
+        found = await self.ask_cached(request, GetActivity(), Activity, age_s=AGE_S)
         return json_response(_document(found))
 
 
 def _document(found: Activity) -> dict[str, Any]:
-    """The stats of all nodes together and of each one."""
+    """Return the request stats as a JSON document, both in total and for each node."""
     nodes = found.nodes
     return {
         "all": _stats_of(nodes),
@@ -52,7 +52,7 @@ def _document(found: Activity) -> dict[str, Any]:
             {
                 "node": node,
                 "what": each.what,
-                **place_of(each.key),
+                **bucket_and_key(each.key),
                 "age_ms": each.age_ms,
                 "us": took_us(each),
                 "stages": each.stages,
@@ -78,7 +78,10 @@ def _stats_of(nodes: Sequence[NodeActivity]) -> dict[str, Any]:
 
 
 def _errors(nodes: Sequence[NodeActivity]) -> list[dict[str, Any]]:
-    """The errors of each kind since the nodes' start, with the last one; the latest first."""
+    """Return the count and latest example of each kind of error since the nodes started.
+
+    The kind that occurred most recently comes first.
+    """
     found = [(error.age_ms, node.node, error) for node in nodes for error in node.errors]
     kinds: dict[str, dict[str, Any]] = {}
     for age_ms, node, error in sorted(found):
@@ -88,10 +91,13 @@ def _errors(nodes: Sequence[NodeActivity]) -> list[dict[str, Any]]:
 
 
 def _keys(found: Iterable[tuple[bytes, float]]) -> list[dict[str, Any]]:
-    return [{**place_of(key), "figure": figure} for key, figure in found]
+    return [{**bucket_and_key(key), "figure": figure} for key, figure in found]
 
 
-def place_of(routing: bytes) -> dict[str, str]:
-    """The bucket, and the key percent-encoded: keys may be any bytes."""
+def bucket_and_key(routing: bytes) -> dict[str, str]:
+    """Split a routing key into its bucket and key for display.
+
+    The key is percent-encoded, because it may contain arbitrary bytes.
+    """
     bucket, _, key = routing.partition(SEPARATOR)
     return {"bucket": bucket.decode(errors="replace"), "key": quote(key, safe="")}

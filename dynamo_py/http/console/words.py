@@ -1,4 +1,4 @@
-"""Amounts in words, for the sentences of the console."""
+"""Formats sizes, durations, counts and lists for the console's messages."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ from collections.abc import Sequence
 
 _UNITS = ("B", "KiB", "MiB", "GiB", "TiB")
 NAMED_MAX = 3
-"""Names that a sentence lists; it counts the others."""
+"""Maximum number of names that a message lists. Further names are only counted."""
 
 
 def size(size_bytes: float) -> str:
-    """``1.5 KiB``: bytes in the largest unit that gives at least 1."""
+    """Format a size in the largest unit that gives at least 1, such as ``1.5 KiB``."""
     amount, unit = float(size_bytes), _UNITS[0]
     for larger in _UNITS[1:]:
         if amount < 1024:
@@ -20,7 +20,7 @@ def size(size_bytes: float) -> str:
 
 
 def span(seconds: float) -> str:
-    """``4 min``: a duration in its largest unit."""
+    """Format a duration in the largest suitable unit, such as ``4 min``."""
     for unit, length_s in (("d", 86_400), ("h", 3600), ("min", 60)):
         if seconds >= 1.5 * length_s or (seconds >= length_s and unit != "d"):
             return f"{round(seconds / length_s)} {unit}"
@@ -28,12 +28,12 @@ def span(seconds: float) -> str:
 
 
 def counted(count: int, noun: str, plural: str = "") -> str:
-    """``1 write``, ``2,000 writes``."""
+    """Format a count with its noun, such as ``1 write`` or ``2,000 writes``."""
     return f"{count:,} {noun if count == 1 else plural or noun + 's'}"
 
 
 def listed(names: Sequence[str]) -> str:
-    """``n1``, ``n1 and n2``, ``n1, n2, n3 and 4 more``."""
+    """Format a list of names, such as ``n1``, ``n1 and n2`` or ``n1, n2, n3 and 4 more``."""
     shown = list(names[:NAMED_MAX])
     if len(names) > NAMED_MAX:
         return f"{', '.join(shown)} and {len(names) - NAMED_MAX} more"
@@ -41,7 +41,10 @@ def listed(names: Sequence[str]) -> str:
 
 
 def share(part: int, whole: int) -> str:
-    """``12 %``; at least 1 %, and less than 100 % unless it is all."""
+    """Format a fraction as a percentage, such as ``12 %``.
+
+    The result is at least 1 %, and is 100 % only if ``part`` covers all of ``whole``.
+    """
     if part >= whole:
         return "100 %"
     return f"{min(99, max(1, round(100 * part / whole)))} %"

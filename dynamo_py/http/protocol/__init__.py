@@ -1,1 +1,1 @@
-"""HTTP/1.1: parsing requests and writing responses on one connection."""
+"""The HTTP/1.1 protocol: parses requests and writes responses on one connection."""

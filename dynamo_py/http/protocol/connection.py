@@ -1,16 +1,16 @@
-"""One connection of an HTTP client: requests come in, and are answered in their order.
+"""One HTTP client connection, which receives requests and responds to them in order.
 
-What happens to a request:
+A request passes through these steps:
 
-1. The event loop gives the received bytes to `receive`, and `RequestParser` cuts the requests out.
-2. `_serve_waiting` hands one of them to ``serve``, a plain call that must not block. The next one
-   has to wait until this one is answered, so that answers keep the order of the requests.
-3. `respond`, called then or later, queues the response. `_flush` sends it once all that has arrived
-   was handled.
+1. The event loop passes received bytes to `receive`, and `RequestParser` splits them into requests.
+2. `_serve_waiting` passes one request to the ``serve`` callback, which must not block. The next
+   request waits until this one has been answered, so responses keep the order of the requests.
+3. The handler calls `respond`, immediately or later, which queues the response. `_flush` sends the
+   queue after all received data has been processed.
 
-No task is woken for any of this. Only what the connection does not take at once is left to one:
-`write_rest`. A client that sends requests and reads no answers is not read any further
-(`PIPELINED_MAX`), so it holds little more than one answer here.
+None of these steps wakes a trio task. A task (`write_rest`) is started only for data that the
+socket does not accept immediately. If a client sends requests without reading the responses, the
+connection stops reading (see `PIPELINED_MAX`), so it buffers little more than one response.
 """
 
 from __future__ import annotations
@@ -35,43 +35,49 @@ from dynamo_py.wire.messages import Message
 
 READ_BYTES = 64 * 1024
 PIPELINED_MAX = 16
-"""How many requests may wait for the answer to an earlier one before no more is read."""
+"""Maximum number of pipelined requests that may be queued before reading is paused."""
 IDLE_S = 300.0
-"""How long a connection may be open without a request. Load balancers keep theirs for a minute."""
+"""How long a connection may stay open without a request. This is longer than the minute for which
+load balancers keep their idle connections."""
 UNAUTHENTICATED_S = 9.0
-"""The same before the first request, and where the last one was refused for lack of a login."""
+"""The shorter idle timeout that applies before the first request, and after a 401 response."""
 HEAD_S = 10.0
-"""How long the head of a request may take."""
+"""How long a client may take to send the request line and headers."""
 BODY_BYTES_PER_S = 16 * 1024
-"""How fast the body must arrive after `HEAD_S`, on average."""
+"""Minimum average upload speed of a body, after a grace period of `HEAD_S`."""
 WRITTEN_BYTES = 64 * 1024
 WRITE_S = 30.0
-"""How long a client may take to read `WRITTEN_BYTES`."""
+"""How long a client may take to read `WRITTEN_BYTES` of a response."""
 SLOW_S = 0.5
-"""A request that takes longer, from its last byte to its answer, is logged."""
-ROOM_S = 60.0
-"""How long a client may wait until there is room for its large value."""
+"""A request is logged as slow if more time than this passes between its last byte and the
+response."""
+QUOTA_WAIT_S = 60.0
+"""How long a request with a large body may wait for upload quota."""
 TRICKLE_S = 0.5
-"""A request that takes longer, and comes in small pieces, is read once it may be whole, or once
-`TRICKLE_BYTES` have gathered. Each piece wakes the event loop: for a thousand clients that send a
-byte a second that would take an eighth of a core."""
+"""A request that is still arriving in small pieces after this time is treated as trickling.
+
+A trickling request is read only when it may be complete, or when `TRICKLE_BYTES` have accumulated.
+Otherwise every piece would wake the event loop, and a thousand clients that each send one byte per
+second would use an eighth of a core.
+"""
 TRICKLE_BYTES = 64
-TRICKLE_LOOK_S = 3.0
-"""How often a slow request is looked at, in case it is whole."""
+TRICKLE_CHECK_S = 3.0
+"""Interval at which a trickling request is checked for being complete."""
 LINGER_S = 2.0
-"""How long what arrives is ignored after a refusal, unless the client closes the connection. One
-that is closed here with unread bytes would be reset, and the client might never see why."""
+"""How long to keep discarding input after rejecting a request, unless the client closes the
+connection first. Closing a socket with unread data resets the connection, so the client might never
+see the error response."""
 
 
 class Paused(Exception):
-    """Raised by `HttpConnection.receive` to have reading paused until `HttpConnection.resumed`."""
+    """Raised by `HttpConnection.receive` to pause reading until `HttpConnection.resumed` is set."""
 
 
 class HttpConnection:
-    """Lives until `close`, which ``on_close`` reports once."""
+    """The state of one HTTP connection. It lasts until `close`, which calls ``on_close`` once."""
 
     sweep_at_s = 0.0
-    """Before this moment `sweep` would find nothing to do."""
+    """The earliest monotonic time at which `sweep` could have something to do."""
 
     def __init__(
         self,
@@ -81,16 +87,16 @@ class HttpConnection:
         clock: Clock,
         start: Callable[..., Any],
         on_close: Callable[[], None],
-        room: Callable[[], UploadQuota | None],
+        upload_quota: Callable[[], UploadQuota | None],
     ) -> None:
-        """``start`` starts a task, as `trio.Nursery.start_soon`; ``room`` is for large bodies."""
+        """``start`` starts a task. ``upload_quota`` returns the quota for large bodies, if any."""
         self.connection = connection
         self.resumed = Signal()
         self.is_closed = False
         self.login: tuple[str, Login | None] = "", None
-        """The last ``Authorization`` header, and the login that it led to."""
+        """The most recent ``Authorization`` header, and the login that resulted from it."""
         self.answered = 0
-        """How many requests were answered."""
+        """Number of requests answered on this connection."""
         self._serve = serve
         self._monotonic = clock.monotonic
         self._wall_ms = clock.wall_ms
@@ -100,105 +106,108 @@ class HttpConnection:
         self._parser = RequestParser(connection.remote)
         self._waiting: deque[ParsedRequest | HttpError] = deque()
         self._current: ParsedRequest | None = None
-        """The request that is being answered."""
+        """The request that is currently being handled."""
         self._is_serving = False
-        """Whether `_serve_waiting` runs."""
+        """Whether `_serve_waiting` is running."""
         self._is_full = False
-        """Whether too many requests wait."""
+        """Whether too many pipelined requests are queued."""
         self._is_paused = False
-        """Whether nothing is read until `resumed`."""
-        self._room = room
-        self._asks_room = False
-        """Whether room was asked for, for the body that is arriving."""
-        self._waits_for_room = False
-        self._room_bytes = 0
-        """The room that the present request uses."""
+        """Whether reading is paused until `resumed` is set."""
+        self._upload_quota = upload_quota
+        self._is_quota_requested = False
+        """Whether upload quota has been requested for the body that is arriving."""
+        self._waits_for_quota = False
+        self._quota_bytes = 0
+        """The upload quota that the current request holds."""
         self._idle_s = UNAUTHENTICATED_S
         self._has_client_ended = False
-        """Whether the client sends no more."""
+        """Whether the client has closed its sending side."""
         self._is_ending = False
-        """Whether the connection is closed once everything is sent."""
+        """Whether to close the connection once all queued data has been sent."""
         self._streaming: trio.CancelScope | None = None
-        """Cancels the response that is being sent in pieces, if there is one."""
+        """The cancel scope of the response that is being streamed, if any."""
         self._outbound: deque[bytes | memoryview] = deque()
         self._outbound_bytes = 0
         self._is_scheduled = False
-        """Whether `_flush` will be called."""
+        """Whether a call of `_flush` is scheduled."""
         self._is_writing = False
-        """Whether `write_rest` sends, and `_flush` does nothing."""
+        """Whether `write_rest` is sending. `_flush` does nothing during that time."""
         self._written = Signal()
         """Set when `write_rest` has sent everything."""
         self._since_s = clock.monotonic()
-        """Since when the client has sent no request, or has been sending the present one."""
-        self._is_slow = False
-        """Whether the connection gathers what arrives."""
+        """When the connection became idle, or when the current request started to arrive."""
+        self._is_trickling = False
+        """Whether the socket accumulates data before a read, because of `TRICKLE_S`."""
         self._closes_at_s: float | None = None
 
     @property
     def held_bytes(self) -> int:
-        """How many bytes wait here: a request that has begun to arrive, and what is to be sent."""
+        """Number of bytes buffered for an incomplete request and for unsent responses."""
         return self._parser.held_bytes + self._outbound_bytes
 
     @property
     def lost(self) -> object:
-        """None while the connection lives."""
+        """None while the connection is open, and True once it is closed."""
         return self.is_closed or None
 
     @property
     def is_idle(self) -> bool:
-        """Whether no request is being answered."""
+        """Whether no request is queued or being handled, and no response is waiting to be sent."""
         return self._current is None and not self._waiting and not self._outbound
 
     @property
     def is_streaming(self) -> bool:
-        """Whether a response that comes in pieces has begun."""
+        """Whether a streamed response is in progress."""
         return self._streaming is not None
 
     # --- requests ---------------------------------------------------------------------------------
 
     def receive(self, data: bytes | memoryview) -> None:
-        """Take what has arrived; raises `Paused` once all of it was taken."""
+        """Process received bytes, and start serving the requests that they complete.
+
+        Raises `Paused` if the caller must stop reading. All of ``data`` is consumed even then.
+        """
         parser = self._parser
         was_between = parser.stage is Stage.BETWEEN
         found = parser.feed(data)
         if found or was_between:
             self._since_s = self._monotonic()
-            if self._is_slow:
-                self._is_slow = False
+            if self._is_trickling:
+                self._is_trickling = False
                 self.connection.gather(1)
         elif len(data) < TRICKLE_BYTES and self._closes_at_s is None:
             now_s = self._monotonic()
             if now_s - self._since_s > TRICKLE_S:
-                self._is_slow = True
+                self._is_trickling = True
                 self.connection.gather(min(parser.missing_bytes or TRICKLE_BYTES, TRICKLE_BYTES))
-                self.sweep_at_s = min(self.sweep_at_s, now_s + TRICKLE_LOOK_S)
+                self.sweep_at_s = min(self.sweep_at_s, now_s + TRICKLE_CHECK_S)
         self._waiting += found
-        if parser.stage is Stage.BODY and not self._asks_room:
-            self._ask_room(parser.body_bytes)
+        if parser.stage is Stage.BODY and not self._is_quota_requested:
+            self._request_quota(parser.body_bytes)
         self._serve_waiting()
         self._is_full = len(self._waiting) > PIPELINED_MAX
-        if self._is_full or self._waits_for_room:
+        if self._is_full or self._waits_for_quota:
             self._is_paused = True
             raise Paused
 
-    def _ask_room(self, size_bytes: int) -> None:
-        """Read no more of a large body until there is room for it."""
-        room = self._room() if size_bytes >= LARGE_VALUE_BYTES else None
-        if room is not None:
-            self._asks_room = self._waits_for_room = True
-            room.ask(self, size_bytes, self._monotonic() + ROOM_S, self._on_room)
+    def _request_quota(self, size_bytes: int) -> None:
+        """If the body is large, request upload quota and stop reading until it is granted."""
+        upload_quota = self._upload_quota() if size_bytes >= LARGE_VALUE_BYTES else None
+        if upload_quota is not None:
+            self._is_quota_requested = self._waits_for_quota = True
+            upload_quota.ask(self, size_bytes, self._monotonic() + QUOTA_WAIT_S, self._on_quota)
 
-    def _on_room(self, reply: Message | DynamoError) -> None:
-        self._waits_for_room = False
+    def _on_quota(self, reply: Message | DynamoError) -> None:
+        self._waits_for_quota = False
         self._since_s = self._monotonic()
         if isinstance(reply, DynamoError):
             self._waiting.append(HttpError(503, reply.message, {"Retry-After": "1"}))
         self._serve_waiting()
-        self._read_on()
+        self._resume_reading()
 
     def _serve_waiting(self) -> None:
-        """Begin with the next request, unless one is being answered."""
-        if self._is_serving:  # `respond` was called below: the loop goes on by itself.
+        """Start the next queued request, unless a request is still being handled."""
+        if self._is_serving:  # Re-entered through `respond`. The outer call's loop continues.
             return
         self._is_serving = True
         while self._waiting and self._current is None and not (self._is_writing or self._is_ending):
@@ -208,29 +217,29 @@ class HttpConnection:
             else:
                 self._current = received
                 if len(received.request.body) >= LARGE_VALUE_BYTES:
-                    self._take_room()
+                    self._take_quota()
                 self._serve(self, received.request)
         self._is_serving = False
-        is_free = self._current is None and not (self._waiting or self._waits_for_room)
+        is_free = self._current is None and not (self._waiting or self._waits_for_quota)
         if self._parser.is_continue_awaited and is_free:
             self._parser.is_continue_awaited = False
             self._send(CONTINUE)
         if self._is_full and len(self._waiting) <= PIPELINED_MAX // 2:
             self._is_full = False
-            self._read_on()
+            self._resume_reading()
 
-    def _read_on(self) -> None:
-        if self._is_paused and not (self._is_full or self._waits_for_room):
+    def _resume_reading(self) -> None:
+        if self._is_paused and not (self._is_full or self._waits_for_quota):
             self._is_paused = False
             self.resumed.set()
 
-    def _take_room(self) -> None:
-        self._asks_room = False
-        if (room := self._room()) is not None:
-            self._room_bytes = room.take(self)
+    def _take_quota(self) -> None:
+        self._is_quota_requested = False
+        if (upload_quota := self._upload_quota()) is not None:
+            self._quota_bytes = upload_quota.take(self)
 
     def _refuse(self, error: HttpError) -> None:
-        """Answer what cannot be read, and read no more."""
+        """Respond with ``error`` to a request that cannot be read, and ignore all further input."""
         self._parser.is_ended = True
         self._waiting.clear()
         self._closes_at_s = self.sweep_at_s = self._monotonic() + LINGER_S
@@ -243,12 +252,12 @@ class HttpConnection:
     # --- responses --------------------------------------------------------------------------------
 
     def respond(self, response: HttpResponse) -> None:
-        """Answer the present request. The body is whole."""
+        """Send the response to the current request. The response's body must be ``bytes``."""
         current, body = self._current, response.body
         assert current is not None, "asked"
         assert isinstance(body, bytes), "whole"
         self._idle_s = UNAUTHENTICATED_S if response.status == 401 else IDLE_S
-        current.is_last |= response.status == 426  # Nothing is answered without encryption.
+        current.is_last |= response.status == 426  # TLS is required, so close the plain connection.
         head = self._head(current, response, len(body))
         if current.request.method == "HEAD" or response.status in (204, 304) or not body:
             self._send(head)
@@ -260,7 +269,7 @@ class HttpConnection:
         self._finish(current)
 
     async def respond_in_chunks(self, response: HttpResponse) -> None:
-        """Answer the present request with a body that comes in pieces, each sent at once."""
+        """Stream the response to the current request, sending each chunk as it is produced."""
         current, body = self._current, response.body
         assert current is not None, "asked"
         assert not isinstance(body, bytes), "in pieces"
@@ -277,7 +286,7 @@ class HttpConnection:
                 if takes_chunks:
                     self._send(LAST_CHUNK)
         self._streaming = None
-        self._since_s = self._monotonic()  # A long response is not a slow one.
+        self._since_s = self._monotonic()  # Do not log the time spent streaming as a slow request.
         current.is_last |= not takes_chunks
         self._finish(current)
 
@@ -295,9 +304,9 @@ class HttpConnection:
 
     def _finish(self, current: ParsedRequest) -> None:
         self._current = None
-        if self._room_bytes and (room := self._room()) is not None:
-            room.free(self._room_bytes)
-            self._room_bytes = 0
+        if self._quota_bytes and (upload_quota := self._upload_quota()) is not None:
+            upload_quota.free(self._quota_bytes)
+            self._quota_bytes = 0
         self.answered += 1
         if current.is_last or (self._has_client_ended and not self._waiting):
             self._is_ending = True
@@ -324,7 +333,10 @@ class HttpConnection:
                 self._start(self.write_rest)
 
     def _flush(self) -> None:
-        """Send what the connection takes at once. Called when no task may be woken."""
+        """Send as much queued data as the socket accepts without blocking.
+
+        The event loop calls this at a point where trio tasks must not be woken.
+        """
         outbound = self._outbound
         while outbound and not (self._is_writing or self.is_closed):
             data = outbound[0]
@@ -344,7 +356,7 @@ class HttpConnection:
 
     def _end_soon(self) -> None:
         if not self.is_closed:
-            self.connection.end_sending()  # The client need not wait until trio has its turn.
+            self.connection.end_sending()  # Signal EOF now, instead of when trio runs `close`.
             self._token.run_sync_soon(self.close)
 
     def _end_if_refused(self) -> None:
@@ -356,7 +368,7 @@ class HttpConnection:
             self._start(self.write_rest)
 
     async def write_rest(self) -> None:
-        """Send what is queued, waiting for the connection where that takes no more."""
+        """Send all queued data, waiting whenever the socket's send buffer is full."""
         try:
             while self._outbound:
                 data = memoryview(self._outbound.popleft())
@@ -376,40 +388,43 @@ class HttpConnection:
             self._serve_waiting()
 
     async def _wait_written(self) -> None:
-        """Wait until the client has room for more."""
+        """Wait until all queued data has been sent, or the connection is closed."""
         self._flush()
         while self._is_writing and not self.is_closed:
             await self._written.wait()
 
-    # --- the end ----------------------------------------------------------------------------------
+    # --- timeouts and closing ---------------------------------------------------------------------
 
     def sweep(self, now_s: float) -> None:
-        """Close the connection if its client takes too long. To be called from `sweep_at_s` on."""
+        """Close the connection if the client has exceeded a timeout.
+
+        Call this periodically, whenever `sweep_at_s` has passed.
+        """
         if self._closes_at_s is not None:
             if now_s >= self._closes_at_s:
                 self.close()
             return
-        # Whatever begins meanwhile may take at least so long.
-        self.sweep_at_s = now_s + (TRICKLE_LOOK_S if self._is_slow else HEAD_S)
-        # Heads, and bodies in chunks, end with a line.
-        if self._is_slow and self.connection.may_hold(b"\n"):
-            self._is_slow = False
+        # No timeout that starts after this call can expire before the next sweep.
+        self.sweep_at_s = now_s + (TRICKLE_CHECK_S if self._is_trickling else HEAD_S)
+        # Headers and chunked bodies end with a newline, so the request may be complete now.
+        if self._is_trickling and self.connection.may_hold(b"\n"):
+            self._is_trickling = False
             self.connection.gather(1)
-        if self.is_idle and not self._waits_for_room:
+        if self.is_idle and not self._waits_for_quota:
             is_between = self._parser.stage is Stage.BETWEEN
-            most_s = (
+            timeout_s = (
                 self._idle_s if is_between else HEAD_S + self._parser.held_bytes / BODY_BYTES_PER_S
             )
-            ends_s = self._since_s + most_s
-            if now_s <= ends_s:
-                self.sweep_at_s = min(self.sweep_at_s, ends_s)
+            deadline_s = self._since_s + timeout_s
+            if now_s <= deadline_s:
+                self.sweep_at_s = min(self.sweep_at_s, deadline_s)
             elif is_between:
                 self.close()
             else:
                 self._refuse(HttpError(408, "the request did not arrive in time"))
 
     def client_ended(self) -> None:
-        """The client sends no more: close the connection once its requests are answered."""
+        """Handle EOF from the client: close the connection once its requests have been answered."""
         self._has_client_ended = True
         if self.is_idle or self._streaming is not None:
             self.close()

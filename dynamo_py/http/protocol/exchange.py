@@ -1,4 +1,4 @@
-"""What passes between the HTTP server and its handlers: a request, and the response to it."""
+"""The request and response types that the HTTP server exchanges with its handlers."""
 
 from __future__ import annotations
 
@@ -15,53 +15,55 @@ T = TypeVar("T")
 TEXT = "text/plain; charset=utf-8"
 JSON = "application/json"
 
-_NOTHING: Mapping[str, str] = {}
+_EMPTY: Mapping[str, str] = {}
 
 
 class HttpRequest(msgspec.Struct, eq=False):
-    """One request, with its whole body."""
+    """An HTTP request, including its complete body."""
 
     method: str
-    """In capitals."""
+    """The HTTP method, in upper case."""
     segments: tuple[str, ...]
-    """The path, split first and decoded then: a key may hold a ``/``, sent as ``%2F``."""
-    query: Mapping[str, str] = _NOTHING
-    """The parameters of the query, decoded. Of several with one name the last one holds."""
-    headers: Mapping[str, str] = _NOTHING
-    """By name in lower case. Those that came several times are joined by ``, ``."""
+    """The segments of the path. The path is split before it is percent-decoded, so a key can
+    contain a ``/`` that was sent as ``%2F``."""
+    query: Mapping[str, str] = _EMPTY
+    """The decoded query parameters. If a name is repeated, its last value is used."""
+    headers: Mapping[str, str] = _EMPTY
+    """The headers by lower-case name. The values of a repeated header are joined with ``, ``."""
     body: bytes = b""
     user: str | None = None
-    """Who asks, as far as that was checked. Pass it on with what the node is asked for."""
+    """The authenticated user, if any. Pass it along with every request to the node."""
     remote: str = ""
-    """The other side's ``host:port``."""
-    parameters: Mapping[str, str] = _NOTHING
-    """The segments that the route names: ``bucket`` for ``/buckets/{bucket}``."""
+    """The client's address, as ``host:port``."""
+    parameters: Mapping[str, str] = _EMPTY
+    """The route's path parameters, such as ``bucket`` for the route ``/buckets/{bucket}``."""
     id: str = ""
-    """The client's ``X-Request-Id``, or a new one. The response and the log have it as well."""
+    """The client's ``X-Request-Id``, or a generated id. It appears in the response and the log."""
 
 
 class HttpResponse(msgspec.Struct, eq=False):
-    """The answer to a request.
+    """An HTTP response.
 
-    A body that comes in pieces is sent as they come, in chunks. ``headers`` is a dict, or pairs
-    where a name occurs several times. The server adds length, date and what concerns the
-    connection. It does not send the body of a 304, which is that of the 200 for the same request:
-    the ``ETag`` depends on whether that would be compressed.
+    If ``body`` is an async iterator, each piece is sent as a chunk as soon as it is produced.
+    ``headers`` is a dict, or a sequence of pairs if a name is repeated. The server adds the length,
+    date and connection headers.
+
+    A 304 response must have the same body as the 200 response to the same request. The server does
+    not send that body, but needs it because the ``ETag`` depends on whether it would be compressed.
     """
 
     status: int = 200
     body: bytes | AsyncIterator[bytes] = b""
     headers: dict[str, str] | Sequence[tuple[str, str]] = ()
     lines: str = ""
-    """Further headers as they are sent, each line with its end
-    (`dynamo_py.http.protocol.responses.clean`). For what is asked for so often that pairs would
-    cost too much."""
+    """Additional preformatted headers, each ending in CRLF. Hot paths use this because pairs would
+    be too slow. Sanitize the values with `dynamo_py.http.protocol.responses.clean`."""
 
 
 class HttpError(Exception):
-    """Raised by a handler: becomes a response of plain text."""
+    """An error that a handler raises to send a plain-text response with the given status."""
 
-    def __init__(self, status: int, text: str, headers: Mapping[str, str] = _NOTHING) -> None:
+    def __init__(self, status: int, text: str, headers: Mapping[str, str] = _EMPTY) -> None:
         super().__init__(status, text)
         self.status = status
         self.text = printable(text)
@@ -71,12 +73,13 @@ class HttpError(Exception):
 Handler = Callable[[HttpRequest], Awaitable[HttpResponse]]
 Respond = Callable[[HttpResponse | Exception], None]
 PlainHandler = Callable[[HttpRequest, Respond], None]
-"""A handler without a task: it calls the other one once, then or later, and never blocks. For what
-is asked for so often that a task for each request would cost too much."""
+"""A synchronous handler that runs without a task. It must not block, and must call its `Respond`
+argument exactly once, immediately or later. Use it for routes that are requested so often that a
+task per request would be too expensive."""
 
 
 def body_of(request: HttpRequest, kind: type[T]) -> T:
-    """The body of a request, which must be JSON of this type."""
+    """Decode the request's JSON body as the type ``kind``, or raise `HttpError` 400."""
     try:
         return msgspec.json.decode(request.body, type=kind)
     except UNREADABLE as error:
@@ -84,10 +87,10 @@ def body_of(request: HttpRequest, kind: type[T]) -> T:
 
 
 def text_response(text: str, status: int = 200) -> HttpResponse:
-    """``text``, and a newline, as plain text."""
+    """Return a plain-text response that contains ``text`` and a newline."""
     return HttpResponse(status, f"{text}\n".encode(), {"Content-Type": TEXT})
 
 
 def json_response(document: Any, status: int = 200) -> HttpResponse:
-    """``document`` as JSON."""
+    """Return a response that contains ``document`` encoded as JSON."""
     return HttpResponse(status, msgspec.json.encode(document), {"Content-Type": JSON})

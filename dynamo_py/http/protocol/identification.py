@@ -1,4 +1,4 @@
-"""Request ids: by them a client's error, or a slow answer, is found again in a node's log."""
+"""Request ids, which let you find a failed or slow request in the node's log."""
 
 from __future__ import annotations
 
@@ -9,35 +9,36 @@ from dynamo_py.observability.log import get_logger
 from dynamo_py.observability.printable import printable
 
 ID_CHARACTERS_MAX = 128
-"""A longer ``X-Request-Id`` is replaced."""
+"""Maximum length of a client's ``X-Request-Id``. A longer id is replaced with a generated id."""
 PATH_CHARACTERS_MAX = 200
-"""How many characters of a path are logged."""
+"""Maximum number of characters of a path that are logged."""
 
 log = get_logger(__name__)
 
 
 class RequestIds:
-    """The ids of the requests that one server gets."""
+    """Assigns an id to each request that a server receives."""
 
     def __init__(self, process: str) -> None:
-        """``process`` begins the new ones, so that no other server has the same."""
+        """``process`` is the prefix of generated ids, which makes them unique across servers."""
         self._process = process
         self._numbers = count(1)
 
     def of(self, request: HttpRequest) -> str:
-        """The request's ``X-Request-Id``, or a new one where it has none that can be logged."""
+        """Return the request's ``X-Request-Id``, or a new id if that header is missing or not safe
+        to log."""
         given = request.headers.get("x-request-id")
         if given and len(given) <= ID_CHARACTERS_MAX and given.isascii() and given.isprintable():
             return given
         return f"{self._process}-{next(self._numbers)}"
 
 
-def log_request(event: str, request: HttpRequest, **facts: object) -> None:
-    """Log something about a request, with its id."""
+def log_request(event: str, request: HttpRequest, **fields: object) -> None:
+    """Log a warning about a request, including its id, method and path."""
     path = path_of(request)
-    log.warning(event, request=request.id, method=request.method, path=path, **facts)
+    log.warning(event, request=request.id, method=request.method, path=path, **fields)
 
 
 def path_of(request: HttpRequest) -> str:
-    """The decoded path, shortened, as text for the log."""
+    """Return the request's decoded path, truncated and made printable for the log."""
     return printable("/" + "/".join(request.segments)[:PATH_CHARACTERS_MAX])

@@ -1,8 +1,8 @@
-"""HTTP/1.1 requests out of bytes (RFC 9112), on httptools. No input or output.
+"""Parses bytes into HTTP/1.1 requests (RFC 9112), using httptools. It performs no I/O.
 
-Any cut of the same bytes gives the same requests. What could be understood in two ways is refused,
-and ends the connection: a proxy in front of the node might understand it in the other way, and take
-one client's bytes for another one's request.
+The result does not depend on how the input is split into pieces. An ambiguous request is rejected
+and ends the connection. This prevents request smuggling: a proxy in front of the node might
+interpret the request differently, and treat one client's bytes as another client's request.
 """
 
 from __future__ import annotations
@@ -23,27 +23,31 @@ from dynamo_py.config import BUCKET_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX
 from dynamo_py.http.protocol.exchange import HttpError, HttpRequest
 
 TARGET_BYTES_MAX = 3 * (KEY_BYTES_MAX + BUCKET_BYTES_MAX) + 1024
-"""The longest path with its query: any key and bucket, percent-encoded."""
+"""Maximum length of the path and query. It fits any key and bucket name, even if
+percent-encoded."""
 HEADER_BYTES_MAX = 256 * 1024
-"""All headers of a request together: some thousand links."""
+"""Maximum total size of a request's headers. It is enough for a few thousand Riak links."""
 BODY_BYTES_MAX = VALUE_BYTES_MAX
 
 
-USUAL_BYTES_MAX = 4096
-"""Longer heads are parsed again each time."""
+CACHED_HEAD_BYTES_MAX = 4096
+"""Size limit for requests whose parsed headers are cached. Larger requests are parsed every
+time."""
 
 _GET = re.compile(rb"GET (/[\w/%.~+?=&,:;@!$'()*-]*) HTTP/1\.1\r\n")
-"""The first line of most requests, of characters that httptools accepts as well."""
+"""Matches the request line of a typical GET. It allows only characters that httptools also
+accepts."""
 _PLAIN = re.compile(r"(/[\w.~=&,:;@!$'()*-]+)+", re.ASCII)
-"""A path in which nothing is to be decoded, without a query."""
+"""Matches a path that has no query and needs no decoding."""
 _HOST = re.compile(r"(\[[\w:.%~-]+\]|[\w.~%!$&'()*+,;=-]+)(:\d*)?", re.ASCII)
-"""A host, as it may be in ``Host`` and in a target, with its port."""
-_WITH_MORE = ("upgrade", "expect")
-"""Headers after which the parser may wait for more."""
+"""Matches a host with an optional port, as allowed in the ``Host`` header and in a request
+target."""
+_UNCACHEABLE_HEADERS = ("upgrade", "expect")
+"""Headers after which the parser may expect more input."""
 
 
 class Stage(Enum):
-    """What the next byte belongs to."""
+    """The part of a request that the next input byte belongs to."""
 
     BETWEEN = "between requests"
     HEAD = "a head"
@@ -51,24 +55,24 @@ class Stage(Enum):
 
 
 class ParsedRequest(msgspec.Struct, eq=False):
-    """A whole request, and what the connection needs to know for its answer."""
+    """A complete request, with the details that the connection needs in order to respond."""
 
     request: HttpRequest
     is_last: bool
-    """Whether the connection is to be closed after the answer."""
+    """Whether to close the connection after the response."""
     takes_chunks: bool
-    """Whether the answer may come in chunks: not before HTTP/1.1."""
+    """Whether the response may use chunked encoding, which requires HTTP/1.1."""
 
 
 class RequestParser:
-    """Cuts the requests out of what one connection receives."""
+    """Splits the byte stream of one connection into requests."""
 
     def __init__(self, remote: str = "", *, body_bytes_max: int = BODY_BYTES_MAX) -> None:
         self.stage = Stage.BETWEEN
         self.is_continue_awaited = False
-        """Whether the client waits for ``100 Continue`` before it sends the body."""
+        """Whether the client is waiting for ``100 Continue`` before it sends the body."""
         self.is_ended = False
-        """Whether all further bytes are ignored."""
+        """Whether all further input is ignored."""
         self._remote = remote
         self._body_bytes_max = body_bytes_max
         self._parser = HttpRequestParser(self)
@@ -76,54 +80,59 @@ class RequestParser:
         self._refusal: HttpError | None = None
         self._target = b""
         self._headers: dict[str, str] = {}
-        self._usual_head: bytes | None = None
-        """What followed the first line of an earlier GET, which was alone in its piece."""
-        self._usual_headers: dict[str, str] = {}
-        """The headers in `_usual_head`."""
+        self._cached_head: bytes | None = None
+        """The raw headers of an earlier GET that was the only request in its read."""
+        self._cached_headers: dict[str, str] = {}
+        """The parsed form of `_cached_head`."""
         self._body: bytes | bytearray = b""
         self._head_bytes = 0
         self._unfinished_bytes = 0
-        """How many bytes were read of a head that is not whole."""
+        """Number of bytes received so far for an incomplete request line and headers."""
 
     def feed(self, data: bytes | memoryview) -> list[ParsedRequest | HttpError]:
-        """The requests that end in ``data``. After an `HttpError`, the last one, nothing follows.
+        """Parse ``data``, and return the requests that it completes.
 
-        The error is the answer to a request that cannot be read, or is too large.
+        If a request is malformed or too large, the list ends with the `HttpError` to respond with,
+        and all further input is ignored.
         """
         if self.stage is not Stage.BETWEEN or self.is_ended:
-            return self._parsed(data)
-        # Most clients send the same headers with each request: they are read once.
+            return self._parse(data)
+        # Most clients send the same headers with every request, so reuse the parsed headers.
         line = _GET.match(data)
         if line is None:
-            return self._parsed(data)
-        if data[line.end() :] == self._usual_head:
+            return self._parse(data)
+        if data[line.end() :] == self._cached_head:
             segments, query = _parts_of(line[1])
             request = HttpRequest(
-                "GET", segments, query, self._usual_headers, b"", None, self._remote
+                "GET", segments, query, self._cached_headers, b"", None, self._remote
             )
             return [ParsedRequest(request, False, True)]
-        found = self._parsed(data)
-        if len(found) == 1 and len(data) < USUAL_BYTES_MAX:
-            self._note_head(data[line.end() :])
+        found = self._parse(data)
+        if len(found) == 1 and len(data) < CACHED_HEAD_BYTES_MAX:
+            self._cache_head(data[line.end() :])
         return found
 
-    def _note_head(self, head: bytes | memoryview) -> None:
-        """Remember the head of a request that was alone, and complete, in its piece."""
-        headers, is_whole = self._headers, self.stage is Stage.BETWEEN and not self.is_ended
-        if is_whole and headers.keys().isdisjoint(_WITH_MORE) and not _has_body(headers):
-            self._usual_head, self._usual_headers = bytes(head), headers
+    def _cache_head(self, head: bytes | memoryview) -> None:
+        """Cache the headers of a GET, if the input contained exactly that one complete request."""
+        headers, is_complete = self._headers, self.stage is Stage.BETWEEN and not self.is_ended
+        if (
+            is_complete
+            and headers.keys().isdisjoint(_UNCACHEABLE_HEADERS)
+            and not _has_body(headers)
+        ):
+            self._cached_head, self._cached_headers = bytes(head), headers
 
-    def _parsed(self, data: bytes | memoryview) -> list[ParsedRequest | HttpError]:
-        """As `feed`, by httptools."""
+    def _parse(self, data: bytes | memoryview) -> list[ParsedRequest | HttpError]:
+        """Parse ``data`` with httptools, without using the header cache. See `feed`."""
         found = self._found = []
         while not self.is_ended:
             try:
                 self._parser.feed_data(data)
             except HttpParserUpgrade as stop:
                 data = data[stop.args[0] :]
-                self._go_on_after_upgrade()
+                self._resume_after_upgrade()
             except HttpParserError as error:
-                if not self.is_ended:  # Else more has come after `Connection: close`.
+                if not self.is_ended:  # Ignore data that follows `Connection: close`.
                     self.is_ended = True
                     found.append(self._refusal or _refusal_of(error))
             else:
@@ -137,19 +146,19 @@ class RequestParser:
 
     @property
     def held_bytes(self) -> int:
-        """How many bytes of an unfinished request are kept."""
+        """Number of bytes buffered for an incomplete request."""
         return len(self._body) + (self._unfinished_bytes if self.stage is Stage.HEAD else 0)
 
     @property
     def body_bytes(self) -> int:
-        """The size of the body that is arriving, as far as it is known."""
+        """The declared size of the arriving body, or the size so far if it has no declared size."""
         if self.stage is not Stage.BODY:
             return 0
         return int(self._headers.get("content-length") or 0) or len(self._body)
 
     @property
     def missing_bytes(self) -> int:
-        """How many bytes the body that is arriving still lacks; 0 if that is not known."""
+        """Number of bytes of the body that have yet to arrive, or 0 if that is unknown."""
         return self.body_bytes - len(self._body)
 
     def _refuse(self, status: int, text: str) -> None:
@@ -159,20 +168,21 @@ class RequestParser:
     # --- called by httptools ----------------------------------------------------------------------
 
     def on_message_begin(self) -> None:
-        """A request begins."""
+        """Reset the parser's state for a new request."""
         self.stage = Stage.HEAD
         self._target = b""
         self._headers = {}
         self._head_bytes = self._unfinished_bytes = 0
 
     def on_url(self, part: bytes) -> None:
-        """A part of the target arrives: usually all of it."""
+        """Receive a part of the request target, which is usually the whole target."""
         self._target += part
         if len(self._target) > TARGET_BYTES_MAX:
             self._refuse(414, f"a path has at most {TARGET_BYTES_MAX} bytes")
 
     def on_header(self, name: bytes, value: bytes) -> None:
-        """A header is whole, or a field of the trailer after a body in chunks."""
+        """Receive a header. Trailer fields after a chunked body count towards the size limit, but
+        are otherwise ignored."""
         self._head_bytes += len(name) + len(value)
         if self._head_bytes > HEADER_BYTES_MAX:
             self._refuse(431, f"the headers have more than {HEADER_BYTES_MAX} bytes")
@@ -188,7 +198,7 @@ class RequestParser:
         self._headers[field] = text
 
     def on_headers_complete(self) -> None:
-        """The head is whole."""
+        """Validate the request line and headers once they are complete."""
         version, headers = self._parser.get_http_version(), self._headers
         if version not in ("1.1", "1.0"):
             self._refuse(505, f"this server speaks HTTP/1.1, not HTTP/{version}")
@@ -214,7 +224,10 @@ class RequestParser:
             self.is_continue_awaited = True
 
     def _check_target(self) -> None:
-        """Refuse what is no path; take the host from a target that names one (RFC 9112, 3.2)."""
+        """Reject a request target that is not a valid path.
+
+        If the target is an absolute URL, its host replaces the ``Host`` header (RFC 9112, 3.2).
+        """
         target = self._target
         if b"#" in target:
             self._refuse(400, "a path has no #: within a key it is %23")
@@ -223,27 +236,27 @@ class RequestParser:
         if target == b"*":
             if self._parser.get_method() != b"OPTIONS":
                 self._refuse(400, "a path begins with /")
-        elif "host" in self._headers:  # Its value is to be ignored then.
+        elif "host" in self._headers:  # The host in the target overrides the header.
             authority = target.partition(b"://")[2].partition(b"/")[0].partition(b"?")[0]
             self._headers["host"] = authority.decode("latin-1")
 
     def on_body(self, part: bytes) -> None:
-        """A part of the body arrives."""
+        """Receive a part of the body."""
         self.is_continue_awaited = False
         if not self._body:
             self._body = part
         else:
-            if isinstance(self._body, bytes):  # Not a list: of tiny parts it would be far larger.
+            if isinstance(self._body, bytes):  # A list of tiny parts would use far more memory.
                 self._body = bytearray(self._body)
             self._body += part
         if len(self._body) > self._body_bytes_max:
             self._refuse_body()
 
     def on_message_complete(self) -> None:
-        """The request is whole."""
+        """Add the completed request to the results."""
         parser, headers = self._parser, self._headers
         if "upgrade" in headers and parser.should_upgrade() and _has_body(headers):
-            return  # The body follows: see `_go_on_after_upgrade`.
+            return  # The body is still to come. See `_resume_after_upgrade`.
         segments, query = _parts_of(self._target)
         request = HttpRequest(
             parser.get_method().decode(),
@@ -265,11 +278,12 @@ class RequestParser:
     def _refuse_body(self) -> None:
         self._refuse(413, f"a value has at most {self._body_bytes_max} bytes")
 
-    def _go_on_after_upgrade(self) -> None:
-        """Read on in HTTP/1.1, since this server ignores an ``Upgrade``.
+    def _resume_after_upgrade(self) -> None:
+        """Continue parsing HTTP/1.1 after an ``Upgrade`` header, which this server ignores.
 
-        httptools takes what follows the head for the other protocol. So a new parser gets a head
-        that only says how long the body is.
+        httptools assumes that everything after the headers belongs to the new protocol. This method
+        therefore creates a new parser, and feeds it synthetic headers that only declare the length
+        of the body.
         """
         method, before = self._parser.get_method(), (self._target, self._headers, self._head_bytes)
         keeps_open = self._parser.should_keep_alive()
@@ -289,7 +303,7 @@ def _has_body(headers: dict[str, str]) -> bool:
 
 
 def _refusal_of(error: HttpParserError) -> HttpError:
-    """The answer to what httptools cannot read."""
+    """Return the HTTP error to respond with when httptools cannot parse a request."""
     reason = str(error)
     if isinstance(error, HttpParserInvalidMethodError):
         return HttpError(501, "there is no such method")
@@ -302,11 +316,11 @@ def _refusal_of(error: HttpParserError) -> HttpError:
 
 
 def _parts_of(target: bytes) -> tuple[tuple[str, ...], dict[str, str]]:
-    """The segments of the path, and the query, both decoded."""
+    """Split a request target into its decoded path segments and query parameters."""
     text = target.decode("latin-1")
     if _PLAIN.fullmatch(text):
         return tuple(text[1:].split("/")), {}
-    if not text.startswith("/"):  # It names the host as well, as for a proxy.
+    if not text.startswith("/"):  # An absolute URL, as clients send to a proxy.
         text = "/" + text.partition("://")[2].partition("/")[2]
     path, _, query = text.partition("?")
     segments = path[1:].split("/")
@@ -323,6 +337,6 @@ def _query_of(query: str) -> dict[str, str]:
 
 
 def _decoded(text: str) -> str:
-    """``text`` without percent-encoding. Bytes that are no UTF-8 become lone surrogates."""
+    """Percent-decode ``text``. Bytes that are not valid UTF-8 become lone surrogates."""
     raw = unquote_to_bytes(text.replace("+", " "))
     return raw.decode("utf-8", "surrogateescape")

@@ -1,4 +1,4 @@
-"""Responses as bytes (RFC 9112)."""
+"""Encodes and compresses HTTP responses (RFC 9112)."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from dynamo_py.http.protocol.exchange import HttpResponse
 CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
 LAST_CHUNK = b"0\r\n\r\n"
 COMPRESSED_BYTES_MIN = 1024
-"""Less than this is sent as it is: it fits into one packet."""
+"""Minimum size of a body that is compressed. A smaller body fits into one packet anyway."""
 
 GZIP_TAG = "-gzip"
-"""The end of the ``ETag`` of a response that was compressed."""
+"""The suffix that is added to the ``ETag`` of a compressed response."""
 
-_PACKED = re.compile(
+_ALREADY_COMPRESSED = re.compile(
     r"\ncontent-encoding:|\ncontent-type: *(?:image/(?!svg)|audio/|video/|font/woff"
     r"|application/(?:gzip|zip|x-7z|x-bzip|x-xz|zstd|pdf|vnd\.openxml|vnd\.oasis))"
 )
-"""What says, in lower case, that a body is small already."""
+"""Matches lower-case header lines which indicate that the body is already compressed."""
 _TAG = re.compile(r'(?im)^(etag: "[^"\r\n]*)"')
 _STATUS_LINES = {status.value: f"HTTP/1.1 {status} {status.phrase}" for status in HTTPStatus}
 _WITHOUT_BODY = (204, 304)
@@ -31,7 +31,7 @@ _LINE_ENDS = re.compile(r"[\r\n\0]+")
 
 @lru_cache(64)
 def http_date(seconds: int) -> str:
-    """Seconds since 1970 as HTTP writes a time."""
+    """Format a Unix time as an HTTP date."""
     at = time.gmtime(seconds)
     day = ("Mon", "Tue", "Wed", "Thu", "Fri", "Sat", "Sun")[at.tm_wday]
     month = (
@@ -44,41 +44,45 @@ def http_date(seconds: int) -> str:
 def encoded_head(
     response: HttpResponse, date: str, *, length: int | None, further: str = ""
 ) -> bytes:
-    """The status line and the headers, with the empty line after them.
+    """Return the encoded status line and headers, including the blank line that ends them.
 
-    ``length`` is that of the body, None if it is not known. ``further`` are header lines.
+    ``length`` is the length of the body, or None if it is unknown. ``further`` contains additional
+    preformatted header lines.
     """
     status = response.status
     if length is not None and status not in _WITHOUT_BODY:
         further = f"Content-Length: {length}\r\n{further}"
-    begin = _STATUS_LINES.get(status) or f"HTTP/1.1 {status} -"
+    status_line = _STATUS_LINES.get(status) or f"HTTP/1.1 {status} -"
     lines = header_lines(response) if response.headers else response.lines
-    if "Cache-Control: " not in lines:  # Else caches may guess for how long it holds.
+    if "Cache-Control: " not in lines:  # Without this header, caches may guess an expiry time.
         lines += "Cache-Control: no-cache\r\n"
-    return f"{begin}\r\n{lines}{further}Date: {date}\r\n\r\n".encode("latin-1", "replace")
+    return f"{status_line}\r\n{lines}{further}Date: {date}\r\n\r\n".encode("latin-1", "replace")
 
 
 def header_lines(response: HttpResponse) -> str:
-    """The headers of ``response``, each line with its end."""
+    """Return the headers of ``response`` as text, with CRLF after each line."""
     headers = response.headers
     pairs = headers.items() if isinstance(headers, dict) else headers
     return response.lines + "".join([f"{name}: {clean(value)}\r\n" for name, value in pairs])
 
 
 def clean(value: str) -> str:
-    """The value of a header in one line: it may come from anybody, and must not add headers."""
+    """Remove line breaks from a header value, so that untrusted input cannot inject headers."""
     return value if value.isprintable() else _LINE_ENDS.sub(" ", value)
 
 
 def chunk(data: bytes) -> bytes:
-    """One chunk of a body whose length is not known."""
+    """Encode ``data`` as one chunk of the chunked transfer encoding."""
     return b"%x\r\n%b\r\n" % (len(data), data)
 
 
 def is_compressible(response: HttpResponse) -> bool:
-    """Whether some clients get the response in gzip, which it then says by ``Vary``."""
+    """Return whether the response is worth compressing for clients that accept gzip.
+
+    If it is, and it has no ``Vary`` header yet, add ``Vary: Accept-Encoding`` to it.
+    """
     lines = f"\n{header_lines(response)}".lower()
-    if _PACKED.search(lines):
+    if _ALREADY_COMPRESSED.search(lines):
         return False
     if "\nvary:" not in lines:
         response.lines += "Vary: Accept-Encoding\r\n"
@@ -86,7 +90,7 @@ def is_compressible(response: HttpResponse) -> bool:
 
 
 def weights_in(accepted: str) -> dict[str, float]:
-    """How much a client likes each choice of an ``Accept`` or ``Accept-Encoding``, from 0 to 1."""
+    """Parse an ``Accept`` or ``Accept-Encoding`` header into the weight (0 to 1) of each choice."""
     weights: dict[str, float] = {}
     for choice in accepted.lower().replace(" ", "").split(","):
         name, _, weight = choice.partition(";q=")
@@ -98,17 +102,18 @@ def weights_in(accepted: str) -> dict[str, float]:
 
 
 def takes_gzip(accepted: str) -> bool:
-    """Whether a client with this ``Accept-Encoding`` understands gzip."""
+    """Return whether this ``Accept-Encoding`` header allows gzip."""
     weights = weights_in(accepted)
     return weights.get("gzip", weights.get("*", 0)) > 0
 
 
 def compressed(response: HttpResponse) -> HttpResponse:
-    """The response in gzip. Its ``ETag`` differs, since it stands for other bytes."""
+    """Return the gzip-compressed response. It gets a different ``ETag``, because its bytes
+    differ."""
     assert isinstance(response.body, bytes)
     lines = _TAG.sub(rf'\1{GZIP_TAG}"', header_lines(response))
     if response.status in _WITHOUT_BODY:
         return HttpResponse(response.status, lines=lines)
-    packer = zlib.compressobj(1, wbits=zlib.MAX_WBITS + 16)
-    body = packer.compress(response.body) + packer.flush()
+    compressor = zlib.compressobj(1, wbits=zlib.MAX_WBITS + 16)
+    body = compressor.compress(response.body) + compressor.flush()
     return HttpResponse(response.status, body, lines=f"{lines}Content-Encoding: gzip\r\n")

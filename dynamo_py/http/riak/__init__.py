@@ -1,1 +1,1 @@
-"""Riak's HTTP interface: its routes, headers and status codes over this store."""
+"""Implements Riak KV's HTTP API, with its routes, headers and status codes, on this store."""

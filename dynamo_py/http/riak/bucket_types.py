@@ -1,7 +1,8 @@
-"""Bucket types: ``/types/T/props``, and which data type the buckets of a type hold.
+"""Riak's bucket types: the route ``/types/T/props``, and the data type of a type's buckets.
 
-A type is there once it has properties, which are kept under the name ``T/`` (`dynamo_py.wire.
-buckets`); `FIRST_TYPES` are there from the start. A type stays: its buckets may hold keys.
+A bucket type exists once it has properties, which are stored under the bucket name ``T/`` (see
+`dynamo_py.wire.buckets`). The types in `FIRST_TYPES` are built in. A type cannot be removed,
+because its buckets may contain keys.
 """
 
 from __future__ import annotations
@@ -23,17 +24,17 @@ from dynamo_py.wire.messages import Message
 
 _PATH = "/types/{type}/props"
 _FIXED = ("datatype", "write_once", "consistent")
-"""Properties that a type keeps as it was made."""
+"""Properties that cannot be changed after a bucket type has been created."""
 
 
 class BucketTypes(Resource):
-    """Makes, shows and changes bucket types."""
+    """The routes that create, read and change bucket types."""
 
     tag = "properties"
 
     @route("GET", _PATH, {200: PROPERTIES})
     async def get_type(self, request: HttpRequest) -> HttpResponse:
-        """The properties of a bucket type."""
+        """Get the properties of a bucket type."""
         view, name = view_of(self.node), request.parameters["type"]
         require_type(self.node, request, name)
         bucket = bucket_of("", name)
@@ -44,7 +45,7 @@ class BucketTypes(Resource):
 
     @route("PUT", _PATH, {204: DONE}, body=SET_PROPERTIES)
     async def set_type(self, request: HttpRequest) -> HttpResponse:
-        """Change properties of a bucket type, or make it."""
+        """Create a bucket type, or change its properties."""
         view, name = view_of(self.node), request.parameters["type"]
         if name == DEFAULT_TYPE:
             raise HttpError(403, "the default type cannot be changed: set its buckets' properties")
@@ -54,7 +55,8 @@ class BucketTypes(Resource):
         held = view.buckets.properties_of(bucket) if entry is None else entry.properties
         is_new = entry is None and name not in FIRST_TYPES
         _check(wanted, kept_in(view.buckets, bucket), is_new=is_new)
-        # Whatever is kept in `http` makes an entry of its own, and so the type.
+        # Storing `active` in the `http` property ensures that the type gets an entry, and so
+        # exists.
         replicas = view.ring.replicas_in_force
         change = change_of(bucket, {"active": True, **wanted}, held, replicas=replicas)
         if change.resolver is None:
@@ -64,7 +66,7 @@ class BucketTypes(Resource):
 
 
 def _check(wanted: dict[str, Any], kept: dict[str, Any], *, is_new: bool) -> None:
-    """Refuse properties that cannot be, or that a type cannot change."""
+    """Reject invalid properties, and changes to properties that are fixed at creation."""
     data_type = wanted.get("datatype", kept.get("datatype"))
     if data_type is not None and data_type not in IN_STORE:
         raise HttpError(400, f"datatype: {', '.join(IN_STORE)}, not {data_type!r}")
@@ -78,6 +80,6 @@ def _check(wanted: dict[str, Any], kept: dict[str, Any], *, is_new: bool) -> Non
 
 
 def data_type_in(buckets: BucketMap, bucket_type: str) -> str | None:
-    """Which data type the buckets of ``bucket_type`` hold; None: plain values."""
+    """Return the data type that the buckets of ``bucket_type`` hold, or None for plain values."""
     found: str | None = kept_in(buckets, bucket_type + TYPE_END).get("datatype")
     return found

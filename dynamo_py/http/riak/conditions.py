@@ -1,4 +1,4 @@
-"""Conditional requests (RFC 9110, 13): ``If-Match`` and its like against what is stored."""
+"""Evaluates conditional request headers such as ``If-Match`` (RFC 9110, section 13)."""
 
 from __future__ import annotations
 
@@ -12,36 +12,39 @@ CONDITIONS = ("if-match", "if-none-match", "if-unmodified-since", "if-modified-s
 
 
 def has_conditions(headers: Mapping[str, str]) -> bool:
-    """Whether `refusal` needs to know what is stored."""
+    """Return whether the request has any conditional header that `refusal` evaluates."""
     return not headers.keys().isdisjoint(CONDITIONS)
 
 
 def has_write_conditions(headers: Mapping[str, str]) -> bool:
-    """Whether a write is conditional. It ignores ``If-Modified-Since`` and invalid dates."""
+    """Return whether a write is conditional. ``If-Modified-Since`` and invalid dates are
+    ignored."""
     has_tags = "if-match" in headers or "if-none-match" in headers
     return has_tags or unmodified_since_s(headers) is not None
 
 
 def unmodified_since_s(headers: Mapping[str, str]) -> float | None:
-    """Return the date of ``If-Unmodified-Since``; None if it is missing or must be ignored."""
+    """Return ``If-Unmodified-Since`` as a Unix time, or None if it is missing or must be
+    ignored."""
     return None if "if-match" in headers else _seconds(headers.get("if-unmodified-since"))
 
 
 def refusal(
     headers: Mapping[str, str], *, tag: str | None, modified_s: int, is_read: bool
 ) -> int | None:
-    """The status that the conditions lead to: 304 or 412; None if the request goes on.
+    """Evaluate the conditional headers against a stored value.
 
-    ``tag`` is the ``ETag`` without its quotes, None if nothing is stored.
+    Returns the status to respond with (304 or 412), or None if the request may proceed. ``tag`` is
+    the value's ``ETag`` without quotes, or None if the key has no value.
     """
     wanted, unwanted = headers.get("if-match"), headers.get("if-none-match")
-    if wanted is not None and not _names(wanted, tag, is_strong=True):
+    if wanted is not None and not _matches(wanted, tag, is_strong=True):
         return 412
     since_s = unmodified_since_s(headers)
     if tag is not None and since_s is not None and modified_s > since_s:
         return 412
     if unwanted is not None:
-        if _names(unwanted, tag):
+        if _matches(unwanted, tag):
             return 304 if is_read else 412
     elif is_read and tag is not None:
         since_s = _seconds(headers.get("if-modified-since"))
@@ -50,8 +53,11 @@ def refusal(
     return None
 
 
-def _names(tags: str, tag: str | None, *, is_strong: bool = False) -> bool:
-    """Whether ``tag`` is one of ``tags``. Weak ones (``W/"a"``) count unless ``is_strong``."""
+def _matches(tags: str, tag: str | None, *, is_strong: bool = False) -> bool:
+    """Return whether the header value ``tags`` matches ``tag``.
+
+    Weak tags such as ``W/"a"`` match only if ``is_strong`` is false.
+    """
     if tag is None:
         return False
     named = [each.strip() for each in tags.split(",")]
@@ -62,13 +68,13 @@ def _names(tags: str, tag: str | None, *, is_strong: bool = False) -> bool:
 
 
 def _seconds(date: str | None) -> float | None:
-    """Return an HTTP date in seconds since 1970; None if it cannot be read."""
+    """Parse an HTTP date into a Unix time. Return None if it is missing or invalid."""
     if date is None:
         return None
     try:
         read = parsedate_to_datetime(date)
-        if read.tzinfo is None:  # One of the forms of dates has none, and means UTC.
+        if read.tzinfo is None:  # One of HTTP's date formats has no time zone, and implies UTC.
             read = read.replace(tzinfo=UTC)
         return read.timestamp()
-    except (ValueError, OverflowError):  # No date, or one that no computer can hold.
+    except (ValueError, OverflowError):  # The date is malformed or out of range.
         return None

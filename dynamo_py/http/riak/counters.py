@@ -1,4 +1,4 @@
-"""Counters as Riak 1.4 had them: ``/buckets/B/counters/K``, a number as text."""
+"""The counter API of Riak 1.4 at ``/buckets/B/counters/K``, which sends numbers as plain text."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dynamo_py.causality.data_types import AMOUNT_MAX, Operation, encode_change
 from dynamo_py.cluster.maps.buckets import is_last_write_wins
 from dynamo_py.http.protocol.exchange import TEXT, HttpError, HttpRequest, HttpResponse
 from dynamo_py.http.riak.data_types import state_in
-from dynamo_py.http.riak.names import key_of, place_of
+from dynamo_py.http.riak.names import key_of, requested_bucket
 from dynamo_py.http.serving.descriptions import COUNT, DONE, NUMBER, READ, WRITE
 from dynamo_py.http.serving.parameters import check_choices, is_chosen
 from dynamo_py.http.serving.resource import Resource, route
@@ -21,13 +21,13 @@ _AMOUNT = re.compile(rb"[+-]?\d{1,20}")
 
 
 class CounterRoutes(Resource):
-    """Reads and changes counters, also in strong buckets."""
+    """The routes that read and change counters. They also work in strong buckets."""
 
     tag = "data types"
 
     @route("GET", PATH, {200: COUNT}, query=READ)
     async def get_counter(self, request: HttpRequest) -> HttpResponse:
-        """The value of a counter."""
+        """Get the value of a counter."""
         state = state_in(await self.get(request, self._key(request)), _COUNTER)
         if state is None:
             raise HttpError(404, "not found")
@@ -35,7 +35,7 @@ class CounterRoutes(Resource):
 
     @route("POST", PATH, {200: COUNT, 204: DONE}, query=f"{WRITE} returnvalue", body=NUMBER)
     async def add_to_counter(self, request: HttpRequest) -> HttpResponse:
-        """Add a number, which may be negative."""
+        """Add a positive or negative number to a counter."""
         key = self._key(request)
         change = encode_change(Operation(amounts={"": _amount_in(request.body)}))
         amount = (await self.put(request, key, change, data_type=_COUNTER)).amount
@@ -43,7 +43,7 @@ class CounterRoutes(Resource):
 
     def _key(self, request: HttpRequest) -> bytes:
         check_choices(request.query)
-        bucket = place_of(self.node, request).native
+        bucket = requested_bucket(self.node, request).native
         key = routing_key(bucket, key_of(request.parameters["key"]))
         check_key(key, self.node, request)
         if is_last_write_wins(self.node.view.buckets.properties_of(bucket)):

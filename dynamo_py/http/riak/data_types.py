@@ -1,4 +1,4 @@
-"""Riak's data types: ``/types/T/buckets/B/datatypes/K``, in bucket types that have one."""
+"""Riak's CRDT API at ``/types/T/buckets/B/datatypes/K``, for bucket types with a data type."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from dynamo_py.http.protocol.exchange import (
     json_response,
 )
 from dynamo_py.http.riak.bucket_types import data_type_in
-from dynamo_py.http.riak.names import DEFAULT_TYPE, key_of, place_of
+from dynamo_py.http.riak.names import DEFAULT_TYPE, key_of, requested_bucket
 from dynamo_py.http.riak.operations import IN_STORE, change_in, document_of
 from dynamo_py.http.serving.descriptions import (
     DATA_TYPE,
@@ -38,7 +38,7 @@ PATH = "/types/{type}/buckets/{bucket}/datatypes"
 
 
 class DataTypeRoutes(Resource):
-    """Reads and changes counters, sets and maps."""
+    """The routes that read and change counters, sets and maps."""
 
     tag = "data types"
 
@@ -49,8 +49,8 @@ class DataTypeRoutes(Resource):
         query=f"{READ} include_context",
     )
     async def get_data_type(self, request: HttpRequest) -> HttpResponse:
-        """A counter, set or map."""
-        data_type, key = self._place(request)
+        """Get a counter, set or map."""
+        data_type, key = self._type_and_key(request)
         check_choices(request.query)
         state = state_in(await self.get(request, key), IN_STORE[data_type])
         if state is None:
@@ -65,25 +65,29 @@ class DataTypeRoutes(Resource):
         body=OPERATION,
     )
     async def change_data_type(self, request: HttpRequest) -> HttpResponse:
-        """Change a counter, set or map."""
-        return await self._change(request, is_shown=is_chosen(request.query, "returnbody"))
+        """Apply an operation to a counter, set or map."""
+        return await self._change(request, returns_body=is_chosen(request.query, "returnbody"))
 
     @route("POST", PATH, {201: MADE, 301: PAGE}, query=WRITE, body=OPERATION)
     async def change_new_data_type(self, request: HttpRequest) -> HttpResponse:
-        """Make a change to a new counter, set or map.
+        """Create a counter, set or map under a generated key.
 
-        Clients read a body with a 201, whether they have asked for one or not.
+        The response always contains the value, because Riak clients read the body of a 201 response
+        even if they did not ask for one.
         """
         name = self.new_key()
         request.parameters = {**request.parameters, "key": name}
-        done = await self._change(request, is_shown=True)
+        done = await self._change(request, returns_body=True)
         where = _path(*request.segments, name)
         return HttpResponse(201, done.body, {**dict(done.headers), "Location": where})
 
-    def _place(self, request: HttpRequest) -> tuple[str, bytes]:
-        """The data type, and the routing key; raises `HttpError` where there is none."""
+    def _type_and_key(self, request: HttpRequest) -> tuple[str, bytes]:
+        """Return the data type and routing key that the request addresses.
+
+        Raises `HttpError` if the bucket cannot hold data types.
+        """
         parameters = request.parameters
-        bucket = place_of(self.node, request).native
+        bucket = requested_bucket(self.node, request).native
         if parameters["type"] == DEFAULT_TYPE:
             where = _path("buckets", parameters["bucket"], "counters", parameters["key"])
             raise HttpError(301, f"this counter is at {where}", {"Location": where})
@@ -97,30 +101,30 @@ class DataTypeRoutes(Resource):
             raise HttpError(403, "data types need a bucket with allow_mult=true")
         return data_type, key
 
-    async def _change(self, request: HttpRequest, *, is_shown: bool) -> HttpResponse:
-        data_type, key = self._place(request)
+    async def _change(self, request: HttpRequest, *, returns_body: bool) -> HttpResponse:
+        data_type, key = self._type_and_key(request)
         if request.headers.get("content-type", JSON).partition(";")[0].strip() != JSON:
             raise HttpError(406, f"Content-Type: an operation is {JSON}")
         check_choices(request.query)
         in_store = IN_STORE[data_type]
         change = encode_change(change_in(request.body, data_type))
         stored = await self.put(request, key, change, data_type=in_store)
-        if not is_shown:
+        if not returns_body:
             return HttpResponse(204)
         if data_type == "counter":
             return json_response({"type": data_type, "value": stored.amount})
         try:
             state = state_in(await self.get(request, key), in_store) or TypeState()
         except DynamoError:
-            # The change is made. An error would have the client make it again.
+            # The change has been applied. An error would make the client apply it again.
             return HttpResponse(204)
         return json_response(document_of(state, data_type, has_context=_has_context(request)))
 
 
 def state_in(fetched: Fetched, data_type: str) -> TypeState | None:
-    """The counter, set or map that a get has found; None if it has found nothing.
+    """Return the merged counter, set or map in a get's reply, or None if the key has no value.
 
-    Raises `WrongState` where the key holds something else.
+    Raises `WrongState` if the key holds a different kind of value.
     """
     if fetched.record is None:
         return None

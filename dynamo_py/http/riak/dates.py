@@ -1,12 +1,13 @@
-"""Makes the modification date of a strong key a strong validator (RFC 9110, 8.8.2.2). Pure.
+"""Makes modification dates in strong buckets safe for compare-and-set. This module does no I/O.
 
-An HTTP date counts whole seconds, so it identifies a value only if the key did not change twice in
-that second. A record remembers when its previous values were written. If an earlier value may have
-been served with the second in which the current one was written, the current value is dated one
-second later.
+An HTTP date has a resolution of one second, so it identifies a value only if the key did not change
+twice in that second. RFC 9110 (8.8.2.2) calls such a date a strong validator. A record stores the
+times at which its previous values were written. If an earlier value may have been served with the
+same date as the current value, the current value is dated one second later.
 
-``Last-Modified`` must not lie in the future, so until that next second starts, responses carry the
-ambiguous date. Conditions are compared with the later date, and treat the ambiguous one as changed.
+``Last-Modified`` must not be in the future, so responses carry the ambiguous date until that next
+second starts. Conditions are compared with the later date, so a request that sends the ambiguous
+date is treated as if the value had changed.
 """
 
 from __future__ import annotations
@@ -17,9 +18,12 @@ from dynamo_py.causality.hlc import milliseconds
 
 
 def validator_s(record: Record) -> int:
-    """Return the date of a strong key's value. No earlier value was served with this date."""
+    """Return the date of a value in a strong bucket, as a Unix time.
+
+    No earlier value of the key was served with this date.
+    """
     seconds = [milliseconds(timestamp_of(each)) // 1000 for each in record.superseded]
-    # If the record has forgotten older writes, they may have been made in the same second.
+    # If the record has dropped older writes from its history, they may be from the same second.
     date_s = seconds[0] if len(seconds) >= ATTEMPTS_MAX else -1
     for written_s in (*seconds, milliseconds(record.timestamp()) // 1000):
         date_s = following_s(date_s, written_s)
@@ -27,15 +31,16 @@ def validator_s(record: Record) -> int:
 
 
 def following_s(date_s: int, written_s: int) -> int:
-    """Return the date of a value written at ``written_s`` in place of one dated ``date_s``."""
+    """Return the date of a value written at ``written_s`` that replaces a value dated
+    ``date_s``."""
     return written_s if date_s < written_s else written_s + 1
 
 
 def delay_s(since_s: float, date_s: int, now_ms: int) -> float:
     """Return how long a write with ``If-Unmodified-Since`` must wait to be dated after ``since_s``.
 
-    Without the wait, a second write with the same condition would pass too. This happens if clients
-    send the current time instead of ``Last-Modified``. A date in the future is taken as it is.
+    Without the wait, a second write with the same condition would also succeed. This happens if
+    clients send the current time instead of ``Last-Modified``. A date in the future causes no wait.
     """
     now_s = now_ms // 1000
     if following_s(date_s, now_s) > since_s or since_s > max(now_s, date_s):

@@ -1,18 +1,18 @@
-"""The named fields in which a value keeps what HTTP says about it (`Put.fields`).
+"""The names of the fields (`Put.fields`) in which HTTP metadata is stored with a value.
 
-They belong to each sibling. Programs in Python that store the value again leave them out.
-`dynamo_py.causality.data_types` has a further one: ``type``.
+Each sibling has its own fields. They are dropped when a Python client overwrites the value.
+`dynamo_py.causality.data_types` defines one more field, ``type``.
 """
 
 from __future__ import annotations
 
 CONTENT_TYPE = "ct"
-"""``Content-Type``, as it was sent."""
+"""The field that stores the ``Content-Type`` header unchanged."""
 CONTENT_ENCODING = "ce"
-"""``Content-Encoding``, as it was sent."""
+"""The field that stores the ``Content-Encoding`` header unchanged."""
 LINKS = "ln"
-"""``Link``, as it was sent."""
+"""The field that stores the links of the ``Link`` header."""
 METADATA = "m:"
-"""Before the rest of the name of each ``X-Riak-Meta-…``, in lower case."""
+"""The prefix of the fields for ``X-Riak-Meta-NAME`` headers. The lower-case NAME follows it."""
 INDEX = "i:"
-"""Before the name of each index field: ``i:age_int``."""
+"""The prefix of the fields for secondary index headers, as in ``i:age_int``."""

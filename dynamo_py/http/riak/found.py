@@ -1,4 +1,4 @@
-"""What a get has found, as a response: one value, siblings, or nothing."""
+"""Converts the result of a get into an HTTP response with one value, several siblings, or 404."""
 
 from __future__ import annotations
 
@@ -24,58 +24,59 @@ from dynamo_py.wire.client.buckets import BucketProperties
 from dynamo_py.wire.client.values import Fetched
 
 INSPECTED_BYTES_MAX = 256 * 1024
-"""A larger value without a content type is not looked into."""
+"""Maximum size of a value whose content type is guessed by inspecting its bytes."""
 
 _LATEST_MS = 2**48
-"""Later than any timestamp."""
-KEPT = 1024
-KEPT_BYTES_MAX = 2048
-"""How much of what was read last is kept: to decode it again would take longer than all else that
-HTTP adds to a get."""
+"""A time that is later than any timestamp."""
+CACHE_SIZE = 1024
+CACHED_BYTES_MAX = 2048
+"""Maximum size of a record whose decoded form is cached. The cache holds `CACHE_SIZE` records.
+Decoding a record again would take longer than all other HTTP processing of a get."""
 
-_OF_CODEC = {"json": "application/json", "cbor": "application/cbor"}
+_CONTENT_TYPE_OF_CODEC = {"json": "application/json", "cbor": "application/cbor"}
 _BINARY = "application/octet-stream"
 
-_ALWAYS = (
+_VALUE_HEADERS = (
     "Vary: Accept-Encoding\r\nContent-Security-Policy: sandbox\r\n"
     "X-Content-Type-Options: nosniff\r\n"
 )
-"""With each value. It may be a web page, which must not act in a browser as a page of this node:
-that may write, and change the cluster."""
+"""Headers sent with every value. A stored value may be a web page, so it is sandboxed. Otherwise a
+browser would treat it as one of the node's own pages, which may write data and change the cluster.
+"""
 
 
 class RiakValue(msgspec.Struct, frozen=True, eq=False):
-    """One value, and its headers."""
+    """One value of a key, with its HTTP headers."""
 
     body: bytes
     tag: str
-    """Its ``ETag`` without quotes."""
+    """The value's ``ETag``, without quotes."""
     modified_s: int
     lines: str
-    """Its headers as they are sent, but for ``ETag`` and ``Link``."""
+    """The value's preformatted header lines, except for ``ETag`` and ``Link``."""
     links: str = ""
-    """``Link`` as it was sent."""
+    """The ``Link`` header that was stored with the value."""
 
     @property
     def content_type(self) -> str:
-        """As its headers say, of which it is the first."""
+        """The value's content type, which is always its first header line."""
         return self.lines.partition("\r\n")[0].removeprefix("Content-Type: ")
 
 
 class RiakObject:
-    """The values of a key that readers see, and its context."""
+    """The visible values of a key, together with its causal context."""
 
     def __init__(self, stored: bytes | None, now_ms: int, properties: BucketProperties) -> None:
-        """``stored`` is the encoded record."""
+        """``stored`` is the key's encoded record, or None if there is no record."""
         record = Record() if stored is None else decode_record(stored)
         siblings = record.values(now_ms)
         self.expires = any(sibling.expires_ms for sibling in record.siblings)
-        """Whether another moment than ``now_ms`` might give others."""
+        """Whether a sibling has an expiry time, so that the visible values depend on ``now_ms``."""
         if len(siblings) > 1 and is_last_write_wins(properties):
             winner = record.winner(now_ms)
             siblings = () if winner is None else (winner,)
         self.is_deleted = bool(record.siblings) and not siblings
-        """Whether there was a value, and its delete, or its expiry, is still known."""
+        """Whether the key has no value, but still has a tombstone or an expired value."""
         self.context = encode_context(record.context()) if record.siblings else b""
         self.validator_s = 0
         """In a strong bucket, the date that conditions are compared with; otherwise 0."""
@@ -92,20 +93,23 @@ class RiakObject:
 
     @property
     def tag(self) -> str | None:
-        """The ``ETag`` without quotes: of the only value, else of all; None without any."""
+        """The unquoted ``ETag`` of the only value or of all siblings, or None without a value."""
         if len(self.values) == 1:
             return self.values[0].tag
         return f"{mmh3.hash64(self.context, signed=False)[0]:016x}" if self.values else None
 
     @property
     def modified_s(self) -> int:
-        """When the last value was written, in seconds since 1970."""
+        """The Unix time at which the newest value was written."""
         return max((value.modified_s for value in self.values), default=0)
 
     def refusal(
         self, request: HttpRequest, *, is_read: bool, value: RiakValue | None = None
     ) -> int | None:
-        """As `dynamo_py.http.riak.conditions.refusal`; about one ``value``, or all."""
+        """Evaluate the request's conditions against ``value``, or by default the whole object.
+
+        See `dynamo_py.http.riak.conditions.refusal`.
+        """
         if not has_conditions(request.headers):
             return None
         headers, about = request.headers, value or self
@@ -113,9 +117,9 @@ class RiakObject:
         return refusal(headers, tag=about.tag, modified_s=modified_s, is_read=is_read)
 
     def response(self, request: HttpRequest, up: str) -> HttpResponse:
-        """The response to a get, or to a write that is answered with what there is then.
+        """Return the HTTP response for a get, or for a write with ``returnbody=true``.
 
-        ``up`` is the path of the bucket.
+        ``up`` is the bucket's URL path, which the response links to.
         """
         lines, values = "", self.values
         if self.context:
@@ -130,7 +134,7 @@ class RiakObject:
         if len(values) == 1:
             value = values[0]
             status = self.refusal(request, is_read=True, value=value) or 200
-            lines += f'{value.lines}ETag: "{value.tag}"\r\n{_link(value, up)}{_ALWAYS}'
+            lines += f'{value.lines}ETag: "{value.tag}"\r\n{_link(value, up)}{_VALUE_HEADERS}'
             return HttpResponse(status, b"" if status == 412 else value.body, lines=lines)
         status = self.refusal(request, is_read=True) or 300
         modified = http_date(self.modified_s)
@@ -148,17 +152,17 @@ class RiakObject:
 
 
 def found_in(reply: Fetched, properties: BucketProperties) -> RiakObject:
-    """What is in the answer to a get. Small records that are read again and again are kept."""
+    """Decode the reply to a get into a `RiakObject`. Results for small records are cached."""
     stored = reply.record
-    if stored is not None and len(stored) <= KEPT_BYTES_MAX:
-        kept = _found_at_any_time(stored, properties)
-        if kept is not None and kept.modified_s * 1000 <= reply.now_ms:
-            return kept
+    if stored is not None and len(stored) <= CACHED_BYTES_MAX:
+        cached = _cached_object(stored, properties)
+        if cached is not None and cached.modified_s * 1000 <= reply.now_ms:
+            return cached
     return RiakObject(stored, reply.now_ms, properties)
 
 
-@lru_cache(KEPT)
-def _found_at_any_time(stored: bytes, properties: BucketProperties) -> RiakObject | None:
+@lru_cache(CACHE_SIZE)
+def _cached_object(stored: bytes, properties: BucketProperties) -> RiakObject | None:
     found = RiakObject(stored, _LATEST_MS, properties)
     return None if found.expires else found
 
@@ -187,12 +191,15 @@ def _data_type_of(sibling: Sibling) -> str:
 
 
 def _modified_s(sibling: Sibling, now_ms: int) -> int:
-    """Never later than ``now_ms`` (RFC 9110, 8.8.2.1): a clock that was ahead may have dated it."""
+    """Return the sibling's ``Last-Modified`` time, capped at ``now_ms`` (RFC 9110, 8.8.2.1).
+
+    The cap is needed because the timestamp may come from a clock that was ahead.
+    """
     return min(milliseconds(sibling.timestamp), now_ms) // 1000
 
 
 def _merged(siblings: tuple[Sibling, ...], now_ms: int) -> list[RiakValue]:
-    """The counter, the set and the map among ``siblings``, each merged and as JSON."""
+    """Merge the CRDT siblings into one JSON value for each data type (counter, set or map)."""
     latest = {_data_type_of(sibling): sibling for sibling in siblings}
     return [
         RiakValue(
@@ -207,8 +214,8 @@ def _merged(siblings: tuple[Sibling, ...], now_ms: int) -> list[RiakValue]:
 
 
 def _guessed_type(body: bytes, properties: BucketProperties) -> str:
-    """The content type of a value that was stored without one, by a program in Python."""
-    if (known := _OF_CODEC.get(properties.codec)) is not None:
+    """Guess the content type of a value that a Python client stored without one."""
+    if (known := _CONTENT_TYPE_OF_CODEC.get(properties.codec)) is not None:
         return known
     if len(body) > INSPECTED_BYTES_MAX:
         return _BINARY
@@ -241,14 +248,15 @@ def _from_fields(held: Mapping[str, bytes]) -> Iterator[tuple[str, str]]:
 
 
 def _link(value: RiakValue, up: str) -> str:
-    """The line with the value's links, and one to its bucket."""
+    """Return the ``Link`` header line, with the value's own links and a link to its bucket."""
     return f'Link: {value.links}{", " if value.links else ""}<{up}>; rel="up"\r\n'
 
 
 def _prefers_multipart(request: HttpRequest) -> bool:
-    """Whether the client likes ``multipart/mixed`` no less than text.
+    """Return whether to send siblings as ``multipart/mixed`` rather than as a text list of tags.
 
-    A get has to name it. Who writes, and asks for what there is then, gets it unless he refuses it.
+    The client must rank multipart at least as high as plain text. A get must accept multipart
+    explicitly, whereas a write with ``returnbody=true`` receives it unless ``Accept`` excludes it.
     """
     weights = weights_in(request.headers.get("accept", "*/*"))
     by_default = 0 if request.method in ("GET", "HEAD") else weights.get("*/*", 0)

@@ -1,8 +1,9 @@
 """Riak's secondary index queries: ``/buckets/B/index/F/V`` and ``…/V1/V2``, also in bucket types.
 
-A query by a field sends `Find` requests, which use the index that each node derives from a value's
-``X-Riak-Index-…`` headers (`dynamo_py.replica.index.index`). A query by ``$key`` or ``$bucket``
-needs no index: it scans the keys in order, and stops soon after it has enough results.
+A query on a field sends `Find` requests, which use the index that each node builds from the
+``X-Riak-Index-…`` headers of its values (see `dynamo_py.replica.index.index`). A query on ``$key``
+or ``$bucket`` needs no index. It scans the keys in order, and stops soon after it has enough
+results.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from dynamo_py.http.protocol.exchange import (
 )
 from dynamo_py.http.riak import fields
 from dynamo_py.http.riak.lists import LIST_S, Lists
-from dynamo_py.http.riak.names import key_of, place_of, text_of
+from dynamo_py.http.riak.names import key_of, requested_bucket, text_of
 from dynamo_py.http.riak.term_regex import TermRegex
 from dynamo_py.http.serving.descriptions import FOUND
 from dynamo_py.http.serving.parameters import check_choices, is_chosen, timeout_s_of, whole_number
@@ -45,15 +46,16 @@ from dynamo_py.wire.terms import term_of
 
 PAGE_KEYS = 200
 PAGE_KEYS_BY_REGEX = 20
-"""Less, since an expression may take a millisecond for a term."""
+"""The smaller page size for ``term_regex`` queries, because one match can take a millisecond."""
 FOUND_PAGE = 128
-"""Results that are asked of an index at a time."""
+"""Number of results requested from the index at a time."""
 RESULTS_MAX = 100_000
-"""How many results one response has, unless it is streamed."""
+"""Maximum number of results in a response that is not streamed."""
 PAGE_RESULTS_MAX = 10_000
-"""The most that ``max_results`` can ask for: a page is sorted."""
+"""Maximum value of ``max_results``. It is limited because a page has to be sorted."""
 NUMBER_CHARACTERS_MAX = 18
-"""Longer terms of an ``_int`` index are texts in a continuation: 64 bits may not hold them."""
+"""Maximum length of an ``_int`` term that a continuation stores as an integer. Longer terms are
+stored as strings, because they may not fit into 64 bits."""
 _PATHS = (
     "/buckets/{bucket}/index/{field}/{first} /types/{type}/buckets/{bucket}/index/{field}/{first}"
 )
@@ -63,18 +65,21 @@ _BOUNDARY = "index-results"
 _NUMBER = re.compile(rb"[+-]?\d+")
 
 Term = bytes | int
-"""A number has its decimal digits read as hexadecimal ones. That keeps the order, and is quick for
-any number of digits; Python refuses to read more than 4,300 decimal ones."""
+"""An indexed value: bytes in a ``_bin`` index, and an integer in an ``_int`` index.
+
+The decimal digits of an integer term are parsed as if they were hexadecimal. That preserves the
+order and is fast for any length, whereas Python refuses to parse more than 4,300 decimal digits.
+"""
 Entry = tuple[Term, bytes]
-"""A term and the key of a value that has it."""
+"""An index entry: a term, and the key of a value that has this term."""
 
 
 class Indexes(Lists):
-    """Answers queries from this node's view of all partitions."""
+    """The routes that query secondary indexes across all partitions."""
 
     @route("GET", _PATHS, {200: FOUND}, query=_QUERY)
     async def query_index(self, request: HttpRequest) -> HttpResponse:
-        """The keys whose values have an index entry."""
+        """Find the keys whose values have the given term in a secondary index."""
         return await self._query(request)
 
     @route(
@@ -84,11 +89,11 @@ class Indexes(Lists):
         query=f"{_QUERY} return_terms term_regex",
     )
     async def query_index_range(self, request: HttpRequest) -> HttpResponse:
-        """The keys whose values have an index entry between two, both included."""
+        """Find the keys whose values have an index term in the given inclusive range."""
         return await self._query(request)
 
     async def _query(self, request: HttpRequest) -> HttpResponse:
-        bucket = place_of(self.node, request).native
+        bucket = requested_bucket(self.node, request).native
         query = query_in(request)
         search = _Search(query, bucket_prefix(bucket))
         if search.is_by_key:
@@ -96,44 +101,44 @@ class Indexes(Lists):
         else:
             pages = self._found(request, search)
         if is_chosen(request.query, "stream"):
-            first = search.message(0, b"") if search.is_by_key else search.question(b"")
+            first = search.message(0, b"") if search.is_by_key else search.find_request(b"")
             check_as(first, self.node, request)
             kind = f"multipart/mixed; boundary={_BOUNDARY}"
             return HttpResponse(200, _streamed(search, pages), {"Content-Type": kind})
-        results = await _all(search, pages)
+        results = await _all_results(search, pages)
         return json_response(_results(query, results) | _continuation(query, results))
 
     async def _found(self, request: HttpRequest, search: _Search) -> AsyncIterator[list[Entry]]:
-        """The results, from the nodes' indexes."""
+        """Query the nodes' secondary indexes, and yield the results page by page."""
         wait_s, start = timeout_s_of(request.query, LIST_S), search.start
         while start is not None:
-            reply, asked = AwaitedReply(), search.question(start)
+            reply, asked = AwaitedReply(), search.find_request(start)
             self.node.take_request(asked, timeout_s=wait_s, user=request.user, on_reply=reply)
             page = expected(FoundPage, await reply.wait(), asked)
             yield search.entries_in(page)
             start = None if search.is_full else page.next_start
 
 
-# --- what is asked for ----------------------------------------------------------------------------
+# --- parsing the query ----------------------------------------------------------------------------
 
 
 class Query(NamedTuple):
-    """A query, as its path and its parameters say it."""
+    """A secondary index query, parsed from a request's path and parameters."""
 
     field: str
     first: Term
     last: Term | None
-    """None: there is no end."""
+    """The inclusive upper bound, or None if the range has no upper bound."""
     has_terms: bool
-    """Whether the results name their terms."""
+    """Whether the response includes the matching term with each key."""
     results_max: int | None
     after: Entry | None
-    """The last result of the page before."""
+    """The last result of the previous page, decoded from ``continuation``."""
     regex: TermRegex | None = None
-    """What terms must have."""
+    """The ``term_regex`` that each term must match, if any."""
 
     def has(self, entry: Entry) -> bool:
-        """Whether an entry is a result."""
+        """Return whether an index entry matches this query."""
         term, _ = entry
         is_in = self.first <= term and (self.last is None or term <= self.last)  # type: ignore[operator]
         if not is_in or (self.after is not None and entry <= self.after):
@@ -142,7 +147,7 @@ class Query(NamedTuple):
 
 
 def query_in(request: HttpRequest) -> Query:
-    """The query of a request; raises `HttpError` 400."""
+    """Parse the index query in a request. Raises `HttpError` 400 if it is invalid."""
     parameters, asked = request.parameters, request.query
     field = parameters["field"].lower()
     check_choices(asked)
@@ -161,7 +166,7 @@ def query_in(request: HttpRequest) -> Query:
 
 
 def terms_in(field: str, text: bytes) -> list[Term]:
-    """The terms in an ``X-Riak-Index-…`` header; raises `HttpError` 400."""
+    """Parse the terms in an ``X-Riak-Index-…`` header. Raises `HttpError` 400 if any is invalid."""
     if field in _BY_KEY:
         raise HttpError(400, f"{field}: this index is there for every key")
     return [_term(field, each) for each in header_texts(field, text)]
@@ -177,7 +182,7 @@ def _term(field: str, text: bytes) -> Term:
     return text
 
 
-def _shown(term: Term) -> str:
+def _term_text(term: Term) -> str:
     return f"{term:x}" if isinstance(term, int) else text_of(term)
 
 
@@ -205,23 +210,23 @@ def _after(asked: Mapping[str, str], field: str) -> Entry | None:
         raise HttpError(400, "continuation: not what an earlier response had") from None
 
 
-# --- how it is found ------------------------------------------------------------------------------
+# --- running the query ----------------------------------------------------------------------------
 
 
 class _Search:
-    """Reads the keys of one bucket, page by page, for one query."""
+    """The state of one running index query, which reads a bucket page by page."""
 
     def __init__(self, query: Query, prefix: bytes) -> None:
         self.query = query
         self._prefix = prefix
         self.is_by_key = query.field in _BY_KEY
         self._smallest: list[Entry] = []
-        """What a query found for one page, without most of what follows the page."""
+        """For a query with ``max_results``, the smallest results so far. `page` trims the list."""
         self._end: Entry | None = None
-        """Nothing after this one is on the page; None while that is not known."""
+        """The last entry that can still be on the page, or None while the page is not full."""
 
     def message(self, partition: int, start: bytes) -> Message:
-        """Asks for the keys of a partition after ``start``, at first empty."""
+        """Return the request for a partition's keys after ``start``, which is initially empty."""
         limit = PAGE_KEYS if self.query.regex is None else PAGE_KEYS_BY_REGEX
         start = start or self._prefix + _before(self._first_key)
         return Scan(partition, self._prefix, start, limit, Quorum(), 0)
@@ -234,14 +239,19 @@ class _Search:
         return first
 
     def results_in(self, reply: Message, asked: Message) -> tuple[list[Entry], bytes | None]:
-        """The results on a page, and where the next page starts."""
+        """Return the results in a scan reply, and the start of the next page (None to stop)."""
         page = expected(ScanPage, reply, asked)
         keys = [split_routing_key(each)[1] for each in page.keys]
         entries: list[Entry] = [(key, key) for key in keys]
-        return self._take(entries), None if self._is_enough(page.next_start) else page.next_start
+        return self._collect(entries), None if self._can_skip_rest(
+            page.next_start
+        ) else page.next_start
 
-    def _take(self, entries: list[Entry]) -> list[Entry]:
-        """The results among ``entries``; of a query for a page they are kept for `page`."""
+    def _collect(self, entries: list[Entry]) -> list[Entry]:
+        """Return the entries that match the query.
+
+        If the query has ``max_results``, keep them for `page` instead, and return an empty list.
+        """
         results_max = self.query.results_max
         found = [each for each in entries if self.query.has(each)]
         if results_max is None:
@@ -251,18 +261,18 @@ class _Search:
             self.page()
         return []
 
-    # By the nodes' indexes, whose entries come in order:
+    # Queries on a field use the nodes' indexes, which return their entries in order.
 
     @property
     def start(self) -> bytes | None:
-        """The entry after which the first page begins."""
+        """The index position after which the search starts."""
         if self.query.after is None:
             return b""
         term, key = self.query.after
         return entry_of(term_of(term) or b"", key)
 
-    def question(self, start: bytes) -> Find:
-        """Asks for the entries that follow ``start``."""
+    def find_request(self, start: bytes) -> Find:
+        """Return the request for the index entries after ``start``."""
         query = self.query
         low, high = term_of(query.first) or b"", b"" if query.last is None else term_of(query.last)
         limit = query.results_max or FOUND_PAGE
@@ -270,9 +280,9 @@ class _Search:
         return Find(self._prefix, name, low, high or b"", start, limit, each_term=True)
 
     def entries_in(self, page: FoundPage) -> list[Entry]:
-        """The results on a page."""
+        """Return the results in one reply from the index. See `_collect`."""
         name, entries = fields.INDEX + self.query.field, list[Entry]()
-        # A record comes once for each of its terms, and may have thousands. Parse it only once.
+        # A record appears once for each of its terms, and may have thousands. Parse it only once.
         heads: dict[tuple[bytes, bytes], set[bytes]] = {}
         for routing, record, position in zip(page.keys, page.records, page.positions, strict=True):
             key = split_routing_key(routing)[1]
@@ -285,24 +295,24 @@ class _Search:
                 for field, content in sibling.fields
                 if field == name
             ]
-            terms = _terms_held(self.query.field, contents)
+            terms = _stored_terms(self.query.field, contents)
             entries += ((t, key) for t in terms if entry_of(term_of(t) or b"", b"") in wanted)
-        return self._take(sorted(entries))
+        return self._collect(sorted(entries))
 
     @property
     def is_full(self) -> bool:
-        """Whether there are as many results as one page may have."""
+        """Whether the search has found at least ``max_results`` results."""
         return self.query.results_max is not None and len(self._smallest) >= self.query.results_max
 
     def page(self) -> list[Entry]:
-        """The results so far of a query for a page, in order."""
+        """Return the ``max_results`` smallest results so far, sorted, and discard the others."""
         self._smallest = heapq.nsmallest(self.query.results_max or 0, self._smallest)
         if len(self._smallest) == self.query.results_max:
             self._end = self._smallest[-1]
         return self._smallest
 
-    def _is_enough(self, next_start: bytes | None) -> bool:
-        """Whether the keys of this partition after ``next_start`` can be left out."""
+    def _can_skip_rest(self, next_start: bytes | None) -> bool:
+        """Return whether the partition's keys after ``next_start`` can be skipped."""
         if next_start is None:
             return False
         next_key, last = next_start[len(self._prefix) :], self.query.last
@@ -310,25 +320,31 @@ class _Search:
         return is_after_page or (isinstance(last, bytes) and next_key >= last)
 
 
-def _terms_held(field: str, contents: list[bytes]) -> set[Term]:
-    """The terms of a key. What another program has stored there may be anything."""
+def _stored_terms(field: str, contents: list[bytes]) -> set[Term]:
+    """Return the terms in a key's stored index fields.
+
+    Another program may have stored invalid terms there. In that case, the result is empty.
+    """
     with suppress(HttpError):
         return {term for text in contents for term in terms_in(field, text)}
     return set()
 
 
 def _before(key: bytes) -> bytes:
-    """A key that comes before ``key``, with hardly any between them."""
+    """Return a key that sorts just before ``key``, with almost no other keys in between."""
     if not key or not key[-1]:
         return key[:-1]
     return key[:-1] + bytes([key[-1] - 1]) + b"\xff" * 8
 
 
-# --- how it is answered ---------------------------------------------------------------------------
+# --- building the response ------------------------------------------------------------------------
 
 
-async def _all(search: _Search, pages: AsyncIterator[list[Entry]]) -> list[Entry]:
-    """All results; raises `HttpError` if they are too many to be held. A page is in order."""
+async def _all_results(search: _Search, pages: AsyncIterator[list[Entry]]) -> list[Entry]:
+    """Collect all results of a query. They are sorted if the query has ``max_results``.
+
+    Raises `HttpError` 400 if there are more than `RESULTS_MAX` results.
+    """
     results: list[Entry] = []
     async for page in pages:
         results += page
@@ -341,25 +357,28 @@ async def _all(search: _Search, pages: AsyncIterator[list[Entry]]) -> list[Entry
 
 def _results(query: Query, results: list[Entry]) -> dict[str, Any]:
     if query.has_terms:
-        return {"results": [{_shown(term): text_of(key)} for term, key in results]}
+        return {"results": [{_term_text(term): text_of(key)} for term, key in results]}
     return {"keys": [text_of(key) for _, key in results]}
 
 
 def _continuation(query: Query, results: list[Entry]) -> dict[str, str]:
-    """Where the next page begins; empty after the last one."""
+    """Return the ``continuation`` field for the next page, or an empty dict after the last page."""
     if len(results) != query.results_max:
         return {}
     last: bytes | int | str
     last, key = results[-1]
     if isinstance(last, int):
-        shown = _shown(last)
+        shown = _term_text(last)
         last = int(shown) if len(shown) <= NUMBER_CHARACTERS_MAX else shown
     packed = msgspec.msgpack.encode((last, key))
     return {"continuation": base64.urlsafe_b64encode(packed).decode()}
 
 
 async def _streamed(search: _Search, pages: AsyncIterator[list[Entry]]) -> AsyncIterator[bytes]:
-    """A part for each page, as it is found; one, in order, if the number is bounded."""
+    """Yield the results as a multipart body, with one part for each page as it arrives.
+
+    With ``max_results``, all results are sorted and sent in a single part.
+    """
     query = search.query
     try:
         if query.results_max is None:
@@ -367,7 +386,7 @@ async def _streamed(search: _Search, pages: AsyncIterator[list[Entry]]) -> Async
                 if page:
                     yield _part(_results(query, page))
         else:
-            results = await _all(search, pages)
+            results = await _all_results(search, pages)
             yield _part(_results(query, results))
             if continuation := _continuation(query, results):
                 yield _part(continuation)

@@ -1,4 +1,4 @@
-"""Lists of buckets and of keys, whole or streamed."""
+"""Riak's routes that list buckets and keys, either in one response or as a stream."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from dynamo_py.http.protocol.exchange import (
 )
 from dynamo_py.http.riak.names import (
     DEFAULT_TYPE,
-    place_of,
+    requested_bucket,
     require_type,
     text_of,
     types_in,
@@ -36,27 +36,24 @@ from dynamo_py.wire.client.values import Quorum, Scan, ScanPage
 from dynamo_py.wire.keys import split_routing_key
 from dynamo_py.wire.messages import Message
 
-PARTITIONS_AT_ONCE = 8
+PARTITIONS_IN_FLIGHT_MAX = 8
 PAGE_KEYS = 200
 LIST_S = 60.0
-"""How long one page may take, unless the request says otherwise."""
+"""Default timeout for reading one page of a listing. A request can override it."""
 
 Found = TypeVar("Found")
 Page = tuple[Iterable[str], bytes | None]
-"""Names, and where the next page of the partition begins; None at its end."""
+"""The names on one page, and the start of the partition's next page (None after the last page)."""
 
 
 class Lists(Resource):
-    """Answers lists from this node's view of all partitions."""
+    """The routes that list buckets and keys across all partitions."""
 
     tag = "lists"
 
     @route("GET", "/buckets /types/{type}/buckets /riak", {200: BUCKETS}, query="buckets timeout")
     async def list_buckets(self, request: HttpRequest) -> HttpResponse:
-        """The buckets.
-
-        Those of a type that have keys.
-        """
+        """List the buckets of a bucket type that contain keys."""
         view = view_of(self.node)
         bucket_type = request.parameters.get("type", DEFAULT_TYPE)
         require_type(self.node, request, bucket_type)
@@ -70,7 +67,7 @@ class Lists(Resource):
             return _of_type(new, bucket_type, types), page.next_start
 
         pages = self.pages(request, lambda p, start: CountKeys(p, start, True), names_in)
-        return await _listed("buckets", _wanted(request, "buckets"), pages)
+        return await _listed("buckets", _list_mode(request, "buckets"), pages)
 
     @route(
         "GET",
@@ -79,11 +76,12 @@ class Lists(Resource):
         query=f"keys timeout {scans.PARAMETERS}",
     )
     async def list_keys(self, request: HttpRequest) -> HttpResponse:
-        """The keys of a bucket.
+        """List the keys of a bucket.
 
-        With a range, a limit, a cursor or values: the `items` of a page, in order within a group.
+        If the query has a scan parameter, such as a range, a limit, a cursor or ``values``, the
+        response is one page of ``items``. Keys are sorted within each group of a sorted bucket.
         """
-        prefix = place_of(self.node, request).prefix
+        prefix = requested_bucket(self.node, request).prefix
         if not request.query.keys().isdisjoint(scans.PARAMETERS.split()):
             return await scans.scan_response(self.node, request, prefix)
 
@@ -94,10 +92,11 @@ class Lists(Resource):
         def scan(partition: int, start: bytes) -> Message:
             return Scan(partition, prefix, start, PAGE_KEYS, Quorum(), 0)
 
-        wanted = _wanted(request, "keys")
+        wanted = _list_mode(request, "keys")
         if wanted not in ("true", "stream"):
             return json_response({})
-        # Before a stream begins: later errors come in it. Some clients hang after any other status.
+        # Check the rights before the stream starts, because later errors can only be reported
+        # inside it. Some clients hang after any other status.
         check_as(scan(0, b""), self.node, request)
         return await _listed("keys", wanted, self.pages(request, scan, keys_in))
 
@@ -107,15 +106,16 @@ class Lists(Resource):
         message: Callable[[int, bytes], Message],
         found_in: Callable[[Message, Message], tuple[Iterable[Found], bytes | None]],
     ) -> AsyncIterator[list[Found]]:
-        """What is found in all partitions, some of which are asked at a time.
+        """Read all partitions, a few at a time, and yield the items from each round of replies.
 
-        ``found_in`` takes it from a reply, and says where the next page of the partition begins.
+        ``message`` builds the request for a partition and a start key. ``found_in`` takes a reply
+        and its request, and returns the items and the start of the partition's next page.
         """
         wait_s = timeout_s_of(request.query, LIST_S)
         waiting = deque((each, b"") for each in range(view_of(self.node).ring.partitions))
         while waiting:
             asked = []
-            for _ in range(min(PARTITIONS_AT_ONCE, len(waiting))):
+            for _ in range(min(PARTITIONS_IN_FLIGHT_MAX, len(waiting))):
                 partition, start = waiting.popleft()
                 reply, page = AwaitedReply(), message(partition, start)
                 self.node.take_request(page, timeout_s=wait_s, user=request.user, on_reply=reply)
@@ -129,8 +129,8 @@ class Lists(Resource):
             yield found
 
 
-def _wanted(request: HttpRequest, field: str) -> str | None:
-    """Which list is asked for: ``true``, ``stream``, or none."""
+def _list_mode(request: HttpRequest, field: str) -> str | None:
+    """Return the validated list mode: ``true``, ``stream``, ``false``, or None if it is absent."""
     wanted = request.query.get(field)
     if wanted not in (None, "true", "stream", "false"):
         raise HttpError(400, f"{field}={wanted}: true, stream or false")
@@ -146,20 +146,23 @@ async def _listed(field: str, wanted: str | None, pages: AsyncIterator[list[str]
 
 
 async def _streamed(field: str, pages: AsyncIterator[list[str]]) -> AsyncIterator[bytes]:
-    """An object for each page that has any name. An error comes as the last object."""
+    """Yield one JSON object for each non-empty page. An error is sent as the final object."""
     try:
         async for page in pages:
             if page:
                 text = msgspec.json.encode({field: page})
-                # Clients look for the end of an object by its brace, also inside of names.
+                # Escape braces in names, because clients treat any `}` as the end of the object.
                 yield text[:-1].replace(b"}", rb"\u007d") + b"}"
     except DynamoError as error:
         yield msgspec.json.encode({"error": error.message})
 
 
 def _of_type(buckets: Iterable[str], bucket_type: str, types: set[str]) -> list[str]:
-    """Those of ``buckets`` that are of a type, by their names in it. ``types`` end in a slash."""
+    """Return the buckets that belong to ``bucket_type``, without the type prefix.
+
+    ``types`` contains the names of all non-default bucket types, each with a trailing slash.
+    """
     if bucket_type == DEFAULT_TYPE:
         return [bucket for bucket in buckets if type_of(bucket) not in types]
-    begin = bucket_type + TYPE_END
-    return [bucket.removeprefix(begin) for bucket in buckets if bucket.startswith(begin)]
+    prefix = bucket_type + TYPE_END
+    return [bucket.removeprefix(prefix) for bucket in buckets if bucket.startswith(prefix)]

@@ -1,8 +1,8 @@
-"""How Riak's names of things become those of this store, and back.
+"""Translates between Riak's bucket and key names and this store's names.
 
-The bucket ``b`` of the default type is the bucket ``b`` of this store. The bucket ``b`` of another
-type ``t`` is the bucket ``t/b``, which programs in Python open by that name. So a type's name has
-no ``/``.
+Riak's bucket ``b`` of the default type is the bucket ``b`` in this store. The bucket ``b`` of any
+other type ``t`` is the bucket ``t/b``, and Python clients open it under that name. The name of a
+bucket type therefore cannot contain a ``/``.
 """
 
 from __future__ import annotations
@@ -21,13 +21,16 @@ from dynamo_py.wire.keys import bucket_prefix, routing_key
 
 DEFAULT_TYPE = "default"
 DATA_TYPES = {"counters": "counter", "gsets": "gset", "maps": "map", "sets": "set"}
-"""Bucket types that are there from the start, and the data type of each."""
+"""The built-in bucket types for CRDTs, and the data type that each one holds."""
 FIRST_TYPES = (*DATA_TYPES, *(each.removesuffix(TYPE_END) for each in (LAST_ALONE, STRONG, SORTED)))
-"""All bucket types that are there from the start, but the default one."""
+"""All built-in bucket types except the default type."""
 
 
 def bucket_of(bucket: str, bucket_type: str = DEFAULT_TYPE) -> str:
-    """The name in this store of a bucket of a type; raises `InvalidRequest`."""
+    """Return this store's name for a Riak bucket of the given type.
+
+    Raises `InvalidRequest` if the type's name is invalid.
+    """
     if bucket_type == DEFAULT_TYPE:
         return bucket
     if not bucket_type or "/" in bucket_type:
@@ -36,58 +39,61 @@ def bucket_of(bucket: str, bucket_type: str = DEFAULT_TYPE) -> str:
 
 
 def key_of(segment: str) -> bytes:
-    """The key that a segment of a path names. It may be any bytes, percent-encoded."""
+    """Convert a decoded path segment to a key. Percent-encoding lets a key contain any bytes."""
     return segment.encode("utf-8", "surrogateescape")
 
 
 def text_of(key: bytes) -> str:
-    """A key in a list. One that is no UTF-8 is shown with escapes."""
+    """Convert a key to text for a listing. Bytes that are not valid UTF-8 are escaped."""
     return key.decode("utf-8", "backslashreplace")
 
 
 def routing_key_of(bucket: str, key: str, bucket_type: str = DEFAULT_TYPE) -> bytes:
-    """The routing key of an object, by the segments of its path; raises `InvalidRequest`."""
+    """Return the routing key for the bucket, key and type in a URL path.
+
+    Raises `InvalidRequest` if a name is invalid.
+    """
     return routing_key(bucket_of(bucket, bucket_type), key_of(key))
 
 
 class RiakBucket(NamedTuple):
-    """A bucket, by the names that it has."""
+    """The different names of one bucket in Riak's API and in this store."""
 
     bucket: str
     """The bucket's name within its type."""
     native: str
     """The bucket's name in this store."""
     prefix: bytes
-    """What its routing keys begin with."""
+    """The prefix of the bucket's routing keys."""
     path: str
-    """What the paths of its objects begin with."""
+    """The bucket's URL path, which is the prefix of its objects' paths."""
 
 
-def place_of(node: NodeApi, request: HttpRequest) -> RiakBucket:
-    """The bucket of a request, by the segments that its route names; raises as `require_type`."""
+def requested_bucket(node: NodeApi, request: HttpRequest) -> RiakBucket:
+    """Return the bucket that the request's path names. See `require_type` for the errors."""
     bucket_type = request.parameters.get("type", DEFAULT_TYPE)
     if bucket_type != DEFAULT_TYPE:
         require_type(node, request, bucket_type)
-    return _place(request.parameters["bucket"], bucket_type)
+    return _riak_bucket(request.parameters["bucket"], bucket_type)
 
 
 @lru_cache(256)
-def _place(bucket: str, bucket_type: str) -> RiakBucket:
+def _riak_bucket(bucket: str, bucket_type: str) -> RiakBucket:
     native = bucket_of(bucket, bucket_type)
     path = path_of(bucket, bucket_type=bucket_type)
     return RiakBucket(bucket, native, bucket_prefix(native), path)
 
 
 def to_read_the_bucket(node: NodeApi, request: HttpRequest) -> None:
-    """The right to read some key of a bucket."""
-    check_bucket(place_of(node, request).native, node, request)
+    """Raise `PermissionDenied` unless the user may read at least part of the request's bucket."""
+    check_bucket(requested_bucket(node, request).native, node, request)
 
 
 def require_type(node: NodeApi, request: HttpRequest, bucket_type: str) -> None:
-    """Raise `HttpError` 404 for a bucket type that does not exist.
+    """Raise `HttpError` 404 if the bucket type does not exist.
 
-    Raises `PermissionDenied` first where the user may read no bucket of that type: whether there is
-    such a type is not for him to know.
+    If the user may not read any bucket of that type, raise `PermissionDenied` instead, so that they
+    cannot find out whether the type exists.
     """
     view = view_of(node)
     if bucket_type in (DEFAULT_TYPE, *FIRST_TYPES):
@@ -98,20 +104,20 @@ def require_type(node: NodeApi, request: HttpRequest, bucket_type: str) -> None:
 
 
 def types_in(view: ClusterView) -> set[str]:
-    """All bucket types but the default one, each with the slash after its name."""
-    made = {entry.bucket for entry in view.buckets.entries if entry.bucket.endswith(TYPE_END)}
-    return made | {name + TYPE_END for name in FIRST_TYPES}
+    """Return the names of all bucket types except the default type, each with a trailing slash."""
+    created = {entry.bucket for entry in view.buckets.entries if entry.bucket.endswith(TYPE_END)}
+    return created | {name + TYPE_END for name in FIRST_TYPES}
 
 
 def view_of(node: NodeApi) -> ClusterView:
-    """The cluster as ``node`` sees it; raises `NodeUnavailable` while it knows none."""
+    """Return the node's view of the cluster. Raises `NodeUnavailable` if it has no cluster yet."""
     if not node.has_cluster:
         raise NodeUnavailable(node.why_not_serving(), outcome="not_applied")
     return node.view
 
 
 def path_of(bucket: str, key: str | bytes = "", bucket_type: str = DEFAULT_TYPE) -> str:
-    """The path of a bucket, or of an object in it."""
-    begin = "" if bucket_type == DEFAULT_TYPE else f"/types/{quote(bucket_type, safe='')}"
-    end = f"/keys/{quote(key, safe='')}" if key else ""
-    return f"{begin}/buckets/{quote(bucket, safe='')}{end}"
+    """Return the URL path of a bucket, or of the object ``key`` in that bucket."""
+    type_path = "" if bucket_type == DEFAULT_TYPE else f"/types/{quote(bucket_type, safe='')}"
+    key_path = f"/keys/{quote(key, safe='')}" if key else ""
+    return f"{type_path}/buckets/{quote(bucket, safe='')}{key_path}"

@@ -1,4 +1,4 @@
-"""Objects in Riak's form: ``/buckets/B/keys/K``, the same in a bucket type, and ``/riak/B/K``."""
+"""Riak's object routes: ``/buckets/B/keys/K`` (also under ``/types/T``) and ``/riak/B/K``."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from dynamo_py.http.protocol.exchange import (
 from dynamo_py.http.riak.conditions import CONDITIONS, has_write_conditions, unmodified_since_s
 from dynamo_py.http.riak.dates import delay_s
 from dynamo_py.http.riak.found import RiakObject, found_in
-from dynamo_py.http.riak.names import key_of, path_of, place_of, view_of
+from dynamo_py.http.riak.names import key_of, path_of, requested_bucket, view_of
 from dynamo_py.http.riak.written import fields_of
 from dynamo_py.http.serving.descriptions import (
     CHANGED,
@@ -63,12 +63,12 @@ _PATHS = (
 )
 UNCHANGED = "x-riak-if-not-modified"
 HAS_A_VALUE = "the key has a value: send its ETag as If-Match, or If-Match: * to replace any"
-DECODED_HERE_BYTES_MAX = 64 * 1024
-"""A larger value is checked in a thread."""
+INLINE_DECODE_BYTES_MAX = 64 * 1024
+"""Maximum size of a value that is validated on the event loop. Larger values use a thread."""
 
 
 class Objects(Resource):
-    """Gets, stores and deletes objects."""
+    """The routes that read, store and delete objects."""
 
     tag = "objects"
 
@@ -82,15 +82,15 @@ class Objects(Resource):
         headers="If-Match If-None-Match",
     )
     def get_object(self, request: HttpRequest, respond: Respond) -> None:
-        """One value, or all of its siblings."""
+        """Get the value of a key, or all of its siblings."""
         query = request.query
-        place = place_of(self.node, request)
-        key = prefixed_key(place.prefix, key_of(request.parameters["key"]))
+        target = requested_bucket(self.node, request)
+        key = prefixed_key(target.prefix, key_of(request.parameters["key"]))
         quorum, timeout_s = ANY, TIMEOUT_S
         if query:
             check_choices(query)
             quorum, timeout_s = read_quorum(query), timeout_s_of(query)
-        on_reply = partial(self._respond, request, key, place.path, respond)
+        on_reply = partial(self._respond, request, key, target.path, respond)
         message = Get(key, quorum, 0)
         self.node.take_request(message, timeout_s=timeout_s, user=request.user, on_reply=on_reply)
 
@@ -108,7 +108,8 @@ class Objects(Resource):
         try:
             assert isinstance(reply, Fetched), "the answer to a get"
             response = self._found(key, reply).response(request, up)
-        except Exception as error:  # Other requests of the same batch wait for this call.
+        # Raising here would affect the other requests in the same batch.
+        except Exception as error:
             respond(error)
         else:
             respond(response)
@@ -121,9 +122,9 @@ class Objects(Resource):
 
     @route("GET", " ".join(f"{path}/preflist" for path in _PATHS.split()[:2]), {200: NODES})
     async def get_preflist(self, request: HttpRequest) -> HttpResponse:
-        """The nodes that should have a key."""
-        place = place_of(self.node, request)
-        asked = Explain(prefixed_key(place.prefix, key_of(request.parameters["key"])))
+        """List the nodes that should store a key."""
+        target = requested_bucket(self.node, request)
+        asked = Explain(prefixed_key(target.prefix, key_of(request.parameters["key"])))
         found = await self.ask(request, asked, Explanation)
         nodes = [
             {"partition": found.partition, "node": node, "primary": True}
@@ -142,7 +143,7 @@ class Objects(Resource):
         body=VALUE_BODY,
     )
     async def store_object(self, request: HttpRequest) -> HttpResponse:
-        """Store a value in place of what `X-Riak-Vclock` covers."""
+        """Store a value, replacing the versions that `X-Riak-Vclock` identifies."""
         key = key_of(request.parameters["key"])
         return await self._store(request, key, status=200)
 
@@ -154,7 +155,7 @@ class Objects(Resource):
         body=VALUE_BODY,
     )
     async def store_new_object(self, request: HttpRequest) -> HttpResponse:
-        """Store a value under a key that nobody has."""
+        """Store a value under a generated key."""
         key = self.new_key().encode()
         response = await self._store(request, key, status=201)
         bucket, bucket_type = request.parameters["bucket"], request.parameters.get("type")
@@ -163,13 +164,13 @@ class Objects(Resource):
         return response
 
     async def _store(self, request: HttpRequest, name: bytes, *, status: int) -> HttpResponse:
-        place, query = place_of(self.node, request), request.query
-        key = prefixed_key(place.prefix, name)
+        target, query = requested_bucket(self.node, request), request.query
+        key = prefixed_key(target.prefix, name)
         fields = fields_of(request)
         check_choices(query)
         if codec := view_of(self.node).buckets.properties_of_key(key).codec:
             check_key(key, self.node, request)
-            await self._check_readable(request.body, place.bucket, codec)
+            await self._check_readable(request.body, target.bucket, codec)
         context = context_of(request)
         if_absent = request.headers.get("if-none-match", "").strip() == "*"
         put = partial(self.put, request, key, request.body, if_absent=if_absent, fields=fields)
@@ -188,7 +189,9 @@ class Objects(Resource):
             raise
         if not is_chosen(query, "returnbody"):
             return HttpResponse(204)
-        stored = (await self._read(request, key)).response(_without_conditions(request), place.path)
+        stored = (await self._read(request, key)).response(
+            _without_conditions(request), target.path
+        )
         if stored.status == 200:
             stored.status = status if stored.body else 204
         return stored
@@ -201,12 +204,12 @@ class Objects(Resource):
         headers="X-Riak-Vclock",
     )
     async def delete_object(self, request: HttpRequest) -> HttpResponse:
-        """Delete what `X-Riak-Vclock` covers; without it, what there is."""
-        prefix = place_of(self.node, request).prefix
+        """Delete the versions that `X-Riak-Vclock` identifies, or by default all versions."""
+        prefix = requested_bucket(self.node, request).prefix
         key = prefixed_key(prefix, key_of(request.parameters["key"]))
         context, is_conditional = context_of(request), _is_conditional(request)
-        takes_any = is_strong(key) and context is None and not is_conditional
-        delete = partial(self.put, request, key, None, replaces_all=takes_any)
+        deletes_all = is_strong(key) and context is None and not is_conditional
+        delete = partial(self.put, request, key, None, replaces_all=deletes_all)
         if context is None or is_conditional:
             await self._write_if(request, key, delete, is_delete=True)
         else:
@@ -221,10 +224,11 @@ class Objects(Resource):
         *,
         is_delete: bool,
     ) -> None:
-        """Read the object, and ``write`` with a context if the request's conditions hold for it.
+        """Read the object, check the request's conditions, and call ``write`` with a context.
 
-        A strong bucket refuses that if somebody has written in between. The conditions may hold for
-        that write too, as ``If-Match: *`` does: so they are checked again.
+        A strong bucket rejects the write if another client has written the key since the read. The
+        conditions may also hold for the new value, as ``If-Match: *`` does. So unless the request
+        has its own context, the read and the check are retried until the timeout.
         """
         given, environment = context_of(request), self.node.environment
         monotonic, conflicts = environment.clock.monotonic, 0
@@ -235,7 +239,7 @@ class Objects(Resource):
             found = self._found(key, reply)
             self._check_conditions(request, found)
             if since_s is not None:
-                if not found.values:  # The date of a delete is forgotten with its tombstone.
+                if not found.values:  # A delete's date is lost when its tombstone is purged.
                     raise self._conflict(412, "the key has no value")
                 if wait_s := delay_s(since_s, found.validator_s, reply.now_ms):
                     await trio.sleep(min(wait_s, max(0.0, end_s - monotonic())))
@@ -255,10 +259,10 @@ class Objects(Resource):
         raise DeadlineExceeded("others keep writing this key: try again", outcome="not_applied")
 
     async def _check_readable(self, value: bytes, bucket: str, codec: str) -> None:
-        """Raise `HttpError` for a value that programs which use the bucket's codec cannot read."""
+        """Raise `HttpError` 400 if the bucket's codec cannot decode ``value``."""
         read = partial(codec_named(codec).decode, value)
         try:
-            if len(value) <= DECODED_HERE_BYTES_MAX:
+            if len(value) <= INLINE_DECODE_BYTES_MAX:
                 read()
             else:
                 await self.node.environment.offload(read)
@@ -267,7 +271,10 @@ class Objects(Resource):
             raise HttpError(400, text) from None
 
     def _check_conditions(self, request: HttpRequest, found: RiakObject) -> None:
-        """Raise `HttpError` where the request is not to be carried out. Others may still write."""
+        """Raise `HttpError` if the request's conditions do not hold for ``found``.
+
+        This check is not atomic with the write, so another client may still write in between.
+        """
         if UNCHANGED in request.headers and (
             not found.values or context_of(request, UNCHANGED) != found.context
         ):
@@ -277,7 +284,7 @@ class Objects(Resource):
             raise self._conflict(status, f"{names} does not hold for the object")
 
     def _conflict(self, status: int, reason: str) -> HttpError:
-        """Count a write whose condition does not hold, and return its error."""
+        """Count a failed write condition in the metrics, and return the error to raise."""
         self.node.requests.note_conflict()
         return HttpError(status, f"nothing is changed: {reason}")
 
@@ -287,6 +294,9 @@ def _is_conditional(request: HttpRequest) -> bool:
 
 
 def _without_conditions(request: HttpRequest) -> HttpRequest:
-    """``request`` after the write, which has changed what its conditions were about."""
+    """Return a copy of ``request`` without its query and with only the ``Accept`` header.
+
+    It is used to read the value back after a write, when the conditions no longer apply.
+    """
     headers = {name: text for name, text in request.headers.items() if name == "accept"}
     return HttpRequest(request.method, request.segments, headers=headers)

@@ -1,7 +1,8 @@
-"""Counters, sets and maps as JSON in Riak's form: what a client changes, and what it reads.
+"""Translates between Riak's JSON format and the operations and values of counters, sets and maps.
 
-The name of a map's field ends in its type: ``visits_counter``. In the store it has none of that, so
-that programs in Python find ``visits``; and it has one type there.
+In Riak's format, the name of a map field ends in its type, as in ``visits_counter``. The store
+omits that suffix, so Python clients see the field as ``visits``. As a result, a field name can have
+only one type.
 """
 
 from __future__ import annotations
@@ -18,21 +19,21 @@ from dynamo_py.errors import UNREADABLE
 from dynamo_py.http.protocol.exchange import HttpError
 
 IN_STORE = {"counter": "counter", "set": "set", "gset": "set", "map": "map"}
-"""Riak's data types, and what each is in the store: a gset is a set that only grows."""
-_OF_FIELDS = ("counter", "set", "register", "flag", "map")
+"""Maps each Riak data type to the store's data type. A gset is a grow-only set."""
+_FIELD_TYPES = ("counter", "set", "register", "flag", "map")
 _REMOVALS = {"remove", "remove_all"}
-_OF_SETS = ("add", "add_all", "remove", "remove_all")
+_SET_OPERATIONS = ("add", "add_all", "remove", "remove_all")
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder().decode
 _seen_times = msgspec.msgpack.Decoder(dict[int, int])
 
 
-# --- what a client changes ------------------------------------------------------------------------
+# --- parsing operations ---------------------------------------------------------------------------
 
 
 def change_in(body: bytes, data_type: str) -> Operation:
-    """The change that the body of a request describes; raises `HttpError` 400."""
+    """Parse a request body into an `Operation`. Raises `HttpError` 400 if it is invalid."""
     try:
         operation = msgspec.json.decode(body)
     except UNREADABLE as error:
@@ -41,30 +42,33 @@ def change_in(body: bytes, data_type: str) -> Operation:
     if isinstance(operation, dict) and "context" in operation:
         seen = seen_in(operation.pop("context"))
     if isinstance(operation, dict) and operation.keys() == {"type", "value"}:
-        # All that the client `openriak` can send for what is no counter.
+        # The `openriak` client can send operations on sets and maps only in this form.
         if operation["type"] != data_type:
             raise HttpError(400, f"type: this bucket type holds a {data_type}")
         operation = operation["value"]
-    gathered = _Gathered()
+    builder = _OperationBuilder()
     if data_type == "gset" and isinstance(operation, dict) and operation.keys() & _REMOVALS:
         raise _not_an_operation(operation, "gset: nothing can be removed from it")
-    gathered.add(IN_STORE[data_type], "", operation)
-    return gathered.change(seen)
+    builder.add(IN_STORE[data_type], "", operation)
+    return builder.change(seen)
 
 
-class _Gathered:
-    """A `Operation` while its operations are read. Each goes to the field ``name``."""
+class _OperationBuilder:
+    """Builds one `Operation` from the nested operations in a request body.
+
+    In each method, ``name`` is the path of the affected map field, or "" for the top-level value.
+    """
 
     def __init__(self) -> None:
         self._parts = Operation()
         self._dropped: set[str] = set()
 
     def change(self, seen: dict[int, int] | None) -> Operation:
-        """The change by a client that has ``seen`` so much."""
+        """Return the finished operation. ``seen`` is the client's decoded context, if any."""
         return replace(self._parts, dropped=frozenset(self._dropped), seen=seen)
 
     def add(self, data_type: str, name: str, operation: Any) -> None:
-        """Add an operation on a value of ``data_type``."""
+        """Add an operation on the field ``name``, whose type is ``data_type``."""
         match data_type:
             case "counter":
                 self._parts.amounts[name] = _amount_in(operation)
@@ -84,8 +88,12 @@ class _Gathered:
                 self._add_map(name, operation)
 
     def _add_set(self, name: str, operation: Any) -> None:
-        if not isinstance(operation, dict) or not operation or operation.keys() - set(_OF_SETS):
-            raise _not_an_operation(operation, f"set: an object with {', '.join(_OF_SETS)}")
+        if (
+            not isinstance(operation, dict)
+            or not operation
+            or operation.keys() - set(_SET_OPERATIONS)
+        ):
+            raise _not_an_operation(operation, f"set: an object with {', '.join(_SET_OPERATIONS)}")
         for word, members in operation.items():
             several = members if word.endswith("_all") else [members]
             if not isinstance(several, list) or not all(isinstance(each, str) for each in several):
@@ -102,11 +110,11 @@ class _Gathered:
             raise _not_an_operation(operation, "map: an object to update, a list to remove")
         if name.count(WITHIN) >= DEPTH_MAX - 1:
             raise HttpError(400, f"a field can have at most {DEPTH_MAX - 1} maps around it")
-        begin = name + WITHIN if name else ""
-        self._dropped.update(begin + _field_of(field)[0] for field in removed)
+        prefix = name + WITHIN if name else ""
+        self._dropped.update(prefix + _field_of(field)[0] for field in removed)
         for field, inner in updates.items():
             its_name, its_type = _field_of(field)
-            self.add(its_type, begin + its_name, inner)
+            self.add(its_type, prefix + its_name, inner)
 
 
 def _amount_in(operation: Any) -> int:
@@ -119,7 +127,7 @@ def _amount_in(operation: Any) -> int:
             amount = None
     elif operation in ("increment", "decrement"):
         amount = 1 if operation == "increment" else -1
-    if isinstance(amount, float) and amount.is_integer():  # 5.0, which is 5 in JSON.
+    if isinstance(amount, float) and amount.is_integer():  # JSON treats 5.0 and 5 as equal.
         amount = int(amount)
     if type(amount) is not int or abs(amount) > AMOUNT_MAX:
         raise _not_an_operation(operation, 'counter: a whole number, or {"increment": 5}')
@@ -127,16 +135,16 @@ def _amount_in(operation: Any) -> int:
 
 
 def _field_of(field: Any) -> tuple[str, str]:
-    """The name and the type of a map's field."""
+    """Split a Riak map field such as ``visits_counter`` into its name and type."""
     name, _, its_type = field.rpartition("_") if isinstance(field, str) else ("", "", "")
-    if not name or WITHIN in name or its_type not in _OF_FIELDS:
-        ends = ", ".join(f"_{each}" for each in _OF_FIELDS)
-        raise HttpError(400, f"{_shown(field)}: a field is a name that ends in one of {ends}")
+    if not name or WITHIN in name or its_type not in _FIELD_TYPES:
+        ends = ", ".join(f"_{each}" for each in _FIELD_TYPES)
+        raise HttpError(400, f"{_abbreviated(field)}: a field is a name that ends in one of {ends}")
     return name, its_type
 
 
 def seen_in(context: Any) -> dict[int, int]:
-    """What the client had seen that sends a `context_of`; raises `HttpError` 400."""
+    """Decode a context that `context_of` produced. Raises `HttpError` 400 if it is invalid."""
     try:
         return _seen_times.decode(base64.b64decode(context, validate=True))
     except (TypeError, ValueError, binascii.Error, *UNREADABLE):
@@ -144,19 +152,19 @@ def seen_in(context: Any) -> dict[int, int]:
 
 
 def _not_an_operation(operation: Any, expected: str) -> HttpError:
-    return HttpError(400, f"{_shown(operation)} is no operation on a {expected}")
+    return HttpError(400, f"{_abbreviated(operation)} is no operation on a {expected}")
 
 
-def _shown(value: Any) -> str:
+def _abbreviated(value: Any) -> str:
     text = msgspec.json.encode(value).decode()
     return text if len(text) <= 80 else f"{text[:77]}..."
 
 
-# --- what a client reads --------------------------------------------------------------------------
+# --- formatting values ----------------------------------------------------------------------------
 
 
 def document_of(state: TypeState, data_type: str, *, has_context: bool = True) -> dict[str, Any]:
-    """A value as the body of a response. Counters need no context."""
+    """Return the JSON response body for a counter, set or map. Counters have no context."""
     document = {"type": data_type, "value": _value_of(state, data_type)}
     if has_context and data_type != "counter" and state.parts:
         document["context"] = context_of(state)
@@ -164,7 +172,10 @@ def document_of(state: TypeState, data_type: str, *, has_context: bool = True) -
 
 
 def context_of(state: TypeState) -> str:
-    """What a client sends with a removal, so that it removes no more than was there."""
+    """Return the context for ``state``.
+
+    A client sends it with a removal, so that only the data that the client has read is removed.
+    """
     return base64.b64encode(_encode(state.seen_times)).decode()
 
 
@@ -174,7 +185,7 @@ def _value_of(state: TypeState, data_type: str) -> Any:
     if data_type != "map":
         return _members_of(state, "")
     found: dict[str, Any] = {}
-    for name, types in sorted(state.types.items()):  # A map comes before its fields.
+    for name, types in sorted(state.types.items()):  # Sorting puts a map before its fields.
         *maps, last = name.split(WITHIN)
         inner = found
         for each in maps:
@@ -194,7 +205,7 @@ def _field_value(state: TypeState, name: str, its_type: str) -> Any:
             return text_of(state.value(name))
         case "flag":
             return state.is_set(name)
-    return {}  # A map, which its fields fill.
+    return {}  # A nested map. The caller adds its fields.
 
 
 def _members_of(state: TypeState, name: str) -> list[str]:
@@ -202,7 +213,7 @@ def _members_of(state: TypeState, name: str) -> list[str]:
 
 
 def text_of(encoded: bytes) -> str:
-    """A member or a register as text. Programs in Python may have stored anything."""
+    """Convert a set member or register value to text. Python clients may store other types too."""
     value = _decode(encoded)
     if isinstance(value, str):
         return value

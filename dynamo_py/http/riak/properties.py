@@ -1,7 +1,7 @@
-"""Properties of buckets in Riak's form, and how they map onto those of this store.
+"""Riak's bucket property routes, and the mapping between Riak's properties and this store's.
 
-What this store has no use for is kept and given back, as JSON (`BucketProperties.http`): Riak's
-clients read what they have set.
+Properties that have no effect here are stored as JSON in `BucketProperties.http` and returned
+unchanged, because Riak clients expect to read back the values that they have set.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from dynamo_py.config import LAST_WRITE_WINS, REPLICAS_MAX
 from dynamo_py.errors import UNREADABLE
 from dynamo_py.http.protocol.exchange import HttpError, HttpRequest, HttpResponse, json_response
 from dynamo_py.http.riak.lists import Lists
-from dynamo_py.http.riak.names import DATA_TYPES, place_of, to_read_the_bucket, view_of
+from dynamo_py.http.riak.names import DATA_TYPES, requested_bucket, to_read_the_bucket, view_of
 from dynamo_py.http.serving.descriptions import DONE, PROPERTIES, SET_PROPERTIES
 from dynamo_py.http.serving.resource import Resource, route
 from dynamo_py.http.serving.rights import check_as
@@ -33,8 +33,8 @@ _WORDS: dict[object, int] = {
 }
 _TEXTS = {MAJORITY: "quorum", ALL: "all"}
 _QUORUMS = {"r": "quorum", "w": "quorum", "dw": "quorum", "pr": 0, "pw": 0}
-"""The quorums of this store, and what holds where none is set."""
-_KEPT: dict[str, Any] = {
+"""The quorum properties that this store supports, with their default values."""
+_IGNORED_DEFAULTS: dict[str, Any] = {
     "rw": "quorum",
     "notfound_ok": True,
     "basic_quorum": False,
@@ -47,21 +47,21 @@ _KEPT: dict[str, Any] = {
     "big_vclock": 50,
     "small_vclock": 50,
 }
-"""Properties without an effect here, and what clients expect to read."""
-_KEPT_QUORUMS = ("rw", "node_confirms")
+"""Riak properties that have no effect here, with the default values that clients expect."""
+_IGNORED_QUORUMS = ("rw", "node_confirms")
 _FLAGS = ("allow_mult", "last_write_wins", "notfound_ok", "basic_quorum")
 _NAMES = (
-    *(*_QUORUMS, *_KEPT, *_FLAGS),
+    *(*_QUORUMS, *_IGNORED_DEFAULTS, *_FLAGS),
     *("name", "n_val", "active", "datatype", "write_once", "consistent"),
     *("node_confirms", "dvv_enabled", "search", "search_index", "backend", "repl", "claimant"),
 )
-"""The properties of Riak's buckets and bucket types."""
+"""The names of all known properties of Riak's buckets and bucket types."""
 
 
 def document_of(name: str, bucket: str, view: ClusterView) -> dict[str, Any]:
-    """The properties of ``bucket``, whose clients call it ``name``, as these read them."""
+    """Return the properties of ``bucket`` in Riak's format. ``name`` is its name in Riak's API."""
     properties = view.buckets.properties_of(bucket)
-    is_last_alone = properties.resolver == LAST_WRITE_WINS
+    keeps_newest_only = properties.resolver == LAST_WRITE_WINS
     quorums = {
         field: _TEXTS.get(value := getattr(properties, field), value) or usual
         for field, usual in _QUORUMS.items()
@@ -69,16 +69,16 @@ def document_of(name: str, bucket: str, view: ClusterView) -> dict[str, Any]:
     return {
         "name": name,
         "n_val": view.ring.replicas,
-        **_KEPT,
+        **_IGNORED_DEFAULTS,
         **kept_in(view.buckets, bucket),
         **quorums,
-        "allow_mult": not is_last_alone,
-        "last_write_wins": is_last_alone,
+        "allow_mult": not keeps_newest_only,
+        "last_write_wins": keeps_newest_only,
     }
 
 
 def kept_in(buckets: BucketMap, bucket: str) -> dict[str, Any]:
-    """The properties that only HTTP clients use: those of the bucket, and what its type adds."""
+    """Return the bucket's HTTP-only properties, including those inherited from its bucket type."""
     of_type = type_of(bucket)
     data_type = DATA_TYPES.get(of_type.removesuffix(TYPE_END))
     kept = {"datatype": data_type} if data_type else {}
@@ -92,9 +92,10 @@ def kept_in(buckets: BucketMap, bucket: str) -> dict[str, Any]:
 def change_of(
     bucket: str, wanted: dict[str, Any], held: BucketProperties, *, replicas: int
 ) -> SetBucket:
-    """The change that makes ``wanted`` hold; raises `HttpError` 400 for what cannot be.
+    """Return the `SetBucket` request that applies the Riak properties in ``wanted``.
 
-    ``replicas`` is how many are in force.
+    ``held`` contains the bucket's current properties, and ``replicas`` is the number of replicas
+    currently in effect. Raises `HttpError` 400 if a property is invalid.
     """
     _check_names(wanted, held.indexed)
     for name in _FLAGS:
@@ -103,7 +104,7 @@ def change_of(
     n_val = wanted.get("n_val", 1)
     if type(n_val) is not int or not 0 < n_val <= REPLICAS_MAX:
         raise HttpError(400, f"n_val: 1 to {REPLICAS_MAX}, not {n_val!r}")
-    for name in wanted.keys() & set(_KEPT_QUORUMS):
+    for name in wanted.keys() & set(_IGNORED_QUORUMS):
         check_quorum(name, _count_of(name, wanted[name]), replicas)
     resolver = None
     if wanted.get("last_write_wins") or wanted.get("allow_mult") is False:
@@ -121,19 +122,23 @@ def change_of(
         before = msgspec.json.decode(held.http) if held.http else {}
         kept = {**before, **{name: wanted[name] for name in sorted(others)}}
         if type_of(bucket) in ("", bucket):
-            # Clients send all that they have read. What holds anyway need not be in each `Ring`.
-            kept = {name: value for name, value in kept.items() if _KEPT.get(name) != value}
+            # Clients send back every property they read. Omit defaults to keep `Ring` replies
+            # small.
+            kept = {
+                name: value for name, value in kept.items() if _IGNORED_DEFAULTS.get(name) != value
+            }
         http = msgspec.json.encode(kept).decode() if kept else ""
     return SetBucket(bucket, **quorums, resolver=resolver, http=http)
 
 
 def _check_names(wanted: dict[str, Any], indexed: str) -> None:
-    """Refuse names that would be kept and have no effect: misspelt ones, and this store's own.
+    """Reject property names that would be stored but silently have no effect.
 
-    ``indexed`` are the fields that have an index.
+    These are likely misspellings, and this store's own properties, which cannot be set over HTTP.
+    ``indexed`` lists the bucket's currently indexed fields, which a client may send back unchanged.
     """
     known = {*_NAMES, INDEX} if wanted.get(INDEX) == indexed else set(_NAMES)
-    for name in sorted(wanted.keys() - known):  # Clients send all that they have read.
+    for name in sorted(wanted.keys() - known):  # Clients send back every property that they read.
         if name in ("codec", "resolver", "ttl", INDEX):
             raise HttpError(400, f"{name}: it is set by `dyn-cli bucket set BUCKET {name}=VALUE`")
         if near := get_close_matches(name.lower(), _NAMES, n=1, cutoff=0.8):
@@ -143,7 +148,7 @@ def _check_names(wanted: dict[str, Any], indexed: str) -> None:
 def _count_of(name: str, wanted: object) -> int:
     if isinstance(wanted, str) and wanted in _WORDS:
         return _WORDS[wanted]
-    if isinstance(wanted, float) and wanted.is_integer():  # 2.0, which is 2 in JSON.
+    if isinstance(wanted, float) and wanted.is_integer():  # JSON treats 2.0 and 2 as equal.
         wanted = int(wanted)
     if type(wanted) is int and wanted >= 0:
         return wanted
@@ -151,7 +156,7 @@ def _count_of(name: str, wanted: object) -> int:
 
 
 def wanted_in(request: HttpRequest) -> dict[str, Any]:
-    """The properties in the body of a request."""
+    """Return the ``props`` object from the request's JSON body."""
     try:
         return msgspec.json.decode(request.body, type=dict[str, dict[str, Any]])["props"]
     except (*UNREADABLE, KeyError):
@@ -162,22 +167,22 @@ _PATHS = "/buckets/{bucket}/props /types/{type}/buckets/{bucket}/props"
 
 
 class Properties(Resource):
-    """Reads and sets the properties of buckets."""
+    """The routes that read and set bucket properties."""
 
     tag = "properties"
 
     @route("GET", _PATHS, {200: PROPERTIES}, needs=to_read_the_bucket)
     async def get_properties(self, request: HttpRequest) -> HttpResponse:
-        """The properties of a bucket."""
+        """Get the properties of a bucket."""
         return json_response(self._document(request))
 
     @route(
         "GET", "/riak/{bucket}", {200: PROPERTIES}, query="keys timeout", needs=to_read_the_bucket
     )
     async def get_properties_and_keys(self, request: HttpRequest) -> HttpResponse:
-        """The properties of a bucket, and its keys.
+        """Get the properties of a bucket, and optionally its keys.
 
-        The properties come unless ``props=false``, and the keys on request.
+        ``props=false`` omits the properties, and the ``keys`` parameter requests the keys.
         """
         listed = await Lists(self.node, self.server).list_keys(request)
         if not isinstance(listed.body, bytes):
@@ -186,13 +191,13 @@ class Properties(Resource):
         return json_response(properties | msgspec.json.decode(listed.body))
 
     def _document(self, request: HttpRequest) -> dict[str, Any]:
-        name, bucket, *_ = place_of(self.node, request)
+        name, bucket, *_ = requested_bucket(self.node, request)
         return {"props": document_of(name, bucket, view_of(self.node))}
 
     @route("PUT", f"{_PATHS} /riak/{{bucket}}", {204: DONE}, body=SET_PROPERTIES)
     async def set_properties(self, request: HttpRequest) -> HttpResponse:
-        """Change properties of a bucket."""
-        bucket = place_of(self.node, request).native
+        """Change the properties of a bucket."""
+        bucket = requested_bucket(self.node, request).native
         check_as(SetBucket(bucket), self.node, request)
         view, wanted = view_of(self.node), wanted_in(request)
         buckets = view.buckets
@@ -206,7 +211,7 @@ class Properties(Resource):
 
     @route("DELETE", _PATHS, {204: DONE})
     async def clear_properties(self, request: HttpRequest) -> HttpResponse:
-        """Unset all properties of a bucket."""
-        bucket = place_of(self.node, request).native
+        """Reset all properties of a bucket to their defaults."""
+        bucket = requested_bucket(self.node, request).native
         await self.ask(request, SetBucket(bucket, **BucketProperties()._asdict()), Message)
         return HttpResponse(204)

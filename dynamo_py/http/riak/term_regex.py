@@ -1,9 +1,9 @@
-"""Regular expressions for ``term_regex``, matched in a time that grows with the term alone.
+"""A restricted regular expression engine for ``term_regex`` that matches in linear time.
 
-Python's own ones take exponential time for some expressions: whoever sends one would hold the
-event loop. So these have no groups, alternatives or counts. What is left is a sequence of
-characters, each of which may be optional or repeated, and all ways through it are followed at once
-(Thompson 1968).
+Python's `re` takes exponential time on some patterns, so a client could use one to block the event
+loop. This engine supports no groups, alternatives or repetition counts. A pattern is a sequence of
+characters or character classes, each of which may be optional or repeated. The matcher follows all
+possible paths through the pattern simultaneously (Thompson 1968).
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from dynamo_py.http.protocol.exchange import HttpError
 
 LENGTH_MAX = 50
 TERM_LENGTH_MAX = 256
-"""Longer terms are not found."""
+"""Maximum length of a term. Longer terms never match."""
 _CHARACTER = re.compile(r"(\\[\WdDwWsS]|\[\^?\]?[^\]]*\]|[^\\\[\](){}|*+?^$])([*+?]?)\??", re.S)
 
 
 class _Character(NamedTuple):
-    """One character of an expression, or one of several."""
+    """One element of a pattern: a character or character class, with its quantifier."""
 
     pattern: re.Pattern[str]
     is_optional: bool
@@ -28,14 +28,14 @@ class _Character(NamedTuple):
 
 
 class TermRegex:
-    """An expression; `matches` looks for it anywhere in a term."""
+    """A compiled ``term_regex`` pattern. `matches` searches for it anywhere in a term."""
 
     def __init__(self, text: str) -> None:
-        """Raises `HttpError` 400 for what is none, or is not offered."""
-        self._begins = text.startswith("^")
-        self._ends = text.endswith("$") and not text.endswith("\\$")
+        """Compile ``text``. Raises `HttpError` 400 if it is invalid or uses unsupported syntax."""
+        self._is_start_anchored = text.startswith("^")
+        self._is_end_anchored = text.endswith("$") and not text.endswith("\\$")
         self._characters: list[_Character] = []
-        at, end = int(self._begins), len(text) - self._ends
+        at, end = int(self._is_start_anchored), len(text) - self._is_end_anchored
         while at < end:
             found = _CHARACTER.match(text, at, end)
             if found is None or len(text) > LENGTH_MAX:
@@ -49,29 +49,29 @@ class TermRegex:
             at = found.end()
 
     def matches(self, term: str) -> bool:
-        """Whether the expression is found in ``term``."""
+        """Return whether ``term`` contains a match for the pattern."""
         if len(term) > TERM_LENGTH_MAX:
             return False
         last = len(self._characters)
-        places = self._reached({0})
+        positions = self._with_optional_skipped({0})
         for character in term:
-            if last in places and not self._ends:
+            if last in positions and not self._is_end_anchored:
                 return True
-            following = set() if self._begins else {0}
-            for place in places:
-                if place < last and self._characters[place].pattern.fullmatch(character):
-                    following.add(place + 1)
-                    if self._characters[place].is_repeated:
-                        following.add(place)
-            places = self._reached(following)
-        return last in places
+            following = set() if self._is_start_anchored else {0}
+            for position in positions:
+                if position < last and self._characters[position].pattern.fullmatch(character):
+                    following.add(position + 1)
+                    if self._characters[position].is_repeated:
+                        following.add(position)
+            positions = self._with_optional_skipped(following)
+        return last in positions
 
-    def _reached(self, places: set[int]) -> set[int]:
-        """``places``, and those that follow where characters are optional."""
-        for place, character in enumerate(self._characters):
-            if character.is_optional and place in places:
-                places.add(place + 1)
-        return places
+    def _with_optional_skipped(self, positions: set[int]) -> set[int]:
+        """Extend ``positions`` with the pattern positions reached by skipping optional elements."""
+        for position, character in enumerate(self._characters):
+            if character.is_optional and position in positions:
+                positions.add(position + 1)
+        return positions
 
 
 def _refused(text: str) -> HttpError:

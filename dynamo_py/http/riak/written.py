@@ -1,4 +1,4 @@
-"""What a request that writes an object says about the value: the fields stored with it."""
+"""Extracts the metadata that is stored with a value from the headers of a write request."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from dynamo_py.http.riak import fields
 from dynamo_py.http.riak.indexes import terms_in
 
 _CONTENT_TYPE = re.compile(r"[\w!#$&^.+-]+/[\w!#$&^.+-]+\s*(;.*)?")
-# The space after "=" is matched possessively. Otherwise each empty parameter doubles the time.
+# The space after "=" is matched possessively. Otherwise each empty parameter would double the time.
 _LINK = re.compile(r'\s*(<[^<>]*>(?:\s*;\s*[\w*-]+\s*=\s*+(?:"[^"]*"|[^\s",;]*))*)\s*(?:,|$)')
 _UP = re.compile(r';\s*rel="?up"?')
 _METADATA = "x-riak-meta-"
@@ -17,7 +17,10 @@ _INDEX = "x-riak-index-"
 
 
 def fields_of(request: HttpRequest) -> dict[str, bytes]:
-    """The fields to store; raises `HttpError` 400 or 415 for headers that say nothing."""
+    """Return the metadata fields to store with the request's value.
+
+    Raises `HttpError` 400 or 415 if a header is missing or malformed.
+    """
     headers = request.headers
     content_type = headers.get("content-type")
     if content_type is None:
@@ -31,7 +34,7 @@ def fields_of(request: HttpRequest) -> dict[str, bytes]:
             found[fields.METADATA + name.removeprefix(_METADATA)] = text
         elif name.startswith(_INDEX):
             index = name.removeprefix(_INDEX)
-            terms_in(index, text.encode("latin-1"))  # Raises for what no query would find.
+            terms_in(index, text.encode("latin-1"))  # Rejects terms that no query could find.
             found[fields.INDEX + index] = text
     if encoding := headers.get("content-encoding"):
         found[fields.CONTENT_ENCODING] = encoding
@@ -41,7 +44,10 @@ def fields_of(request: HttpRequest) -> dict[str, bytes]:
 
 
 def _links_of(header: str) -> str:
-    """The links in ``header`` but those to the bucket, which each response adds."""
+    """Return the links in a ``Link`` header, except for links to the bucket (``rel="up"``).
+
+    Those are not stored, because every response adds one.
+    """
     links, at = [], 0
     while at < len(header):
         link = _LINK.match(header, at)

@@ -1,4 +1,4 @@
-"""What routes take and answer, in the words of OpenAPI: for the declarations of routes."""
+"""OpenAPI descriptions of parameters, request bodies and responses, for route declarations."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from dynamo_py.causality.data_types import AMOUNT_MAX
 Described = dict[str, Any]
 
 TAGS = {
-    "objects": "Values under their keys, in buckets. Any `Content-Type` is kept.",
-    "data types": "Counters, sets and maps: what clients change at the same time merges.",
-    "lists": "Buckets, keys, and keys by their index entries.",
-    "properties": "How buckets and bucket types behave.",
-    "node": "The node and its cluster.",
-    "console": "What the page for browsers asks for. It may change with every release.",
+    "objects": "Read, store and delete values. Each value keeps its `Content-Type`.",
+    "data types": "Counters, sets and maps (CRDTs), whose concurrent changes merge automatically.",
+    "lists": "List buckets and keys, and query secondary indexes.",
+    "properties": "Read and change the properties of buckets and bucket types.",
+    "node": "Health, status and metrics of the node and its cluster.",
+    "console": "Internal routes of the web console. They may change in any release.",
 }
 
 
@@ -22,12 +22,12 @@ TAGS = {
 
 
 def schema_named(name: str) -> Described:
-    """A schema of `SCHEMAS`, or of a type that a declaration names."""
+    """Return a reference to a schema in `SCHEMAS`, or to the schema of a route's body type."""
     return {"$ref": f"#/components/schemas/{name}"}
 
 
 def as_json(schema: Described, example: Any = None) -> Described:
-    """Contents that are JSON."""
+    """Return an OpenAPI content map for JSON with this schema."""
     content: Described = {"schema": schema}
     if example is not None:
         content["example"] = example
@@ -35,7 +35,11 @@ def as_json(schema: Described, example: Any = None) -> Described:
 
 
 def answer(text: str, content: Described | None = None, **headers: str) -> Described:
-    """A response: what it means, its contents by type, and what its headers say."""
+    """Return an OpenAPI response object.
+
+    ``text`` describes the response, ``content`` maps media types to their schemas, and each keyword
+    argument describes a response header.
+    """
     found: Described = {"description": text}
     if content:
         found["content"] = content
@@ -47,8 +51,8 @@ def answer(text: str, content: Described | None = None, **headers: str) -> Descr
     return found
 
 
-def _with(**properties: Described) -> Described:
-    """Contents that are a JSON object with these fields, and perhaps others."""
+def _json_object(**properties: Described) -> Described:
+    """Return a content map for a JSON object that has these fields and may have others."""
     return as_json({"type": "object", "properties": properties})
 
 
@@ -60,24 +64,33 @@ _ANY: Described = {
     "text/plain": {"schema": _TEXT, "example": "apples"},
     "application/octet-stream": {"schema": {"type": "string", "format": "binary"}},
 }
-_VCLOCK = {"X_Riak_Vclock": "What this answer covers: send it with the write that replaces it."}
-VALUE = answer("The value, with its own content type.", _ANY, ETag="Names the value.", **_VCLOCK)
+_VCLOCK = {
+    "X_Riak_Vclock": "The vector clock of the returned versions. Send it with a write"
+    " to replace them."
+}
+VALUE = answer(
+    "The value, with its stored content type.",
+    _ANY,
+    ETag="Identifies this version of the value.",
+    **_VCLOCK,
+)
 SIBLINGS = answer(
-    "Several values. As `multipart/mixed` where the client accepts it, else a list of tags.",
+    "The key has several siblings. They are sent as `multipart/mixed` if the client accepts it,"
+    " and otherwise listed by their tags.",
     {"multipart/mixed": {"schema": _TEXT}, **PLAIN},
     **_VCLOCK,
 )
-DONE = answer("Done.")
-NOT_FOUND = answer("There is nothing.", PLAIN)
-CHANGED = answer("The object is not as the request says.")
+DONE = answer("Success. The response has no body.")
+NOT_FOUND = answer("The key has no value.", PLAIN)
+CHANGED = answer("A condition of the request does not hold.")
 _NAMES: Described = {"type": "array", "items": _TEXT}
 
 ERRORS: Described = {
-    "Refused": answer("The request cannot be served: a line says why.", PLAIN),
+    "Refused": answer("The request was rejected. The body gives the reason.", PLAIN),
     "Failed": answer(
-        "It failed: a line says why. A write may have happened all the same.",
+        "The request failed, and the body gives the reason. A write may still have been applied.",
         PLAIN,
-        Retry_After="After how many seconds the same request may succeed.",
+        Retry_After="Number of seconds to wait before retrying the request.",
     ),
 }
 
@@ -97,8 +110,8 @@ def _object(required: str = "", /, **properties: Described) -> Described:
 _INTEGER = {"type": "integer", "minimum": -AMOUNT_MAX, "maximum": AMOUNT_MAX}
 _MEMBERS = {"type": "array", "items": _TEXT}
 _FIELD = r"^[^\x00]+_(counter|set|register|flag|map)$"
-"""The name of a map's field."""
-_YES: Described = {"type": "boolean"}
+"""The pattern for the name of a map field."""
+_BOOLEAN: Described = {"type": "boolean"}
 
 SCHEMAS: Described = {
     "CounterOperation": {
@@ -112,10 +125,10 @@ SCHEMAS: Described = {
     "SetOperation": _object(add=_TEXT, add_all=_MEMBERS, remove=_TEXT, remove_all=_MEMBERS)
     | {"minProperties": 1},
     "MapOperation": _object(
-        # Not by `patternProperties`: generated clients would leave these fields out.
+        # Avoid `patternProperties`, because generated clients would omit these fields.
         update={
-            "description": "By field an operation of its type; a register's is a text, a flag's"
-            " `enable` or `disable`.",
+            "description": "Maps each field to an operation for its type. A register takes a"
+            " string, and a flag takes `enable` or `disable`.",
             "type": "object",
             "propertyNames": {"pattern": _FIELD},
             "additionalProperties": {},
@@ -134,7 +147,9 @@ SCHEMAS: Described = {
     "Properties": {
         "type": "object",
         "properties": {
-            **dict.fromkeys(("allow_mult", "last_write_wins", "notfound_ok", "basic_quorum"), _YES),
+            **dict.fromkeys(
+                ("allow_mult", "last_write_wins", "notfound_ok", "basic_quorum"), _BOOLEAN
+            ),
             **dict.fromkeys(("r", "w", "dw", "pr", "pw"), schema_named("Quorum")),
         },
     },
@@ -144,19 +159,21 @@ SCHEMAS: Described = {
 # --- parameters -----------------------------------------------------------------------------------
 
 
-def _named(text: str, example: str, pattern: str = r"^[^\x00]+$") -> Described:
+def _path_parameter(text: str, example: str, pattern: str = r"^[^\x00]+$") -> Described:
     schema = {"type": "string", "pattern": pattern, "minLength": 1}
     return {"description": text, "schema": schema, "example": example}
 
 
 PATH: dict[str, Described] = {
-    "bucket": _named("The bucket, up to 256 bytes of UTF-8.", "carts"),
-    "key": _named("The key; a `/` in it is sent as `%2F`.", "alice"),
-    "type": _named("The bucket type.", "maps", r"^[^\x00/]+$"),
-    "field": _named("The index.", "age_int", r"(_bin|_int)$|^\$(key|bucket)$"),
-    "first": _named("The term, or the first one.", "40"),
-    "last": _named("The last term.", "49"),
-    "file": _named("A file of the page.", "index.html"),
+    "bucket": _path_parameter("The bucket name, up to 256 bytes of UTF-8.", "carts"),
+    "key": _path_parameter("The key. Encode a `/` in it as `%2F`.", "alice"),
+    "type": _path_parameter("The bucket type.", "maps", r"^[^\x00/]+$"),
+    "field": _path_parameter(
+        "The name of the secondary index.", "age_int", r"(_bin|_int)$|^\$(key|bucket)$"
+    ),
+    "first": _path_parameter("The term to find, or the first term of the range.", "40"),
+    "last": _path_parameter("The last term of the range, inclusive.", "49"),
+    "file": _path_parameter("The name of a static file of the console.", "index.html"),
 }
 
 _QUORUM = {"schema": schema_named("Quorum")}
@@ -167,42 +184,50 @@ def _text(about: str, **schema: Any) -> Described:
     return {"description": about, "schema": {"type": "string", **schema}}
 
 
-_STREAM = "`stream` sends it in pieces, one JSON object after the other."
+_STREAM = "`stream` sends the list as a sequence of JSON objects."
 QUERY: dict[str, Described] = {
     **dict.fromkeys(("r", "pr", "w", "dw", "pw"), _QUORUM),
-    "returnbody": {"description": "Answer with what is stored then."} | _CHOICE,
-    "returnvalue": {"description": "Answer with the new value."} | _CHOICE,
-    "include_context": {"description": "Whether to name the context."} | _CHOICE,
-    "vtag": _text("The `ETag` of one sibling, without its quotes."),
+    "returnbody": {"description": "Return the stored value after the write."} | _CHOICE,
+    "returnvalue": {"description": "Return the counter's new value."} | _CHOICE,
+    "include_context": {"description": "Include the `context` in the response."} | _CHOICE,
+    "vtag": _text("Return only the sibling with this `ETag`, given without quotes."),
     "timeout": {
-        "description": "Milliseconds; 0: no end.",
+        "description": "The timeout in milliseconds. 0 selects the maximum, which is one hour.",
         "schema": {"type": "integer", "minimum": 0},
         "example": 5000,
     },
-    "keys": _text(f"Whether to list them. {_STREAM}", enum=["true", "false"]),
-    "buckets": _text(f"Whether to list them. {_STREAM}", enum=["true", "false"]),
-    "return_terms": {"description": "Name the term of each key."} | _CHOICE,
-    "stream": {"description": "Send what is found at once."} | _CHOICE,
+    "keys": _text(f"Whether to list the keys. {_STREAM}", enum=["true", "false"]),
+    "buckets": _text(f"Whether to list the buckets. {_STREAM}", enum=["true", "false"]),
+    "return_terms": {"description": "Include the matching term with each key."} | _CHOICE,
+    "stream": {"description": "Send results as soon as they are found."} | _CHOICE,
     "max_results": {"schema": {"type": "integer", "minimum": 1, "maximum": 10_000}},
-    "continuation": _text("From the answer with the page before."),
-    "term_regex": _text("An expression that is to be found in a term, without groups."),
-    "bucket": _text("The bucket's name in the store.", minLength=1) | {"required": True},
+    "continuation": _text("The `continuation` from the previous page."),
+    "term_regex": _text("A regular expression, without groups, that must match within the term."),
+    "bucket": _text("The full bucket name, including its type.", minLength=1) | {"required": True},
     "key": _text("The key.", minLength=1) | {"required": True},
-    "prefix": _text("How the names begin."),
-    "cursor": _text("From the page before."),
-    "start": _text("Only keys from this one on."),
-    "stop": _text("Only keys that come before this one."),
-    "reverse": {"description": "The last key first, in a group of a sorted bucket."} | _CHOICE,
-    "values": {"description": "Send the values as well."} | _CHOICE,
-    "limit": {"description": "How many keys.", "schema": {"type": "integer", "minimum": 1}},
-    "kind": _text("The change: `leave`, `remove` or `replace`."),
+    "prefix": _text("Return only names that start with this prefix."),
+    "cursor": _text("The cursor from the previous page."),
+    "start": _text("Start of the key range, inclusive."),
+    "stop": _text("End of the key range, exclusive."),
+    "reverse": {"description": "Scan a group of a sorted bucket in descending order."} | _CHOICE,
+    "values": {"description": "Include the value of each key."} | _CHOICE,
+    "limit": {
+        "description": "Maximum number of keys to return.",
+        "schema": {"type": "integer", "minimum": 1},
+    },
+    "kind": _text("The membership change: `leave`, `remove` or `replace`."),
     "node": _text("The name of a node."),
 }
 
 HEADERS: dict[str, Described] = {
-    "X-Riak-Vclock": _text("What the write replaces: from the answer that the client has seen."),
-    "If-Match": _text("An `ETag`, with its quotes, or `*`."),
-    "If-None-Match": _text("An `ETag`, with its quotes, or `*`: only if there is nothing."),
+    "X-Riak-Vclock": _text(
+        "The vector clock from an earlier read. The write replaces those versions."
+    ),
+    "If-Match": _text("Proceed only if the value has this quoted `ETag`. `*` matches any value."),
+    "If-None-Match": _text(
+        "Proceed only if the value does not have this quoted `ETag`. With `*`, proceed only if"
+        " the key has no value."
+    ),
 }
 
 
@@ -211,7 +236,8 @@ HEADERS: dict[str, Described] = {
 READ = "r pr timeout"
 WRITE = "w dw pw timeout"
 VALUE_BODY = {kind: _ANY[kind] for kind in ("application/json", "text/plain")}
-"""Any other type will do, but generated clients would not know which one to take."""
+"""The documented content types of a stored value. The server accepts any type, but generated
+clients would not know which one to choose."""
 OPERATION = {
     "application/json": {
         "schema": {
@@ -224,19 +250,21 @@ SET_PROPERTIES = as_json(
     _object("props", props=schema_named("Properties")), {"props": {"r": "one"}}
 )
 PROPERTIES = answer(
-    "The properties, those of no effect here included.",
+    "The properties, including Riak properties that have no effect here.",
     as_json(_OBJECT | {"properties": {"props": _OBJECT}, "required": ["props"]}),
 )
 DATA_TYPE = answer("The value.", as_json(schema_named("Value")))
-NO_DATA_TYPE = answer("There is no value, or no such bucket type.", as_json(_OBJECT) | PLAIN)
+NO_DATA_TYPE = answer(
+    "The key has no value, or the bucket type does not exist.", as_json(_OBJECT) | PLAIN
+)
 _ITEM = {
     "type": "object",
     "properties": {"key": _TEXT, "value": {}, "values": {"type": "array"}},
     "required": ["key"],
 }
 KEYS = answer(
-    "The keys; as `items`, with a `cursor` if there are more, where a page or a range is asked for."
-    " A key that has siblings has `values` in place of its `value`.",
+    "The keys. A request for a page or a range returns them as `items`, with a `cursor` if there"
+    " are more. An item with siblings has `values` instead of `value`.",
     as_json(
         _OBJECT
         | {
@@ -250,27 +278,35 @@ KEYS = answer(
     ),
 )
 BUCKETS = answer(
-    "The buckets that have keys.",
+    "The buckets that contain keys.",
     as_json(_OBJECT | {"properties": {"buckets": _NAMES}}, {"buckets": ["carts"]}),
 )
 FOUND = answer(
-    "The keys, and a `continuation` if there may be more. As a stream: parts with such objects.",
+    "The matching keys, and a `continuation` if there may be more. A streamed response is"
+    " multipart, with one such object in each part.",
     {
-        **_with(keys=_NAMES, results={"type": "array", "items": _OBJECT}, continuation=_TEXT),
+        **_json_object(
+            keys=_NAMES, results={"type": "array", "items": _OBJECT}, continuation=_TEXT
+        ),
         "multipart/mixed": {"schema": _TEXT},
     },
 )
 NODES = answer(
-    "The nodes, in the order in which they are asked.",
-    _with(preflist={"type": "array", "items": _OBJECT}),
+    "The key's primaries, in the order of its preference list.",
+    _json_object(preflist={"type": "array", "items": _OBJECT}),
 )
-CREATED = answer("Stored under a new key.", Location="The path of the new object.")
+CREATED = answer(
+    "The value was stored under a generated key.", Location="The path of the new object."
+)
 MADE = answer("The value.", as_json(schema_named("Value")), Location="The path of the new value.")
 COUNT = answer("The value.", {"text/plain": {"schema": _TEXT, "example": "5"}})
 NUMBER = {
     **as_json({"type": "integer"}, 5),
     "text/plain": {"schema": _TEXT | {"pattern": "^-?[0-9]{1,9}$"}, "example": "5"},
 }
-PAGE = answer("A text.", PLAIN)
-DOCUMENT = answer("What the page shows.", as_json(_OBJECT))
-STATUS = answer("The members, and what the cluster waits for.", as_json(schema_named("Status")))
+PAGE = answer("A plain-text response.", PLAIN)
+DOCUMENT = answer("The data for the console, as JSON.", as_json(_OBJECT))
+STATUS = answer(
+    "The members, and any conditions that the cluster is waiting for.",
+    as_json(schema_named("Status")),
+)

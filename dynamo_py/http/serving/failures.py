@@ -1,4 +1,4 @@
-"""The response for each error."""
+"""Maps errors to HTTP responses."""
 
 from __future__ import annotations
 
@@ -35,11 +35,11 @@ _STATUS: tuple[tuple[type[DynamoError], int], ...] = (
     (StorageError, 503),
     (WriteExpired, 503),
 )
-"""The first kind that fits holds. Anything else is 500."""
+"""The HTTP status for each error class. The first match is used, and the default is 500."""
 
 
 def response_to(error: DynamoError | HttpError) -> HttpResponse:
-    """``error`` as a response of plain text."""
+    """Return the plain-text HTTP response for ``error``."""
     if isinstance(error, HttpError):
         return HttpResponse(
             error.status, f"{error.text}\n".encode(), {"Content-Type": TEXT, **error.headers}

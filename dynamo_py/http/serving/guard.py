@@ -1,15 +1,15 @@
-"""Refuses requests that must not be served, whatever they ask for.
+"""Rejects requests from untrusted sources, regardless of their route.
 
-Unauthorized requests reach a store in two ways:
+Unauthorized requests can reach the store in two ways:
 
-* **The network.** Other machines may write only if ``http.writable`` is set, or the cluster has
-  users.
-* **The browser of somebody on this machine.** Any page that is visited can have it send requests to
-  ``127.0.0.1``. For a write the browser names the page in ``Origin`` or ``Referer``, which must be
-  this node. A page whose own name has come to lead to this machine (DNS rebinding) passes that, and
-  reads the answers too. So whoever connects without TLS must ask for this node by a name that is
-  its own, or that no public site can have. Nothing else tells browsers from programs: a page
-  chooses its ``User-Agent``.
+- **From the network.** Other machines may write only if ``http.writable`` is set, or the cluster
+  has users.
+- **From a browser on this machine.** Any website can make its visitor's browser send requests to
+  ``127.0.0.1``. For a write, the browser names the site in ``Origin`` or ``Referer``, and that site
+  must be this node. A site can pass this check, and also read the responses, by pointing its own
+  domain name at this machine (DNS rebinding). A client without TLS must therefore address the node
+  by one of the node's own names, or by a name that no public site can have. There is no other way
+  to distinguish browsers from programs, because a page can choose its ``User-Agent``.
 """
 
 from __future__ import annotations
@@ -21,19 +21,19 @@ from ipaddress import IPv4Address, IPv6Address, ip_address
 from dynamo_py.http.protocol.exchange import HttpError, HttpRequest
 from dynamo_py.runtime.environment import Connection
 
-_READING = ("GET", "HEAD", "OPTIONS")
+_READ_METHODS = ("GET", "HEAD", "OPTIONS")
 _FORWARDED = ("forwarded", "x-forwarded-for", "via")
-"""Headers of proxies. One on this machine may pass on what comes from elsewhere. Not all add one:
-where they do not, `http.read_only` refuses their writes with all others."""
-_PRIVATE_ENDS = (
+"""Headers that proxies add. A proxy on this machine can make remote requests appear local. Some
+proxies add none of these headers. In that case, set ``http.read_only`` to reject all writes."""
+_PRIVATE_SUFFIXES = (
     *(".localhost", ".localdomain", ".local", ".internal", ".lan", ".home.arpa", ".svc", ".test"),
     *(".corp", ".home"),
 )
-"""Endings of host names that nobody can register."""
+"""Domain suffixes that cannot be publicly registered."""
 
 
 class Guard:
-    """What one node requires of all requests, whoever sends them."""
+    """The checks that a node applies to every request, regardless of its user."""
 
     def __init__(
         self,
@@ -42,10 +42,9 @@ class Guard:
         names: Callable[[], Collection[str]],
         is_read_only: Callable[[], bool],
     ) -> None:
-        """``is_writable`` says whether other machines may write, ``is_read_only`` whether nobody.
-
-        ``names`` are this node's own, in lower case.
-        """
+        """``is_writable`` returns whether other machines may write, and ``is_read_only`` returns
+        whether all writes are forbidden. ``names`` returns this node's own host names, in lower
+        case."""
         self._is_writable = is_writable
         self._is_read_only = is_read_only
         self._names = names
@@ -53,13 +52,13 @@ class Guard:
     def check(self, request: HttpRequest, connection: Connection) -> None:
         """Raise `HttpError` 403 for a request that must not be served."""
         headers = request.headers
-        # Over TLS a browser has compared the name with the node's certificate.
+        # With TLS, the browser has already checked the host name against the node's certificate.
         if not connection.is_encrypted:
             self._check_host(headers.get("host", ""))
-        if request.method in _READING:
+        if request.method in _READ_METHODS:
             return
         if "origin" in headers or "referer" in headers:
-            _check_page(headers)
+            _check_origin(headers)
         if self._is_read_only():
             raise HttpError(403, "this node takes no writes over HTTP: http.read_only is true")
         if self._is_writable():
@@ -73,7 +72,10 @@ class Guard:
         )
 
     def _check_host(self, host: str) -> None:
-        """Check the ``Host`` by which a client has found this node. HTTP/1.0 has none."""
+        """Reject a ``Host`` header that names a public domain which is not this node's own.
+
+        An HTTP/1.0 request may have no such header, and is then accepted.
+        """
         if _is_private(host):
             return
         name = _name_in(host)
@@ -85,8 +87,8 @@ class Guard:
             )
 
 
-def _check_page(headers: Mapping[str, str]) -> None:
-    """Check that a write which was sent for a page was sent for one of this node."""
+def _check_origin(headers: Mapping[str, str]) -> None:
+    """Reject a write that a browser sent on behalf of a page from another site."""
     page = headers.get("origin") or headers.get("referer")
     host = headers.get("host", "").lower()
     if page and page.partition("//")[2].partition("/")[0].lower() != host:
@@ -104,13 +106,13 @@ def _is_loopback(remote: str) -> bool:
 
 @lru_cache(256)
 def _is_private(host: str) -> bool:
-    """Whether no public site can have the name in this ``Host``."""
+    """Return whether this ``Host`` header is an IP address or a name that cannot be public."""
     name = _name_in(host)
-    return "." not in name or name.endswith(_PRIVATE_ENDS) or _ip_address(name) is not None
+    return "." not in name or name.endswith(_PRIVATE_SUFFIXES) or _ip_address(name) is not None
 
 
 def _name_in(host: str) -> str:
-    """The name or address in a ``Host``, which may have a port."""
+    """Return the host name or IP address in a ``Host`` header, without the port."""
     name, colon, port = host.lower().rpartition(":")
     return (name if colon and not port.strip("0123456789") else host.lower()).removesuffix(".")
 

@@ -1,7 +1,7 @@
-"""Finds the user of each request, where a node has users.
+"""Authenticates HTTP requests on a node that has users.
 
-A client shows a password (``Authorization: Basic``), a token (``Authorization: Bearer``) or a
-certificate. What it has shown once is known to its connection, for as long as nobody withdraws it.
+A client presents a password (``Authorization: Basic``), an access token (``Authorization: Bearer``)
+or a client certificate. The connection caches a successful login until the credential is revoked.
 """
 
 from __future__ import annotations
@@ -18,13 +18,14 @@ from dynamo_py.server.access.access_control import AccessControl
 from dynamo_py.server.access.authentication import TOKEN_PREFIX
 
 HEALTH = ("health", "metrics", "ping")
-"""Beginnings of paths that show neither keys nor values."""
+"""The first path segments of the monitoring routes, which reveal neither keys nor values."""
 _CHALLENGE = {"WWW-Authenticate": 'Basic realm="Riak"'}
-"""Nothing of tokens: Chromium asks for no password where the header names another scheme too."""
+"""The challenge omits the Bearer scheme, because Chromium does not prompt for a password if the
+header names a second scheme."""
 
 
 class Logins:
-    """The logins at the HTTP port of one node."""
+    """Authenticates the requests on one node's HTTP port."""
 
     def __init__(
         self,
@@ -33,22 +34,23 @@ class Logins:
         is_required: Callable[[], bool],
         is_health_open: Callable[[], bool],
     ) -> None:
-        """``is_health_open`` is ``http.open_health``."""
+        """``is_health_open`` returns the current value of the setting ``http.open_health``."""
         self._control = control
         self._is_required = is_required
         self._is_health_open = is_health_open
 
     def find(self, http: HttpConnection, request: HttpRequest) -> bool:
-        """Set the request's user; returns False if that takes a `log_in`.
+        """Set ``request.user`` if that is possible without verifying a new password or token.
 
-        Raises `HttpError` for a request that nobody may send without a login.
+        Returns False if the caller must call `log_in` instead. Raises `HttpError` if the request
+        needs a login but has no credential.
         """
-        shown = request.headers.get("authorization")
+        presented = request.headers.get("authorization")
         login = None
-        if shown is not None:
+        if presented is not None:
             _require_encryption(http.connection)
             known, login = http.login
-            if shown != known or login is None or not self._control.is_valid(login):
+            if presented != known or login is None or not self._control.is_valid(login):
                 return False
         elif http.connection.certificate is not None:
             login = self._control.authentication.of_certificate(
@@ -65,25 +67,28 @@ class Logins:
         return "".join(request.segments[:1]) in HEALTH and self._is_health_open()
 
     async def log_in(self, http: HttpConnection, request: HttpRequest) -> None:
-        """Check what the request shows, and set its user; raises `HttpError` 401 if it is wrong."""
-        shown = request.headers["authorization"]
+        """Verify the request's ``Authorization`` header, and set ``request.user``.
+
+        Raises `HttpError` 401 if the credential is wrong.
+        """
+        presented = request.headers["authorization"]
         try:
             authentication = self._control.authentication
-            login = await authentication.log_in(credential_in(shown), request.remote)
+            login = await authentication.log_in(credential_in(presented), request.remote)
         except PermissionDenied as error:
             raise HttpError(401, error.message, _CHALLENGE) from None
-        http.login = shown, login
+        http.login = presented, login
         request.user = login.user
 
 
 def credential_in(authorization: str) -> str:
-    """What a native client would send as its credential."""
-    scheme, _, shown = authorization.partition(" ")
+    """Convert an ``Authorization`` header to the credential string that a native client sends."""
+    scheme, _, presented = authorization.partition(" ")
     if scheme.lower() == "bearer":
-        return TOKEN_PREFIX + shown.strip().removeprefix(TOKEN_PREFIX)
+        return TOKEN_PREFIX + presented.strip().removeprefix(TOKEN_PREFIX)
     if scheme.lower() == "basic":
         try:
-            return b64decode(shown, validate=True).decode()
+            return b64decode(presented, validate=True).decode()
         except (binascii.Error, ValueError):
             pass
     raise HttpError(

@@ -1,4 +1,4 @@
-"""The API of a node that HTTP handlers use."""
+"""The interface through which HTTP handlers use a node."""
 
 from __future__ import annotations
 
@@ -17,72 +17,77 @@ from dynamo_py.wire.messages import Message
 
 
 class NodeApi(Protocol):
-    """What HTTP handlers may read of a node, and ask of it."""
+    """The node state that HTTP handlers may read, and the methods that they may call."""
 
     access_control: AccessControl | None
-    """None where it has no users."""
+    """None if the node runs without security."""
     config: NodeConfig
     environment: Environment
     writes: Writes
     requests: ClientRequests
-    """Once `has_cluster` is true."""
+    """Available only once `has_cluster` is true."""
 
     @property
     def view(self) -> ClusterView:
-        """The cluster as this node sees it, once `has_cluster` is true."""
+        """The cluster as this node sees it. Available only once `has_cluster` is true."""
         ...
 
     @property
     def addresses(self) -> dict[str, str]:
-        """The addresses that are bound, by role: ``client``, ``peer``, ``http``."""
+        """The addresses that the node listens on, by role: ``client``, ``peer`` and ``http``."""
         ...
 
     @property
     def exposure(self) -> str:
-        """That anybody may use it, and what to do about it; empty if that is not so."""
+        """A warning with advice if the node is open to anyone, and otherwise an empty string."""
         ...
 
     @property
     def is_ready(self) -> bool:
-        """Whether it serves requests, owns its tokens, and all its copies may vote."""
+        """Whether the node serves requests, owns its tokens, and has all its replicas in sync."""
         ...
 
     @property
     def has_cluster(self) -> bool:
-        """Whether it knows its cluster: if not, it has neither a status nor metrics."""
+        """Whether the node knows its cluster yet. Until then, it has no status and no metrics."""
         ...
 
     def why_not_serving(self) -> str:
-        """Why it does not serve requests, in one line; empty if it does."""
+        """Return a one-line reason why the node is not serving requests, or "" if it is serving."""
         ...
 
     @property
     def is_drained(self) -> bool:
-        """Whether it refuses clients until it is restarted."""
+        """Whether the node is drained, which means that it rejects clients until it restarts."""
         ...
 
     @property
     def is_disk_full(self) -> bool:
-        """Whether it refuses all writes but deletes."""
+        """Whether the disk is full, so that the node rejects all writes except deletes."""
         ...
 
     def metrics(self) -> dict[str, float]:
-        """Its metrics now, by name without the prefix."""
+        """Return the current metrics by name, without the ``dynamo_`` prefix."""
         ...
 
     def histograms(self) -> dict[str, dict[str, Histogram]]:
-        """Durations since the start: by metric name, then by operation, which may be empty."""
+        """Return the latency histograms since the node started.
+
+        They are keyed by metric name and then by operation. The operation is "" for a metric that
+        is not split by operation.
+        """
         ...
 
     async def status(self) -> Status:
-        """The cluster as this node sees it, with the stats that each member reports."""
+        """Return the status of the cluster as this node sees it, with each member's stats."""
         ...
 
     def take_request(
         self, message: Message, *, timeout_s: float, user: str | None, on_reply: OnReply
     ) -> None:
-        """Carry out a request of ``user``, as if it had come from a native client.
+        """Execute a request on behalf of ``user``, as if a native client had sent it.
 
-        ``on_reply`` is called once, with the answer or an error; perhaps before this returns.
+        ``on_reply`` is called exactly once with the reply or an error, possibly before this method
+        returns.
         """
         ...

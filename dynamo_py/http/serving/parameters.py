@@ -1,4 +1,4 @@
-"""What requests say beside their path and their body: quorums, time, context."""
+"""Parses common query parameters and headers: quorums, timeouts, flags and the causal context."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from dynamo_py.http.protocol.exchange import HttpError, HttpRequest
 from dynamo_py.wire.client.values import ALL, MAJORITY, Quorum
 
 TIMEOUT_S = 5.0
-"""For one object, unless the request says otherwise."""
+"""Default timeout of a request for a single object."""
 TIMEOUT_S_MAX = 3600.0
 NUMBER_MAX = 10**9
-"""No number in a query has an effect beyond this one."""
+"""Numbers in a query are capped at this value, because larger ones would make no difference."""
 VCLOCK = "x-riak-vclock"
 
 ANY = Quorum()
-"""As the bucket's properties say."""
+"""A quorum with nothing specified, so that the bucket's properties apply."""
 _WORDS = {"default": 0, "one": 1, "quorum": MAJORITY, "all": ALL}
 _CHOICES = (
     *("basic_quorum", "notfound_ok", "returnbody"),
@@ -26,16 +26,18 @@ _CHOICES = (
 
 
 def read_quorum(query: Mapping[str, str]) -> Quorum:
-    """How many replicas must answer a read: ``r`` of them, ``pr`` primaries."""
+    """Return the read quorum in the query: ``r`` replicas, including ``pr`` primaries."""
     if not query:
         return ANY
     return Quorum(max(1, r) if (r := _count(query, "r")) > 0 else r, 0, _count(query, "pr"))
 
 
 def write_quorum(query: Mapping[str, str]) -> Quorum:
-    """How many must acknowledge: ``w`` of them, ``dw`` after an fsync, ``pw`` primaries.
+    """Return the write quorum in the query.
 
-    Replicas are on different nodes, so ``node_confirms`` asks for no more than ``w`` does.
+    ``w`` replicas must acknowledge the write, including ``dw`` that have synced it to disk and
+    ``pw`` primaries. Riak's ``node_confirms`` is treated like ``w``, because replicas are always on
+    different nodes.
     """
     if not query:
         return ANY
@@ -56,14 +58,18 @@ def _count(query: Mapping[str, str], name: str) -> int:
 
 
 def whole_number(text: str) -> int | None:
-    """The number that is ``text``, `NUMBER_MAX` for any larger one; None if it is none."""
+    """Parse a non-negative integer, capped at `NUMBER_MAX`. Return None if ``text`` is invalid."""
     if not (text.isascii() and text.isdigit()):
         return None
     return min(int(text.lstrip("0")[:20] or 0), NUMBER_MAX)
 
 
 def timeout_s_of(query: Mapping[str, str], usual_s: float = TIMEOUT_S) -> float:
-    """How long the client waits: ``timeout``, in milliseconds; 0 stands for no end."""
+    """Return the request's timeout in seconds, or ``usual_s`` if the query does not set one.
+
+    The ``timeout`` parameter is in milliseconds. It is capped at `TIMEOUT_S_MAX`, and 0 selects
+    that maximum.
+    """
     text = query.get("timeout")
     if text is None:
         return usual_s
@@ -74,19 +80,22 @@ def timeout_s_of(query: Mapping[str, str], usual_s: float = TIMEOUT_S) -> float:
 
 
 def is_chosen(query: Mapping[str, str], name: str) -> bool:
-    """Whether a parameter such as ``returnbody`` is true."""
+    """Return whether a boolean query parameter, such as ``returnbody``, is ``true``."""
     return query.get(name) == "true"
 
 
 def check_choices(query: Mapping[str, str]) -> None:
-    """Refuse a parameter that is neither true nor false."""
+    """Raise `HttpError` 400 if a boolean parameter is not ``true``, ``false`` or ``default``."""
     for name in _CHOICES:
         if query.get(name, "true") not in ("true", "false", "default"):
             raise HttpError(400, f"{name}={query[name]}: true or false")
 
 
 def context_of(request: HttpRequest, name: str = VCLOCK) -> bytes | None:
-    """The context in the header ``name``, which an earlier response had; None without one."""
+    """Decode the causal context that the client copied from a response into the header ``name``.
+
+    Returns None if the header is missing or empty.
+    """
     text = request.headers.get(name)
     if not text:
         return None

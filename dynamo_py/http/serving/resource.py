@@ -1,20 +1,20 @@
-"""Resources: classes whose methods answer requests, each declared with its route.
+"""Resources: classes whose methods handle HTTP requests, and declare their routes with `route`.
 
-To add a route, write a method of a `Resource`; a new class also goes into `RESOURCES` of
-`dynamo_py.http.application`:
+To add a route, add a method to a subclass of `Resource`. A new subclass must also be listed in
+`dynamo_py.http.application.RESOURCES`. For example:
 
     @route("GET", "/types/{type}/props", {200: PROPERTIES}, needs=to_read_the_bucket)
-    async def get_type(self, request: Request) -> Response:
-        ''The properties of a bucket type.''
+    async def get_type(self, request: HttpRequest) -> HttpResponse:
+        '''Get the properties of a bucket type.'''
         return json_response({"props": properties_of(request.parameters["type"])})
 
-``/openapi.json`` has all of it: the name of the method, the first line of its docstring, and what
-the declaration says. What a method asks the node for, the node grants by the rights of the user; a
-method that reads the node itself names the right that this takes in ``needs``.
+``/openapi.json`` is generated from the method's name, the first line of its docstring, and the
+arguments of `route`. The node checks the user's rights for every message that a handler sends to
+it. A handler that reads the node's state directly must name the required right in ``needs``.
 
-The server answers HEAD by the route for GET, and sends 404, and 405 with ``Allow``, by itself. A
-method may raise an `HttpError`; a `DynamoError` becomes the response that fits
-(`dynamo_py.http.serving.failures`).
+The server answers HEAD using the GET route, and generates 404 responses and 405 responses (with
+``Allow``) itself. A handler may raise `HttpError`. A `DynamoError` is converted to the matching
+response by `dynamo_py.http.serving.failures`.
 """
 
 from __future__ import annotations
@@ -39,23 +39,23 @@ if TYPE_CHECKING:
 M = TypeVar("M", bound=Message)
 F = TypeVar("F", bound=Callable[..., Any])
 Needs = Callable[[NodeApi, HttpRequest], None]
-"""Raises `PermissionDenied` for a request whose user may not send it
-(`dynamo_py.http.serving.rights`)."""
+"""A check that raises `PermissionDenied` if the request's user lacks the right that the route
+requires. See `dynamo_py.http.serving.rights`."""
 
 
 class RouteDeclaration(NamedTuple):
-    """What is declared of a method that answers requests."""
+    """The metadata that the `route` decorator attaches to a handler method."""
 
     methods: tuple[str, ...]
     paths: tuple[str, ...]
-    """The first is the usual one."""
+    """The path patterns. The first is the main path, and the others are alternatives."""
     answers: Mapping[int, dict[str, Any]]
-    """By status, what the response is (`dynamo_py.http.serving.descriptions`)."""
+    """The OpenAPI description of each response status (`dynamo_py.http.serving.descriptions`)."""
     query: str
-    """The names of its parameters."""
+    """The names of the query parameters, separated by spaces."""
     headers: str
     body: Any
-    """Its contents by their types, or the type that is expected as JSON."""
+    """The request body: an OpenAPI content map, or the Python type that its JSON must match."""
 
 
 def route(
@@ -68,11 +68,11 @@ def route(
     body: Any = None,
     needs: Needs | None = None,
 ) -> Callable[[F], F]:
-    """Has a method of a `Resource` answer ``methods`` at ``paths``, each with spaces between.
+    """Declare a method of a `Resource` as the handler for ``methods`` on ``paths``.
 
-    It takes an `HttpRequest` and returns an `HttpResponse`. One that is asked for so often that a
-    task for each request would cost too much is a plain function, and also takes what it responds
-    with.
+    Both arguments are space-separated lists. A handler is normally an async method that takes an
+    `HttpRequest` and returns an `HttpResponse`. If a task per request would be too expensive, it
+    can instead be a synchronous method that takes the request and a ``respond`` callback.
     """
 
     declaration = RouteDeclaration(
@@ -98,13 +98,13 @@ def _checked(handler: F, needs: Needs) -> F:
 
 
 class Resource:
-    """Answers requests about one thing, for one node."""
+    """Base class for a group of related HTTP routes on one node."""
 
     tag: str
-    """Its section in ``/openapi.json``."""
+    """The OpenAPI tag under which ``/openapi.json`` lists these routes."""
 
     def __init__(self, node: NodeApi, server: HttpServer) -> None:
-        """``server`` is the one that passes requests on."""
+        """``server`` is the HTTP server that dispatches requests to this resource."""
         self.node = node
         self.server = server
 
@@ -116,9 +116,10 @@ class Resource:
         *,
         timeout_s: float | None = None,
     ) -> M:
-        """The node's answer to ``message``, as a native client of this user would get it.
+        """Send ``message`` to the node as the request's user, and return the reply.
 
-        Raises its `DynamoError`. The request may say how long it waits.
+        Raises the `DynamoError` that the node replies with. If ``timeout_s`` is None, the request's
+        ``timeout`` parameter applies.
         """
         reply = AwaitedReply()
         wait_s = timeout_s_of(request.query) if timeout_s is None else timeout_s
@@ -126,7 +127,7 @@ class Resource:
         return expected(kind, await reply.wait(), message)
 
     async def get(self, request: HttpRequest, key: bytes) -> Fetched:
-        """What a routing key holds."""
+        """Read the routing key ``key``, using the quorum in the request's query."""
         return await self.ask(request, Get(key, read_quorum(request.query), 0), Fetched)
 
     async def put(
@@ -137,14 +138,14 @@ class Resource:
         context: bytes = b"",
         **more: Any,
     ) -> Stored:
-        """Stores ``value`` under a routing key; ``more`` are further fields of a `Put`."""
+        """Store ``value`` under the routing key ``key``. ``more`` sets other fields of `Put`."""
         quorum = write_quorum(request.query)
         put = Put(key, value, context, b"", 0, quorum, 0, **more)
         ask = partial(self.ask, request, kind=Stored)
         try:
             return await self.node.writes.put(ask, put, timeout_s_of(request.query))
         except ConditionFailed as error:
-            if error.outcome == "unknown":  # A 412 would say that nothing was changed.
+            if error.outcome == "unknown":  # A 412 would wrongly promise that nothing was changed.
                 raise NodeUnavailable(
                     "a node that was sent this write has not answered, and the key has been written"
                     " since: read it to see whether that was this write"
@@ -152,6 +153,6 @@ class Resource:
             raise
 
     def new_key(self) -> str:
-        """A key that nobody has."""
+        """Generate a unique random key."""
         number = self.node.environment.random.getrandbits(160)
         return b32encode(number.to_bytes(20, "big")).decode().lower()

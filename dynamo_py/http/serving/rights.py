@@ -1,6 +1,8 @@
-"""Checks the rights for what a handler reads from the node itself, and does not ask it for.
+"""Permission checks for handlers that read the node's state directly.
 
-So does one that refuses a request for what it has read, such as the properties of a bucket.
+The node checks rights only for the messages that it receives. A handler must use these functions
+before it reveals any other state, such as a bucket's properties. That includes rejecting a request
+because of that state.
 """
 
 from __future__ import annotations
@@ -15,21 +17,21 @@ from dynamo_py.wire.messages import Message
 
 
 def check_as(message: Message, node: NodeApi, request: HttpRequest) -> None:
-    """Raise the `PermissionDenied` that ``message`` would get from this request's user."""
+    """Raise `PermissionDenied` if the request's user would not be allowed to send ``message``."""
     control = _control_of(node)
     if control is not None and request.user is not None:
         control.admit(request.user, request.remote, message, _ignore)
 
 
 def to_see_the_status(node: NodeApi, request: HttpRequest) -> None:
-    """The right to read the status of the cluster."""
+    """Raise `PermissionDenied` unless the request's user may read the cluster's status."""
     check_as(GetStatus(), node, request)
 
 
 def check_key(key: bytes, node: NodeApi, request: HttpRequest) -> None:
-    """Raise `PermissionDenied` if this request's user may not read a key, or write it.
+    """Raise `PermissionDenied` unless the request's user may access the routing key ``key``.
 
-    ``key`` is a routing key; the method tells which right it takes.
+    GET and HEAD need the right to read. All other methods need the right to write.
     """
     if request.method in ("GET", "HEAD"):
         check_as(Get(key, Quorum(), 0), node, request)
@@ -38,14 +40,14 @@ def check_key(key: bytes, node: NodeApi, request: HttpRequest) -> None:
 
 
 def check_bucket(bucket: str, node: NodeApi, request: HttpRequest) -> None:
-    """Raise `PermissionDenied` if this request's user may read no key of the bucket."""
+    """Raise `PermissionDenied` unless the request's user may read at least part of the bucket."""
     control = _control_of(node)
     if control is not None:
         control.check_bucket(request.user, bucket)
 
 
 def _ignore(answer: Message | DynamoError) -> None:
-    """For requests that are checked, and not carried out."""
+    """Do nothing. This is the reply callback for messages that are checked but not executed."""
 
 
 def _control_of(node: NodeApi) -> AccessControl | None:

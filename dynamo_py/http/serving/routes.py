@@ -1,4 +1,4 @@
-"""Finds the handler of a request by its method and path."""
+"""The HTTP router, which finds the handler for a request's method and path."""
 
 from __future__ import annotations
 
@@ -12,50 +12,53 @@ from dynamo_py.http.serving.resource import Resource
 
 
 class _Branch:
-    """What may follow after some segments of a path."""
+    """A node of the routing tree, which represents a sequence of leading path segments."""
 
     __slots__ = ("by_name", "handlers", "other")
 
     def __init__(self) -> None:
         self.by_name: dict[str, _Branch] = {}
-        """Segments that routes spell out."""
+        """The child for each literal segment."""
         self.other: _Branch | None = None
-        """Any other segment, for routes with a parameter there."""
+        """The child for any other segment, if a route has a parameter at this position."""
         self.handlers: dict[str, HttpRoute] = {}
-        """The routes that end here, by method."""
+        """The routes whose paths end at this node, by HTTP method."""
 
 
 class HttpRoute(NamedTuple):
-    """Where requests of one method and of paths of one form go: to one of two kinds of handlers."""
+    """The handler for one HTTP method and path pattern.
+
+    Exactly one of ``handler`` (asynchronous) and ``plain`` (synchronous) is set.
+    """
 
     pattern: str
     parameters: tuple[tuple[int, str], ...]
-    """The position and the name of each segment in braces."""
+    """The position and name of each path parameter, which the pattern writes as ``{name}``."""
     handler: Handler | None
     plain: PlainHandler | None
 
 
-_NOWHERE = _Branch()
+_NO_MATCH = _Branch()
 
 
 class Routes:
-    """The routes of one server."""
+    """The routing table of one HTTP server."""
 
     def __init__(self) -> None:
         self._root = _Branch()
 
     def add_all(self, resource: Resource) -> None:
-        """Add the routes that the methods of a resource declare."""
+        """Register all routes that the methods of ``resource`` declare."""
         for name, method in vars(type(resource)).items():
             if (declaration := getattr(method, "declaration", None)) is not None:
                 for path, each in product(declaration.paths, declaration.methods):
                     self.add(each, path, getattr(resource, name))
 
     def add(self, method: str, pattern: str, handler: Handler | PlainHandler) -> None:
-        """Have ``handler`` answer ``method`` for paths such as ``/buckets/{bucket}/keys``.
+        """Register ``handler`` for ``method`` and a pattern such as ``/buckets/{bucket}/keys``.
 
-        A segment in braces stands for any one. Where a route spells a segment out, that route is
-        the one for it. The route for GET also answers HEAD.
+        A segment in braces matches any single segment, but a literal segment in another route takes
+        precedence. A GET route also handles HEAD.
         """
         branch = self._root
         parameters = []
@@ -67,23 +70,23 @@ class Routes:
             elif segment:
                 branch = branch.by_name.setdefault(segment, _Branch())
         assert method not in branch.handlers, f"{method} {pattern} has two handlers"
-        is_waiting = iscoroutinefunction(handler)
+        is_async = iscoroutinefunction(handler)
         branch.handlers[method] = HttpRoute(
             pattern,
             tuple(parameters),
-            cast(Handler, handler) if is_waiting else None,
-            None if is_waiting else cast(PlainHandler, handler),
+            cast(Handler, handler) if is_async else None,
+            None if is_async else cast(PlainHandler, handler),
         )
 
     def find(self, method: str, segments: Sequence[str]) -> tuple[HttpRoute, dict[str, str]]:
-        """The route, and the segments that it names.
+        """Return the route for a request, and the values of its path parameters.
 
-        Raises `HttpError` 404 where no route has this path, and 405 where it is for other methods.
-        OPTIONS has a route wherever another method has one.
+        Raises `HttpError` 404 if no route matches the path, and 405 if the path does not support
+        the method. OPTIONS is supported on every path that has a route.
         """
         branch = self._root
         for segment in segments:
-            branch = branch.by_name.get(segment) or branch.other or _NOWHERE
+            branch = branch.by_name.get(segment) or branch.other or _NO_MATCH
         if not branch.handlers:
             known = "/openapi.json has all paths; " if "openapi.json" in self._root.by_name else ""
             raise HttpError(404, f"nothing is at this path: {known}a / within a key is %2F")
@@ -96,26 +99,26 @@ class Routes:
         return route, {name: segments[position] for position, name in route.parameters}
 
     def all(self) -> list[tuple[str, str, Handler | PlainHandler]]:
-        """The pattern, the method and the handler of each route, in order."""
+        """Return the pattern, method and handler of every route, sorted by pattern and method."""
         found = ((r.pattern, method, r.handler or r.plain) for method, r in _routes_of(self._root))
         return sorted(found, key=lambda route: route[:2])  # type: ignore[arg-type]
 
 
 def _options(branch: _Branch, allowed: str) -> HttpRoute:
-    """The route for OPTIONS where others end."""
+    """Return a route that answers OPTIONS with the methods that the path allows."""
     pattern = next(iter(branch.handlers.values())).pattern
     answer = HttpResponse(204, headers={"Allow": allowed})
     return HttpRoute(pattern, (), None, lambda _, respond: respond(answer))
 
 
 def _allowed(methods: Iterable[str]) -> list[str]:
-    """The methods that a path takes, with those that need no route of their own."""
+    """Return ``methods`` plus the implicit methods: OPTIONS, and HEAD if GET is allowed."""
     found = {*methods, "OPTIONS"}
     return sorted(found | {"HEAD"} if "GET" in found else found)
 
 
 def _routes_of(branch: _Branch) -> Iterator[tuple[str, HttpRoute]]:
     yield from branch.handlers.items()
-    for further in (*branch.by_name.values(), branch.other):
-        if further is not None:
-            yield from _routes_of(further)
+    for child in (*branch.by_name.values(), branch.other):
+        if child is not None:
+            yield from _routes_of(child)

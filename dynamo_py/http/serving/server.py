@@ -1,7 +1,8 @@
-"""Serves routes over HTTP: accepts connections, and bounds what unauthenticated clients use up.
+"""The HTTP server, which accepts connections and dispatches their requests to routes.
 
-Above `CONNECTIONS_MAX` connections the one that has answered no request for the longest time is
-closed, so that silent connections do not keep probes waiting.
+It also limits the resources that unauthenticated clients can use. When `CONNECTIONS_MAX` is
+reached, it closes the connection that has gone longest without a response, so that idle connections
+cannot block health probes.
 """
 
 from __future__ import annotations
@@ -34,25 +35,26 @@ from dynamo_py.server.clients.workers import Workers
 
 CONNECTIONS_MAX = 4096
 SWEEP_S = 1.0
-"""How often each connection is looked at, since its client may be slow."""
-SWEPT_AT_ONCE = 32
-"""How many connections are looked at in one go."""
-COMPRESSED_HERE_BYTES_MAX = 64 * 1024
-"""A larger body is compressed in a thread: this many bytes take a millisecond."""
+"""Interval at which each connection is checked for timeouts."""
+SWEEP_BATCH_SIZE = 32
+"""Number of connections that are checked for timeouts in one batch."""
+INLINE_COMPRESSION_BYTES_MAX = 64 * 1024
+"""Maximum size of a body that is compressed on the event loop, which takes about a millisecond.
+Larger bodies are compressed in a thread."""
 
 log = logging.getLogger(__name__)
 
 
 class Check(Protocol):
-    """Says which requests are served."""
+    """A filter that decides whether a request may be served."""
 
     def __call__(self, request: HttpRequest, connection: Connection, /) -> None:
-        """Raise `HttpError` for one that is not."""
+        """Raise `HttpError` if the request must be rejected."""
         ...
 
 
 class _Job(NamedTuple):
-    """A request that needs a task."""
+    """A request whose handler is asynchronous, and therefore runs in a worker task."""
 
     http: HttpConnection
     request: HttpRequest
@@ -60,10 +62,10 @@ class _Job(NamedTuple):
 
 
 class HttpServer:
-    """One port. Serves while `run` runs."""
+    """The HTTP server for one port. It serves requests while `run` is running."""
 
     _start: Callable[..., None]
-    """Starts a task."""
+    """Starts a task in the server's nursery."""
 
     def __init__(
         self,
@@ -75,28 +77,30 @@ class HttpServer:
         logins: Logins | None,
         connections_max: int = CONNECTIONS_MAX,
         process: str = "",
-        room: Callable[[], UploadQuota | None],
+        upload_quota: Callable[[], UploadQuota | None],
     ) -> None:
-        """``logins`` is for nodes with users, ``room`` for large bodies.
+        """``logins`` is None on a node without security. ``upload_quota`` returns the quota that
+        limits the memory for large bodies, or None if there is no quota.
 
-        ``process`` begins the ids of requests, and differs for each start of a server.
+        ``process`` is the prefix of generated request ids. It must differ each time a server
+        starts.
         """
         self._logins = logins
-        self._room = room
+        self._upload_quota = upload_quota
         self._ids = RequestIds(process)
         self.routes = routes
         self._clock = clock
         self._offload = offload
         self._check_request = check
         self._connections_max = connections_max
-        self._workers = Workers(self._carry_out)
+        self._workers = Workers(self._run_job)
         self._open: dict[HttpConnection, int] = {}
-        """The connections, and how many requests each had answered when it was last looked at."""
+        """The open connections, each with its response count when eviction last considered it."""
         self._closed = 0
-        """Connections closed because of a bound."""
+        """Number of connections that were closed because of a limit."""
 
     def metrics(self) -> dict[str, float]:
-        """The metrics by name."""
+        """Return the server's metrics by name."""
         return {
             "http_connections": len(self._open),
             "http_connection_bytes": sum(each.held_bytes for each in self._open),
@@ -104,7 +108,8 @@ class HttpServer:
         }
 
     def bound_bytes(self, bytes_max: int) -> None:
-        """Close the connections that hold most, until all together hold at most ``bytes_max``."""
+        """Close the connections with the largest buffers until the total is within
+        ``bytes_max``."""
         held_bytes = sum(each.held_bytes for each in self._open)
         while held_bytes > bytes_max:
             largest = max(self._open, key=lambda each: each.held_bytes)
@@ -113,14 +118,14 @@ class HttpServer:
             largest.close()
 
     def close_refused(self, why_refused: Callable[[Certificate], str]) -> None:
-        """Close the connections whose clients have shown a certificate that counts no more."""
+        """Close every connection whose client certificate is no longer accepted."""
         for http in list(self._open):
             shown = http.connection.certificate
             if shown is not None and why_refused(shown):
                 http.close()
 
     async def run(self, listening: Listening) -> None:
-        """Serve at ``listening``, which the caller closes, until cancelled."""
+        """Serve connections from ``listening`` until cancelled. The caller must close it."""
         async with trio.open_nursery() as nursery:
             self._start = nursery.start_soon
             await nursery.start(self._workers.run)
@@ -134,7 +139,7 @@ class HttpServer:
                     await connection.aclose()
                     continue
                 if len(self._open) >= self._connections_max:
-                    self._make_room()
+                    self._evict_connection()
                 scope = trio.CancelScope()
                 http = HttpConnection(
                     connection,
@@ -142,13 +147,13 @@ class HttpServer:
                     clock=self._clock,
                     start=nursery.start_soon,
                     on_close=scope.cancel,
-                    room=self._room,
+                    upload_quota=self._upload_quota,
                 )
                 self._open[http] = 0
                 nursery.start_soon(self._read, http, arrived, scope)
 
     async def _read(self, http: HttpConnection, arrived: bytes, scope: trio.CancelScope) -> None:
-        """Read one connection, of which some bytes have ``arrived`` already, until it is closed."""
+        """Read from a connection until it is closed, starting with the bytes in ``arrived``."""
         try:
             with scope:
                 while True:
@@ -162,12 +167,12 @@ class HttpServer:
                     else:
                         break
                 http.client_ended()
-                await trio.sleep_forever()  # `close` cancels it.
+                await trio.sleep_forever()  # `HttpConnection.close` cancels the scope.
         except HandshakeRefused:
             self._closed += 1
         except NodeUnavailable:
             pass
-        except Exception as error:  # A bug: it ends this connection, not the node.
+        except Exception as error:  # A bug should end only this connection, not the node.
             log.error("connection of %s failed", http.connection.remote, exc_info=error)
         finally:
             self._open.pop(http, None)
@@ -175,10 +180,11 @@ class HttpServer:
             with trio.CancelScope(shield=True):
                 await http.connection.aclose()
 
-    def _make_room(self) -> None:
-        """Close the connection that has answered no request for longest, roughly.
+    def _evict_connection(self) -> None:
+        """Close the connection that has gone approximately the longest without a response.
 
-        The oldest one gets a second chance for each request that it has answered meanwhile.
+        This is second-chance eviction: if the oldest connection has answered a request since it was
+        last considered, it moves to the back of the queue instead.
         """
         for _ in range(2 * len(self._open)):
             oldest = next(iter(self._open))
@@ -195,9 +201,10 @@ class HttpServer:
         while True:
             known = list(self._open)
             batches = [
-                known[i : i + SWEPT_AT_ONCE] for i in range(0, len(known) or 1, SWEPT_AT_ONCE)
+                known[i : i + SWEEP_BATCH_SIZE] for i in range(0, len(known) or 1, SWEEP_BATCH_SIZE)
             ]
-            for batch in batches:  # Spread, so that thousands of slow clients hold up nobody.
+            # Spread the work, so that thousands of slow clients cause no stall.
+            for batch in batches:
                 await trio.sleep(SWEEP_S / len(batches))
                 now_s = self._clock.monotonic()
                 for http in batch:
@@ -207,34 +214,34 @@ class HttpServer:
     # --- requests ---------------------------------------------------------------------------------
 
     def _serve(self, http: HttpConnection, request: HttpRequest) -> None:
-        """Begin with a request. Called by the event loop: must neither block nor raise."""
+        """Start handling a request. The event loop calls this, so it must not block or raise."""
         request.id = self._ids.of(request)
         try:
             self._check_request(request, http.connection)
             if self._logins is None or self._logins.find(http, request):
-                self._begin(http, request)
+                self._dispatch(http, request)
             else:
                 self._start(self._log_in, http, request, self._logins)
         except Exception as error:
             self._respond(http, request, error)
 
     async def _log_in(self, http: HttpConnection, request: HttpRequest, logins: Logins) -> None:
-        """Begin with a request whose client shows something new."""
+        """Verify a credential that is new on this connection, and then dispatch the request."""
         try:
             await logins.log_in(http, request)
-            self._begin(http, request)
+            self._dispatch(http, request)
         except Exception as error:
             self._respond(http, request, error)
 
-    def _begin(self, http: HttpConnection, request: HttpRequest) -> None:
-        """Hand a request to its handler; raises what that raises at once."""
+    def _dispatch(self, http: HttpConnection, request: HttpRequest) -> None:
+        """Pass a request to its handler. Errors from routing or a synchronous handler propagate."""
         route, request.parameters = self.routes.find(request.method, request.segments)
         if route.plain is not None:
             route.plain(request, partial(self._respond, http, request))
         elif route.handler is not None:
             self._workers.start(_Job(http, request, route.handler))
 
-    async def _carry_out(self, job: _Job) -> None:
+    async def _run_job(self, job: _Job) -> None:
         http, request, handler = job
         REMOTE.set(request.remote)
         try:
@@ -244,7 +251,7 @@ class HttpServer:
             else:
                 await http.respond_in_chunks(answer)
         except Exception as error:
-            if http.is_streaming or http.is_idle:  # It is too late for another status.
+            if http.is_streaming or http.is_idle:  # The status line has already been sent.
                 log_request("response broken off", request, reason=str(error))
                 http.close()
             else:
@@ -253,7 +260,7 @@ class HttpServer:
     def _respond(
         self, http: HttpConnection, request: HttpRequest, answer: HttpResponse | Exception
     ) -> None:
-        """Answer a request, whatever has come of it."""
+        """Send a handler's response or error to the client, compressing the body if possible."""
         response = answer if isinstance(answer, HttpResponse) else _response_to(answer, request)
         body = response.body
         assert isinstance(body, bytes), "whole"
@@ -261,7 +268,7 @@ class HttpServer:
         is_small = len(body) < COMPRESSED_BYTES_MIN
         if is_small or not is_compressible(response) or not takes_gzip(accepted):
             http.respond(response)
-        elif len(body) <= COMPRESSED_HERE_BYTES_MAX or response.status == 304:
+        elif len(body) <= INLINE_COMPRESSION_BYTES_MAX or response.status == 304:
             http.respond(compressed(response))
         else:
             self._workers.start(_Job(http, request, partial(self._compress, response)))
@@ -271,7 +278,7 @@ class HttpServer:
 
 
 def _response_to(error: Exception, request: HttpRequest) -> HttpResponse:
-    """The response for an error; the log has those that are the node's."""
+    """Convert an exception to an HTTP response, and log it if the node is at fault."""
     if not isinstance(error, HttpError | DynamoError):
         path = path_of(request)
         log.error("request %s failed: %s %s", request.id, request.method, path, exc_info=error)

@@ -90,7 +90,7 @@ async def http(client, clock, asked, nursery):
         clock=clock,
         start=nursery.start_soon,
         on_close=lambda: None,
-        room=lambda: None,
+        upload_quota=lambda: None,
     )
 
 
@@ -305,7 +305,7 @@ async def test_a_large_body_is_read_once_there_is_room_for_it(client, clock, ask
             clock=clock,
             start=nursery.start_soon,
             on_close=lambda: None,
-            room=lambda: room,
+            upload_quota=lambda: room,
         )
         for _ in range(2)
     )

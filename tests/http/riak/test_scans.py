@@ -70,7 +70,7 @@ def test_values_are_json_by_what_they_are(node, ask, items):
 
 
 def test_a_large_answer_is_sent_in_pieces(node, ask, monkeypatch):
-    monkeypatch.setattr(scans, "PIECE_BYTES", 100)
+    monkeypatch.setattr(scans, "CHUNK_BYTES", 100)
     node.store.bucket("pieces").overwrite_many({f"{n}": b"v" * 50 for n in range(100)})
     response, body = ask("GET", "/buckets/pieces/keys?values=true")
     assert response.getheader("Transfer-Encoding") == "chunked"

@@ -13,7 +13,7 @@ from dynamo_py.errors import Overloaded
 from dynamo_py.http.protocol.exchange import HttpError, HttpResponse, text_response
 from dynamo_py.http.protocol.responses import is_compressible
 from dynamo_py.http.serving.routes import Routes
-from dynamo_py.http.serving.server import SWEEP_S, SWEPT_AT_ONCE, HttpServer
+from dynamo_py.http.serving.server import SWEEP_BATCH_SIZE, SWEEP_S, HttpServer
 from dynamo_py.net.tcp.real_environment import TcpTransport, in_thread
 from dynamo_py.runtime.loop.real_clock import RealClock
 
@@ -42,7 +42,11 @@ async def serving(**options):
     routes = Routes()
     routes.add("GET", "/{page}", handle)
     routes.add("GET", "/", lambda request, respond: respond(text_response("plain")))
-    stand_ins = {"check": lambda request, connection: None, "logins": None, "room": lambda: None}
+    stand_ins = {
+        "check": lambda request, connection: None,
+        "logins": None,
+        "upload_quota": lambda: None,
+    }
     server = HttpServer(routes, clock=RealClock(), offload=in_thread, **stand_ins | options)
     listening = await TcpTransport().listen("127.0.0.1:0")
     host, port = listening.address.split(":")
@@ -155,15 +159,15 @@ async def test_many_connections_are_looked_at_one_after_the_other_within_a_secon
         offload=in_thread,
         check=lambda request, connection: None,
         logins=None,
-        room=lambda: None,
+        upload_quota=lambda: None,
     )
-    server._open = {Idle(): 0 for _ in range(4 * SWEPT_AT_ONCE)}
+    server._open = {Idle(): 0 for _ in range(4 * SWEEP_BATCH_SIZE)}
     async with trio.open_nursery() as nursery:
         began_s = trio.current_time()
         nursery.start_soon(server._sweep)
         await trio.sleep(SWEEP_S + 0.01)
         nursery.cancel_scope.cancel()
-    assert len(looked_at) == 4 * SWEPT_AT_ONCE
+    assert len(looked_at) == 4 * SWEEP_BATCH_SIZE
     assert len(set(looked_at)) == 4
     assert looked_at[-1] == pytest.approx(began_s + SWEEP_S)
 

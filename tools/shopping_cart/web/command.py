@@ -99,7 +99,7 @@ async def _serve_pages(
         check=guard.check,
         process="shop",
         logins=None,
-        room=lambda: None,
+        upload_quota=lambda: None,
     )
     async with background() as nursery:
         nursery.start_soon(server.run, listening)
