@@ -1,7 +1,8 @@
-"""The cluster's state in one sentence, and what an operator should do now. Pure.
+"""Summarizes the cluster's state in one sentence, and lists the tasks for its operators.
 
-The sentence has three parts: the nodes, the copies of the keys, and what moves. The tasks follow,
-the most urgent first; most of the time there are none.
+The sentence has three parts: the state of the nodes, the state of the replicas, and any data that
+is being moved. The tasks are sorted with the most urgent first, and usually there are none. This
+module does no I/O.
 """
 
 from __future__ import annotations
@@ -24,40 +25,43 @@ from dynamo_py.wire.client.members import Loss
 NO_LOSS = Loss([], 1, 0, 0, 0)
 NO_HINTS = HintFigures([], 0, [], [])
 NO_TRANSFERS = Transfers([], [], [], [])
-ALL_EQUAL = Sync([], [])
-BRIEFLY_S = 60.0
-"""A node that has been down for a shorter time may just be restarting."""
+ALL_IN_SYNC = Sync([], [])
+BRIEF_OUTAGE_S = 60.0
+"""A node that has been down for less than this time may just be restarting."""
 
 
 class Tone(IntEnum):
-    """How urgently the cluster needs its operators."""
+    """The urgency of the cluster's state for its operators."""
 
     GOOD = 0
     BUSY = 1
-    """Something is in progress, and needs nobody."""
+    """Work is in progress, and no action is needed."""
     WARNING = 2
-    """Somebody should do something today."""
+    """An operator should act today."""
     DANGER = 3
-    """Somebody should do something now."""
+    """An operator should act immediately."""
 
 
 @dataclass(frozen=True, slots=True)
 class Situation:
-    """What the nodes report. ``loss`` is about the copies on members that are down."""
+    """The nodes' reports, from which the summary is built.
+
+    ``loss`` counts the partitions that have replicas on members that are down.
+    """
 
     status: Status
     hints: HintFigures = NO_HINTS
     transfers: Transfers = NO_TRANSFERS
-    sync: Sync = ALL_EQUAL
+    sync: Sync = ALL_IN_SYNC
     loss: Loss = NO_LOSS
     staged: Sequence[str] = ()
-    """Changes of members that are planned and not committed."""
+    """Membership changes that are planned but not yet committed."""
     exposure: str = ""
-    """That anybody may use the node that was asked, and what to do about it."""
+    """A warning, with advice, if the queried node is open to anyone. Otherwise empty."""
 
     @property
     def nodes(self) -> list[NodeStatus]:
-        """The members."""
+        """The cluster's members."""
         return self.status.nodes
 
     @property
@@ -67,41 +71,41 @@ class Situation:
 
     @property
     def copies(self) -> int:
-        """How many copies of each key there can be: one on each node that owns tokens."""
+        """The number of replicas per key, limited to the number of nodes that own tokens."""
         return min(self.status.replicas, sum(node.tokens > 0 for node in self.nodes)) or 1
 
 
 @dataclass(frozen=True, slots=True)
 class Summary:
-    """The sentence and the tasks."""
+    """A sentence about the cluster's state, and the tasks for its operators."""
 
     tone: Tone
     text: str
-    """How the cluster is."""
+    """The sentence that describes the cluster's state."""
     todo: list[str] = field(default_factory=list)
-    """The tasks, the most urgent first."""
+    """The tasks for operators, with the most urgent first."""
 
 
 def starting(reason: str, exposure: str = "") -> Summary:
-    """The summary of a node that does not know its cluster yet."""
+    """Return the summary for a node that has no information about its cluster yet."""
     todo = [text for _, text in _about_exposure(exposure)]
     return Summary(Tone.BUSY, reason or "this node is starting", todo)
 
 
 def summarize(found: Situation) -> Summary:
-    """The summary of the cluster as one of its nodes sees it."""
+    """Return the summary of the cluster from the point of view of one node."""
     todo = sorted(_todo(found), key=lambda item: -item[0])
     moving = _moving(found)
-    is_calm = moving == NOTHING_MOVES and _copies(found) == _all_copies(found)
+    is_calm = moving == NOTHING_MOVES and _replicas(found) == _fully_replicated(found)
     tone = Tone.GOOD if is_calm and all(n.state == "up" for n in found.nodes) else Tone.BUSY
     return Summary(
         max([tone, *(urgency for urgency, _ in todo)]),
-        ", ".join((_nodes(found), _copies(found), moving)),
+        ", ".join((_nodes(found), _replicas(found), moving)),
         [text for _, text in todo],
     )
 
 
-# --- the three parts ------------------------------------------------------------------------------
+# --- the three parts of the sentence --------------------------------------------------------------
 
 
 def _nodes(found: Situation) -> str:
@@ -111,43 +115,43 @@ def _nodes(found: Situation) -> str:
     if down:
         since_s = min(node.state_ms for node in down) / 1000
         notes.append(f"{_names(down)} down" + (f" for {span(since_s)}" if since_s >= 1 else ""))
-    for those, what in (
-        ([node for node in nodes if node.state == "suspect"], "stopped answering just now"),
+    for affected, condition in (
+        ([node for node in nodes if node.state == "suspect"], "just stopped responding"),
         ([node for node in nodes if node.state == "drained"], "drained"),
         ([node for node in nodes if node.disk_full], "out of disk space"),
     ):
-        if those:
-            notes.append(f"{_names(those)} {what}")
+        if affected:
+            notes.append(f"{_names(affected)} {condition}")
     text = f"{up} of {counted(len(nodes), 'node')} {'is' if up == 1 else 'are'} up"
     return f"{text} ({'; '.join(notes)})" if notes else text
 
 
-def _copies(found: Situation) -> str:
+def _replicas(found: Situation) -> str:
     loss, copies = found.loss, found.copies
     if loss.gone:
-        return f"{share(loss.gone, loss.partitions)} of the keys are out of reach"
+        return f"{share(loss.gone, loss.partitions)} of the keys have no reachable replica"
     if loss.newest:
         part = share(loss.newest, loss.partitions)
-        return f"{part} of the keys have most of their {copies} copies out of reach"
+        return f"{part} of the keys have most of their {copies} replicas on nodes that are down"
     if loss.touched:
-        return f"{share(loss.touched, loss.partitions)} of the keys are a copy short"
-    filling = [node for node in found.nodes if node.incomplete > 0]
-    if filling:
-        return f"{_names(filling)} {_is(filling)} being filled with copies"
+        return f"{share(loss.touched, loss.partitions)} of the keys are missing a replica"
+    bootstrapping = [node for node in found.nodes if node.incomplete > 0]
+    if bootstrapping:
+        return f"{_names(bootstrapping)} {_is(bootstrapping)} bootstrapping"
     differing = sum(pair.differences for pair in found.sync.pairs if pair.problem)
     if differing:
-        return f"copies of {counted(differing, 'key')} differ and are being repaired"
+        return f"replicas of {counted(differing, 'key')} differ and are being repaired"
     if any(pair.problem for pair in found.sync.pairs) or found.sync.silent:
-        return "copies are still being compared"
-    return _all_copies(found)
+        return "replicas are still being compared"
+    return _fully_replicated(found)
 
 
-def _all_copies(found: Situation) -> str:
+def _fully_replicated(found: Situation) -> str:
     copies = found.copies
-    return f"every key has its {copies} copies" if copies > 1 else "every key has 1 copy"
+    return f"every key has {copies} replicas" if copies > 1 else "every key has 1 replica"
 
 
-NOTHING_MOVES = "nothing is moving"
+NOTHING_MOVES = "no data is moving"
 
 
 def _moving(found: Situation) -> str:
@@ -167,25 +171,29 @@ def _moving(found: Situation) -> str:
     hints = sum(kept.hints for kept in found.hints.kept)
     if hints:
         targets = sorted({kept.target for kept in found.hints.kept})
-        wait = "waits" if hints == 1 else "wait"
+        wait = "is waiting" if hints == 1 else "are waiting"
         return f"{counted(hints, 'write')} {wait} for {listed(targets)}"
     return NOTHING_MOVES
 
 
 def _last_step(found: Situation, leaving: Sequence[str]) -> str:
-    """What is under way once all is copied: a change of members, for which all nodes must be up."""
+    """Describe a membership change whose data has all been copied.
+
+    The change can only complete while all nodes are up.
+    """
     if found.down:
-        who = f"{listed(leaving)} can leave" if leaving else "the members can change"
+        who = f"{listed(leaving)} can leave" if leaving else "the membership change can finish"
         return f"{who} once {_names(found.down)} {_is(found.down)} up"
     if leaving:
         return f"{listed(leaving)} {'is' if len(leaving) == 1 else 'are'} leaving"
-    return "the members are changing"
+    return "the membership is changing"
 
 
 def left_to_move(found: Situation) -> tuple[int, float | None]:
-    """The bytes that nodes have yet to copy, and the seconds that takes; None while it is unknown.
+    """Return the number of bytes left to transfer, and the estimated time in seconds.
 
-    Partitions whose copy has not begun count with the average size.
+    The time is None while the transfer rate is unknown. Partitions whose transfer has not started
+    are assumed to have the average size.
     """
     transfers = found.transfers.transfers
     held = sum(max(0, node.bytes) for node in found.nodes)
@@ -198,41 +206,39 @@ def left_to_move(found: Situation) -> tuple[int, float | None]:
 
 
 def bytes_per_second(each: TransferFigures) -> float:
-    """The rate of a transfer since it began; 0 before its first byte."""
+    """Return a transfer's average rate since it started, or 0 before its first byte."""
     return each.bytes * 1000 / each.age_ms if each.age_ms else 0.0
 
 
-# --- what to do -----------------------------------------------------------------------------------
+# --- tasks for operators --------------------------------------------------------------------------
 
 
 def _todo(found: Situation) -> Iterator[tuple[Tone, str]]:
-    """The tasks, each with its urgency."""
+    """Yield each task for the operators together with its urgency."""
     yield from _about_down(found)
     full = [node for node in found.nodes if node.disk_full]
     if full:
         yield (
             Tone.DANGER,
-            f"free some space on the disk of {_names(full)}, which takes only deletes until then",
+            f"free up disk space on {_names(full)}, which can only accept deletes until then",
         )
     for node in found.nodes:
         if node.ahead_ms:
             side = "ahead" if node.ahead_ms > 0 else "behind"
-            yield (
-                Tone.WARNING,
-                f"set the clock of {node.name}, which is {span(abs(node.ahead_ms) / 1000)} {side}",
-            )
+            skew = span(abs(node.ahead_ms) / 1000)
+            yield Tone.WARNING, f"correct the clock of {node.name}, which is {skew} {side}"
     if found.staged:
-        yield Tone.WARNING, "commit or discard the planned change of members"
+        yield Tone.WARNING, "commit or discard the planned membership change"
     drained = [node for node in found.nodes if node.state == "drained"]
     if drained:
-        yield Tone.WARNING, f"restart {_names(drained)}, which serves no clients until then"
+        yield Tone.WARNING, f"restart {_names(drained)}, which will not serve clients until then"
     yield from _about_exposure(found.exposure)
     missing = found.status.replicas - found.copies
     if missing > 0:
         yield (
             Tone.WARNING,
-            f"add {counted(missing, 'node')}, so that every key gets its"
-            f" {found.status.replicas} copies",
+            f"add {counted(missing, 'node')} so that every key can have"
+            f" {found.status.replicas} replicas",
         )
 
 
@@ -241,21 +247,22 @@ def _about_down(found: Situation) -> Iterator[tuple[Tone, str]]:
     if not down:
         return
     names, it = _names(down), "it is" if len(down) == 1 else "they are"
-    is_brief = min(node.state_ms for node in down) < BRIEFLY_S * 1000
+    is_brief = min(node.state_ms for node in down) < BRIEF_OUTAGE_S * 1000
     if 2 * len(down) >= len(found.nodes):
         yield (
             Tone.DANGER,
-            f"start {names}: without most of the nodes up, one that restarts does not serve",
+            f"start {names}, because a node that restarts will not serve until a majority is up",
         )
     elif loss.gone or loss.newest:
-        yield Tone.DANGER, f"start {names}" + (", or remove what is lost for good" * (not is_brief))
+        alternative = "" if is_brief else ", or remove any node that is permanently lost"
+        yield Tone.DANGER, f"start {names}{alternative}"
     elif not is_brief:
-        yield Tone.WARNING, f"start {names}, or remove {_it(down)} if {it} lost for good"
+        yield Tone.WARNING, f"start {names}, or remove {_it(down)} if {it} permanently lost"
 
 
 def _about_exposure(exposure: str) -> Iterator[tuple[Tone, str]]:
     if exposure:
-        yield Tone.WARNING, f"choose who may use this cluster, since {exposure}"
+        yield Tone.WARNING, f"restrict access to this cluster, because {exposure}"
 
 
 def _names(nodes: Sequence[NodeStatus]) -> str:

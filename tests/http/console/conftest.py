@@ -1,4 +1,4 @@
-"""A node with some awkward names in it, and its console."""
+"""Fixtures: a node that stores keys and buckets with awkward names, and its console."""
 
 from __future__ import annotations
 
@@ -24,31 +24,31 @@ ODD = [
     "..",
     "%",
 ]
-"""Names of keys and of buckets, which must be shown as text, linked, and found again."""
+"""Awkward key and bucket names, which the console must show as text, link to and find."""
 
 
 class Answer(NamedTuple):
-    """What the console answers."""
+    """An HTTP response from the console."""
 
     status: int
     headers: dict[str, str]
     body: bytes
 
     def json(self) -> Any:
-        """The body as JSON."""
+        """Assert that the status is 200, and return the body decoded as JSON."""
         assert self.status == 200, self.body
         return json.loads(self.body)
 
 
 class Console:
-    """The console of a node, as a program sees it."""
+    """An HTTP client for a node's console."""
 
     def __init__(self, address: str, store: Store) -> None:
         self.address = address
         self.store = store
 
     def ask(self, method: str, path: str, body: object = None, **headers: str) -> Answer:
-        """Send one request. Parts of ``path`` are encoded already."""
+        """Send one request. The segments of ``path`` must already be percent-encoded."""
         connection = http.client.HTTPConnection(self.address, timeout=10)
         sent = None if body is None else json.dumps(body)
         connection.request(method, path, sent, headers)
@@ -58,7 +58,7 @@ class Console:
         return found
 
     def get(self, path: str, **query: str | bytes) -> Any:
-        """The data at a path below ``/console/data``."""
+        """Return the JSON document at ``path``, which is relative to ``/console/data``."""
         parameters = "&".join(f"{name}={quote(value, safe='')}" for name, value in query.items())
         return self.ask("GET", f"/console/data/{path}?{parameters}").json()
 

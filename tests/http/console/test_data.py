@@ -1,4 +1,4 @@
-"""What the console's pages ask for, and what they change."""
+"""Tests of the JSON routes through which the console reads and changes data."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ fresh = map("key-{}".format, count())
 
 
 def object_of(bucket: str, key: str) -> str:
-    """The path of a key's data, which is read and written there."""
+    """Return the URL path for reading and writing a key."""
     return f"/console/data/object?bucket={quote(bucket, safe='')}&key={quote(key, safe='')}"
 
 
 def gathered(console, path: str, names: str, **query: str) -> list[str]:
-    """All pages of a list, as the browser asks for them."""
+    """Fetch all pages of a list as the browser does, and return the names in them."""
     found: list[str] = []
     cursor = ""
     while cursor is not None:
@@ -34,7 +34,7 @@ def gathered(console, path: str, names: str, **query: str) -> list[str]:
 
 def test_the_first_view_has_the_sentence_and_the_members(console):
     found = console.get("cluster")
-    assert found["summary"]["text"].startswith("1 of 1 node is up, every key has 1 copy")
+    assert found["summary"]["text"].startswith("1 of 1 node is up, every key has 1 replica")
     assert [node["name"] for node in found["nodes"]] == [found["name"]]
     ring = console.get("ring")
     assert ring["ring"] == found["ring"]
@@ -46,7 +46,7 @@ def test_requests_are_measured_once_somebody_looks(console):
     for _ in range(3):
         console.store.bucket("carts").get("hot")
     while not (found := console.get("requests"))["hot"]:
-        pass  # Answers are kept for a moment.
+        pass  # The node caches its responses briefly.
     assert {"bucket": "carts", "key": "hot"}.items() <= found["hot"][0].items()
     assert found["all"]["gets"]["us"][0] > 0
 

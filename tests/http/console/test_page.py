@@ -1,4 +1,4 @@
-"""The console in a real browser."""
+"""Tests of the console in a real browser."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from itertools import count
 
 import pytest
 
-pytest.importorskip("playwright")  # It is not among the lowest versions that are tested.
+pytest.importorskip("playwright")  # Not installed when testing the oldest dependency versions.
 from playwright.sync_api import Page, expect
 
 from browser import needs_chromium, open_page
@@ -17,9 +17,9 @@ from tests.http.console.conftest import ODD, Console
 PHONE = {"width": 360, "height": 740}
 VIEWS = ["#/", "#/requests", "#/data", "#/data/odd", "#/members"]
 INVISIBLE = {"\u202e": "\\u202e", "\n": "\\n", " spaces ": "␣spaces␣"}
-"""How the page shows what could not be seen."""
+"""Maps invisible characters to the text that the page shows for them."""
 
-# Each text whose contrast with what is behind it is too low (WCAG 2.2, 1.4.3).
+# Finds all text that has too little contrast with its background (WCAG 2.2, 1.4.3).
 FAINT = """() => {
   const channels = (colour) => colour.match(/[\\d.]+/g).map(Number);
   const light = (colour) => channels(colour).slice(0, 3).reduce((sum, value, i) => {
@@ -52,7 +52,7 @@ def page(console: Console) -> Iterator[Page]:
 
 
 def open_view(page: Page, view: str) -> None:
-    """Load a view again, and wait until it is there."""
+    """Load a view from scratch, and wait until it has rendered."""
     page.goto("about:blank")
     page.goto(f"/{view}")
     expect(page.locator("#summary")).to_contain_text("1 of 1 node is up")
@@ -86,7 +86,7 @@ def test_a_conflict_is_merged_by_keyboard(page, console):
     carts.put(key, ["plums"])
     open_view(page, f"#/data/carts/{key}")
     expect(page.locator("article")).to_have_count(2)
-    page.get_by_role("button", name="Merge them…").press("Enter")
+    page.get_by_role("button", name="Merge…").press("Enter")
     expect(page.get_by_role("textbox")).to_be_focused()
     page.keyboard.press("Tab")
     page.keyboard.press("Enter")
@@ -116,7 +116,7 @@ def test_a_delete_is_confirmed_first(page, console):
     page.keyboard.press("Escape")
     assert pages.get(key)
     page.get_by_role("button", name="Delete…").click()
-    page.get_by_role("dialog").get_by_role("button", name="Delete it").click()
+    page.get_by_role("dialog").get_by_role("button", name="Delete").click()
     expect(page.get_by_text("This key was deleted.")).to_be_visible()
     assert not pages.get(key)
 
@@ -136,14 +136,14 @@ def test_errors_are_shown_whole_on_a_phone(page, console):
         console.store.bucket("pages").get("k", r=9)
     page.set_viewport_size(PHONE)
     open_view(page, "#/requests")
-    errors = page.locator(".table", has_text="The last one said")
+    errors = page.locator(".table", has_text="Last message")
     assert errors.evaluate("table => table.scrollWidth <= table.clientWidth")
 
 
 def test_requests_are_a_line_over_the_last_minutes(page, console):
     open_view(page, "#/requests")
-    line = page.get_by_role("img", name="Requests a second in the last 10 min")
-    expect(line).to_be_visible(timeout=30_000)  # Nodes count by steps of 5 s.
+    line = page.get_by_role("img", name="Requests per second in the last 10 min")
+    expect(line).to_be_visible(timeout=30_000)  # Nodes count requests in intervals of 5 s.
     assert line.locator("polyline").count() == 2
 
 

@@ -1,4 +1,4 @@
-"""The sentence about the cluster, for each state that it can be in."""
+"""Tests of the console's summary sentence for each state of the cluster."""
 
 from __future__ import annotations
 
@@ -24,19 +24,19 @@ MIB = 1024 * 1024
 
 
 def node(name: str, **fields: Any) -> NodeStatus:
-    """A member that is up, but for ``fields``."""
+    """Return the status of a healthy member, with ``fields`` overridden."""
     usual = NodeStatus(name, "", "", "", 1, "member", "up", 8, 0, 0, 0, state_ms=240_000)
     return msgspec.structs.replace(usual, **fields)
 
 
 def summary_of(*nodes: NodeStatus, **fields: Any) -> Summary:
-    """The summary of a cluster with 3 copies of each key."""
+    """Return the summary of a cluster that keeps 3 replicas of each key."""
     status = Status("c", 1, "", True, list(nodes), [], 64, 3)
     return summarize(Situation(status, **fields))
 
 
 def five(**third: Any) -> list[NodeStatus]:
-    """Five members, of which n3 is special."""
+    """Return five healthy members, with the fields in ``third`` overridden for n3."""
     return [node(f"n{i}", **(third if i == 3 else {})) for i in range(1, 6)]
 
 
@@ -45,7 +45,7 @@ def hints_for(*targets: str) -> HintFigures:
 
 
 def test_a_cluster_at_rest_asks_for_nothing():
-    text = "5 of 5 nodes are up, every key has its 3 copies, nothing is moving"
+    text = "5 of 5 nodes are up, every key has 3 replicas, no data is moving"
     assert summary_of(*five()) == Summary(Tone.GOOD, text)
 
 
@@ -53,10 +53,10 @@ def test_a_node_that_is_down_is_to_be_started_or_removed():
     loss = Loss(["n3"], 64, 0, 0, 38)
     found = summary_of(*five(state="down"), loss=loss, hints=hints_for("n3"))
     assert found.text == (
-        "4 of 5 nodes are up (n3 down for 4 min), 59 % of the keys are a copy short,"
-        " 156 writes wait for n3"
+        "4 of 5 nodes are up (n3 down for 4 min), 59 % of the keys are missing a replica,"
+        " 156 writes are waiting for n3"
     )
-    assert found.todo == ["start n3, or remove it if it is lost for good"]
+    assert found.todo == ["start n3, or remove it if it is permanently lost"]
     assert found.tone is Tone.WARNING
 
 
@@ -67,29 +67,32 @@ def test_a_node_that_went_down_just_now_is_no_warning():
 
 def test_a_suspected_node_is_named_without_an_alarm():
     found = summary_of(*five(state="suspect"))
-    assert found.text.startswith("5 of 5 nodes are up (n3 stopped answering just now), ")
+    assert found.text.startswith("5 of 5 nodes are up (n3 just stopped responding), ")
     assert (found.tone, found.todo) == (Tone.BUSY, [])
 
 
-def test_without_a_majority_the_others_are_to_be_started_at_once():
+def test_without_a_majority_the_others_must_be_started_immediately():
     gone = [node(f"n{i}", state="down") for i in (2, 3, 4, 5)]
     found = summary_of(node("n1"), *gone, loss=Loss([], 64, 16, 48, 0))
     assert found.tone is Tone.DANGER
     assert found.text.startswith(
-        "1 of 5 nodes is up (n2, n3, n4 and 1 more down for 4 min), 25 % of the keys are out of"
-        " reach"
+        "1 of 5 nodes is up (n2, n3, n4 and 1 more down for 4 min), 25 % of the keys have no"
+        " reachable replica"
     )
-    assert found.todo[0].startswith("start n2, n3, n4 and 1 more: without most of the nodes up")
+    assert found.todo[0].startswith("start n2, n3, n4 and 1 more, because a node that restarts")
 
 
 @pytest.mark.parametrize(
     ("down_ms", "advice"),
-    [(240_000, "start n1 and n2, or remove what is lost for good"), (9_000, "start n1 and n2")],
+    [
+        (240_000, "start n1 and n2, or remove any node that is permanently lost"),
+        (9_000, "start n1 and n2"),
+    ],
 )
-def test_keys_with_most_copies_out_of_reach_are_a_danger(down_ms, advice):
+def test_keys_with_most_replicas_unreachable_are_a_danger(down_ms, advice):
     down = [node(name, state="down", state_ms=down_ms) for name in ("n1", "n2")]
     found = summary_of(*down, *five()[2:], loss=Loss([], 64, 0, 6, 50))
-    assert "9 % of the keys have most of their 3 copies out of reach" in found.text
+    assert "9 % of the keys have most of their 3 replicas on nodes that are down" in found.text
     assert (found.tone, found.todo) == (Tone.DANGER, [advice])
 
 
@@ -99,7 +102,7 @@ def test_a_leaving_node_says_what_is_left_and_for_how_long():
     )
     found = summary_of(*five(membership="leaving"), transfers=transfers)
     assert found.text.endswith(
-        "every key has its 3 copies, 40 MiB are left to move from n3, in about 20 s"
+        "every key has 3 replicas, 40 MiB are left to move from n3, in about 20 s"
     )
     assert (found.tone, found.todo) == (Tone.BUSY, [])
 
@@ -111,20 +114,20 @@ def test_a_node_that_cannot_leave_says_for_whom_it_waits():
     assert found.text.endswith(", n3 can leave once n1 is up")
 
 
-def test_a_node_that_is_being_filled_is_no_warning():
+def test_a_node_that_is_bootstrapping_is_no_warning():
     found = summary_of(*five(incomplete=12))
-    assert "n3 is being filled with copies" in found.text
+    assert "n3 is bootstrapping" in found.text
     assert (found.tone, found.todo) == (Tone.BUSY, [])
 
 
 @pytest.mark.parametrize(
     ("pair", "text"),
     [
-        (PairSync(1, "n1", "n2", 9, 4, "4 keys differed"), "copies of 4 keys differ"),
-        (PairSync(1, "n1", "n2", -1, 0, "not compared yet"), "copies are still being compared"),
+        (PairSync(1, "n1", "n2", 9, 4, "4 keys differed"), "replicas of 4 keys differ"),
+        (PairSync(1, "n1", "n2", -1, 0, "not compared yet"), "replicas are still being compared"),
     ],
 )
-def test_copies_that_differ_are_not_called_equal(pair, text):
+def test_replicas_that_differ_are_not_called_equal(pair, text):
     found = summary_of(*five(), sync=Sync([pair], []))
     assert text in found.text
     assert (found.tone, found.todo) == (Tone.BUSY, [])
@@ -136,13 +139,13 @@ def test_copies_that_differ_are_not_called_equal(pair, text):
         (
             {"disk_full": True},
             Tone.DANGER,
-            "free some space on the disk of n3, which takes only deletes until then",
+            "free up disk space on n3, which can only accept deletes until then",
         ),
-        ({"ahead_ms": -40_000}, Tone.WARNING, "set the clock of n3, which is 40 s behind"),
+        ({"ahead_ms": -40_000}, Tone.WARNING, "correct the clock of n3, which is 40 s behind"),
         (
             {"state": "drained"},
             Tone.WARNING,
-            "restart n3, which serves no clients until then",
+            "restart n3, which will not serve clients until then",
         ),
     ],
 )
@@ -159,18 +162,18 @@ def test_the_state_names_all_nodes_that_need_something():
 
 def test_a_planned_change_is_to_be_committed_or_discarded():
     found = summary_of(*five(), staged=["n3 leaves"])
-    assert found.todo == ["commit or discard the planned change of members"]
+    assert found.todo == ["commit or discard the planned membership change"]
 
 
-def test_fewer_nodes_than_copies_ask_for_more():
+def test_fewer_nodes_than_replicas_ask_for_more():
     found = summary_of(node("n1"))
-    assert found.text == "1 of 1 node is up, every key has 1 copy, nothing is moving"
-    assert found.todo == ["add 2 nodes, so that every key gets its 3 copies"]
+    assert found.text == "1 of 1 node is up, every key has 1 replica, no data is moving"
+    assert found.todo == ["add 2 nodes so that every key can have 3 replicas"]
 
 
 def test_the_most_urgent_comes_first():
     found = summary_of(node("n1", ahead_ms=60_000), node("n2", disk_full=True), node("n3"))
-    assert [each.split()[0] for each in found.todo] == ["free", "set"]
+    assert [each.split()[0] for each in found.todo] == ["free", "correct"]
 
 
 def test_a_node_without_a_cluster_says_what_it_waits_for():
@@ -179,9 +182,9 @@ def test_a_node_without_a_cluster_says_what_it_waits_for():
     )
 
 
-def test_who_may_use_the_cluster_is_to_be_chosen_while_anybody_may():
+def test_an_open_cluster_asks_operators_to_restrict_access():
     exposure = "whoever reaches this node can read and write everything: make certificates"
     found = summary_of(*five(), exposure=exposure)
     assert found.tone is Tone.WARNING
     assert found.todo == starting("", exposure).todo
-    assert found.todo == [f"choose who may use this cluster, since {exposure}"]
+    assert found.todo == [f"restrict access to this cluster, because {exposure}"]

@@ -1,4 +1,4 @@
-// The first view: members and ring, what moves, which writes wait, which copies differ.
+// The Cluster view: the members, the ring, data transfers, pending hints and replicas that differ.
 
 import { count, figure, figures, h, name, number, show, size, span, table } from "./dom.js";
 import { get } from "./node.js";
@@ -6,17 +6,17 @@ import { get } from "./node.js";
 const ROWS_OF_A_SCREEN = 16;
 const MARKS = { good: "●", busy: "◐", warning: "▲", danger: "■", calm: "○" };
 
-// The state of a member in a word, and how urgently it needs somebody (`Tone` in summary.py).
+// Returns a label for a member's state, and the urgency of that state (`Tone` in summary.py).
 export function stateOf(node) {
   if (node.state === "down") return ["down", "danger"];
   if (node.disk_full) return ["disk full", "danger"];
-  if (node.state === "suspect") return ["not answering", "warning"];
+  if (node.state === "suspect") return ["not responding", "warning"];
   if (node.state === "drained") return ["drained", "warning"];
-  if (node.ahead_ms) return ["wrong clock", "warning"];
+  if (node.ahead_ms) return ["clock skew", "warning"];
   if (node.membership === "joining") return ["joining", "busy"];
   if (node.membership === "leaving") return ["leaving", "busy"];
   if (node.starting) return ["starting", "busy"];
-  if (node.incomplete > 0) return ["being filled", "busy"];
+  if (node.incomplete > 0) return ["bootstrapping", "busy"];
   return ["up", "good"];
 }
 
@@ -25,7 +25,7 @@ export const stateMark = (node) => {
   return h("span", { class: `state ${tone}` }, h("span", { "aria-hidden": "true" }, MARKS[tone]), " ", word);
 };
 
-// A link to the console of another node.
+// Returns a link to another node's console.
 export const consoleOf = (node, text = node.http) => h("a", { href: `${location.protocol}//${node.http}/` }, name(text));
 
 export function cluster(main, [chosen], { signal, latest }) {
@@ -34,7 +34,7 @@ export function cluster(main, [chosen], { signal, latest }) {
   let pointed = null;
 
   async function update(found) {
-    if (!found.nodes) return show(main, h("p", null, "The rest is shown once this node knows its cluster."));
+    if (!found.nodes) return show(main, h("p", null, "Details will appear once this node has found its cluster."));
     if (ring?.ring !== found.ring) ring = await get("ring", null, signal).catch(() => ring);
     if (!signal.aborted) draw(found);
   }
@@ -47,7 +47,7 @@ export function cluster(main, [chosen], { signal, latest }) {
   function draw(found) {
     const nodes = [...found.nodes].sort((a, b) => (stateOf(a)[1] === "good") - (stateOf(b)[1] === "good"));
     const node = found.nodes.find((each) => each.name === (pointed ?? selected));
-    // If the members fill more than a screen, the tables of what is in progress come first.
+    // If the member list is longer than a screen, show the work in progress above it.
     const tables = [h("div", null, membersTable(nodes, found, selected, point)), h("div", null, work(found))];
     show(main, h("div", { class: "cluster" },
       h("h1", { class: "unseen" }, "Cluster"),
@@ -56,7 +56,7 @@ export function cluster(main, [chosen], { signal, latest }) {
       h("div", { class: "tables" }, nodes.length > ROWS_OF_A_SCREEN ? tables.reverse() : tables)));
   }
 
-  latest.tell = update;
+  latest.onUpdate = update;
   if (latest.found) update(latest.found);
   else show(main, h("p", { class: "quiet" }, "…"));
 }
@@ -67,22 +67,23 @@ function overview(found) {
   const stored = found.nodes.reduce((sum, node) => sum + Math.max(0, node.bytes), 0);
   return figures(
     figure("Nodes up", up, `of ${found.nodes.length}`, "normal: all", up < found.nodes.length && "warning"),
-    figure("Equal copies", number(equal), `of ${count(pairs, "pair")}`,
-      !pairs ? "there is one copy" : fresh ? `${number(fresh)} are compared in a moment` : `normal: all; compared within ${span(oldest)}`,
+    figure("Matching replicas", number(equal), `of ${count(pairs, "pair")}`,
+      !pairs ? "each key has only one replica" : fresh ? `${number(fresh)} will be compared shortly` : `normal: all; compared in the last ${span(oldest)}`,
       equal < pairs && "busy"),
-    figure("Writes kept for others", number(found.hints_total), "hints", "normal: 0 while all are up",
-      found.hints_total && "busy"),
-    figure("Left to move", size(found.left_bytes), null, "normal: 0 B unless members change",
+    figure("Writes awaiting handoff", number(found.hints_total), found.hints_total === 1 ? "hint" : "hints",
+      "normal: 0 while all nodes are up", found.hints_total && "busy"),
+    figure("Data left to move", size(found.left_bytes), null, "normal: 0 B unless nodes join or leave",
       found.left_bytes && "busy"),
-    figure("Stored", size(stored), null, `on all disks, ${count(found.copies, "copy", "copies")} of each key`));
+    figure("Stored", size(stored), null, `on all disks, ${count(found.copies, "replica")} of each key`));
 }
 
-const ORDER = { up: "up", suspect: "warning", drained: "warning", down: "danger" };
+const TONE_BY_STATE = { up: "up", suspect: "warning", drained: "warning", down: "danger" };
 
-// The ring: an arc for each token, in the colour of its owner's state. The outer line marks `node`.
+// Draws the ring, with one arc per token, coloured by the state of the token's owner. An outer line
+// marks the tokens of `node`.
 function ringOf(ring, found, node) {
   const states = new Map(found.nodes.map((each) =>
-    [each.name, each.membership === "leaving" ? "busy" : ORDER[each.state]]));
+    [each.name, each.membership === "leaving" ? "busy" : TONE_BY_STATE[each.state]]));
   const total = ring.owners.length;
   const gap = total > 300 ? 0 : 0.12;
   const paths = { up: "", busy: "", warning: "", danger: "", mine: "" };
@@ -95,12 +96,12 @@ function ringOf(ring, found, node) {
     if (owned === node?.name) paths.mine += arc(97, from, to);
   });
   const text = node
-    ? `${node.name} owns ${count(node.tokens, "part")} of ${total}`
-    : `The ring has ${count(total, "part")}`;
+    ? `${node.name} owns ${count(node.tokens, "partition")} of ${total}`
+    : `The ring has ${count(total, "partition")}`;
   return h("svg:svg", { viewBox: "-104 -104 208 208", class: "ring", role: "img", "aria-label": text },
     Object.entries(paths).map(([tone, d]) => d && h("svg:path", { d, class: tone })),
     h("svg:text", { y: "0" }, number(node ? node.tokens : total)),
-    h("svg:text", { y: "20", class: "unit" }, node ? `of ${total} parts` : "parts of the ring"));
+    h("svg:text", { y: "20", class: "unit" }, node ? `of ${total} partitions` : "partitions"));
 }
 
 function arc(radius, from, to) {
@@ -109,32 +110,32 @@ function arc(radius, from, to) {
 }
 
 const legend = (found) =>
-  h("p", { class: "quiet" }, `Each part is kept by ${count(found.copies, "node")}: its owner, and the next on the ring. Choose a node to see what it owns.`);
+  h("p", { class: "quiet" }, `Each partition is stored on ${count(found.copies, "node")}, starting with its owner and continuing around the ring. Select a node to see its partitions.`);
 
 function details(node) {
-  const facts = {
+  const properties = {
     State: stateMark(node),
     [`${node.state[0].toUpperCase()}${node.state.slice(1)} for`]: span(node.state_ms / 1000),
-    "For clients": name(node.address || "none"),
-    "For HTTP": node.http ? consoleOf(node) : "none",
+    "Client address": name(node.address || "none"),
+    "HTTP address": node.http ? consoleOf(node) : "none",
     Zone: name(node.zone || "none"),
     Machine: node.machine && name(node.machine),
     Weight: number(node.weight),
     Stored: size(node.bytes),
     Records: node.keys < 0 ? "?" : number(node.keys),
-    "Keeps for others": node.hints < 0 ? "?" : count(node.hints, "hint"),
-    "To be filled": node.incomplete > 0 && count(node.incomplete, "copy", "copies"),
+    "Hints held": node.hints < 0 ? "?" : number(node.hints),
+    Bootstrapping: node.incomplete > 0 && count(node.incomplete, "replica"),
     Clock: node.ahead_ms && `${span(Math.abs(node.ahead_ms) / 1000)} ${node.ahead_ms > 0 ? "ahead" : "behind"}`,
     Release: node.release || "?",
   };
   return h("section", { class: "details" },
     h("h2", null, name(node.name)),
-    h("dl", { class: "facts" }, Object.entries(facts).filter(([, value]) => value).map(([title, value]) =>
+    h("dl", { class: "facts" }, Object.entries(properties).filter(([, value]) => value).map(([title, value]) =>
       [h("dt", null, title), h("dd", null, value)])));
 }
 
 const membersTable = (nodes, found, selected, point) =>
-  table("Members", [["Node"], ["State"], ["Since", "n minor"], ["Owns", "n minor"], ["Stored", "n"], ["Keeps for others", "n minor"]],
+  table("Members", [["Node"], ["State"], ["Duration", "n minor"], ["Ring share", "n minor"], ["Stored", "n"], ["Hints held", "n minor"]],
     nodes.map((node) => ({
       "aria-selected": node.name === selected ? "true" : null,
       onmouseenter: () => point(node.name),
@@ -142,7 +143,8 @@ const membersTable = (nodes, found, selected, point) =>
       cells: [
         h("a", { href: node.name === selected ? "#/" : `#/node/${encodeURIComponent(node.name)}` }, name(node.name)),
         stateMark(node),
-        // For how long the node has been up, also where the column before says "leaving".
+        // The time that the node has been up or down. Name that state if the State column shows
+        // something else, such as "leaving".
         `${stateOf(node)[0] === node.state ? "" : `${node.state} `}${span(node.state_ms / 1000)}`,
         `${((100 * node.tokens) / found.partitions).toFixed(1)} %`,
         size(node.bytes),
@@ -150,12 +152,12 @@ const membersTable = (nodes, found, selected, point) =>
       ],
     })));
 
-// Tables of what is in progress or wrong; most of the time there are none.
+// Returns the tables of work in progress and of problems. Usually there are none.
 function work(found) {
   const isDown = new Set(found.nodes.filter((node) => node.state === "down").map((node) => node.name));
   return [
     found.moving.length > 0 &&
-      table("Moving", [["From"], ["To"], ["Copied"], ["Rate", "n minor"], ["Time left", "n"]],
+      table("Data transfers", [["From"], ["To"], ["Copied"], ["Rate", "n minor"], ["Time left", "n"]],
         found.moving.map((move) => ({ cells: [
           name(move.from),
           name(move.to),
@@ -165,21 +167,21 @@ function work(found) {
           move.left_s === null ? "?" : span(move.left_s),
         ] }))),
     found.hints.length > 0 &&
-      table("Writes that wait for a node", [["For"], ["Kept by"], ["Writes", "n"], ["Size", "n minor"], ["Oldest", "n"], ["Time left", "n minor"]],
+      table("Writes awaiting handoff", [["Target"], ["Held by"], ["Writes", "n"], ["Size", "n minor"], ["Oldest", "n"], ["Time left", "n minor"]],
         found.hints.map((kept) => ({ cells: [
           name(kept.target), name(kept.holder), number(kept.hints), size(kept.bytes), span(kept.age_ms / 1000),
           kept.eta_s >= 0 ? span(kept.eta_s) : isDown.has(kept.target) ? "until it is up" : "?",
         ] }))),
     found.sync.problems.length > 0 &&
-      table("Copies that are not known to be equal", [["Nodes"], ["Why"], ["Parts", "n"], ["Last equal", "n"]],
+      table("Replicas that may differ", [["Nodes"], ["Reason"], ["Partitions", "n"], ["Last matched", "n"]],
         found.sync.problems.map((pair) => ({ cells: [
           [name(pair.node), " and ", name(pair.peer)], name(pair.problem), number(pair.partitions),
           pair.equal_s === null ? "not yet" : `${span(pair.equal_s)} ago`,
         ] }))),
     found.waiting.length > 0 &&
-      h("details", null, h("summary", null, `What the cluster waits for: ${count(found.waiting.length, "thing")}`), lines(found.waiting)),
+      h("details", null, h("summary", null, `The cluster is waiting for ${count(found.waiting.length, "condition")}`), lines(found.waiting)),
     list("Warnings", found.warnings),
-    list("No figures from", found.silent),
+    list("Nodes that sent no stats", found.silent),
   ];
 }
 

@@ -1,4 +1,4 @@
-// The third view: buckets, the keys of one, and the values of a key, which can be changed.
+// The Data view: lists the buckets and their keys, and shows and edits a key's values.
 
 import { parts } from "./data_types.js";
 import { bucketPath, button, confirmed, count, h, keyLink, keyText, name, number, show, size, span, table, typed } from "./dom.js";
@@ -11,12 +11,12 @@ export function data(main, [bucket, key], { signal }) {
 }
 
 const trail = (...steps) =>
-  h("nav", { class: "trail", "aria-label": "Where this is" },
+  h("nav", { class: "trail", "aria-label": "Breadcrumb" },
     h("a", { href: "#/data" }, "Buckets"), steps.map((step) => [" › ", step]));
 
 // --- lists -------------------------------------------------------------------------------------
 
-// A list that grows, with a field that narrows it. `load(prefix, cursor)` returns a page.
+// Shows a paginated list with a prefix filter. `load(prefix, cursor)` returns one page.
 function browse(main, { head, label, hint, load, item, none, onEnter, signal }) {
   const found = h("ul", { class: "names" });
   const foot = h("div", { class: "foot", role: "status" });
@@ -27,7 +27,7 @@ function browse(main, { head, label, hint, load, item, none, onEnter, signal }) 
     for (;;) {
       const page = await load(prefix, cursor);
       if (mine !== turn || signal.aborted) return;
-      // An incomplete page is asked for again, and comes with more names.
+      // An incomplete page is requested again, and then contains more names.
       page.names.slice(0).forEach((each, i) => {
         const line = item(each);
         const shown = found.children[before + i];
@@ -36,9 +36,9 @@ function browse(main, { head, label, hint, load, item, none, onEnter, signal }) 
       });
       cursor = page.next ?? cursor;
       const enough = found.children.length - before >= 100 || page.isDone;
-      const looked = `looked through ${Math.round(100 * page.looked)} % of the ring`;
+      const looked = `Scanned ${Math.round(100 * page.looked)} % of the ring`;
       foot.replaceChildren(page.isDone
-        ? h("p", { class: "quiet" }, found.children.length ? `${number(found.children.length)} in all` : none(prefix, page))
+        ? h("p", { class: "quiet" }, found.children.length ? `${number(found.children.length)} in total` : none(prefix, page))
         : enough ? button("Show more", () => more(prefix, page.next, mine)) : h("p", { class: "quiet" }, looked));
       if (enough) return;
     }
@@ -69,9 +69,9 @@ function buckets(main, signal) {
     signal,
     head: h("h1", null, "Buckets"),
     label: "Bucket",
-    hint: "The beginning of a name narrows the list.",
-    none: (prefix, { user }) => (prefix ? "No bucket with keys begins so."
-      : user ? "There is no bucket with keys that you may read as a whole. Type a bucket's name to open it."
+    hint: "Type a prefix to filter the list.",
+    none: (prefix, { user }) => (prefix ? "No non-empty bucket has this prefix."
+      : user ? "There is no non-empty bucket in which you may read all keys. Type a bucket's name to open it."
         : "There are no keys yet."),
     onEnter: (text) => { location.hash = bucketPath(text); },
     item: (bucket) => h("li", null, h("a", { href: bucketPath(bucket) }, name(bucket))),
@@ -88,8 +88,8 @@ function keys(main, bucket, signal) {
     signal,
     head: [trail(), h("h1", null, name(bucket))],
     label: "Key",
-    hint: "The beginning of a key narrows the list. Open shows a key, or lets you write it.",
-    none: (prefix) => (prefix ? "No key begins so." : "This bucket has no keys."),
+    hint: "Type a prefix to filter the list, or type a whole key and press Open to view or create it.",
+    none: (prefix) => (prefix ? "No key has this prefix." : "This bucket has no keys."),
     onEnter: (text) => { location.hash = `${bucketPath(bucket)}/${encodeURIComponent(text)}`; },
     item: (key) => h("li", null, keyLink(bucket, key)),
     load: async (prefix, cursor) => {
@@ -125,30 +125,30 @@ function object(main, bucket, key, signal) {
 
 function siblings(found, at) {
   const values = found.siblings.filter((each) => found.values.includes(each.dot));
-  const all = `${values.length > 1 ? `the ${values.length} values` : "the value"} that you see`;
+  const all = `${values.length > 1 ? `the ${values.length} values` : "the value"} that you have read`;
   const edit = (text, like) => (event) =>
     event.currentTarget.closest(".values").replaceWith(editor(found, text, like, all, at));
   const isText = values.every((each) => each.form === "text");
   return h("div", { class: "values" },
     values.length === 0 && h("p", null, found.siblings.length ? "This key was deleted." : "This key has no value."),
     values.length > 1 && !found.winner &&
-      h("p", { class: "verdict warning" }, `${values.length} values: none was written in place of the others. Keep one, or merge them.`),
-    found.winner && values.length > 1 && h("p", { class: "quiet" }, "In this bucket the last write wins: readers see the value that is marked."),
-    found.degraded && h("p", { class: "verdict warning" }, "Newer writes may be missing here: too few complete copies answered."),
+      h("p", { class: "verdict warning" }, `${values.length} siblings: these values were written without knowledge of each other. Keep one, or merge them.`),
+    found.winner && values.length > 1 && h("p", { class: "quiet" }, "In this bucket the last write wins, so readers see the highlighted value."),
+    found.degraded && h("p", { class: "verdict warning" }, "Recent writes may be missing, because too few in-sync replicas responded."),
     h("div", { class: "siblings" }, found.siblings.map((each) => sibling(each, found, values, edit, at))),
     h("div", { class: "acts" },
       values.length === 0 && found.new.length !== 1 && button("Write a value", edit("", ""), "primary"),
       found.new.map((each) => button(`New ${each.type}`, (event) =>
-        event.currentTarget.closest(".acts").replaceWith(begun(each, at)))),
-      values.length > 1 && isText && button("Merge them…", edit(found.merged ?? values.map((each) => each.text).join("\n"), values.at(-1).dot), "primary"),
+        event.currentTarget.closest(".acts").replaceWith(emptyDataType(each, at)))),
+      values.length > 1 && isText && button("Merge…", edit(found.merged ?? values.map((each) => each.text).join("\n"), values.at(-1).dot), "primary"),
       values.length > 0 && button("Delete…", async () => {
-        const text = `This deletes ${all}, on all nodes. It cannot be taken back. What others write meanwhile stays.`;
-        if (await confirmed(["Delete ", name(keyText(at.key)), "?"], text, "Delete it"))
+        const text = `This deletes ${all} from all nodes, and cannot be undone. Concurrent writes by other clients are kept.`;
+        if (await confirmed(["Delete ", name(keyText(at.key)), "?"], text, "Delete"))
           await at.refresh(stored("Deleted", await post(ofKey("delete", at.bucket, at.key), null, { context: found.context })));
       })));
 }
 
-const FORMS = { deleted: "a delete", expired: "expired", cut: "only its beginning is shown", bytes: "bytes", cbor: "CBOR" };
+const FORMS = { deleted: "tombstone", expired: "expired", cut: "preview truncated", bytes: "bytes", cbor: "CBOR" };
 
 function sibling(each, found, values, edit, at) {
   const isValue = values.includes(each);
@@ -167,54 +167,54 @@ function sibling(each, found, values, edit, at) {
       isValue && each.form === "text" && button("Edit", edit(each.text, each.dot)),
       isOneOfMany && button("Keep this one", async () =>
         at.refresh(stored("Kept", await put(ofKey("object", at.bucket, at.key), null, { context: found.context, like: each.dot })))),
-      h("small", { class: "dot", title: "The write that stored it" }, each.dot)));
+      h("small", { class: "dot", title: "Dot: the ID of the write that stored this value" }, each.dot)));
 }
 
-// Makes changes of a counter, set or map, and shows the new value each time.
+// Returns a function that applies a change to a counter, set or map and then shows the new value.
 const changing = ({ type, context }, at) => async (step, done, id) => {
   const change = { data_type: type, context, ...step };
   await at.refresh(stored(done, await post(ofKey("change", at.bucket, at.key), null, change)));
   document.getElementById(id)?.focus();
 };
 
-// A counter, set or map that is there once something is added to it.
-const begun = (value, at) => h("article", { class: "value" }, parts(value, changing(value, at)));
+// Shows an empty counter, set or map. It is only stored once the user adds something to it.
+const emptyDataType = (value, at) => h("article", { class: "value" }, parts(value, changing(value, at)));
 
 function editor(found, text, like, all, at) {
   const area = h("textarea", { id: "text", rows: "12", spellcheck: "false", dir: "auto" });
   area.value = text;
-  const kind = found.codec === "raw" ? "text" : `JSON; stored as ${found.codec}`;
+  const kind = found.codec === "raw" ? "text" : `JSON, stored as ${found.codec}`;
   queueMicrotask(() => area.focus());
   return h("form", { class: "editor", onsubmit: (event) => event.preventDefault() },
-    h("label", { for: "text" }, `Value, ${kind}`), area,
+    h("label", { for: "text" }, `Value (${kind})`), area,
     h("p", { class: "quiet" }, found.values.length
-      ? `This replaces ${all}. Should others write meanwhile, theirs is kept beside it.`
+      ? `This replaces ${all}. A concurrent write by another client is kept as a sibling.`
       : "This key has no value yet."),
     h("div", { class: "acts" },
-      button("Store", async () =>
+      button("Save", async () =>
         at.refresh(stored("Stored", await put(ofKey("object", at.bucket, at.key), null, { context: found.context, text: area.value, like }))), "primary"),
       button("Cancel", () => at.refresh())));
 }
 
 function stored(what, { acked, hinted, siblings: left }) {
-  const kept = hinted.map(({ holder, target }) => `${holder} keeps it for ${target}`).join(", ");
-  const beside = left > 1 ? ` Others have written meanwhile: there are ${count(left, "value")} now.` : "";
-  return `${what} on ${acked.join(", ")}${kept && `; ${kept}`}.${beside}`;
+  const kept = hinted.map(({ holder, target }) => `${holder} holds a hint for ${target}`).join(", ");
+  const conflict = left > 1 ? ` Because of concurrent writes, the key now has ${count(left, "sibling")}.` : "";
+  return `${what} on ${acked.join(", ")}${kept && `; ${kept}`}.${conflict}`;
 }
 
 function explained(found) {
   const shown = found.holdings.filter((each) => each.role === "primary" || each.answer !== "nothing");
   return h("section", null,
-    h("h2", null, "Where it is"),
+    h("h2", null, "Replicas"),
     h("p", null, name(`${found.verdict[0].toUpperCase()}${found.verdict.slice(1)}.`)),
-    table(`Part ${found.partition} of the ring`, [["Node"], ["Should have it"], ["Has"], ["Votes", "minor"], ["Writes", "minor"]],
+    table(`Partition ${found.partition}`, [["Node"], ["Role"], ["Holds"], ["In sync", "minor"], ["Dots (write IDs)", "minor"]],
       shown.map((each) => ({ cells: [
         [name(each.node), each.state !== "up" && h("small", null, each.state)],
-        each.role === "primary" ? "yes" : each.role === "fallback" ? "while others are down" : "no",
-        [each.tombstone ? "a delete" : each.answer === "record" ? count(each.siblings, "value") : name(each.answer),
+        each.role === "primary" ? "primary" : each.role === "fallback" ? "fallback, if a primary is down" : "none",
+        [each.tombstone ? "tombstone" : each.answer === "record" ? count(each.siblings, "value") : name(each.answer),
           each.hinted_for.length > 0 && h("small", null, "for ", name(each.hinted_for.join(", ")))],
         each.complete ? "yes" : "no",
         h("small", { class: "dot" }, each.dots.join(" ")),
       ] }))),
-    found.slow.length > 0 && h("details", null, h("summary", null, "The last slow request for it"), h("pre", null, found.slow.join("\n"))));
+    found.slow.length > 0 && h("details", null, h("summary", null, "Last slow request for this key"), h("pre", null, found.slow.join("\n"))));
 }

@@ -1,4 +1,5 @@
-// Counters, sets and maps: each part with what changes it. What several people change at once merges.
+// Shows counters, sets and maps (CRDTs), with controls to edit each element. Concurrent edits are
+// merged.
 
 import { button, confirmed, count, h, line, name } from "./dom.js";
 
@@ -8,25 +9,26 @@ const number = (id, label) =>
 const text = (id, label, value = "", more = { required: true }) =>
   h("input", { id, type: "text", autocomplete: "off", spellcheck: "false", dir: "auto", value, placeholder: label, "aria-label": label, ...more });
 
-// The value, and forms for it. `send(step, done, id)` makes a change, says `done`, and then focuses
-// the element `id` of what is shown then. `path` leads to a field of a map.
+// Renders a value with the forms that edit it. `send(step, done, id)` applies a change, shows the
+// message `done`, and focuses the element `id` in the refreshed view. `path` is the path of a field
+// within a map.
 export function parts(part, send, path = []) {
   const id = `part/${path.map(encodeURIComponent).join("/")}`;
   const act = (step, done, focus = id) => send({ field: path, ...step }, done, focus);
-  return SHOWN[part.type](part, act, id, send, path);
+  return RENDERERS[part.type](part, act, id, send, path);
 }
 
-const SHOWN = {
+const RENDERERS = {
   counter: (part, act, id) => h("div", { class: "part" },
     h("output", { class: "amount" }, part.text),
-    line(number(id, "Number to add; below 0 it is subtracted"), "Add",
+    line(number(id, "Amount to add (negative to subtract)"), "Add",
       (amount) => act({ amount: Number(amount) }, "Added"))),
 
   set: (part, act, id) => h("div", { class: "part" },
     part.members.length > 0 && h("ul", { class: "set" }, part.members.map((each) => h("li", null, name(each.text),
       button("×", () => act({ remove: each.id }, "Removed"), "small", `Remove ${each.text}`)))),
     part.total > part.members.length &&
-      h("p", { class: "quiet" }, `The first ${part.members.length} of ${count(part.total, "member")}.`),
+      h("p", { class: "quiet" }, `Showing the first ${part.members.length} of ${count(part.total, "member")}.`),
     line(text(id, "New member"), "Add", (add) => act({ add }, "Added"))),
 
   register: (part, act, id) => h("div", { class: "part" }, part.is_text
@@ -43,7 +45,7 @@ const SHOWN = {
 
 function field(part, send, path, parentId) {
   const drop = async () => {
-    if (await confirmed(`Remove ${part.name}?`, "This removes the field with all that you see in it. What others change meanwhile stays.", "Remove it"))
+    if (await confirmed(`Remove ${part.name}?`, "This removes the field and the contents shown here. Concurrent changes by other clients are kept.", "Remove"))
       await send({ field: path, drop: true }, "Removed", parentId);
   };
   return h("li", null,
@@ -52,8 +54,9 @@ function field(part, send, path, parentId) {
     button("×", drop, "small", `Remove ${part.name}`));
 }
 
-// What a new field is given first, by its type. A map is there once there is a field in it.
-const FIRST = {
+// The operation that creates a new field of each type. A map has no such operation, because it
+// exists as soon as it contains a field.
+const INITIAL_CHANGE = {
   counter: (value) => ({ amount: Number(value || 0) }),
   set: (value) => ({ add: value }),
   register: (value) => ({ assign: value }),
@@ -63,7 +66,7 @@ const FIRST = {
 function newField(send, path, id) {
   const value = text(null, "Value", "", {});
   const type = h("select", { "aria-label": "Type of the new field", onchange: () => { value.disabled = type.value === "flag"; } },
-    Object.keys(FIRST).map((each) => h("option", null, each)));
-  return line([text(id, "New field"), type, value], "Add field", (its) =>
-    send({ field: [...path, its], ...FIRST[type.value](value.value) }, "Added", id));
+    Object.keys(INITIAL_CHANGE).map((each) => h("option", null, each)));
+  return line([text(id, "New field"), type, value], "Add field", (fieldName) =>
+    send({ field: [...path, fieldName], ...INITIAL_CHANGE[type.value](value.value) }, "Added", id));
 }

@@ -1,9 +1,10 @@
-// Elements and text. What users have stored is always set as text, never as markup.
+// Helpers that build DOM elements and format text. Stored data is always inserted as text, never as
+// markup.
 
 const SVG = "http://www.w3.org/2000/svg";
 const HANDLERS = ["onclick", "oninput", "onchange", "onsubmit", "onmouseenter", "onmouseleave"];
 
-// An element with attributes, handlers (functions, by names such as "onclick") and children.
+// Creates an element with attributes, event handlers (such as "onclick") and children.
 export function h(tag, attributes, ...children) {
   const element = tag.startsWith("svg:")
     ? document.createElementNS(SVG, tag.slice(4))
@@ -18,8 +19,8 @@ export function h(tag, attributes, ...children) {
   return element;
 }
 
-// Makes `old` equal to `fresh`, and touches only what differs: focus, selection, scrolling and what
-// a person has typed or unfolded stay as they are.
+// Updates `old` to match `fresh`, changing only the parts that differ. This preserves the focus,
+// the selection, the scroll position, typed text and expanded sections.
 export function morph(old, fresh) {
   if (old.nodeName !== fresh.nodeName || old.id !== fresh.id) {
     old.replaceWith(fresh);
@@ -47,9 +48,10 @@ export function show(root, content) {
   else root.replaceChildren(content);
 }
 
-// --- text of users -----------------------------------------------------------------------------
+// --- user data ---------------------------------------------------------------------------------
 
-// Characters that cannot be seen, or that turn the text around them. A joiner within an emoji stays.
+// Characters that are invisible or that change the text direction. The zero-width joiner is not
+// included, because emoji use it.
 const ODD = /[\u0000-\u001f\u007f-\u00a0\u00ad\u061c\u200b\u200c\u200e\u200f\u2028-\u202f\u2060-\u206f\ufeff]|^ +| +$/g;
 const SHORT = { "\n": "\\n", "\r": "\\r", "\t": "\\t" };
 
@@ -58,7 +60,7 @@ function escape(odd) {
   return SHORT[odd] ?? `\\u${odd.codePointAt(0).toString(16).padStart(4, "0")}`;
 }
 
-// A name or a key as text on one line, apart from the direction of the text around it.
+// Renders a name or key on one line, isolated from the direction of the surrounding text.
 export function name(text) {
   const parts = [];
   let end = 0;
@@ -69,13 +71,13 @@ export function name(text) {
   return h("bdi", { class: "name" }, parts, text.slice(end));
 }
 
-// The name that was typed with the escapes that `name` shows, since a field takes no line breaks. A
-// backslash before one of these letters has to be typed twice.
+// Decodes the escape sequences that `name` displays. Users need them because an input field cannot
+// contain line breaks. A literal backslash before n, r, t or u must be typed twice.
 export const typed = (text) =>
   text.replace(/\\(?:\\|([nrt])|u([0-9a-fA-F]{4}))/g, (_, letter, code) =>
     letter ? { n: "\n", r: "\r", t: "\t" }[letter] : code ? String.fromCharCode(parseInt(code, 16)) : "\\");
 
-// The text of a key. The node sends keys percent-encoded, since they may be any bytes.
+// Decodes a key for display. The node percent-encodes keys, because they can contain any bytes.
 export function keyText(key) {
   try {
     return decodeURIComponent(key);
@@ -89,7 +91,7 @@ export const bucketPath = (bucket) => `#/data/${encodeURIComponent(bucket)}`;
 export const keyLink = (bucket, key) =>
   h("a", { href: `${bucketPath(bucket)}/${key}` }, name(keyText(key)));
 
-// --- figures -----------------------------------------------------------------------------------
+// --- numbers -----------------------------------------------------------------------------------
 
 const UNITS = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
 
@@ -123,9 +125,9 @@ export function rate(perSecond) {
 export const count = (value, noun, plural = `${noun}s`) =>
   `${number(value)} ${value === 1 ? noun : plural}`;
 
-// --- parts of pages ----------------------------------------------------------------------------
+// --- components --------------------------------------------------------------------------------
 
-// A figure with its unit, and what is normal.
+// Renders a metric with its unit and a note about its normal value.
 export const figure = (label, value, unit, normal, tone) =>
   h("div", { class: tone ? `figure ${tone}` : "figure" },
     h("dt", null, label),
@@ -134,7 +136,8 @@ export const figure = (label, value, unit, normal, tone) =>
 
 export const figures = (...shown) => h("dl", { class: "figures" }, shown);
 
-// A table. Columns are [title, class]; "n" stands for numbers, "minor" for what phones leave out.
+// Renders a table. Each column is [title, class]. The class "n" marks a numeric column, and "minor"
+// marks a column that is hidden on phones.
 export const table = (caption, columns, rows) =>
   h("div", { class: "table" },
     h("table", null,
@@ -145,42 +148,43 @@ export const table = (caption, columns, rows) =>
         h("tr", attributes, cells.map((cell, i) =>
           h(i ? "td" : "th", { scope: i ? null : "row", class: columns[i][1] }, cell)))))));
 
-// Calls `does`, and shows an error that it meets beside `pressed`, which cannot be used meanwhile.
-async function carryOut(pressed, does) {
+// Calls `action` while the button `pressed` is disabled, and shows any error next to the button.
+async function runAction(pressed, action) {
   pressed.disabled = true;
   try {
-    await does();
+    await action();
   } catch (error) {
-    tell(pressed, error.message);
+    showMessage(pressed, error.message);
   } finally {
     pressed.disabled = false;
   }
 }
 
-// A button. `does` is called with the event. `says` is for those who do not see what it is beside.
-export const button = (label, does, kind, says, id) =>
-  h("button", { type: "button", class: kind, id, "aria-label": says, title: says,
-    onclick: (event) => carryOut(event.currentTarget, () => does(event)) }, label);
+// Renders a button that calls `action` with the click event. `description` is a label for users of
+// screen readers, who cannot see the button's surroundings.
+export const button = (label, action, kind, description, id) =>
+  h("button", { type: "button", class: kind, id, "aria-label": description, title: description,
+    onclick: (event) => runAction(event.currentTarget, () => action(event)) }, label);
 
-// A form of one line. `does` is called with what its first field holds, for Enter too.
-export const line = (fields, label, does) => {
+// Renders a one-line form. The button or the Enter key calls `action` with the first field's value.
+export const line = (fields, label, action) => {
   const first = [fields].flat()[0];
   const send = h("button", null, label);
   return h("form", { class: "line", onsubmit: (event) => {
     event.preventDefault();
-    carryOut(send, () => does(first.value));
+    runAction(send, () => action(first.value));
   } }, fields, send);
 };
 
-// Says what went wrong, or what was done, after `element`.
-export function tell(element, text, kind = "problem") {
-  const place = element.closest("form, .acts") ?? element;
-  const next = place.nextElementSibling;
+// Shows an error or success message after `element`.
+export function showMessage(element, text, kind = "problem") {
+  const anchor = element.closest("form, .acts") ?? element;
+  const next = anchor.nextElementSibling;
   if (next?.classList.contains("told")) next.remove();
-  place.after(h("p", { class: `told ${kind}`, role: "alert" }, text));
+  anchor.after(h("p", { class: `told ${kind}`, role: "alert" }, text));
 }
 
-// Asks for a confirmation; resolves to whether it was given.
+// Opens a confirmation dialog, and resolves to true if the user confirms.
 export function confirmed(title, text, act) {
   const dialog = document.getElementById("dialog");
   return new Promise((resolve) => {

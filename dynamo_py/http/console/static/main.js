@@ -1,4 +1,4 @@
-// Opens the view that the address names, and keeps the sentence about the cluster up to date.
+// Opens the view that the URL selects, and keeps the cluster summary up to date.
 
 import { cluster, consoleOf } from "./cluster.js";
 import { data } from "./data.js";
@@ -9,7 +9,8 @@ import { requests } from "./requests.js";
 
 const EVERY_MS = 2000;
 const REFUSED_MS = 30_000;
-const PAUSE_MS_PER_NODE = 75; // An answer costs all nodes some work: large clusters are asked less.
+// Each poll causes work on every node, so large clusters are polled less often.
+const PAUSE_MS_PER_NODE = 75;
 const VIEWS = { "": cluster, node: cluster, requests, data, members };
 const TITLES = { requests: "Requests", data: "Data", members: "Members" };
 
@@ -17,36 +18,36 @@ const main = document.getElementById("main");
 const summary = document.getElementById("summary");
 const always = new AbortController().signal;
 
-// The last answer about the cluster, its time, the earliest time of the next question, and the
-// function of the open view that is called with each answer.
-const latest = { found: null, at: 0, next: 0, tell: null };
-let leave = new AbortController();
+// The latest cluster status, the time at which it arrived, the earliest time for the next poll, and
+// the current view's callback for each new status.
+const latest = { found: null, at: 0, next: 0, onUpdate: null };
+let viewLifetime = new AbortController();
 
 function open(event) {
-  leave.abort();
-  leave = new AbortController();
+  viewLifetime.abort();
+  viewLifetime = new AbortController();
   const path = (location.href.split("#/")[1] ?? "").split("/");
   const view = path[0] in VIEWS ? path[0] : "";
   for (const link of document.querySelectorAll("nav a"))
     if (link.hash === `#/${view === "node" ? "" : view}`) link.setAttribute("aria-current", "page");
     else link.removeAttribute("aria-current");
   document.body.dataset.view = view === "node" ? "" : view;
-  Object.assign(latest, { tell: null, next: 0 });
-  VIEWS[view](main, path.slice(1), { signal: leave.signal, latest });
-  entitle();
+  Object.assign(latest, { onUpdate: null, next: 0 });
+  VIEWS[view](main, path.slice(1), { signal: viewLifetime.signal, latest });
+  updateTitle();
   if (event && view !== "node") {
     main.focus({ preventScroll: true });
     scrollTo(0, 0);
   }
 }
 
-function entitle() {
+function updateTitle() {
   const view = TITLES[document.body.dataset.view];
   const where = latest.found?.cluster ?? latest.found?.name ?? "dynamo-py";
   document.title = view ? `${view} – ${where}` : where;
 }
 
-// The text of a sentence, in which no line ends between a number and its unit.
+// Renders a sentence without line breaks between a number and its unit.
 function words(text) {
   const element = name(text);
   for (const node of [...element.childNodes])
@@ -62,14 +63,14 @@ function sentence({ tone, text, todo }) {
     others.length ? h("ul", { class: "todo" }, others.map((each) => h("li", null, name(each)))) : "");
 }
 
-// The page may show old figures now, so it links to the consoles of other nodes.
+// Reports a failed poll. The page may now be out of date, so this links to other nodes' consoles.
 function noAnswer(error) {
-  const age = latest.at ? `, and what is shown is ${span((Date.now() - latest.at) / 1000)} old` : "";
-  const text = error.status ? error.message : `this node does not answer${age}`;
+  const age = latest.at ? `, and the data below is ${span((Date.now() - latest.at) / 1000)} old` : "";
+  const text = error.status ? error.message : `this node is not responding${age}`;
   const others = (latest.found?.nodes ?? []).filter((node) => node.http && node.name !== latest.found.name && node.state === "up");
   const shown = sentence({ tone: "danger", text, todo: [] });
   if (others.length)
-    shown.append(h("p", { class: "todo" }, "Other nodes show the cluster too: ", others.slice(0, 5).map((node, i) => [i ? ", " : "", consoleOf(node, node.name)])));
+    shown.append(h("p", { class: "todo" }, "Try the console of another node: ", others.slice(0, 5).map((node, i) => [i ? ", " : "", consoleOf(node, node.name)])));
   return shown;
 }
 
@@ -81,22 +82,22 @@ async function ask() {
     const { found } = latest;
     latest.next = latest.at + PAUSE_MS_PER_NODE * (found.nodes?.length ?? 0);
     show(summary, sentence(found.summary));
-    const where = [found.cluster && [name(found.cluster), " at "], name(found.name), found.user && [", as ", name(found.user)]];
+    const where = [found.cluster && [name(found.cluster), " on "], name(found.name), found.user && [", logged in as ", name(found.user)]];
     show(document.getElementById("where"), h("span", null, where));
-    entitle();
-    latest.tell?.(found);
+    updateTitle();
+    latest.onUpdate?.(found);
   } catch (error) {
     if (error.status === 403) refused(error);
     else show(summary, noAnswer(error));
   }
 }
 
-// The user may not see the cluster, but perhaps some keys.
+// Handles a user who has no permission to see the cluster's status, but may be able to read keys.
 function refused(error) {
   latest.next = Date.now() + REFUSED_MS;
   show(summary, sentence({ tone: "", text: error.message, todo: [] }));
   if (document.body.dataset.view === "")
-    show(main, h("p", null, "You may still look at the ", h("a", { href: "#/data" }, "data"), " that you have a right to."));
+    show(main, h("p", null, "You can still browse the ", h("a", { href: "#/data" }, "data"), " that you have permission to read."));
 }
 
 window.addEventListener("hashchange", open);

@@ -1,39 +1,40 @@
-// The fourth view: a change of the members is planned, looked at, and only then committed.
+// The Members view: plan a membership change, review the plan, and then commit it.
 
-import { button, confirmed, count, h, name, number, show, size, table, tell } from "./dom.js";
+import { button, confirmed, count, h, name, number, show, size, table, showMessage } from "./dom.js";
 import { get, post } from "./node.js";
 
-const EVERY = 5;
+const POLLS_PER_REFRESH = 5;
 
-// The changes: what each does, to which nodes it can be applied, and what to say if there is none.
+// The kinds of change. `does` describes the effect, `fits` selects the eligible nodes, and `needs`
+// is the message to show if no node is eligible.
 const KINDS = {
   leave: {
     label: "Let a node leave",
-    does: (node) => [name(node), " hands its data over to the others, stays in service meanwhile, and stops by itself when all of it has arrived. No data is at risk, and it can be taken back until then."],
+    does: (node) => [name(node), " keeps serving while it hands its data over to the other nodes, and stops when the transfer is complete. No data is at risk, and you can cancel the change until then."],
     fits: (node) => node.membership === "member" && node.state !== "down",
-    needs: "Every member is down: remove or replace those that are lost for good.",
+    needs: "Every member is down. Remove or replace any that are permanently lost.",
   },
   remove: {
     label: "Remove a dead node",
-    does: (node) => [name(node), " is gone for good: it can never come back as it was. The others fill its part of the ring from their own copies. Writes that only it had are lost."],
+    does: (node) => [name(node), " is removed permanently, and cannot return with its old data. The other nodes rebuild its partitions from their own replicas. Writes that only this node stored are lost."],
     fits: (node) => node.state === "down",
-    needs: "No member is down. A node that is up leaves; it is not removed.",
+    needs: "No member is down. To take a running node out of the cluster, let it leave.",
   },
   replace: {
     label: "Replace a dead node",
-    does: (node, other) => [name(node), " is gone for good, and ", other ? name(other) : "another node", " takes exactly its part of the ring, filled from the other copies. Writes that only the dead one had are lost."],
+    does: (node, other) => [name(node), " is removed permanently, and ", other ? name(other) : "another node", " takes over exactly its partitions, copying them from the other replicas. Writes that only the dead node stored are lost."],
     fits: (node) => node.state === "down",
     needs: "No member is down.",
   },
   join: {
     label: "Let a waiting node join",
-    does: (node) => [name(node), " gets its share of the ring, copied from the others while they serve on. A node that was leaving stays instead."],
+    does: (node) => [name(node), " takes its share of the ring, and copies the data from the other nodes while they keep serving. If the node was leaving, it stays in the cluster instead."],
     fits: (node) => node.membership !== "member",
-    needs: "No node waits. Nodes join by themselves; one that was started with --stage waits here.",
+    needs: "No node is waiting to join. New nodes join automatically, unless you start them with --stage.",
   },
   drain: {
-    label: "Drain a node, to restart it",
-    does: (node) => [name(node), " delivers the writes that it keeps for others, and sends clients to the other nodes until it is restarted. Nothing moves."],
+    label: "Drain a node before a restart",
+    does: (node) => [name(node), " delivers its hints (writes that it holds for other nodes), and redirects clients to the other nodes until you restart it. No partitions move."],
     fits: (node) => node.state === "up" && node.membership === "member",
     needs: "No member is up.",
   },
@@ -41,25 +42,25 @@ const KINDS = {
 
 export function members(main, _, { signal, latest }) {
   const chosen = { kind: "leave", node: "", other: "" };
-  const place = h("div", { class: "plan" });
+  const planArea = h("div", { class: "plan" });
   const form = h("div", null);
   let turns = 0;
-  main.replaceChildren(h("div", { class: "members" }, h("h1", { class: "unseen" }, "Members"), form, place));
+  main.replaceChildren(h("div", { class: "members" }, h("h1", { class: "unseen" }, "Members"), form, planArea));
 
   const drawForm = () => latest.found?.nodes && show(form, changeForm(latest.found.nodes, chosen, drawForm, refresh));
   async function refresh() {
     try {
       const plan = await get("plan", null, signal);
-      if (!signal.aborted) show(place, planOf(plan, refresh));
+      if (!signal.aborted) show(planArea, planOf(plan, refresh));
     } catch (error) {
-      if (!signal.aborted) show(place, h("p", { class: "told problem" }, error.message));
+      if (!signal.aborted) show(planArea, h("p", { class: "told problem" }, error.message));
     }
   }
-  latest.tell = () => {
+  latest.onUpdate = () => {
     drawForm();
-    if (++turns % EVERY === 0) refresh();
+    if (++turns % POLLS_PER_REFRESH === 0) refresh();
   };
-  show(place, h("p", { class: "quiet" }, "Asking all nodes for their sizes…"));
+  show(planArea, h("p", { class: "quiet" }, "Fetching data sizes from all nodes…"));
   drawForm();
   refresh();
 }
@@ -78,19 +79,19 @@ function changeForm(nodes, chosen, redraw, refresh) {
     h("option", { value: node.name, selected: node.name === value }, node.name));
   const field = (id, label, select) => [h("label", { for: id }, label), h("select", { id, onchange: choose(id) }, select)];
   return h("form", { class: "change", onsubmit: (event) => event.preventDefault() },
-    h("h2", null, "Change the members"),
-    field("kind", "What", Object.entries(KINDS).map(([id, { label }]) =>
+    h("h2", null, "Change the membership"),
+    field("kind", "Action", Object.entries(KINDS).map(([id, { label }]) =>
       h("option", { value: id, selected: id === chosen.kind }, label))),
     fitting.length > 0 && field("node", "Node", options(fitting, chosen.node)),
-    chosen.kind === "replace" && fitting.length > 0 && field("other", "By", options(others, chosen.other)),
+    chosen.kind === "replace" && fitting.length > 0 && field("other", "Replacement", options(others, chosen.other)),
     fitting.length > 0
       ? [h("p", null, kind.does(chosen.node, chosen.other)),
         chosen.kind === "drain"
-          ? button("Drain it…", (event) => drain(event.currentTarget, chosen.node))
-          : button("Plan it", (event) => stage(event.currentTarget, chosen, refresh), "primary"),
+          ? button("Drain…", (event) => drain(event.currentTarget, chosen.node))
+          : button("Add to the plan", (event) => stage(event.currentTarget, chosen, refresh), "primary"),
         h("p", { class: "quiet" }, chosen.kind === "drain"
-          ? "It is refused if the others would be too few to serve."
-          : "Nothing moves yet: you see first what would, and whether it is safe.")]
+          ? "The request is rejected if too few nodes would be left to serve clients."
+          : "No data moves yet. The plan first shows which data would move, and whether the change is safe.")]
       : h("p", { class: "quiet" }, kind.needs));
 }
 
@@ -99,10 +100,10 @@ async function stage(pressed, { kind, node, other }, refresh) {
     const loss = await get("loss", { kind, node });
     const share = (part) => `${Math.max(1, Math.round(100 * part))} %`;
     const lost = [
-      loss.gone && `all copies of ${share(loss.gone)} of the keys were on nodes that are down, and would be lost`,
-      loss.newest && `of ${share(loss.newest)} of the keys, the newest writes may be lost`,
+      loss.gone && `${share(loss.gone)} of the keys would be lost, because all their replicas are on nodes that are down`,
+      loss.newest && `${share(loss.newest)} of the keys may lose their most recent writes`,
     ].filter(Boolean);
-    if (lost.length && !(await confirmed(`Plan to ${kind} ${node}?`, `${lost.join("; ")}.`, "Plan it"))) return;
+    if (lost.length && !(await confirmed(`Plan to ${kind} ${node}?`, `${lost.join("; ")}.`, "Add to the plan"))) return;
   }
   await post("stage", null, { kind, node, other: kind === "replace" ? other : "" });
   await refresh();
@@ -110,38 +111,38 @@ async function stage(pressed, { kind, node, other }, refresh) {
 }
 
 async function drain(pressed, node) {
-  const asked = `Its clients turn to the other nodes. It serves again once it is restarted.`;
-  if (!(await confirmed(`Drain ${node}?`, asked, "Drain it"))) return;
+  const asked = `Its clients will switch to the other nodes. It will serve again after you restart it.`;
+  if (!(await confirmed(`Drain ${node}?`, asked, "Drain"))) return;
   for (;;) {
     const { delivering, left } = await post("drain", { node });
     if (!delivering) {
-      const kept = left.map((hints) => `${count(hints.hints, "write")} for ${hints.target} stay on its disk`).join("; ");
-      return tell(pressed, `${node} can be stopped.${kept && ` ${kept}.`}`, "done");
+      const kept = left.map((hints) => `${count(hints.hints, "write")} for ${hints.target} will stay on its disk`).join("; ");
+      return showMessage(pressed, `${node} can be stopped.${kept && ` ${kept}.`}`, "done");
     }
-    tell(pressed, `${node} delivers ${count(delivering, "write")}…`, "done");
+    showMessage(pressed, `${node} is delivering ${count(delivering, "write")}…`, "done");
   }
 }
 
 function planOf(plan, refresh) {
   const isPlanned = plan.staged.length > 0;
   if (!isPlanned && !plan.moves.length)
-    return h("section", null, h("h2", null, "Plan"), h("p", { class: "quiet" }, "Nothing is planned, and nothing has to move."));
-  const sum = `${count(plan.copies, "copy", "copies")} of parts of the ring to make, ${size(plan.bytes)}${plan.unsized ? ` and ${count(plan.unsized, "copy", "copies")} of unknown size` : ""}`;
+    return h("section", null, h("h2", null, "Plan"), h("p", { class: "quiet" }, "No changes are planned, and no data needs to move."));
+  const sum = `${count(plan.copies, "partition replica")} to copy: ${size(plan.bytes)}${plan.unsized ? ` and ${count(plan.unsized, "replica")} of unknown size` : ""}`;
   return h("section", null,
-    h("h2", null, isPlanned ? "Planned, not begun" : "In progress"),
+    h("h2", null, isPlanned ? "Planned, not started" : "In progress"),
     isPlanned && h("ul", null, plan.staged.map((change) => h("li", null, name(change)))),
     isPlanned && h("p", { class: plan.problem ? "verdict danger" : "verdict good" },
-      plan.problem ? ["It is not safe now: ", name(plan.problem), "."] : "It is safe now: no key loses a copy that it has."),
-    h("p", null, `${sum}. `, plan.replicas > 1 && `Afterwards ${number(plan.spread)} of ${count(plan.partitions, "part")} have their ${plan.replicas} copies in different zones.`),
+      plan.problem ? ["This change is not safe right now: ", name(plan.problem), "."] : "This change is safe right now: no key will lose an existing replica."),
+    h("p", null, `${sum}. `, plan.replicas > 1 && `Afterwards, ${number(plan.spread)} of ${count(plan.partitions, "partition")} will have their ${plan.replicas} replicas in different zones.`),
     isPlanned && h("div", { class: "acts" },
-      button(`Begin: move ${size(plan.bytes)}`, () => act("commit", refresh), plan.problem ? "" : "primary"),
+      button(`Commit and move ${size(plan.bytes)}`, () => act("commit", refresh), plan.problem ? "" : "primary"),
       button("Discard the plan", async () => {
-        if (await confirmed("Discard the plan?", "Nodes that wait to join are turned away, and stop.", "Discard it")) await act("clear", refresh);
+        if (await confirmed("Discard the plan?", "Nodes that are waiting to join will be rejected, and will stop.", "Discard")) await act("clear", refresh);
       })),
-    plan.silent.length > 0 && h("p", { class: "quiet" }, "Without an answer, so of unknown size: ", plan.silent.map((silent, i) => [i ? ", " : "", name(silent)])),
-    plan.moves.length > 0 && table("What moves", [["From"], ["To"], ["Parts", "n"], ["Size", "n"]], plan.moves.map((move) => ({ cells: [
-      name(move.from || "nobody"), name(move.to), number(move.tokens), size(move.bytes)] }))),
-    table("Members before and after", [["Node"], ["Membership"], ["Parts", "n"], ["Stored", "n"]], plan.nodes.map((node) => ({ cells: [
+    plan.silent.length > 0 && h("p", { class: "quiet" }, "These nodes did not respond, so their sizes are unknown: ", plan.silent.map((silent, i) => [i ? ", " : "", name(silent)])),
+    plan.moves.length > 0 && table("Data to move", [["From"], ["To"], ["Partitions", "n"], ["Size", "n"]], plan.moves.map((move) => ({ cells: [
+      name(move.from || "none"), name(move.to), number(move.tokens), size(move.bytes)] }))),
+    table("Members before and after", [["Node"], ["Membership"], ["Partitions", "n"], ["Stored", "n"]], plan.nodes.map((node) => ({ cells: [
       name(node.name), change(node.membership, node.membership_after), change(number(node.tokens), number(node.tokens_after)),
       change(size(node.bytes), size(node.bytes_after))] }))));
 }

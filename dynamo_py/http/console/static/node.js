@@ -1,4 +1,4 @@
-// Asks the node, and asks again as long as somebody looks.
+// Sends requests to the node, and polls it while the page is visible.
 
 export class Problem extends Error {
   constructor(message, status) {
@@ -16,7 +16,7 @@ async function send(method, path, query, body, signal) {
     answer = await fetch(address, { method, headers, body: body && JSON.stringify(body), signal });
   } catch (error) {
     if (error.name === "AbortError") throw error;
-    throw new Problem("the node does not answer", 0);
+    throw new Problem("the node is not responding", 0);
   }
   if (answer.ok) return answer.json();
   throw new Problem((await answer.text()).trim() || `status ${answer.status}`, answer.status);
@@ -26,7 +26,8 @@ export const get = (path, query, signal) => send("GET", path, query, null, signa
 export const put = (path, query, body) => send("PUT", path, query, body);
 export const post = (path, query, body) => send("POST", path, query, body ?? {});
 
-// A key in a query. `key` is percent-encoded already, and may be bytes that are no text.
+// Adds a bucket and a key to a path. `key` must already be percent-encoded, because it may contain
+// bytes that are not valid text.
 export const ofKey = (path, bucket, key) => `${path}?bucket=${encodeURIComponent(bucket)}&key=${key}`;
 
 function pause(ms, signal) {
@@ -49,7 +50,7 @@ function visible(signal) {
   });
 }
 
-// Calls `ask` every `everyMs`, but never while the page is hidden, until `signal` is aborted.
+// Calls `ask` every `everyMs` until `signal` is aborted. Pauses while the page is hidden.
 export async function repeat(ask, everyMs, signal) {
   while (!signal.aborted) {
     await visible(signal);

@@ -1,4 +1,4 @@
-// The second view: how fast requests are answered, what fails, and which keys stand out.
+// The Requests view: request rates, latencies, errors, and keys that are hot, large or in conflict.
 
 import { count, figure, figures, h, keyLink, latency, name, number, rate, show, size, span, table } from "./dom.js";
 import { get, repeat } from "./node.js";
@@ -18,7 +18,7 @@ export function requests(main, _, { signal }) {
     }
   };
   show(main, h("p", { class: "quiet" }, "Measuring…"));
-  // Nodes begin to measure with the first question.
+  // The first request makes the nodes start measuring, so poll again after a short wait.
   ask().then(() => new Promise((resolve) => setTimeout(resolve, 700))).then(() => repeat(ask, EVERY_MS, signal));
 }
 
@@ -28,30 +28,31 @@ const view = (found) => [
   found.past.length > 1 && chart(found.past, found.past_step_s),
   perNode(found),
   found.errors.length > 0 &&
-    table("Errors since the nodes started", [["Error"], ["Times", "n"], ["Last", "n minor"], ["The last one said"]],
+    table("Errors since the nodes started", [["Error"], ["Count", "n"], ["Last seen", "n minor"], ["Last message"]],
       found.errors.map((error) => ({ cells: [
         error.kind, number(error.count), `${span(error.age_ms / 1000)} ago`, [name(error.last), h("small", null, "on ", name(error.node))],
       ] }))),
   slow(found.slow),
   h("div", { class: "columns" },
-    keys("Busiest keys", "Requests a second", found.hot, rate, "No requests just now."),
+    keys("Busiest keys", "Requests per second", found.hot, rate, "No recent requests."),
     keys("Largest values", "Size", found.large, size, "No values have been seen yet."),
-    keys("Keys with several values", "Values", found.siblings, number, "None. Writes that do not know of each other leave some.")),
+    keys("Keys with siblings", "Siblings", found.siblings, number, "None. Siblings are conflicting values, left by concurrent writes.")),
 ];
 
 function overview({ all, errors }) {
   const failed = errors.reduce((sum, error) => sum + error.count, 0);
   const of = (title, { rate: perSecond, us: [p50, p95, p99] }) => [
-    figure(title, rate(perSecond), "a second",
-      p50 === null ? "none just now" : `half within ${latency(p50)}, 95 % within ${latency(p95)}`),
-    figure(`${title}, p99`, latency(p99), null, "slow from 50 ms on", p99 > SLOW_US && "warning"),
+    figure(title, rate(perSecond), "per second",
+      p50 === null ? "no recent requests" : `median ${latency(p50)}, p95 ${latency(p95)}`),
+    figure(`${title}, p99`, latency(p99), null, "normal: up to 50 ms", p99 > SLOW_US && "warning"),
   ];
   return figures(of("Gets", all.gets), of("Puts", all.puts),
-    figure("In flight", number(all.in_flight), all.in_flight === 1 ? "request" : "requests", "normal: a few for each client"),
-    figure("Errors", number(failed), "since the start", "normal: 0"));
+    figure("In flight", number(all.in_flight), all.in_flight === 1 ? "request" : "requests", "normal: a few per client"),
+    figure("Errors", number(failed), "since startup", "normal: 0"));
 }
 
-// Requests a second in the last ten minutes. A cluster that is younger fills the right of it.
+// Plots requests per second over the last ten minutes. If the cluster has run for less time, the
+// lines cover only the right part of the chart.
 function chart(past, step) {
   const most = Math.max(1, ...past.flat());
   const points = PAST_S / step;
@@ -59,19 +60,19 @@ function chart(past, step) {
     `${(((at + points - past.length) * 600) / (points - 1)).toFixed(1)},${(79 - (76 * point[i]) / most).toFixed(1)}`).join(" ");
   return h("figure", { class: "chart" },
     h("figcaption", null, h("span", { class: "gets" }, "━ gets"), " ", h("span", { class: "puts" }, "┅ puts"),
-      ` a second, at most ${rate(most)}`),
+      ` per second, peak ${rate(most)}`),
     h("svg:svg", { viewBox: "0 0 600 80", preserveAspectRatio: "none", role: "img",
-      "aria-label": `Requests a second in the last ${span(PAST_S)}, at most ${rate(most)}` },
+      "aria-label": `Requests per second in the last ${span(PAST_S)}, peak ${rate(most)}` },
       h("svg:polyline", { points: line(0), class: "gets" }), h("svg:polyline", { points: line(1), class: "puts" })),
     h("div", { class: "times", "aria-hidden": "true" },
       h("span", null, `${span(PAST_S)} ago`), h("span", null, `${span(PAST_S / 2)} ago`), h("span", null, "now")));
 }
 
 const perNode = (found) =>
-  table("By the node that coordinates them", [["Node"], ["Gets/s", "n"], ["p99", "n"], ["Puts/s", "n"], ["p99", "n"], ["In flight", "n minor"]],
+  table("Requests by coordinator node", [["Node"], ["Gets/s", "n"], ["p99", "n"], ["Puts/s", "n"], ["p99", "n"], ["In flight", "n minor"]],
     [...found.nodes.map((node) => ({ cells: [
       name(node.name), rate(node.gets.rate), latency(node.gets.us[2]), rate(node.puts.rate), latency(node.puts.us[2]), number(node.in_flight),
-    ] })), ...found.silent.map((silent) => ({ cells: [name(silent), "no answer", "", "", "", ""] }))]);
+    ] })), ...found.silent.map((silent) => ({ cells: [name(silent), "no response", "", "", "", ""] }))]);
 
 const keys = (title, unit, found, shown, none) =>
   found.length
@@ -81,28 +82,28 @@ const keys = (title, unit, found, shown, none) =>
 
 function slow(found) {
   if (!found.length)
-    return h("section", null, h("h2", null, "Slow requests"), h("p", { class: "quiet" }, "None has taken more than 50 ms."));
-  return [table("Slow requests, by stage", [["Key"], ["Took", "n"], ["When", "n minor"], ["Stages"]],
+    return h("section", null, h("h2", null, "Slow requests"), h("p", { class: "quiet" }, "No request has taken more than 50 ms."));
+  return [table("Slow requests, by stage", [["Key"], ["Duration", "n"], ["When", "n minor"], ["Stages"]],
     found.slice(0, SLOW_ROWS).map((each) => ({ cells: [
       [h("small", null, each.what, " ", name(each.bucket), " / "), keyLink(each.bucket, each.key)],
       latency(each.us),
       `${span(each.age_ms / 1000)} ago`,
       stages(each),
-    ] }))), h("p", { class: "quiet" }, usual(found))];
+    ] }))), h("p", { class: "quiet" }, slowestStage(found))];
 }
 
-// The stage that has most often taken the longest: it may show a slow disk, or a slow node.
-function usual(found) {
+// Names the stage that was most often the slowest, which can point to a slow disk or node.
+function slowestStage(found) {
   const times = new Map();
   for (const { stages: steps } of found) {
     const [longest] = steps.reduce((a, b) => (b[1] > a[1] ? b : a));
     times.set(longest, (times.get(longest) ?? 0) + 1);
   }
   const [[stage, most]] = [...times].sort((a, b) => b[1] - a[1]);
-  return ["Of the last ", number(found.length), " the longest stage was most often “", name(stage), `”, in ${number(most)}.`];
+  return [`In ${number(most)} of the last ${count(found.length, "slow request")}, the slowest stage was “`, name(stage), "”."];
 }
 
-// Each stage with its duration, as a bar and as text; the longest one is highlighted.
+// Shows each stage's duration as a bar and as text, and highlights the longest stage.
 function stages({ stages: steps, us }) {
   const longest = Math.max(...steps.map(([, took]) => took));
   let from = 0;
