@@ -1,1 +1,1 @@
-"""A demo: a shopping cart that loses no item."""
+"""A demo application: a shopping cart that never loses an item."""

@@ -1,7 +1,7 @@
-"""The demo: one cart, two devices and three real nodes, of which one is killed and comes back.
+"""The scripted demo that `make demo` runs: one cart, two devices and three real nodes.
 
-Each step prints what happens and checks it. At the end the cart is read from every node. The exit
-status is 0 only if every check succeeded. `make demo` runs it.
+One node is killed and later restarted. Each step prints what happens and checks the result. At the
+end, the cart is read from every node. The exit status is 0 only if every check passed.
 """
 
 from __future__ import annotations
@@ -21,38 +21,38 @@ from shopping_cart.shop import BUCKET, Shop
 CUSTOMER = "alice"
 NODES = ("n1", "n2", "n3")
 FINAL = {"cheese": 1, "coffee": 3, "tea": 1}
-"""What the cart must contain at the end: every item that was added and not removed."""
+"""The expected final contents of the cart: every item that was added and not removed."""
 CONVERGED_S = 20.0
 READ_S = 2.0
 LOG_LINES = 15
-"""So much of each log is shown where a check fails."""
+"""Number of lines to print from the end of each node's log if a check fails."""
 INTERRUPTED = 130
 
 
 def heading(text: str) -> None:
-    """Print a line at the margin."""
+    """Print a line without indentation."""
     print(text, flush=True)
 
 
 def say(text: str) -> None:
-    """Print a line below the heading of a step."""
+    """Print an indented line below the heading of a step."""
     print(f"   {text}", flush=True)
 
 
-def expect(is_so: bool, otherwise: str) -> None:
+def expect(condition: bool, message: str) -> None:
     """Raise `Failed` unless the condition holds."""
-    if not is_so:
-        raise Failed(otherwise)
+    if not condition:
+        raise Failed(message)
 
 
 def listed(cart: carts.Cart) -> str:
-    """``2 apples, 1 bread``."""
+    """Format a cart's contents as text, such as ``2 apples, 1 bread``."""
     return ", ".join(f"{n} {item}" for item, n in cart.contents().items()) or "nothing"
 
 
 @dataclass
 class Device:
-    """A device of the customer: a shop, and the version of the cart on its screen."""
+    """One of the customer's devices, with the version of the cart that its screen shows."""
 
     name: str
     shop: Shop
@@ -61,16 +61,16 @@ class Device:
 
     @classmethod
     def at(cls, name: str, store: dynamo_py.Store) -> Device:
-        """A device that shops through this store."""
+        """Create a device that shops through ``store``."""
         return cls(name, Shop(store, device=name), store.bucket(BUCKET, codec="raw"))
 
     async def look(self) -> carts.Cart:
-        """Read the cart, and keep this version on the screen."""
+        """Read the cart, and remember this version as the one on the screen."""
         self.seen = await self.bucket.get(CUSTOMER)
         return carts.decode_cart(carts.merge_values(self.seen.values))
 
     async def change_what_is_seen(self, *, add: str, remove: str | None = None) -> None:
-        """Change the version on the screen, without reading what others did since."""
+        """Change and store the cart on the screen, without first reading other devices' changes."""
         assert self.seen is not None, "call look() first"
         cart = carts.decode_cart(carts.merge_values(self.seen.values)).add(self.shop.new_tag(), add)
         if remove is not None:
@@ -81,12 +81,12 @@ class Device:
 
 
 class Story:
-    """The steps of the demo, in order. Each one begins with the cart that the last one left."""
+    """The steps of the demo, in order. Each step continues with the previous step's cart."""
 
     def __init__(
         self, cluster: DevCluster, phone: Device, laptop: Device, store: dynamo_py.Store
     ) -> None:
-        """The devices have connections of their own; ``store`` reads the nodes' copies."""
+        """The devices have their own connections. ``store`` is used to inspect the replicas."""
         self._cluster = cluster
         self._phone = phone
         self._laptop = laptop
@@ -98,16 +98,16 @@ class Story:
         heading(f"\n{self._step}. {text}")
 
     async def play(self) -> None:
-        """Run all steps; raises `Failed`."""
+        """Run all steps. Raises `Failed` if a check fails."""
         await self.alice_shops_on_her_phone()
         await self.two_devices_change_the_cart_while_a_node_is_dead()
         await self.the_siblings_merge()
-        await self.shopping_goes_on()
+        await self.shopping_continues()
         await self.the_node_comes_back()
         await self.another_node_fails()
 
     async def alice_shops_on_her_phone(self) -> None:
-        """Two items are added, and both devices show them."""
+        """Add two items, and check that both devices show them."""
         self._heading("Alice shops on her phone")
         await self._phone.shop.add(CUSTOMER, "apples", 2)
         await self._phone.shop.add(CUSTOMER, "bread")
@@ -117,7 +117,8 @@ class Story:
             expect(cart.contents() == {"apples": 2, "bread": 1}, f"{device.name} shows otherwise")
 
     async def two_devices_change_the_cart_while_a_node_is_dead(self) -> None:
-        """Each changes the version on its screen, so that neither knows of the other's change."""
+        """Kill a node, and change the cart on both devices without either seeing the other's
+        change."""
         self._heading("Node n3 is killed, and both devices change the cart at the same time")
         say("$ dyn-cli dev kill 3")
         await self._cluster.kill(3)
@@ -126,7 +127,7 @@ class Story:
         say("neither device has seen the other's change")
 
     async def the_siblings_merge(self) -> None:
-        """The store has both versions, and `dynamo_py.carts` merges them."""
+        """Check that the store kept both versions, and that `dynamo_py.carts` merges them."""
         self._heading("The store has kept both versions, as siblings")
         found = await self._carts.get(CUSTOMER)
         for number, value in enumerate(found.values, 1):
@@ -138,8 +139,8 @@ class Story:
         wanted = {"apples": 2, "cheese": 1, "tea": 1}
         expect(merged.contents() == wanted, "the merged cart is wrong")
 
-    async def shopping_goes_on(self) -> None:
-        """The next change stores the merged cart. Two of three nodes are enough."""
+    async def shopping_continues(self) -> None:
+        """Check that the next change stores the merged cart, with only two of three nodes up."""
         self._heading("Alice goes on shopping while n3 is dead")
         cart = await self._phone.shop.add(CUSTOMER, "coffee", 3)
         say(f"phone adds 3 coffee:       {listed(cart)}")
@@ -151,7 +152,7 @@ class Story:
         expect(len(found.values) == 1, "the siblings were not merged in the store")
 
     async def the_node_comes_back(self) -> None:
-        """Its copy is old, and is repaired."""
+        """Restart the killed node, and wait until its stale replica is repaired."""
         self._heading("Node n3 comes back with an old copy, and is repaired")
         say("$ dyn-cli dev start 3")
         await self._cluster.start(3)
@@ -168,7 +169,7 @@ class Story:
             say(f"{name} has: {listed(carts.decode_cart(copy.one()))}")
 
     async def another_node_fails(self) -> None:
-        """The repaired node answers in place of the one that fails now."""
+        """Kill another node, and check that the cart can be read with the repaired node's help."""
         self._heading("Node n1 is killed, and n3 answers with what it had missed")
         say("$ dyn-cli dev kill 1")
         await self._cluster.kill(1)
@@ -177,7 +178,8 @@ class Story:
         expect(cart.contents() == FINAL, "the cart is wrong")
 
     async def _wait_repaired(self) -> None:
-        """Read from all replicas, which repairs old copies, until each node has the final cart."""
+        """Read from all replicas, which triggers read repair, until every node has the final
+        cart."""
 
         async def is_repaired() -> bool:
             try:

@@ -1,4 +1,4 @@
-"""`shopping-cart`: customers' carts from the command line."""
+"""The `shopping-cart` command, which changes and shows customers' carts."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def cli() -> None:
 async def add(store: Store, timeout_s: float, customer: str, item: str, quantity: int) -> Answer:
     """Add an item to a cart, and show the cart.
 
-    QUANTITY is 1 if it is not given.
+    QUANTITY defaults to 1.
     """
     return _shown(await _shop(store).add(customer, item, quantity))
 
@@ -73,7 +73,7 @@ async def remove(store: Store, timeout_s: float, customer: str, item: str) -> An
 @cli.command("show")
 @_customer
 async def show(store: Store, timeout_s: float, customer: str) -> Answer:
-    """Show what is in a cart."""
+    """Show the contents of a cart."""
     return _shown(await _shop(store).show(customer))
 
 
@@ -81,13 +81,14 @@ async def show(store: Store, timeout_s: float, customer: str) -> Answer:
 @click.option(
     "--port",
     type=Number(1, 65535),
-    help="Where the page is served, on 127.0.0.1.  [default: 7790, or the next free one]",
+    help="Port on 127.0.0.1 for the page.  [default: 7790, or the next free one]",
 )
 def web(settings: Settings, port: int | None) -> None:
-    """Show on a page what siblings are for, with four nodes of its own.
+    """Serve an interactive web demo of siblings (conflicting versions).
 
-    Two devices share a cart. You cut the network between them, change both carts, and see how they
-    merge. It needs no cluster, and leaves nothing behind. Ctrl-C ends it.
+    Two devices share a cart. You cut the network between them, change the cart on both, and watch
+    the versions merge. The demo starts four temporary nodes, so you do not need a cluster. Ctrl-C
+    stops it and deletes its data.
     """
     from shopping_cart.web.command import run as run_web
 
@@ -95,7 +96,7 @@ def web(settings: Settings, port: int | None) -> None:
 
 
 def _shop(store: Store) -> Shop:
-    """Each command is a device of its own."""
+    """Return a shop with a new device ID, so that each command acts as a separate device."""
     return Shop(store, device=secrets.token_hex(8))
 
 
@@ -106,7 +107,7 @@ def _shown(cart: carts.Cart) -> Answer:
 
 
 def run(arguments: Sequence[str]) -> int:
-    """Run a command line and return its exit status, with the same numbers as `dyn-cli`."""
+    """Run a command line and return its exit status. The statuses are the same as for `dyn-cli`."""
     return dyn_cli.run(arguments, cli, PROGRAM)
 
 

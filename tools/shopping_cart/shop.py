@@ -1,7 +1,7 @@
-"""Carts of customers, with the public API alone: add, remove and show.
+"""Adds, removes and shows items in customers' carts, using only the public API.
 
-Two devices may change a cart at the same moment. That leaves siblings in the store, which the next
-change merges; `dynamo_py.carts` says how.
+If two devices change a cart concurrently, the store keeps both versions as siblings, and the next
+change merges them. See `dynamo_py.carts` for the merge rules.
 """
 
 from __future__ import annotations
@@ -13,29 +13,29 @@ BUCKET = "carts"
 
 
 class Shop:
-    """Shopping from one device, such as a browser's session."""
+    """Access to the carts from one device, such as a browser session."""
 
     def __init__(self, store: dynamo_py.Store, *, device: str) -> None:
-        """``device`` must be unique for ever: it identifies the additions of this object."""
+        """``device`` identifies the items that this object adds, so it must never be reused."""
         self.device = device
         self._carts = store.bucket(BUCKET, codec="raw")
         self._additions = 0
 
     def new_tag(self) -> carts.Tag:
-        """A unique name for the next addition from this device."""
+        """Return a unique tag for the next item that this device adds."""
         self._additions += 1
         return carts.Tag(self.device, self._additions)
 
     async def show(self, customer: str) -> carts.Cart:
-        """The customer's cart, with siblings merged; an empty one for a new customer."""
+        """Return the customer's cart with any siblings merged. A new customer's cart is empty."""
         found = await self._carts.get(customer)
         return carts.decode_cart(carts.merge_values(found.values))
 
     async def add(self, customer: str, item: str, quantity: int = 1) -> carts.Cart:
         """Add ``quantity`` of ``item``, and return the cart as it was stored.
 
-        After an error whose ``outcome`` is ``"unknown"`` the item may be in the cart: call `show`
-        before you add it again.
+        If this raises an error whose ``outcome`` is ``"unknown"``, the item may have been added.
+        Call `show` to check before you retry.
         """
         tag = self.new_tag()
         cart = carts.Cart()
@@ -49,7 +49,7 @@ class Shop:
         return cart
 
     async def remove(self, customer: str, item: str) -> bool:
-        """Remove ``item`` from the cart; False if it was not in it."""
+        """Remove ``item`` from the cart. Return False if it was not in the cart."""
         was_there = False
 
         def change(value: bytes | None) -> object:
@@ -57,7 +57,7 @@ class Shop:
             cart = _cart_of(value)
             was_there = item in cart.contents()
             if value is None:
-                return dynamo_py.DELETE  # The customer has no cart, and gets none.
+                return dynamo_py.DELETE  # Do not create a cart for a customer who has none.
             return carts.encode_cart(cart.remove(item))
 
         await self._carts.update(customer, change, resolve=dynamo_py.resolve.cart)

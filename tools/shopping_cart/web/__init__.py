@@ -1,1 +1,1 @@
-"""The shopping cart as a page: two shoppers, four real nodes, and a network that can be cut."""
+"""The web demo of the cart: two devices, four real nodes, and a network that the user can cut."""

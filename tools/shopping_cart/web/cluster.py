@@ -1,4 +1,4 @@
-"""Starts the nodes and the network between them, waits until they are ready, and stops them."""
+"""Starts and stops the web demo's nodes and the network between them."""
 
 from __future__ import annotations
 
@@ -16,50 +16,51 @@ from dyn_cli.dev.temporary import free_base_port, wait_until
 from dyn_cli.framework.failures import Failed
 from dynamo_py.runtime.lifetimes import background
 from shopping_cart.web.network import CuttableNetwork
-from shopping_cart.web.sides import NODES, PORTS_PER_NODE, Place, places
+from shopping_cart.web.sides import NODES, PORTS_PER_NODE, DemoNode, demo_nodes
 
 READY_S = 30.0
-"""How long the nodes may take to become a cluster."""
+"""Maximum time for the nodes to form a cluster."""
 STOP_S = 12.0
-"""How long they may take to stop."""
-LOOK_AGAIN_S = 0.1
+"""Maximum time for the nodes to stop before their process is killed."""
+POLL_S = 0.1
 LOG_LINES = 15
 PORT_TAKEN = "cannot listen on"
-"""In the log of a node whose port another program has taken meanwhile."""
+"""The text that a node logs if another program took its port after the port was chosen."""
 
 
 class Cluster:
-    """Four nodes on two sides, and their network."""
+    """Four nodes, two on each side of a network that can be cut."""
 
     def __init__(self, directory: Path, base_port: int) -> None:
-        self.nodes = places(base_port)
+        self.nodes = demo_nodes(base_port)
         self.network = CuttableNetwork(self.nodes)
         self._log = directory / "nodes.log"
         arguments = [str(directory), str(base_port), str(os.getpid())]
-        # The system stops the nodes when the thread that started them ends. `trio.run_process`
-        # would start them in a thread that ends soon.
+        # The kernel stops the nodes when the thread that started them exits. This rules out
+        # `trio.run_process`, which starts processes from a short-lived thread.
         with self._log.open("wb") as log:
             self._process = subprocess.Popen(
                 [sys.executable, "-P", "-m", "shopping_cart.web.nodes", *arguments],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
-                start_new_session=True,  # Ctrl-C is for the page, which then stops the nodes.
+                # Ctrl-C must reach only the web server, which then stops the nodes.
+                start_new_session=True,
             )
 
-    def side(self, name: str) -> tuple[Place, ...]:
-        """The nodes of one side."""
+    def side(self, name: str) -> tuple[DemoNode, ...]:
+        """Return the nodes on one side of the network."""
         return tuple(node for node in self.nodes if node.side == name)
 
     async def wait_ready(self) -> None:
-        """Wait until the nodes are one cluster, and each has its share of the keys.
+        """Wait until the nodes form one cluster and each has received its share of the keys.
 
-        Raises `Failed`.
+        Raises `Failed` if the nodes cannot run.
         """
         await wait_until(self._is_ready, "the nodes are not ready", within_s=READY_S)
 
     def check(self) -> None:
-        """Raise `Failed` if the nodes cannot run."""
+        """Raise `Failed` if a node's port is taken or the nodes' process has exited."""
         for line in self._log.read_text(errors="replace").splitlines():
             if PORT_TAKEN in line:
                 raise Failed(f"another program has just taken a port: start again ({line})")
@@ -84,20 +85,20 @@ class Cluster:
         self._process.terminate()
         with trio.move_on_after(STOP_S):
             while self._process.poll() is None:  # noqa: ASYNC110 - another process ends.
-                await trio.sleep(LOOK_AGAIN_S)
+                await trio.sleep(POLL_S)
         if self._process.poll() is None:
             self._process.kill()
 
     def log_end(self) -> str:
-        """The last lines of the nodes' log."""
+        """Return the last lines of the nodes' log."""
         return "\n".join(self._log.read_text(errors="replace").splitlines()[-LOG_LINES:])
 
 
 @asynccontextmanager
 async def running_cluster(directory: Path) -> AsyncIterator[Cluster]:
-    """Nodes that are ready, with their data in ``directory``; they are always stopped.
+    """Start the nodes with their data in ``directory``, and yield the cluster once it is ready.
 
-    Raises `Failed`.
+    The nodes are always stopped on exit. Raises `Failed` if they cannot run.
     """
     base_port = free_base_port(NODES, ports_per_node=PORTS_PER_NODE)
     cluster = Cluster(directory, base_port)

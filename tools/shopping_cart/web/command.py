@@ -1,4 +1,4 @@
-"""`shopping-cart web`: runs the nodes and serves the page, until Ctrl-C."""
+"""`shopping-cart web`: runs the nodes and serves the demo page until the user presses Ctrl-C."""
 
 from __future__ import annotations
 
@@ -26,21 +26,21 @@ from shopping_cart.web.shoppers import DEVICES, shopper
 
 PORT = 7790
 PORTS = 9
-"""How many ports are tried from `PORT` on, since several demos may run at once."""
+"""Number of ports to try, starting at `PORT`, because several demos may run concurrently."""
 WATCH_S = 0.5
-"""How often it is checked that the nodes run."""
+"""Interval between checks that the nodes are still running."""
 
 
 def run(port: int | None) -> None:
-    """Run the demo until a signal. ``port`` None: the first free one."""
-    logging.getLogger("dynamo_py").setLevel(logging.ERROR)  # Nobody needs warnings of a demo.
+    """Run the demo until a signal arrives. If ``port`` is None, use the first free port."""
+    logging.getLogger("dynamo_py").setLevel(logging.ERROR)  # Warnings would only distract.
     with suppress(KeyboardInterrupt):
         trio.run(until_signal, lambda: _serve(port))
 
 
 async def _serve(port: int | None) -> None:
-    """Run everything until cancelled; raises `Failed` and `DynamoError`."""
-    listening = await _listen(port)  # First: a port in use must stop everything else.
+    """Run the nodes and the web server until cancelled. Raises `Failed` or `DynamoError`."""
+    listening = await _listen(port)  # Listen first, so that nothing starts if the port is in use.
     try:
         print("Starting four nodes …", flush=True)
         with TemporaryDirectory(prefix="shopping-cart-") as directory:
@@ -74,21 +74,21 @@ async def _listen(port: int | None) -> Listening:
 
 
 async def _open_shop(cluster: Cluster, stack: AsyncExitStack) -> Demonstration:
-    """Connect both devices, and put something into the cart."""
+    """Connect both devices, and put the initial items into the cart."""
     visit = secrets.token_hex(4)
     shoppers = {
         name: await stack.enter_async_context(shopper(name, cluster.side(side), visit=visit))
         for name, side in DEVICES.items()
     }
     demonstration = Demonstration(cluster, shoppers)
-    await demonstration.begin_again()
+    await demonstration.reset()
     return demonstration
 
 
 async def _serve_pages(
     demonstration: Demonstration, listening: Listening, cluster: Cluster
 ) -> None:
-    """Serve the page until cancelled; raises `Failed` once no node runs any more."""
+    """Serve the page until cancelled. Raises `Failed` if the nodes stop running."""
     routes, environment = Routes(), real_environment()
     WebPages(demonstration).add_to(routes)
     guard = Guard(is_writable=lambda: False, names=lambda: (), is_read_only=lambda: False)

@@ -1,4 +1,4 @@
-"""What the page shows, and what its buttons do."""
+"""The state that the demo page shows, and the actions behind its buttons."""
 
 from __future__ import annotations
 
@@ -14,34 +14,34 @@ from shopping_cart.web.store_view import CartCopy, Version, read_view
 from shopping_cart.web.story import GuidedStory, Step
 
 AUTHORS_MAX = 1000
-"""For how many values it is remembered which device has stored them."""
+"""Maximum number of cart values for which the demo remembers the device that wrote them."""
 
-MEET_S = 10.0
-"""How long `begin_again` waits for the two sides to exchange their versions of the cart."""
-LOOK_AGAIN_S = 0.1
+CONVERGE_S = 10.0
+"""How long `reset` waits for the two sides to exchange their versions of the cart."""
+POLL_S = 0.1
 
 
 class Screen(msgspec.Struct, frozen=True):
-    """What one device shows: the items with their quantities, or an error."""
+    """The contents of one device's screen: the items with their quantities, or an error."""
 
     items: dict[str, int] = {}
     error: str = ""
 
 
 class ShownState(msgspec.Struct, frozen=True):
-    """All that the page shows."""
+    """The complete state that the page displays."""
 
     step: Step
     is_cut: bool
     met_after_s: float | None
-    """How long after the network was joined all copies were equal."""
+    """Time from reconnecting the network until all replicas were equal."""
     devices: dict[str, Screen]
     copies: list[CartCopy]
     versions: list[Version]
 
 
 class Demonstration:
-    """Two shoppers, the network between them, and the store behind them."""
+    """The running demo: two devices, the cluster, and the network between its two sides."""
 
     def __init__(
         self,
@@ -54,15 +54,16 @@ class Demonstration:
         self._monotonic = monotonic
         self._story = GuidedStory()
         self._authors: dict[bytes, str] = {}
-        self._looking = trio.Lock()
+        self._state_lock = trio.Lock()
 
     async def state(self) -> ShownState:
-        """Everything as it is now."""
-        async with self._looking:  # Several tabs ask one after the other.
-            # In this order, no screen is older than copies that have become equal meanwhile.
+        """Read and return the current state of the devices and the nodes."""
+        async with self._state_lock:  # Serialize requests from several browser tabs.
+            # Read the replicas before the screens, so that the page never shows converged replicas
+            # next to an outdated screen.
             view = await read_view(self._shoppers.values(), self._authors)
             screens = {name: await _screen_of(each) for name, each in self._shoppers.items()}
-        step = self._story.look(
+        step = self._story.next_step(
             self._monotonic(), versions=len(view.versions), are_equal=view.are_equal
         )
         return ShownState(
@@ -80,34 +81,34 @@ class Demonstration:
         self._story.cut()
 
     def join(self) -> None:
-        """Join the two sides again."""
+        """Reconnect the two sides of the network."""
         self._cluster.network.join()
         self._story.join(self._monotonic())
 
     async def add(self, device: str, item: str) -> None:
-        """Add one piece of ``item`` on a device; raises a `DynamoError`."""
+        """Add one unit of ``item`` on a device. Raises `DynamoError` on failure."""
         await self._shoppers[device].shop.add(CUSTOMER, item)
-        await self._note_change(device)
+        await self._record_change(device)
 
     async def remove(self, device: str, item: str) -> None:
-        """Remove ``item`` on a device; raises a `DynamoError`."""
+        """Remove ``item`` on a device. Raises `DynamoError` on failure."""
         await self._shoppers[device].shop.remove(CUSTOMER, item)
-        await self._note_change(device)
+        await self._record_change(device)
 
     async def merge(self) -> None:
-        """Store the merged cart in place of its siblings; raises a `DynamoError`."""
+        """Replace the cart's siblings with the merged cart. Raises `DynamoError` on failure."""
         await self._shoppers["phone"].merge()
 
-    async def begin_again(self) -> None:
-        """Join the network, and fill the cart as at the beginning; raises a `DynamoError`."""
+    async def reset(self) -> None:
+        """Reconnect the network and restore the initial cart. Raises `DynamoError` on failure."""
         self.join()
-        with trio.move_on_after(MEET_S):  # A device can only remove what its side knows.
-            while (await self.state()).step == "meet":  # noqa: ASYNC110 - the nodes meet.
-                await trio.sleep(LOOK_AGAIN_S)
-        await self._shoppers["phone"].begin_again()
-        self._story.begin_again()
+        with trio.move_on_after(CONVERGE_S):  # A device can only remove items that it can see.
+            while (await self.state()).step == "meet":  # noqa: ASYNC110 - polling.
+                await trio.sleep(POLL_S)
+        await self._shoppers["phone"].reset()
+        self._story.reset()
 
-    async def _note_change(self, device: str) -> None:
+    async def _record_change(self, device: str) -> None:
         self._story.change(device)
         if len(self._authors) >= AUTHORS_MAX:
             self._authors.clear()

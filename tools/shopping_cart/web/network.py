@@ -1,8 +1,8 @@
-"""The network between the nodes, which can be cut.
+"""A network between the demo's nodes that can be cut in two.
 
-Each node advertises the address of its relay to the other nodes, so all traffic between nodes goes
-through the relays. A relay learns from the handshake which node has connected. While the network is
-cut, the relays close connections between the two sides and accept no new ones.
+Each node advertises the address of a TCP relay instead of its own, so all traffic between nodes
+passes through the relays. A relay reads the handshake to find out which node is connecting. While
+the network is cut, the relays close connections between the two sides and reject new ones.
 """
 
 from __future__ import annotations
@@ -17,28 +17,28 @@ from dynamo_py.net.tcp.sockets import split_address
 from dynamo_py.wire.codec import decode_body
 from dynamo_py.wire.frames import HANDSHAKE_BYTES_MAX, FrameDecoder
 from dynamo_py.wire.messages import Hello
-from shopping_cart.web.sides import Place
+from shopping_cart.web.sides import DemoNode
 
 RECEIVE_BYTES = 64 * 1024
 
 
 class CuttableNetwork:
-    """The relays of all nodes. They work while `run` runs."""
+    """The TCP relays in front of all nodes. They forward traffic while `run` is running."""
 
-    def __init__(self, nodes: Iterable[Place]) -> None:
+    def __init__(self, nodes: Iterable[DemoNode]) -> None:
         self._nodes = tuple(nodes)
         self._sides = {node.name: node.side for node in self._nodes}
         self._crossing: set[trio.CancelScope] = set()
-        """One for each connection between the sides."""
+        """A cancel scope for each open connection between the two sides."""
         self._is_cut = False
 
     @property
     def is_cut(self) -> bool:
-        """Whether the two sides cannot reach each other."""
+        """Whether the two sides are currently separated."""
         return self._is_cut
 
     def cut(self) -> None:
-        """Separate the two sides. Connections between them end at once."""
+        """Separate the two sides, and close all connections between them immediately."""
         self._is_cut = True
         for scope in self._crossing:
             scope.cancel()
@@ -48,7 +48,7 @@ class CuttableNetwork:
         self._is_cut = False
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Relay until cancelled. Raises `OSError` if an address is in use."""
+        """Relay traffic until cancelled. Raises `OSError` if an address is in use."""
         async with trio.open_nursery() as nursery:
             for node in self._nodes:
                 host, port = split_address(node.relay)
@@ -57,8 +57,8 @@ class CuttableNetwork:
                 nursery.start_soon(trio.serve_listeners, relay, listeners)
             task_status.started()
 
-    async def _relay(self, node: Place, caller: trio.SocketStream) -> None:
-        """Connect a caller to ``node``, until one of them ends, or the network between them."""
+    async def _relay(self, node: DemoNode, caller: trio.SocketStream) -> None:
+        """Forward a connection to ``node`` until either end closes it or the network is cut."""
         try:
             hello, name = await _hello_of(caller)
             crosses = self._sides.get(name) != node.side
@@ -72,11 +72,14 @@ class CuttableNetwork:
                 finally:
                     self._crossing.discard(scope)
         except (OSError, trio.BrokenResourceError, trio.ClosedResourceError, DynamoError):
-            pass  # One end closed the connection, or the node does not run.
+            pass  # One end closed the connection, or the node is not running.
 
 
 async def _hello_of(caller: trio.SocketStream) -> tuple[bytes, str]:
-    """The first bytes of the handshake, and the name of the calling node; raises `DynamoError`."""
+    """Read the start of the handshake, and return the bytes read and the calling node's name.
+
+    Raises `DynamoError` if the handshake is invalid.
+    """
     decoder, received = FrameDecoder(frame_bytes_max=HANDSHAKE_BYTES_MAX), b""
     while data := await caller.receive_some(RECEIVE_BYTES):
         received += data
@@ -86,7 +89,7 @@ async def _hello_of(caller: trio.SocketStream) -> tuple[bytes, str]:
     raise trio.ClosedResourceError
 
 
-async def _connect(caller: trio.SocketStream, hello: bytes, node: Place) -> None:
+async def _connect(caller: trio.SocketStream, hello: bytes, node: DemoNode) -> None:
     host, port = split_address(node.peer)
     callee = await trio.open_tcp_stream(host, port)
     async with callee, trio.open_nursery() as nursery:

@@ -1,7 +1,8 @@
-"""The process that runs the nodes: `python -m shopping_cart.web.nodes DIRECTORY BASE_PORT`.
+"""The process that runs the demo's nodes.
 
-It restarts nodes that are killed, and stops all of them on SIGTERM or when the program that started
-it ends.
+    python -m shopping_cart.web.nodes DIRECTORY BASE_PORT PARENT_PID
+
+It restarts nodes that are killed. It stops all nodes on SIGTERM, or when its parent process exits.
 """
 
 from __future__ import annotations
@@ -15,19 +16,22 @@ from pathlib import Path
 
 from dyn_cli.node.run import run_nodes
 from dynamo_py.observability.log import log_to_stderr
-from shopping_cart.web.sides import config_of, places
+from shopping_cart.web.sides import config_of, demo_nodes
 
 _PR_SET_PDEATHSIG = 1
-"""Of Linux, for prctl(2)."""
+"""The Linux prctl(2) option that sends this process a signal when its parent exits."""
 
 
 def main(directory: str, base_port: str, parent: str) -> int:
-    """Run the nodes until a signal; the exit status. ``parent`` is the pid of the program."""
+    """Run the nodes until a signal arrives, and return the exit status.
+
+    ``parent`` is the process ID of the program that started this process.
+    """
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGTERM)
-    if os.getppid() != int(parent):  # The program ended before the call.
+    if os.getppid() != int(parent):  # The parent exited before the call to prctl.
         return 0
-    first, *others = places(int(base_port))
+    first, *others = demo_nodes(int(base_port))
     configs = [config_of(each, first, Path(directory)) for each in (first, *others)]
     log_to_stderr(time.monotonic, "nodes")
     return run_nodes(configs)

@@ -1,4 +1,4 @@
-"""The HTTP side of the demo: the page with its files, its state, and its buttons."""
+"""The demo's HTTP routes, which serve the page and its state, and handle its buttons."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ FILES = {
     "shop.css": ("shop.css", "text/css; charset=utf-8"),
     "shop.js": ("shop.js", "text/javascript; charset=utf-8"),
 }
-"""The page's files and their types, by path."""
+"""Maps each URL path to the name and content type of a static file."""
 HEADERS = {
     "Content-Security-Policy": "default-src 'self'; img-src data:; frame-ancestors 'none'",
     "X-Content-Type-Options": "nosniff",
@@ -32,14 +32,14 @@ HEADERS = {
 
 
 class CartChange(msgspec.Struct, frozen=True):
-    """What a button does, as far as its path does not say it."""
+    """The JSON body of a button's request: the arguments that are not part of the URL path."""
 
     item: str = ""
     is_cut: bool = False
 
 
 class WebPages:
-    """Answers the page's requests."""
+    """The handlers for the demo page's requests."""
 
     def __init__(self, demonstration: Demonstration) -> None:
         self._demonstration = demonstration
@@ -47,7 +47,7 @@ class WebPages:
         self._files = {path: (folder / name).read_bytes() for path, (name, _) in FILES.items()}
 
     def add_to(self, routes: Routes) -> None:
-        """Add all routes."""
+        """Register all handlers with ``routes``."""
         for path in FILES:
             routes.add("GET", f"/{path}", self.show_file)
         routes.add("GET", "/state", self.show_state)
@@ -56,16 +56,16 @@ class WebPages:
             routes.add("POST", f"/{path}", self.change)
 
     async def show_file(self, request: HttpRequest) -> HttpResponse:
-        """A file of the page."""
+        """Serve one of the page's static files."""
         path = "/".join(request.segments)
         return HttpResponse(200, self._files[path], {"Content-Type": FILES[path][1], **HEADERS})
 
     async def show_state(self, request: HttpRequest) -> HttpResponse:
-        """What the page shows, as JSON."""
+        """Return the demo's current state as JSON."""
         return json_response(await self._demonstration.state())
 
     async def change(self, request: HttpRequest) -> HttpResponse:
-        """Do what a button says, and return the new state."""
+        """Perform a button's action, and return the new state."""
         asked, demonstration = _body(request), self._demonstration
         match request.segments:
             case ["network"]:
@@ -76,7 +76,7 @@ class WebPages:
             case ["merge"]:
                 await demonstration.merge()
             case ["again"]:
-                await demonstration.begin_again()
+                await demonstration.reset()
             case [device, "add"]:
                 item = asked.item.strip()
                 if not 0 < len(item) <= carts.ITEM_CHARACTERS_MAX:
@@ -88,9 +88,10 @@ class WebPages:
 
 
 def _body(request: HttpRequest) -> CartChange:
-    """The body of a request; raises `HttpError`.
+    """Decode the body of a request. Raises `HttpError` if it is invalid.
 
-    It must be JSON, since pages of other sites cannot send that type.
+    The content type must be JSON, because browsers do not let pages from other sites send that
+    type.
     """
     if request.headers.get("content-type") != JSON:
         raise HttpError(415, f"send {JSON}")

@@ -1,4 +1,4 @@
-"""The two devices on which one customer shops. Each reaches the nodes of its own side alone."""
+"""The customer's two devices. Each can only reach the nodes on its own side of the network."""
 
 from __future__ import annotations
 
@@ -15,23 +15,26 @@ from dynamo_py.errors import NodeUnavailable
 from dynamo_py.net.tcp.real_environment import TcpTransport, real_environment
 from dynamo_py.runtime.environment import Connection
 from shopping_cart.shop import BUCKET, Shop
-from shopping_cart.web.sides import Place
+from shopping_cart.web.sides import DemoNode
 
 CUSTOMER = "alice"
 DEVICES = {"phone": "west", "laptop": "east"}
 """The side of the network that each device is on."""
-FIRST_ITEMS = {"apples": 2, "bread": 1}
-"""What is in the cart at the beginning, so that something can be removed as well."""
+INITIAL_ITEMS = {"apples": 2, "bread": 1}
+"""The cart's initial contents, so that the user has something to remove."""
 
 
-class NearNodes(TcpTransport):
-    """Connects to these nodes alone. Without it, a client uses every node that it learns of."""
+class OneSideTransport(TcpTransport):
+    """A transport that only connects to the given nodes.
 
-    def __init__(self, nodes: Iterable[Place]) -> None:
+    Without this restriction, a client would use every node that it discovers.
+    """
+
+    def __init__(self, nodes: Iterable[DemoNode]) -> None:
         self._addresses = {node.client for node in nodes}
 
     async def connect(self, address: str) -> Connection:
-        """As `Transport.connect`; raises `NodeUnavailable` for any other node."""
+        """See `Transport.connect`. Raises `NodeUnavailable` for a node on the other side."""
         if address not in self._addresses:
             raise NodeUnavailable(f"{address} is on the other side")
         return await super().connect(address)
@@ -42,38 +45,39 @@ class Shopper:
     """One device. ``name`` is ``phone`` or ``laptop``."""
 
     name: str
-    nodes: tuple[Place, ...]
-    """Those of its side."""
+    nodes: tuple[DemoNode, ...]
+    """The nodes on this device's side of the network."""
     store: dynamo_py.Store
     shop: Shop
 
     @property
     def bucket(self) -> dynamo_py.Bucket:
-        """The bucket with the carts, as bytes."""
+        """The bucket that holds the carts, with values as raw bytes."""
         return self.store.bucket(BUCKET, codec="raw")
 
     async def show(self) -> carts.Cart:
-        """The cart as this device shows it, merged from whatever siblings there are."""
+        """Return the cart as this device sees it, with any siblings merged."""
         return await self.shop.show(CUSTOMER)
 
     async def merge(self) -> None:
-        """Store the merged cart in place of its siblings."""
+        """Replace the cart's siblings with the merged cart."""
         await self.bucket.update(CUSTOMER, lambda cart: cart, resolve=dynamo_py.resolve.cart)
 
-    async def begin_again(self) -> None:
-        """Put the first items into the cart, and nothing else.
+    async def reset(self) -> None:
+        """Reset the cart to its initial items.
 
-        An empty cart is not deleted: it still has to say what was removed.
+        Items are removed individually instead of deleting the key, because the cart must keep a
+        record of the removals.
         """
         for item in (await self.show()).contents():
             await self.shop.remove(CUSTOMER, item)
-        for item, quantity in FIRST_ITEMS.items():
+        for item, quantity in INITIAL_ITEMS.items():
             await self.shop.add(CUSTOMER, item, quantity)
 
 
 @asynccontextmanager
-async def shopper(name: str, nodes: tuple[Place, ...], *, visit: str) -> AsyncIterator[Shopper]:
-    """A device that is connected to ``nodes``. ``visit`` differs each time that the demo runs."""
-    environment = replace(real_environment(), transport=NearNodes(nodes))
+async def shopper(name: str, nodes: tuple[DemoNode, ...], *, visit: str) -> AsyncIterator[Shopper]:
+    """Yield a device that is connected to ``nodes``. ``visit`` must be unique to this demo run."""
+    environment = replace(real_environment(), transport=OneSideTransport(nodes))
     async with connect_in(environment, tuple(node.client for node in nodes)) as store:
         yield Shopper(name, nodes, store, Shop(store, device=f"{name}-{visit}"))

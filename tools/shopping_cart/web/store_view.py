@@ -1,4 +1,4 @@
-"""What each node holds of the cart, read from the nodes themselves."""
+"""Reads each node's own replica of the cart, so that the page can show them side by side."""
 
 from __future__ import annotations
 
@@ -13,78 +13,78 @@ from shopping_cart.shop import BUCKET
 from shopping_cart.web.shoppers import CUSTOMER, Shopper
 
 READ_S = 1.0
-"""How long a node may take to show its copy. One that was just killed does not answer."""
+"""Timeout for reading a node's replica. A node that was just killed does not reply."""
 
 
 class Version(msgspec.Struct, frozen=True):
-    """One value of the cart. If there are several, they are siblings."""
+    """One version of the cart. Concurrent versions are siblings."""
 
     id: str
     by: str
-    """The device that has stored it; empty if that is not known."""
+    """The device that wrote this version, or an empty string if unknown."""
     items: dict[str, int]
 
 
 class CartCopy(msgspec.Struct, frozen=True):
-    """What one node holds."""
+    """One node's replica of the cart."""
 
     node: str
     device: str
-    """The device on its side."""
+    """The device on the same side of the network as this node."""
     console: str
     """The address of the node's console."""
     is_up: bool
     versions: list[str] = []
     kept_for: list[str] = []
-    """The nodes for which it keeps the cart, since they could not be reached."""
+    """The unreachable nodes for which this node holds the cart as a hint."""
 
 
 @dataclass
 class StoreView:
-    """The copies of all nodes, and the versions in them."""
+    """Every node's replica of the cart, and the versions that the replicas contain."""
 
     copies: list[CartCopy] = field(default_factory=list)
     versions: dict[str, Version] = field(default_factory=dict)
 
     @property
     def are_equal(self) -> bool:
-        """Whether all nodes are up, and all that have the cart have the same versions of it."""
+        """Whether all nodes are up, and all nodes that store the cart have the same versions."""
         held = [set(copy.versions) for copy in self.copies if copy.versions]
         return all(copy.is_up for copy in self.copies) and all(each == held[0] for each in held)
 
 
 async def read_view(shoppers: Iterable[Shopper], authors: Mapping[bytes, str]) -> StoreView:
-    """Ask each node for its own copy. ``authors`` has the device that has stored a value."""
+    """Read each node's replica. ``authors`` maps a stored value to the device that wrote it."""
     found: dict[str, CartCopy] = {}
     view = StoreView()
 
     async def read_side(shopper: Shopper) -> None:
         kept_for = await _kept_for(shopper)
-        for place in shopper.nodes:
-            copy = await _copy_of(shopper, place.name)
+        for node in shopper.nodes:
+            copy = await _copy_of(shopper, node.name)
             for sibling in () if copy is None else copy.siblings:
                 items = carts.decode_cart(sibling.value).contents()
                 author = authors.get(sibling.value, "")
                 view.versions[sibling.dot] = Version(sibling.dot, author, items)
-            found[place.name] = CartCopy(
-                place.name,
+            found[node.name] = CartCopy(
+                node.name,
                 shopper.name,
-                f"http://{place.http}/",
+                f"http://{node.http}/",
                 copy is not None,
                 [] if copy is None else [sibling.dot for sibling in copy.siblings],
-                kept_for.get(place.name, []),
+                kept_for.get(node.name, []),
             )
 
     both = tuple(shoppers)
     async with trio.open_nursery() as nursery:
         for each in both:
             nursery.start_soon(read_side, each)
-    view.copies = [found[place.name] for each in both for place in each.nodes]
+    view.copies = [found[node.name] for each in both for node in each.nodes]
     return view
 
 
 async def _copy_of(shopper: Shopper, node: str) -> Fetched | None:
-    """A node's own copy, with its hint; None if it does not answer."""
+    """Return a node's own replica, including any hint, or None if the node does not reply."""
     try:
         return await shopper.bucket.get(CUSTOMER, node=node, timeout=READ_S)
     except DynamoError:
@@ -92,7 +92,7 @@ async def _copy_of(shopper: Shopper, node: str) -> Fetched | None:
 
 
 async def _kept_for(shopper: Shopper) -> dict[str, list[str]]:
-    """The nodes for which each node keeps a hint, as far as the shopper's side knows."""
+    """Map each node to the targets of its hints, as seen from the shopper's side of the network."""
     try:
         found = await shopper.store.admin.explain(BUCKET, CUSTOMER, timeout=READ_S)
     except DynamoError:

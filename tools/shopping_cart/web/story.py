@@ -1,48 +1,49 @@
-"""The step of the demonstration that comes next, and how long the copies took to be equal. Pure."""
+"""Tracks the user's next step in the demo, and how long the replicas took to converge. No I/O."""
 
 from __future__ import annotations
 
 from typing import Literal
 
 Step = Literal["cut", "change", "join", "meet", "merge", "done"]
-"""What comes next: cut the network, change both carts, join the network, wait until both sides have
-both versions, merge them; or nothing."""
+"""The next step: cut the network, change both carts, reconnect the network (``join``), wait until
+both sides have both versions (``meet``), or merge the versions. ``done`` means that no step is
+left."""
 
 
 class GuidedStory:
-    """What has happened so far. Moments are seconds of any steady clock."""
+    """The user's progress through the demo. Times are in seconds, from any monotonic clock."""
 
     def __init__(self) -> None:
         self._changed: set[str] = set()
         """The devices that have changed the cart since the network was cut."""
         self._is_cut = False
         self._joined_s: float | None = None
-        """When the network was joined; None once all copies are equal, or while it is cut."""
+        """When the network was reconnected. None while it is cut, and once the replicas match."""
         self.met_after_s: float | None = None
-        """The time from there until all copies were equal; None before."""
+        """Time from reconnecting the network until all replicas matched. None until then."""
 
     def cut(self) -> None:
-        """The network was cut."""
+        """Record that the network was cut."""
         self._is_cut, self._joined_s, self.met_after_s = True, None, None
         self._changed.clear()
 
     def join(self, now_s: float) -> None:
-        """The network was joined."""
+        """Record that the network was reconnected."""
         if self._is_cut:
             self._is_cut, self._joined_s = False, now_s
 
     def change(self, device: str) -> None:
-        """``device`` has changed the cart."""
+        """Record that ``device`` changed the cart."""
         if self._is_cut:
             self._changed.add(device)
 
-    def begin_again(self) -> None:
-        """The cart is as it was at the beginning."""
+    def reset(self) -> None:
+        """Record that the cart was reset to its initial contents."""
         self._changed.clear()
         self._joined_s = self.met_after_s = None
 
-    def look(self, now_s: float, *, versions: int, are_equal: bool) -> Step:
-        """The next step, given the number of versions and whether all copies are equal."""
+    def next_step(self, now_s: float, *, versions: int, are_equal: bool) -> Step:
+        """Return the next step, given the number of versions and whether all replicas match."""
         if self._joined_s is not None and are_equal:
             self.met_after_s, self._joined_s = now_s - self._joined_s, None
         if self._is_cut:

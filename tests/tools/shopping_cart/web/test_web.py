@@ -15,7 +15,7 @@ import pytest
 from browser import needs_chromium, open_page
 from ports import free_ports
 
-MEET_S = 30.0
+CONVERGE_S = 30.0
 
 
 @pytest.fixture(scope="module")
@@ -55,7 +55,7 @@ def ask(shop: str, path: str, body: object = None) -> dict:
 
 def wait_step(shop: str, step: str, *, versions: int) -> dict:
     """Wait for the step, and until the three replicas alone have these versions."""
-    end_s = time.monotonic() + MEET_S
+    end_s = time.monotonic() + CONVERGE_S
     while True:
         state = ask(shop, "state")
         held = [len(copy["versions"]) for copy in state["copies"] if copy["versions"]]

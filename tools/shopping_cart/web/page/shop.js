@@ -1,8 +1,8 @@
-// Shows the state that the server gives, twice a second and after each click.
-// Whatever people type is set as text, never as HTML.
+// Fetches and shows the server's state twice a second and after each click. User input is always
+// inserted as text, never as HTML.
 
 const SHELF = ["apples", "bread", "cheese", "tea"];
-const LOOK_AGAIN_MS = 500;
+const POLL_MS = 500;
 const STEPS = ["cut", "change", "join"];
 
 const byId = (id) => document.getElementById(id);
@@ -10,22 +10,22 @@ const sides = [...document.querySelectorAll(".side")].map(makeSide);
 let shown = "";
 let newest = 0;
 
-/** Put new elements into a place, unless they look as before: a click or the focus may be on one. */
-function fill(place, ...elements) {
+/** Replace a container's children only if they differ, so that clicks and focus are not lost. */
+function fill(container, ...elements) {
   const next = make("div", {}, ...elements);
-  if (next.innerHTML !== place.innerHTML) place.replaceChildren(...next.childNodes);
+  if (next.innerHTML !== container.innerHTML) container.replaceChildren(...next.childNodes);
 }
 
-/** An element with properties, and children that are elements or text. */
+/** Create an element with the given properties and children (elements or text). */
 function make(tag, properties = {}, ...children) {
   const element = Object.assign(document.createElement(tag), properties);
   element.append(...children);
   return element;
 }
 
-// --- asking the server ---------------------------------------------------------------------------
+// --- server requests -----------------------------------------------------------------------------
 
-/** Send a request and show the state that comes back, unless a newer one is shown by then. */
+/** Send a request and show the returned state, unless a newer request has been sent since. */
 async function ask(path, body) {
   const turn = ++newest;
   const sent = body && {
@@ -37,27 +37,28 @@ async function ask(path, body) {
   try {
     response = await fetch(path, sent);
   } catch {
-    tell("The demo has ended. Start it again with: make shop");
+    showError("The demo has ended. Start it again with: make shop");
     return false;
   }
   if (!response.ok) {
-    tell(await response.text());
+    showError(await response.text());
     return false;
   }
   const state = await response.json();
   if (turn === newest) {
-    tell("");
+    showError("");
     show(state);
   }
   return true;
 }
 
-function tell(trouble) {
+function showError(trouble) {
   byId("trouble").textContent = trouble;
   byId("trouble").hidden = !trouble;
 }
 
-/** Have a button ask, and ignore further clicks meanwhile: were it disabled, it would lose the focus. */
+/** Send a button's request, and ignore further clicks until it completes. The button is not
+ * disabled, because it would lose the focus. */
 async function press(button, path, body) {
   if (button.ariaBusy === "true") return false;
   button.ariaBusy = "true";
@@ -66,9 +67,9 @@ async function press(button, path, body) {
   return done;
 }
 
-async function look() {
+async function poll() {
   if (!document.hidden) await ask("state");
-  setTimeout(look, LOOK_AGAIN_MS);
+  setTimeout(poll, POLL_MS);
 }
 
 // --- one side: a device, its cart, its nodes -----------------------------------------------------
@@ -108,7 +109,7 @@ function showSide(side, state) {
   side.find(".error").textContent = error;
   side.items = items;
   if (focused >= 0) {
-    // The row may be gone: its place in the list keeps the focus.
+    // The focused row may have been removed, so focus the row at the same position.
     const buttons = cart.querySelectorAll("button");
     (buttons[Math.min(focused, buttons.length - 1)] ?? side.find("input")).focus();
   }
@@ -134,15 +135,15 @@ function nodeCard(copy, state) {
   const link = make("a", { href: copy.console, target: copy.node, title: "Open its console" }, copy.node);
   const card = make("li", { className: copy.is_up ? "" : "down" }, link);
   if (!copy.is_up) {
-    card.append("does not answer; it is started again");
+    card.append("not responding; restarting");
   } else if (!copy.versions.length) {
-    card.append("no copy: 3 of 4 nodes have one");
+    card.append("no replica (3 of the 4 nodes have one)");
   }
   for (const version of state.versions.filter((each) => copy.versions.includes(each.id))) {
     card.append(make("span", { className: `mark ${classOf(version, state)}` }, nameOf(version, state)));
   }
   if (copy.kept_for.length) {
-    card.append(`kept for ${copy.kept_for.join(" and ")}`);
+    card.append(`held as a hint for ${copy.kept_for.join(" and ")}`);
   }
   return card;
 }
@@ -154,7 +155,7 @@ const classOf = (version, state) => (isOne(state) || !version.by ? "" : `by-${ve
 
 function nameOf(version, state) {
   if (isOne(state)) return "the cart";
-  return version.by ? `the ${version.by}’s version` : "the version before";
+  return version.by ? `the ${version.by}’s version` : "the previous version";
 }
 
 function versionCard(title, items, className) {
@@ -181,27 +182,27 @@ function showVersions(state) {
 }
 
 function summaryOf(state) {
-  const after = state.met_after_s === null ? "" : ` ${state.met_after_s.toFixed(1)} s after the network was back`;
+  const after = state.met_after_s === null ? "" : ` ${state.met_after_s.toFixed(1)} s after the network was restored`;
   switch (state.step) {
     case "change":
     case "join":
       return isOne(state)
-        ? "The two sides cannot reach each other, and both go on storing."
-        : "Each side has stored a version of its own, and cannot know of the other one.";
+        ? "The two sides cannot reach each other, but both still accept writes."
+        : "Each side has stored its own version, and cannot see the other side’s version.";
     case "meet":
-      return "The network is back, and the nodes give each other what they missed.";
+      return "The network is restored, and the nodes are exchanging the writes that they missed.";
     case "merge":
-      return `All copies had both versions${after}. Neither has seen the other, so the store keeps both, as siblings. The cart merges them, and the next change stores the result.`;
+      return `All replicas had both versions${after}. The versions were written concurrently, so the store keeps both as siblings. The application merges them, and the next change stores the result.`;
     case "done":
-      return "One version again. What was added on either device is there, and what was removed is gone. That is what siblings are for.";
+      return "There is one version again. It has the items that either device added, but not the items that were removed. That is what siblings are for.";
     default:
       return after
         ? "Only one cart was changed, so its version replaced the older one. Cut the network again, and change both."
-        : "One version of the cart, the same on three nodes.";
+        : "There is one version of the cart, and it is identical on three nodes.";
   }
 }
 
-// --- everything ----------------------------------------------------------------------------------
+// --- the page ------------------------------------------------------------------------------------
 
 function show(state) {
   const text = JSON.stringify(state);
@@ -227,4 +228,4 @@ byId("network").addEventListener("click", (event) =>
 );
 byId("merge").addEventListener("click", (event) => press(event.currentTarget, "merge", {}));
 byId("again").addEventListener("click", (event) => press(event.currentTarget, "again", {}));
-look();
+poll();
