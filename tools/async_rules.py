@@ -1,8 +1,9 @@
-"""Holds files against the rules of flake8-async: `python tools/async_rules.py FILE…`.
+"""Checks files against the rules of flake8-async: `python tools/async_rules.py FILE…`.
 
-The program itself takes a third of a second a file, nearly all of it for a concrete syntax tree.
-Only its rule on `yield` in a nursery or a cancel scope needs that, so only files with such a
-`yield` go through the whole program.
+flake8-async takes a third of a second per file, nearly all of it to build a concrete syntax tree.
+Only the rule about `yield` inside a nursery or cancel scope needs that tree. This script therefore
+runs the full program only on files that contain such a `yield`, and checks the other files with
+Python's faster abstract syntax tree.
 """
 
 from __future__ import annotations
@@ -18,12 +19,15 @@ from flake8_async import Plugin
 from flake8_async.base import Error
 from flake8_async.runner import Flake8AsyncRunner
 
-# Off are the optional rules (ASYNC106, ASYNC9…); those that ruff checks in no time or better
-# (ASYNC100, ASYNC109, ASYNC300); ASYNC114, since `run` is a common name; and ASYNC124, which wants
-# an `async def` without `await` made sync: what a Protocol makes async cannot be.
+# Disabled rules:
+# - ASYNC106 and ASYNC9xx are optional.
+# - ruff checks ASYNC100, ASYNC109 and ASYNC300 faster or better.
+# - ASYNC114 is noisy, because `run` is a common name.
+# - ASYNC124 wants an `async def` without `await` to be synchronous, which is impossible if a
+#   Protocol declares the method async.
 OPTIONS = (
     "--disable=ASYNC100,ASYNC106,ASYNC109,ASYNC114,ASYNC124,ASYNC300,ASYNC9",
-    # What blocks goes to a thread.
+    # These calls block, so they must run in a thread.
     "--async200-blocking-calls=os.fsync->offload,os.fdatasync->offload,sqlite3.*->offload",
 )
 SCOPE = re.compile(r"open_nursery|CancelScope|move_on_a|fail_a")
@@ -31,7 +35,7 @@ IGNORED = re.compile(r"# noqa: (ASYNC\d+)")
 
 
 def has_yield_in_scope(tree: ast.AST) -> bool:
-    """Whether there is a `yield` in a nursery or a cancel scope."""
+    """Return whether the code contains a `yield` inside a nursery or a cancel scope."""
     return any(
         isinstance(inner, ast.Yield | ast.YieldFrom)
         for block in ast.walk(tree)
@@ -42,7 +46,7 @@ def has_yield_in_scope(tree: ast.AST) -> bool:
 
 
 def errors_in(source: str) -> Iterator[Error]:
-    """What breaks a rule in a module, and is not marked with `# noqa`."""
+    """Yield the rule violations in a module that are not suppressed with `# noqa`."""
     tree, lines = ast.parse(source), source.splitlines()
     if has_yield_in_scope(tree):
         yield from Plugin.from_source(source).run()
@@ -53,7 +57,7 @@ def errors_in(source: str) -> Iterator[Error]:
 
 
 def main(paths: list[str]) -> int:
-    """Print each error in these files; the exit status."""
+    """Print each violation in these files, and return the exit status."""
     parser = ArgumentParser()
     Plugin.add_options(parser)
     Plugin.parse_options(parser.parse_args(OPTIONS))

@@ -1,9 +1,9 @@
-"""Writes the messages into docs/PROTOCOL.md and docs/NODE_PROTOCOL.md, from their declarations.
+"""Generates the message reference in docs/PROTOCOL.md and docs/NODE_PROTOCOL.md.
 
     python tools/message_tables.py
 
-What stands below "## Messages" in these pages comes from the classes of `dynamo_py.wire`: their
-decorators, fields and docstrings, and the text below a field.
+The content under "## Messages" in these pages comes from the classes in `dynamo_py.wire`: their
+decorators, fields, class docstrings and field docstrings.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ NAMES_OF_TYPES: list[tuple[inspect.Type, str]] = [
 
 
 def written(page: str, name: str) -> str:
-    """The page called ``name``, with the messages that there are."""
+    """Return the text of the page ``name`` with its message reference regenerated."""
     before, _, after = page.partition(HEADING)
     introduction, _, _ = after.partition("\n### ")
     end = after.find("\n## ")
@@ -65,17 +65,18 @@ def written(page: str, name: str) -> str:
 
 
 def _topic(module: ModuleType) -> str:
-    """The messages of one module, and the parts of such, in the order of the source."""
+    """Return the Markdown for one module's messages and the structures that they contain."""
     tree = ast.parse(getsource(module))
     title, _, text = _markdown(ast.get_docstring(tree) or "").partition("\n\n")
-    if module is messages:  # Its text is for those who add messages.
+    if module is messages:  # Its docstring is meant for developers who add messages.
         title, text = "Connections, failures and traces", ""
     parts = [f"### {title.rstrip('.')}\n", *([text + "\n"] if text else [])]
     waiting: list[str] = []
     for node in tree.body:
         kind = getattr(module, node.name) if isinstance(node, ast.ClassDef) else None
         if isinstance(node, ast.ClassDef) and kind not in NO_MESSAGES:
-            # In the source an answer, and what it consists of, stand before the request.
+            # The source defines a response and its parts before the request, but the page shows the
+            # request first.
             if kind in DECLARED and (DECLARED[kind].answer or DECLARED[kind].nodes_ask):
                 parts += [_section(kind, node), *reversed(waiting)]
                 waiting.clear()
@@ -88,15 +89,15 @@ def _section(kind: type, node: ast.ClassDef) -> str:
     declared = DECLARED.get(kind)
     number = f"{declared.number} " if declared else ""
     parts = [f"#### {number}{kind.__name__}", _markdown(ast.get_docstring(node) or "")]
-    if declared and (facts := " ".join(_facts(kind, declared))):
-        parts.append(facts)
+    if declared and (sentences := " ".join(_declaration_sentences(kind, declared))):
+        parts.append(sentences)
     if rows := list(_rows(kind, node, declared.since if declared else 0)):
         parts.append("\n".join(["| field | type | meaning |", "|---|---|---|", *rows]))
     return "\n\n".join(parts) + "\n"
 
 
-def _facts(kind: type, declared: Declaration) -> Iterator[str]:
-    """What the decorator says."""
+def _declaration_sentences(kind: type, declared: Declaration) -> Iterator[str]:
+    """Yield sentences about a message's declaration: its level, permission and response."""
     if declared.since and kind not in ANSWERS:
         yield f"Added in level {declared.since}."
     if declared.needs is not None:
@@ -131,7 +132,7 @@ def _rows(kind: type, node: ast.ClassDef, since: int) -> Iterator[str]:
 
 
 def _type(field: inspect.Field) -> str:
-    """The type of a field, and its default where it has one."""
+    """Format a field's type, and its default if it has one."""
     name = f"`{type_name(field.type)}`"
     if field.default_factory in (list, dict):
         return f"{name}, default empty"
@@ -145,7 +146,7 @@ def _type(field: inspect.Field) -> str:
 
 
 def type_name(kind: inspect.Type) -> str:
-    """A type as the pages write it."""
+    """Return the name that the protocol pages use for a type."""
     match kind:
         case inspect.UnionType():
             (other,) = (each for each in kind.types if not isinstance(each, inspect.NoneType))
@@ -162,7 +163,7 @@ def type_name(kind: inspect.Type) -> str:
 
 
 def _markdown(text: str) -> str:
-    """A docstring as the pages write it."""
+    """Convert a docstring to the Markdown of the protocol pages."""
     text = re.sub(r"\bdocs/(\S+\.md)", r"[\1](\1)", text.replace("``", "`"))
     return re.sub(r"\bNone\b", "nil", text)
 

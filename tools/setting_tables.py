@@ -1,8 +1,8 @@
-"""Writes the tables of settings in docs/CONFIGURATION.md, from the fields of `dynamo_py.config`.
+"""Generates the settings tables in docs/CONFIGURATION.md from the fields in `dynamo_py.config`.
 
     python tools/setting_tables.py
 
-A row stays where it stands. That of a new setting comes below the one of the field before it.
+Existing rows keep their positions. A new setting is inserted below the row of the preceding field.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ ROW = re.compile(r"^\| `([\w.]+)` \|.*\n", re.M)
 
 
 def written(page: str) -> str:
-    """The page, with a row for each setting."""
+    """Return the text of the page with an up-to-date row for each setting."""
     settings, buckets, rest = page.partition("\n## Buckets\n")
     texts = explanations()
     rows = dict.fromkeys(ROW.findall(settings), "")
-    place = next(iter(rows))
+    anchor = next(iter(rows))
     for name, setting in SETTINGS.items():
-        place = name if name in rows else place
-        rows[place] += f"| `{name}` | {' | '.join(_cells(setting))} | {texts[name]} |\n"
+        anchor = name if name in rows else anchor
+        rows[anchor] += f"| `{name}` | {' | '.join(_cells(setting))} | {texts[name]} |\n"
     return ROW.sub(lambda row: rows[row[1]], settings).replace("|  |", "| |") + buckets + rest
 
 

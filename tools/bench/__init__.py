@@ -1,1 +1,1 @@
-"""Measurements of the store: throughput, percentiles, CPU per operation."""
+"""Benchmarks of the store's throughput, latency percentiles and CPU time per operation."""

@@ -1,11 +1,13 @@
-"""`python -m bench.backups`: how long backups, exports and their ways back take beside a load.
+"""`python -m bench.backups`: compares backup, export, restore and import times with a bulk load.
 
-Three nodes are filled by ``dyn-cli bench load``, backed up and exported; another cluster of another
-size and partition count gets both. Each command begins once the nodes have done what the last one
-left to their background work. ``--kills`` has each command killed so often, at random moments,
-and given again until it ends. Prints seconds, and the most memory that one command has taken.
+The benchmark fills three nodes with ``dyn-cli bench load``, and then takes a backup and an export.
+It restores and imports them into a second cluster with a different number of nodes and partitions.
+Each command starts only after the nodes have finished the background work from the previous
+command. The output shows each command's duration and peak memory.
 
-``--turns`` measures first how long others wait for gets and puts while backups are taken.
+``--kills N`` kills each command N times at random moments, and reruns it until it completes.
+
+``--turns`` first measures the latency of other clients' gets and puts while backups are running.
 """
 
 from __future__ import annotations
@@ -36,17 +38,17 @@ from dyn_cli.dev.temporary import temporary_cluster, until_signal
 from dyn_cli.framework.failures import ExitStatus
 
 RATE_PER_S = 200.0
-"""Gets and puts of others, while backups are taken."""
+"""Rate of the other clients' gets and puts during backups."""
 START_S = 0.6
-"""About how long a command takes before it does anything. None is killed earlier."""
+"""Approximate startup time of a command. Commands are never killed earlier than this."""
 SAMPLE = 2000
-"""The records that they choose from. Each is read before a turn."""
+"""Number of records that the other clients use. Each record is read once before a turn."""
 IDLE_CORES = 0.1
-"""What all nodes together use at most while they have nothing to do."""
+"""The cluster counts as idle if all nodes together use at most this many cores."""
 
 
 class CommandCost(NamedTuple):
-    """What a command has taken, in all its runs."""
+    """A command's total duration and peak memory over all of its runs."""
 
     seconds: float
     memory_mb: float
@@ -56,9 +58,13 @@ class CommandCost(NamedTuple):
 def run(
     arguments: Sequence[str], cluster: DevCluster, kill_after_s: Sequence[float]
 ) -> CommandCost:
-    """Run a command of `dyn-cli` to its end; before that kill it after each of these times."""
+    """Run a `dyn-cli` command to completion.
+
+    For each delay in ``kill_after_s``, the command is first started and then killed after that
+    delay.
+    """
     command = _command(arguments, cluster)
-    began_s, memory_mb, runs = time.monotonic(), 0.0, 0
+    started_s, memory_mb, runs = time.monotonic(), 0.0, 0
     for kill_s in (*kill_after_s, None):
         runs += 1
         process = subprocess.Popen(command, stdout=subprocess.DEVNULL)
@@ -71,17 +77,17 @@ def run(
             _, ended, used = os.wait4(process.pid, 0)
             status = os.waitstatus_to_exitcode(ended)
             memory_mb = max(memory_mb, used.ru_maxrss / 1024)
-        else:  # It ended before it was to be killed.
+        else:  # The command finished before the time to kill it.
             status, kill_s = process.returncode, None
-        # One that was killed once it was done does not write over what it has made.
-        is_there = (
+        # If a backup or export was killed after it had finished, the rerun refuses to overwrite it.
+        is_already_done = (
             status == ExitStatus.REFUSED and runs > 1 and arguments[0] in ("backup", "export")
         )
-        if not status or is_there:
+        if not status or is_already_done:
             break
         if kill_s is None:
             raise SystemExit(f"dyn-cli {' '.join(arguments)} has failed")
-    return CommandCost(time.monotonic() - began_s, memory_mb, runs)
+    return CommandCost(time.monotonic() - started_s, memory_mb, runs)
 
 
 def _command(arguments: Sequence[str], cluster: DevCluster) -> list[str]:
@@ -90,7 +96,7 @@ def _command(arguments: Sequence[str], cluster: DevCluster) -> list[str]:
 
 
 async def until_idle(cluster: DevCluster) -> None:
-    """Wait until the nodes have nothing to do."""
+    """Wait until the nodes are idle."""
     busy_s = math.inf
     while busy_s > IDLE_CORES:
         before_s = _nodes_cpu_s(cluster)
@@ -103,7 +109,7 @@ def _nodes_cpu_s(cluster: DevCluster) -> float:
 
 
 async def measure_others(cluster: DevCluster, plan: LoadPlan, turns: int) -> None:
-    """Measure gets and puts in turns, alone and beside backups, and print what these add."""
+    """Measure gets and puts alternately with and without a backup running. Print the p99 ratio."""
     ratios = []
     for turn in range(1, turns + 1):
         asked = replace(plan, turn=turn, seed=turn)
@@ -117,9 +123,9 @@ async def measure_others(cluster: DevCluster, plan: LoadPlan, turns: int) -> Non
                         await trio.run_process(command, capture_stdout=True, capture_stderr=True)
 
             nursery.start_soon(back_up)
-            beside = await measure(asked, cluster.addresses, servers_of(cluster))
+            during_backup = await measure(asked, cluster.addresses, servers_of(cluster))
             nursery.cancel_scope.cancel()
-        ratios.append(_p99_ms(beside) / _p99_ms(alone))
+        ratios.append(_p99_ms(during_backup) / _p99_ms(alone))
     click.echo(f"others wait {median(ratios):.2f} times as long beside a backup (p99)")
 
 
@@ -128,7 +134,7 @@ def _p99_ms(row: ResultRow) -> float:
 
 
 async def compare(records: int, value_bytes: int, nodes: int, kills: int, turns: int) -> None:
-    """Measure, and print a line for each command."""
+    """Run the benchmark, and print a line for each command."""
     generator = random.Random(1)
 
     async def run_killed(command: Sequence[str], cluster: DevCluster, within_s: float) -> float:
@@ -175,11 +181,11 @@ def _show(name: str, taken: CommandCost, loaded: CommandCost) -> None:
 @click.command()
 @click.option("--records", default=100_000, show_default=True)
 @click.option("--value-bytes", default=1024, show_default=True)
-@click.option("--nodes", default=5, show_default=True, help="Of the cluster that is restored into.")
-@click.option("--kills", default=0, show_default=True, help="How often each command is killed.")
-@click.option("--turns", default=0, help="How often to measure others' gets and puts, too.")
+@click.option("--nodes", default=5, show_default=True, help="Nodes in the restore target.")
+@click.option("--kills", default=0, show_default=True, help="Times to kill each command.")
+@click.option("--turns", default=0, help="Times to measure other clients' latency during backups.")
 def main(records: int, value_bytes: int, nodes: int, kills: int, turns: int) -> None:
-    """Time backups, restorations, exports and imports."""
+    """Measure how long backups, restores, exports and imports take."""
     trio.run(until_signal, lambda: compare(records, value_bytes, nodes, kills, turns))
 
 

@@ -1,20 +1,21 @@
-"""A Python program that asks a store through its client, in one of several ways.
+"""A load generator that uses a store's Python client, with threads, asyncio or trio.
 
-``client_program.py SYSTEM WAY ADDRESS…`` first puts its records, and prints an empty line. Then it
-carries out each load that it reads from standard input, and prints the result; both are lines of
-JSON. `bench.programs` starts and stops it, also with the packages of another source tree: so it
-uses only what each release has, and nothing from beside it.
+``client_program.py SYSTEM WAY ADDRESS…`` first writes its records and prints an empty line. It then
+reads load descriptions from standard input, runs each load, and prints the result. Descriptions and
+results are lines of JSON.
 
-========= ============================== ================= ===============
-system    threads                        asyncio           trio
-========= ============================== ================= ===============
-store     `dynamo_py.sync`; http: HTTP   `dynamo_py.aio`   `dynamo_py`
-etcd      etcd-sdk-python                aetcd
-valkey    valkey, libvalkey              the same
-========= ============================== ================= ===============
+`bench.programs` starts and stops this program, and may run it with the packages from another source
+tree. The program therefore uses only APIs that exist in every release, and does not import its
+neighbouring modules.
 
-A load keeps ``at_once`` threads or tasks busy, spread over so many ``connections``: clients, each
-with its own.
+    system    threads                        asyncio           trio
+    ========= ============================== ================= ===========
+    store     `dynamo_py.sync`; http: HTTP   `dynamo_py.aio`   `dynamo_py`
+    etcd      etcd-sdk-python                aetcd
+    valkey    valkey, libvalkey              valkey, libvalkey
+
+A load keeps ``concurrency`` threads or tasks busy. They are spread over ``connections`` clients,
+each of which has its own connection.
 """
 
 from __future__ import annotations
@@ -39,50 +40,54 @@ import dynamo_py
 from dynamo_py import aio, sync
 
 RECORDS = 640
-FILLED_AT_ONCE = 16
+FILL_CONCURRENCY = 16
 VALUE = b"abcdefghij" * 10
 REPLICA_MS = 5_000
 PERCENTS = (50, 99)
 
 SEEN: dict[Any, Any] = {}
-"""The last put of each key: the next one passes on its context. For etcd: how many there were."""
+"""The result of each key's last put, which is the context for the next put.
+
+For etcd, the value is the number of puts so far.
+"""
 
 Operations = dict[str, Callable[[str], Any]]
-"""What can be asked of a key, by name: at least a put and a get. Each raises where it fails.
+"""A client's operations by name, including at least ``put`` and ``get``.
 
-A swap is a put on condition that nobody else has written since the last one.
+Each operation takes a key, and raises an exception if it fails. ``swap`` is a compare-and-set: it
+succeeds only if no other client has written the key since the previous swap.
 """
 
 
 class Meter:
-    """Counts operations, and keeps the latencies of those that end after the warm-up."""
+    """Counts operations, and records the latency of each one that finishes after the warm-up."""
 
     def __init__(self, warm_up_s: float, seconds: float) -> None:
         self._seconds = seconds
-        self._begin_s = time.perf_counter() + warm_up_s
-        self.end_s = self._begin_s + seconds
+        self._start_s = time.perf_counter() + warm_up_s
+        self.end_s = self._start_s + seconds
         self._cpu_s: list[float] = []
-        """That of this process after the warm-up, and at the end."""
+        """This process's CPU time at the end of the warm-up and at the end of the load."""
         self._latencies_s: list[float] = []
         self._ended = 0
         self._failures: list[Exception] = []
 
-    def note(self, began_s: float, failure: Exception | None) -> float:
-        """Count an operation that has ended now; returns the time."""
+    def record(self, started_s: float, failure: Exception | None) -> float:
+        """Record an operation that has just finished, and return the current time."""
         now_s = time.perf_counter()
         self._ended += 1
-        if now_s >= (self.end_s if self._cpu_s else self._begin_s) and len(self._cpu_s) < 2:
+        if now_s >= (self.end_s if self._cpu_s else self._start_s) and len(self._cpu_s) < 2:
             self._cpu_s.append(time.process_time())
         if failure is not None:
             self._failures.append(failure)
-        elif self._begin_s <= now_s < self.end_s:
-            self._latencies_s.append(now_s - began_s)
+        elif self._start_s <= now_s < self.end_s:
+            self._latencies_s.append(now_s - started_s)
         return now_s
 
     def result(self) -> dict[str, Any]:
-        """The result of the load, a `bench.peers.loadgen.LoadResult`."""
+        """Return the result of the load, with the fields of `bench.peers.loadgen.LoadResult`."""
         ordered = sorted(self._latencies_s)
-        places = {f"{percent}": (len(ordered) - 1) * percent // 100 for percent in PERCENTS}
+        indexes = {f"{percent}": (len(ordered) - 1) * percent // 100 for percent in PERCENTS}
         return {
             "seconds": self._seconds,
             "operations": len(ordered),
@@ -90,35 +95,35 @@ class Meter:
             "failure": repr(self._failures[0]) if self._failures else "",
             "ended": self._ended,
             "cpu_s": self._cpu_s[-1] - self._cpu_s[0],
-            "percentiles_ms": {name: ordered[i] * 1e3 for name, i in places.items() if ordered},
+            "percentiles_ms": {name: ordered[i] * 1e3 for name, i in indexes.items() if ordered},
         }
 
 
-def keys_of(number: int = 0, at_once: int = 1) -> Iterator[str]:
-    """The keys of one of several threads or tasks, over and over: the others have other keys."""
-    return cycle([f"p{record:09}" for record in range(number, RECORDS, at_once)])
+def keys_of(number: int = 0, concurrency: int = 1) -> Iterator[str]:
+    """Cycle through the keys of thread or task ``number``. No two workers share a key."""
+    return cycle([f"p{record:09}" for record in range(number, RECORDS, concurrency)])
 
 
 def in_threads(
-    clients: Sequence[Operations], operation: str, at_once: int, **times: float
+    clients: Sequence[Operations], operation: str, concurrency: int, **times: float
 ) -> dict[str, Any]:
-    """Carry out a load."""
+    """Run a load in threads, and return its result."""
     meter = Meter(**times)
 
     def loop(number: int) -> None:
-        ask, began_s = clients[number % len(clients)][operation], time.perf_counter()
-        for key in keys_of(number, at_once):
+        ask, started_s = clients[number % len(clients)][operation], time.perf_counter()
+        for key in keys_of(number, concurrency):
             failure = None
             try:
                 ask(key)
             except Exception as error:
                 failure = error
-            began_s = meter.note(began_s, failure)
-            if began_s >= meter.end_s:
+            started_s = meter.record(started_s, failure)
+            if started_s >= meter.end_s:
                 return
 
-    with ThreadPoolExecutor(at_once) as pool:
-        list(pool.map(loop, range(at_once)))
+    with ThreadPoolExecutor(concurrency) as pool:
+        list(pool.map(loop, range(concurrency)))
     return meter.result()
 
 
@@ -126,63 +131,63 @@ async def in_tasks(
     run_all: Callable[..., Awaitable[None]],
     clients: Sequence[Operations],
     operation: str,
-    at_once: int,
+    concurrency: int,
     **times: float,
 ) -> dict[str, Any]:
-    """Carry out a load."""
+    """Run a load in async tasks, and return its result."""
     meter = Meter(**times)
 
     async def loop(number: int) -> None:
-        ask, began_s = clients[number % len(clients)][operation], time.perf_counter()
-        for key in keys_of(number, at_once):
+        ask, started_s = clients[number % len(clients)][operation], time.perf_counter()
+        for key in keys_of(number, concurrency):
             failure = None
             try:
                 await ask(key)
             except Exception as error:
                 failure = error
-            began_s = meter.note(began_s, failure)
-            if began_s >= meter.end_s:
+            started_s = meter.record(started_s, failure)
+            if started_s >= meter.end_s:
                 return
 
-    await run_all(loop, range(at_once))
+    await run_all(loop, range(concurrency))
     return meter.result()
 
 
 async def all_in_trio(task: Callable[[Any], Awaitable[None]], arguments: Sequence[Any]) -> None:
-    """Run a task for each argument, all at the same time."""
+    """Run ``task`` concurrently for each argument, using trio."""
     async with trio.open_nursery() as nursery:
         for argument in arguments:
             nursery.start_soon(task, argument)
 
 
 async def all_in_asyncio(task: Callable[[Any], Awaitable[None]], arguments: Sequence[Any]) -> None:
-    """The same."""
+    """Run ``task`` concurrently for each argument, using asyncio."""
     await asyncio.gather(*map(task, arguments))
 
 
-# --- what each client can do ----------------------------------------------------------------------
+# --- the operations of each client ----------------------------------------------------------------
 
 
 def check(value: object) -> None:
-    """Raise an exception unless a get has returned what was put."""
+    """Raise an exception unless a get returned the value that was written."""
     if value != VALUE:
         raise ValueError(f"a get has returned {value!r}")
 
 
 def check_replicas(replicas: int) -> None:
-    """Raise an exception unless a replica has a write."""
+    """Raise an exception unless at least one Valkey replica acknowledged the write."""
     if not replicas:
         raise TimeoutError("no replica has the write")
 
 
 def host_and_port(addresses: Sequence[str]) -> tuple[str, int]:
-    """The first address."""
+    """Split the first address into its host and port."""
     host, _, port = addresses[0].rpartition(":")
     return host, int(port)
 
 
 def store_in_threads(addresses: Sequence[str]) -> Operations:
-    """Each put and each swap passes on the context of the last one."""
+    """Return the sync client's operations. Puts and swaps pass the previous write's context."""
     store = sync.connect(*addresses)
     bucket, strong = store.bucket("threads"), store.bucket("strong/threads")
 
@@ -201,7 +206,7 @@ def store_in_threads(addresses: Sequence[str]) -> Operations:
 
 
 def store_in_tasks(store: Any, way: str) -> Operations:
-    """The same for the clients with coroutines."""
+    """Return the operations of the store's trio or asyncio client."""
     bucket = store.bucket(way)
 
     async def put(key: str) -> None:
@@ -224,7 +229,7 @@ def store_in_tasks(store: Any, way: str) -> Operations:
 
 
 def _changes(store: Any) -> Operations:
-    """What all clients do by the same calls."""
+    """Return the write operations whose calls look the same in the sync and async clients."""
     changed, counters = store.bucket("changed"), store.bucket("counters")
     return {
         "update": lambda key: changed.update(key, lambda value: VALUE),
@@ -234,7 +239,7 @@ def _changes(store: Any) -> Operations:
 
 
 def store_over_http(addresses: Sequence[str]) -> Operations:
-    """One connection that stays open, to one of the nodes; ``addresses`` are those for HTTP."""
+    """Return operations that use one persistent connection to one of the HTTP ``addresses``."""
     connection = HTTPConnection(choice(addresses))
 
     def ask(method: str, key: str, body: bytes | None = None) -> bytes:
@@ -250,7 +255,7 @@ def store_over_http(addresses: Sequence[str]) -> Operations:
 
 
 def etcd_in_threads(addresses: Sequence[str]) -> Operations:
-    """All threads share one connection, as gRPC has it."""
+    """Return the operations of etcd's sync client. All threads share one gRPC connection."""
     host, port = host_and_port(addresses)
     client = import_module("pyetcd").client(host=host, port=port)
     version, put = client.transactions.version, client.transactions.put
@@ -269,7 +274,7 @@ def etcd_in_threads(addresses: Sequence[str]) -> Operations:
 
 
 async def etcd_in_asyncio(addresses: Sequence[str]) -> Operations:
-    """The same for asyncio."""
+    """Return the operations of etcd's asyncio client."""
     client = import_module("aetcd").Client(*host_and_port(addresses))
 
     async def get(key: str) -> None:
@@ -279,7 +284,7 @@ async def etcd_in_asyncio(addresses: Sequence[str]) -> Operations:
 
 
 def valkey_in_threads(addresses: Sequence[str]) -> Operations:
-    """A put waits until a replica has it."""
+    """Return the operations of Valkey's sync client. A put waits for one replica."""
     host, port = host_and_port(addresses)
     client = import_module("valkey").Valkey(host=host, port=port)
 
@@ -291,7 +296,7 @@ def valkey_in_threads(addresses: Sequence[str]) -> Operations:
 
 
 async def valkey_in_asyncio(addresses: Sequence[str]) -> Operations:
-    """The same for asyncio."""
+    """Return the operations of Valkey's asyncio client. A put waits for one replica."""
     host, port = host_and_port(addresses)
     client = import_module("valkey.asyncio").Valkey(host=host, port=port)
 
@@ -318,7 +323,7 @@ IN_ASYNCIO = {"etcd": etcd_in_asyncio, "valkey": valkey_in_asyncio}
 
 
 def run_in_threads(connect: Callable[[], Operations]) -> None:
-    """Put the records, then carry out each load that is asked for."""
+    """Write the records, and then run each load from standard input in threads."""
     clients, keys = [connect()], [f"p{record:09}" for record in range(RECORDS)]
     for key in keys:
         clients[0]["put"](key)
@@ -331,7 +336,7 @@ def run_in_threads(connect: Callable[[], Operations]) -> None:
 
 
 async def run_in_tasks(system: str, way: str, addresses: Sequence[str]) -> None:
-    """The same with coroutines."""
+    """Write the records, and then run each load from standard input in async tasks."""
     run_all = all_in_trio if way == "trio" else all_in_asyncio
     async with AsyncExitStack() as stack:
 
@@ -347,7 +352,7 @@ async def run_in_tasks(system: str, way: str, addresses: Sequence[str]) -> None:
             for record in waiting:
                 await clients[0]["put"](f"p{record:09}")
 
-        await run_all(fill, range(FILLED_AT_ONCE))
+        await run_all(fill, range(FILL_CONCURRENCY))
         print(flush=True)
         in_thread: Any = trio.to_thread.run_sync if way == "trio" else asyncio.to_thread
         while line := await in_thread(sys.stdin.readline):
@@ -358,7 +363,7 @@ async def run_in_tasks(system: str, way: str, addresses: Sequence[str]) -> None:
 
 
 def main(system: str, way: str, *addresses: str) -> None:
-    """Run as a program."""
+    """The program's entry point."""
     if connect := IN_THREADS.get((system, way)):
         run_in_threads(partial(connect, addresses))
     elif way == "trio":

@@ -1,11 +1,11 @@
-"""`python -m bench.clients`: the clients for threads and asyncio, and HTTP, beside that for trio.
+"""`python -m bench.clients`: compares the sync, asyncio and HTTP clients with the trio client.
 
-All do the same in turns on a temporary cluster of three nodes. What a load gives is divided by what
-trio's gave in the same turn; medians of these ratios are printed.
+The clients take turns running the same loads on a temporary cluster of three nodes. Each result is
+divided by the trio client's result from the same turn, and the medians of these ratios are printed.
 
-``--than ../old`` compares with another source tree instead, such as that of a release: each client
-and its nodes with the same client and nodes from there. Each tree has a cluster, and loads are made
-in turns.
+``--than ../old`` compares with another source tree instead, such as a release. Each tree runs its
+own cluster, the trees take turns, and each client is compared with the same client in the other
+tree.
 """
 
 from __future__ import annotations
@@ -32,24 +32,24 @@ LOADS = {
     **{f"{each}, 64 connections": (each, 64, 64) for each in ("get", "put")},
     "scan of a prefix": ("scan", 1, 1),
 }
-"""An operation, how many at once, and over how many clients."""
+"""Maps each load's name to its operation, its concurrency and its number of clients."""
 WAYS = {
     "trio": tuple(LOADS),
     "threads": tuple(LOADS)[:5],
     "asyncio": tuple(LOADS),
     "http": ("get", "get, 64 connections"),
 }
-"""What each client is asked for."""
+"""The loads that each client runs."""
 WARM_UP_S = 0.05
 
 
 class Cost(NamedTuple):
-    """What one request took, in microseconds."""
+    """The cost of one request, in microseconds."""
 
     cpu_us: float
     client_us: float
     servers_us: float
-    """CPU of the client, and of the nodes; before them both together."""
+    """CPU time of the nodes. ``client_us`` is the client's CPU time, and ``cpu_us`` is the sum."""
     wall_us: float
 
 
@@ -60,10 +60,10 @@ class Tree:
         self._pids = pids
         self.programs: dict[str, Program] = {}
         self.found: defaultdict[tuple[str, str], list[Cost]] = defaultdict(list)
-        """By client and load, one for each turn."""
+        """The cost in each turn, by client and load."""
 
     async def measure(self, way: str, load: str, seconds: float) -> None:
-        """Have the next load made."""
+        """Run one load with the client ``way``, and record its cost per request."""
         before_s = sum(map(cpu_s, self._pids))
         done = await self.programs[way].run(*LOADS[load], warm_up_s=WARM_UP_S, seconds=seconds)
         servers_s = sum(map(cpu_s, self._pids)) - before_s
@@ -111,16 +111,16 @@ async def _compare(turns: int, than: Path | None, ways: Sequence[str], seconds: 
 
 
 @click.command()
-@click.option("--turns", default=10, show_default=True, help="How often each client has its turn.")
+@click.option("--turns", default=10, show_default=True, help="Measurements per client.")
 @click.option(
     "--than",
     type=click.Path(exists=True, resolve_path=True, path_type=Path),
-    help="Another source tree.",
+    help="Another source tree to compare with.",
 )
 @click.option("--client", "ways", type=click.Choice(list(WAYS)), multiple=True, default=list(WAYS))
-@click.option("--seconds", default=0.2, show_default=True, help="For each load.")
+@click.option("--seconds", default=0.2, show_default=True, help="Duration of each load.")
 def main(turns: int, than: Path | None, ways: tuple[str, ...], seconds: float) -> None:
-    """Compare clients with that for trio, or all with those of another tree."""
+    """Compare the clients with the trio client, or with the same clients in another source tree."""
     asked = ways if than else dict.fromkeys(("trio", *ways))
     try:
         trio.run(until_signal, lambda: _compare(turns, than, list(asked), seconds))

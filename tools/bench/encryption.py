@@ -1,7 +1,8 @@
-"""`python -m bench.encryption`: what TLS costs: a cluster with it beside one without, in turns.
+"""`python -m bench.encryption`: measures the cost of TLS.
 
-Both run at the same time, and the same load goes to one after the other. What the encrypted one
-gives is divided by what the other one gave in the same turn; medians of these ratios are printed.
+A cluster with TLS and a cluster without it run side by side, and take turns receiving the same
+load. Each result with TLS is divided by the result without TLS from the same turn, and the medians
+of these ratios are printed.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from dynamo_py.runtime.loop.event_loop import run_alone
 
 
 async def compare(turns: int, in_flight: int, seconds: float, port: int | None) -> None:
-    """Measure, and print a line for each workload."""
+    """Run the benchmark, and print a line for each workload."""
     found: defaultdict[str, list[tuple[ResultRow, ResultRow]]] = defaultdict(list)
     async with (
         temporary_cluster(first_port=port) as plain,
@@ -47,12 +48,12 @@ async def compare(turns: int, in_flight: int, seconds: float, port: int | None) 
 
 
 @click.command()
-@click.option("--turns", default=8, show_default=True, help="How often each cluster has its turn.")
-@click.option("--in-flight", default=64, show_default=True, help="Requests in flight at once.")
-@click.option("--seconds", default=1.2, show_default=True, help="How long each measurement takes.")
-@click.option("--port", type=int, help="Where to look for free ports.")
+@click.option("--turns", default=8, show_default=True, help="Measurements per cluster.")
+@click.option("--in-flight", default=64, show_default=True, help="Number of concurrent requests.")
+@click.option("--seconds", default=1.2, show_default=True, help="Duration of each measurement.")
+@click.option("--port", type=int, help="First port to try.")
 def main(turns: int, in_flight: int, seconds: float, port: int | None) -> None:
-    """Compare a cluster with TLS with one without."""
+    """Compare a cluster that uses TLS with a cluster that does not."""
     run_alone(until_signal, lambda: compare(turns, in_flight, seconds, port))
 
 

@@ -1,11 +1,16 @@
-"""`python -m bench.groups`: what one large group costs the others, while it is repaired and copied.
+"""`python -m bench.groups`: measures how one large group of sorted keys affects other clients.
 
-A cluster of three nodes gets one group. Then one node is frozen, some records of the group change,
-and the node goes on: no hint is kept for it, so it must find out what it lacks. Afterwards other
-nodes join, until one of them holds the group. Meanwhile clients read and write other keys, at the
-same pace as before. At the end the newest records are read, also when many were just written.
+A group is a set of keys in a sorted bucket that share a prefix and are stored together. The
+benchmark has these steps:
 
-Then one node is killed, the first records of another group are deleted, and the next ones read.
+1. Write one large group to a cluster of three nodes.
+2. Freeze a node, change some of the group's records, and resume the node. No hints are kept for it,
+   so it must find the missed writes itself.
+3. Add nodes until a new node holds the group.
+4. Read the group's newest records, before and after writing many more.
+5. Kill a node, delete the first records of another group, and read the records that follow them.
+
+During the first three steps, other clients read and write unrelated keys at a constant rate.
 """
 
 from __future__ import annotations
@@ -30,12 +35,12 @@ from dynamo_py.runtime.loop.event_loop import run_alone
 
 FROZEN = 3
 GROUP = "sorted/bench"
-PUTS = 500
-"""Records of one call of `overwrite_many`."""
+BATCH_RECORDS = 500
+"""Number of records per call to `overwrite_many`."""
 OTHERS = 8
-"""Clients of other keys."""
+"""Number of clients that use keys outside the group."""
 PAUSE_S = 0.02
-"""How long each of them waits between two requests."""
+"""Mean pause between two requests from one of the other clients."""
 BEFORE_S = 15.0
 REPAIRED_S = 300.0
 JOINED_S = 1800.0
@@ -47,7 +52,7 @@ GROUP_PREFIX = "one/"
 
 
 class Others:
-    """Clients of other keys, and how long their requests take."""
+    """Clients that use keys outside the group, and the latencies of their requests."""
 
     def __init__(self, bucket: Bucket) -> None:
         self._bucket = bucket
@@ -55,11 +60,11 @@ class Others:
         self._since_s = -math.inf
 
     async def run(self, seed: int) -> None:
-        """Get and put until cancelled."""
+        """Send random gets and puts until cancelled."""
         generator = random.Random(seed)
         while True:
             await trio.sleep(generator.uniform(0, 2 * PAUSE_S))
-            key, began_s = f"key{generator.randrange(1000)}", trio.current_time()
+            key, started_s = f"key{generator.randrange(1000)}", trio.current_time()
             try:
                 if generator.random() < 0.5:
                     await self._bucket.get(key)
@@ -67,13 +72,13 @@ class Others:
                     await self._bucket.overwrite(key, bytes(100))
             except DynamoError as error:
                 click.echo(f"a request of the others failed: {error.message}")
-            if began_s >= self._since_s:
-                self._latencies_s.append(trio.current_time() - began_s)
+            if started_s >= self._since_s:
+                self._latencies_s.append(trio.current_time() - started_s)
 
     def p99_ms(self) -> float:
-        """Of the requests that have begun since the last call.
+        """Return the p99 latency of the requests that started since the previous call.
 
-        Others may have waited for a node that was frozen.
+        Earlier requests are excluded because they may have waited for a frozen node.
         """
         latencies_s, self._latencies_s = sorted(self._latencies_s), []
         self._since_s = trio.current_time()
@@ -85,15 +90,15 @@ def key_of(number: int) -> str:
 
 
 async def fill(store: Store, records: int, *, first: int = 0) -> None:
-    """Put the group, or the records from ``first`` on."""
+    """Write ``records`` records to the group, starting with the number ``first``."""
     bucket, end = store.bucket(GROUP), first + records
-    for begin in range(first, end, PUTS):
-        numbers = range(begin, min(begin + PUTS, end))
+    for start in range(first, end, BATCH_RECORDS):
+        numbers = range(start, min(start + BATCH_RECORDS, end))
         await bucket.overwrite_many({key_of(each): bytes(100) for each in numbers}, timeout=60)
 
 
 def memory_mb(cluster: DevCluster) -> float:
-    """Of the node that has most."""
+    """Return the largest anonymous memory usage of any node."""
     pids = [cluster.pid(node.number) for node in cluster.nodes]
     found = [used(pid) for pid in pids if pid is not None]
     return max(each.anonymous_bytes for each in found if each) / 1e6
@@ -102,36 +107,36 @@ def memory_mb(cluster: DevCluster) -> float:
 async def measured(
     what: str, work: Callable[[], Awaitable[None]], others: Others, cluster: DevCluster
 ) -> None:
-    """Carry out ``work``, and print how long it took, and how the others fared."""
+    """Run ``work``, and print its duration, the other clients' p99 latency and the peak memory."""
     others.p99_ms()
-    began_s, most_mb = trio.current_time(), memory_mb(cluster)
+    started_s, peak_mb = trio.current_time(), memory_mb(cluster)
     async with background() as nursery:
 
         async def watch() -> None:
-            nonlocal most_mb
+            nonlocal peak_mb
             while True:
-                most_mb = max(most_mb, memory_mb(cluster))
+                peak_mb = max(peak_mb, memory_mb(cluster))
                 await trio.sleep(0.5)
 
         nursery.start_soon(watch)
         await work()
-    took_s = trio.current_time() - began_s
-    click.echo(f"{what}: {took_s:.1f} s, others' p99 {others.p99_ms():.1f} ms, {most_mb:.0f} MB")
+    took_s = trio.current_time() - started_s
+    click.echo(f"{what}: {took_s:.1f} s, others' p99 {others.p99_ms():.1f} ms, {peak_mb:.0f} MB")
 
 
 async def study(records: int, changed: int, written: int, deleted: int, joins: bool) -> None:
-    """Measure, and print a line for each part."""
+    """Run the benchmark, and print a line for each step."""
     async with temporary_cluster() as cluster, connect(*cluster.addresses) as store:
         if records:
             await study_large(cluster, store, records, changed, written, joins)
         if deleted:
-            await read_behind_deleted(cluster, store, deleted)
+            await read_after_deleted(cluster, store, deleted)
 
 
 async def study_large(
     cluster: DevCluster, store: Store, records: int, changed: int, written: int, joins: bool
 ) -> None:
-    """Print what a large group costs the others."""
+    """Print how writing, repairing and moving a large group affect the other clients."""
     async with background() as nursery:
         others = Others(store.bucket("others"))
         for number in range(OTHERS):
@@ -183,21 +188,21 @@ async def study_large(
 
 
 async def holders(store: Store) -> list[str]:
-    """The nodes that hold the group."""
+    """Return the names of the nodes that hold the group."""
     return (await store.admin.explain(GROUP, key_of(0))).primaries
 
 
 async def read_newest(bucket: Bucket, records: int, which: str) -> None:
-    """Print how long the newest records of the group take, and a get, in turns."""
+    """Print the latency of reading the group's newest records, and of a single get."""
     newest = [key_of(number) for number in range(records - 1, records - PAGE - 1, -1)]
     scans_s, gets_s = [], []
     for _ in range(TURNS):
-        began_s = trio.current_time()
+        started_s = trio.current_time()
         page = bucket.scan(GROUP_PREFIX, reverse=True, limit=PAGE, values=True)
         assert [found.key async for found in page] == newest
         scanned_s = trio.current_time()
         await bucket.get(newest[0])
-        scans_s.append(scanned_s - began_s)
+        scans_s.append(scanned_s - started_s)
         gets_s.append(trio.current_time() - scanned_s)
     click.echo(
         f"the newest {PAGE} {which}: {median(scans_s) * 1000:.1f} ms,"
@@ -206,7 +211,7 @@ async def read_newest(bucket: Bucket, records: int, which: str) -> None:
 
 
 async def wait_down(cluster: DevCluster, store: Store) -> None:
-    """Wait until others take the node for down, and send it nothing more."""
+    """Wait until the cluster marks the failed node as down and stops sending to it."""
     name = cluster.node(FROZEN).name
 
     async def is_noticed() -> bool:
@@ -216,20 +221,20 @@ async def wait_down(cluster: DevCluster, store: Store) -> None:
     await wait_until(is_noticed, f"{name} is not seen to be down", within_s=DOWN_S)
 
 
-async def read_behind_deleted(cluster: DevCluster, store: Store, deleted: int) -> None:
-    """Print how long the first records behind deleted ones take, while one node is down."""
+async def read_after_deleted(cluster: DevCluster, store: Store, deleted: int) -> None:
+    """Print the latency of a scan that must skip many deleted records while a node is down."""
     bucket = store.bucket(GROUP)
     keys = [f"two/{number:09}" for number in range(deleted + PAGE)]
-    for first in range(0, len(keys), PUTS):
-        await bucket.overwrite_many(dict.fromkeys(keys[first : first + PUTS], bytes(100)))
+    for first in range(0, len(keys), BATCH_RECORDS):
+        await bucket.overwrite_many(dict.fromkeys(keys[first : first + BATCH_RECORDS], bytes(100)))
     await cluster.kill(FROZEN)
     await wait_down(cluster, store)
     await bucket.delete_many(keys[:deleted], timeout=600)
     took_s = []
     for _ in range(READS):
-        began_s = trio.current_time()
+        started_s = trio.current_time()
         assert [key async for key in bucket.scan("two/", limit=PAGE)] == keys[deleted:]
-        took_s.append(trio.current_time() - began_s)
+        took_s.append(trio.current_time() - started_s)
     click.echo(
         f"the first {PAGE} behind {deleted} deleted records: {median(took_s) * 1000:.0f} ms,"
         f" at best {min(took_s) * 1000:.0f} ms"
@@ -237,13 +242,13 @@ async def read_behind_deleted(cluster: DevCluster, store: Store, deleted: int) -
 
 
 @click.command()
-@click.option("--records", default=100_000, show_default=True, help="How many the group has.")
-@click.option("--changed", default=100, show_default=True, help="How many differ.")
-@click.option("--written", default=50_000, show_default=True, help="How many are added at the end.")
-@click.option("--deleted", default=10_000, show_default=True, help="How many are deleted.")
-@click.option("--join", is_flag=True, help="Have a node join afterwards.")
+@click.option("--records", default=100_000, show_default=True, help="Records in the group.")
+@click.option("--changed", default=100, show_default=True, help="Records that need repair.")
+@click.option("--written", default=50_000, show_default=True, help="Records to add at the end.")
+@click.option("--deleted", default=10_000, show_default=True, help="Records to delete.")
+@click.option("--join", is_flag=True, help="Also add nodes until a new node holds the group.")
 def main(records: int, changed: int, written: int, deleted: int, join: bool) -> None:
-    """Measure what a large group costs the clients of other keys."""
+    """Measure how a large group of sorted keys affects clients that use other keys."""
     run_alone(until_signal, lambda: study(records, changed, written, deleted, join))
 
 

@@ -1,4 +1,4 @@
-"""Runs Python programs that use a store (`bench.client_program`), each in a process of its own."""
+"""Runs the Python load generator (`bench.client_program`) in separate processes."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from dyn_cli.dev.cluster import python_path
 from dyn_cli.framework.failures import Failed, TimedOut
 
 READY_S = 30.0
-"""How long a program may take to start and to put its records."""
+"""Maximum time for a program to start and write its records."""
 LAST_ANSWERS_S = 15.0
 ENDED_S = 10.0
 
 
 class Program:
-    """A running program."""
+    """A running `bench.client_program` process."""
 
     def __init__(self, name: str, process: trio.Process) -> None:
         self._name = name
@@ -33,22 +33,25 @@ class Program:
     async def run(
         self,
         operation: str,
-        at_once: int = 1,
+        concurrency: int = 1,
         connections: int = 1,
         *,
         warm_up_s: float,
         seconds: float,
     ) -> LoadResult:
-        """Have it carry out a load; raises `Failed` where it ends, and `TimedOut`."""
+        """Run a load in the program, and return the result.
+
+        Raises `Failed` if the program exits, and `TimedOut` if it does not reply in time.
+        """
         assert self._process.stdin is not None
-        load = {"operation": operation, "at_once": at_once, "connections": connections}
+        load = {"operation": operation, "concurrency": concurrency, "connections": connections}
         text = json.dumps({**load, "warm_up_s": warm_up_s, "seconds": seconds})
         await self._process.stdin.send_all(f"{text}\n".encode())
         line = await self.line(warm_up_s + seconds + LAST_ANSWERS_S)
         return msgspec.json.decode(line, type=LoadResult)
 
     async def line(self, within_s: float) -> bytes:
-        """The next line that it prints."""
+        """Return the next line of the program's output."""
         assert self._process.stdout is not None
         with trio.move_on_after(within_s):
             while b"\n" not in self._unread:
@@ -65,7 +68,11 @@ class Program:
 async def running(
     system: str, way: str, addresses: Sequence[str], source: Path | None = None
 ) -> AsyncIterator[Program]:
-    """Runs a program, its records put, while the body runs; with packages of ``source``, if any."""
+    """Run a client program for the duration of the block, which starts once its records are
+    written.
+
+    If ``source`` is given, the program imports its packages from that source tree.
+    """
     program = str(Path(__file__).with_name("client_program.py"))
     command = [sys.executable, "-P", program, system, way, *addresses]
     if source:

@@ -1,4 +1,4 @@
-"""What two ways to do the same cost beside each other, measured in turns."""
+"""Compares the cost of two alternatives that were measured alternately under the same load."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from dyn_cli.bench.results import FIGURES, ResultRow
 
 
 def ratios(name: str, pairs: Sequence[tuple[ResultRow, ResultRow]]) -> str:
-    """A line with the medians of the second rows' figures divided by the first ones'."""
+    """Format the median ratios of CPU time and throughput, second row to first, over all pairs."""
 
     def times(figure: Callable[[ResultRow], float]) -> str:
         return f"{median(figure(after) / figure(before) for before, after in pairs):.2f}"
@@ -22,10 +22,10 @@ def ratios(name: str, pairs: Sequence[tuple[ResultRow, ResultRow]]) -> str:
 
 
 def _client_us(row: ResultRow) -> float:
-    """The client's CPU for an operation."""
+    """Return the client's CPU time per operation."""
     return FIGURES["client µs"][0](row) or 0.0
 
 
 def _servers_us(row: ResultRow) -> float:
-    """The servers' CPU for an operation."""
+    """Return the servers' CPU time per operation."""
     return FIGURES["servers µs"][0](row) or 0.0

@@ -1,7 +1,8 @@
 """`make bench`: measures a standard set of loads on a temporary cluster of three nodes.
 
-N = 3, W = R = 2; each put is acknowledged after fdatasync on two replicas. All processes share
-this machine's cores, so CPU per operation is the figure that carries over to other machines.
+The cluster uses N = 3 and W = R = 2, so each put is acknowledged after fdatasync on two replicas.
+All processes share this machine's cores, so CPU time per operation is the result that best predicts
+performance on other machines.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ WARM_UP_S = 0.5
 
 
 def standard_set() -> list[LoadPlan]:
-    """The loads of one turn."""
+    """Return the loads that make up one turn."""
     put, get = (partial(LoadPlan, workload=WORKLOADS[name]) for name in ("put", "get"))
     plans = [each(in_flight=in_flight) for in_flight in (1, 16, 64, 256) for each in (put, get)]
     plans += [each(is_separate=True) for each in (put, get)]
@@ -45,10 +46,10 @@ def standard_set() -> list[LoadPlan]:
     type=click.Path(dir_okay=False, path_type=Path),
     default=Path("build/bench/results.json"),
     show_default=True,
-    help="Where the document with all figures is written.",
+    help="JSON file for the full results.",
 )
 def main(seconds: float, turns: int, output: Path) -> None:
-    """Measure the standard set on three nodes of this machine."""
+    """Run the standard set of loads on three local nodes."""
     rows = run_alone(until_signal, lambda: _measure(seconds, turns))
     show(rows)
     output.parent.mkdir(parents=True, exist_ok=True)

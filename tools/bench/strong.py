@@ -1,7 +1,7 @@
-"""`python -m bench.strong`: puts and gets of a strong bucket beside those of an ordinary one.
+"""`python -m bench.strong`: compares puts and gets in a strong bucket and an ordinary bucket.
 
-Both buckets are in one cluster of three nodes, and the same load goes to one after the other. Then
-many clients change one strong key, beside one that puts alone.
+Both buckets are in the same cluster of three nodes, and take turns receiving the same load. The
+benchmark then compares many clients that update one strong key with a single client that puts.
 """
 
 from __future__ import annotations
@@ -27,25 +27,25 @@ from dynamo_py.runtime.loop.event_loop import run_alone
 
 BUCKETS = ("bench", "strong/bench")
 CLIENTS = 16
-"""So many change one key."""
+"""Number of clients that update the same key concurrently."""
 
 
 async def per_second(call: Callable[[], Awaitable[object]], clients: int, seconds: float) -> float:
-    """How many calls end in a second, each of so many clients making one after the other."""
-    calls, began_s = 0, trio.current_time()
+    """Return the calls completed per second when ``clients`` tasks each run ``call`` in a loop."""
+    calls, started_s = 0, trio.current_time()
 
     async def call_in_turn() -> None:
         nonlocal calls
-        while trio.current_time() < began_s + seconds:
+        while trio.current_time() < started_s + seconds:
             await call()
             calls += 1
 
     await in_parallel(call_in_turn, clients)
-    return calls / (trio.current_time() - began_s)
+    return calls / (trio.current_time() - started_s)
 
 
 async def compare_one_key(store: Store, turns: int, seconds: float) -> None:
-    """Print the changes that many clients make to one key, by the puts of one."""
+    """Print the update rate of many clients on one key, relative to a single client's put rate."""
     bucket = store.bucket("strong/one", codec="json")
     changes: dict[str, Callable[[], Awaitable[object]]] = {
         "update": lambda: bucket.update("value", lambda number: (number or 0) + 1),
@@ -60,7 +60,7 @@ async def compare_one_key(store: Store, turns: int, seconds: float) -> None:
 
 
 async def compare(turns: int, in_flight: int, seconds: float) -> None:
-    """Measure, and print a line for each workload."""
+    """Run the benchmark, and print a line for each workload."""
     found: defaultdict[str, list[tuple[ResultRow, ResultRow]]] = defaultdict(list)
     async with temporary_cluster() as cluster:
         for turn in range(1, turns + 1):
@@ -86,9 +86,9 @@ async def compare(turns: int, in_flight: int, seconds: float) -> None:
 
 
 @click.command()
-@click.option("--turns", default=8, show_default=True, help="How often each bucket has its turn.")
-@click.option("--in-flight", default=64, show_default=True, help="Requests in flight at once.")
-@click.option("--seconds", default=1.2, show_default=True, help="How long each measurement takes.")
+@click.option("--turns", default=8, show_default=True, help="Measurements per bucket.")
+@click.option("--in-flight", default=64, show_default=True, help="Number of concurrent requests.")
+@click.option("--seconds", default=1.2, show_default=True, help="Duration of each measurement.")
 def main(turns: int, in_flight: int, seconds: float) -> None:
     """Compare a strong bucket with an ordinary one."""
     run_alone(until_signal, lambda: compare(turns, in_flight, seconds))

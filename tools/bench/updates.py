@@ -33,14 +33,14 @@ START_S = 120
 
 @dataclass(frozen=True)
 class Job:
-    """The share of one process."""
+    """The work for one process."""
 
     addresses: Sequence[str]
     bucket: str
     key: str
     updates: int
     start: Barrier
-    """Lets all processes start together."""
+    """A barrier that makes all processes start together."""
 
 
 class Tally:
@@ -54,23 +54,23 @@ class Tally:
         self._started_s = time.monotonic()
 
     def increment(self, number: int | None) -> int:
-        """The function given to `update`."""
+        """Count an attempt, and add 1. This is the function that is passed to `update`."""
         with self._lock:
             self._attempts += 1
         return (number or 0) + 1
 
     def succeeded(self) -> None:
-        """Count an update that has returned."""
+        """Count a successful update."""
         with self._lock:
             self._succeeded += 1
 
     def result(self) -> Result:
-        """Stop the clock."""
+        """Return the counts and the elapsed time."""
         return self._succeeded, self._attempts, time.monotonic() - self._started_s
 
 
 Result = tuple[int, int, float]
-"""Successful updates, attempts and seconds."""
+"""The number of successful updates, the number of attempts, and the elapsed seconds."""
 
 
 async def _update(store: Any, job: Job, tally: Tally) -> None:
@@ -135,7 +135,7 @@ def _in_threads(job: Job, count: int) -> Result:
 def measure(
     addresses: Sequence[str], processes: int, updates: int, ways: Sequence[Callable[[Job], Result]]
 ) -> None:
-    """Print a line for each bucket and each way to run ``updates`` in ``processes``."""
+    """Spread ``updates`` over ``processes``, and print a line per bucket and concurrency model."""
     context, share = multiprocessing.get_context("spawn"), updates // processes
     with (
         context.Manager() as manager,

@@ -1,1 +1,1 @@
-"""Programs that check promises on real nodes, and the search for planted bugs."""
+"""Long-running checks of the store's guarantees, fuzzers, and the search for planted bugs."""

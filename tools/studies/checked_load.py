@@ -1,8 +1,8 @@
-"""Clients that read, modify and put without a pause, and a check of every answer they got.
+"""Clients that continuously read, modify and write keys, and a check of every response.
 
-Each client has keys that no other one writes, and some keys are shared. Every value is put only
-once, so the simulator's checkers can tell whether a read missed an acknowledged write, and
-whether one is lost in the end.
+Each client has its own keys, and some keys are shared by all clients. Every written value is
+unique, so the simulator's checkers can detect a read that missed an acknowledged write, and a write
+that is missing at the end.
 """
 
 from __future__ import annotations
@@ -21,30 +21,30 @@ from dynamo_py.testing.workloads.history_workload import HistoryWorkload, writes
 from dynamo_py.testing.workloads.workload import Client
 
 SHARED_PROBABILITY = 0.2
-"""How often a client turns to a shared key."""
+"""Probability that a client chooses a shared key instead of one of its own."""
 FINAL_S = 20.0
 FINAL_IN_FLIGHT = 16
 
 
 @dataclass(frozen=True, slots=True)
 class Size:
-    """How many clients there are, and how much each does."""
+    """The size of a load: the number of clients and keys, and the clients' pace."""
 
     clients: int = 64
     own_keys: int = 32
-    """Few writes on many keys: the time of the checkers grows with the square of them."""
+    """Keys per client. Many keys keep checking fast, which is quadratic in the writes per key."""
     shared_keys: int = 128
     think_s: float = 0.5
-    """The mean pause of a client between two steps."""
+    """A client's mean pause between two steps."""
 
 
 @asynccontextmanager
 async def stepping(
     clients: Iterable[Client], step: Callable[[Client], Awaitable[None]], *, think_s: float
 ) -> AsyncIterator[None]:
-    """Have each client take one step after the other while the body runs.
+    """Call ``step`` repeatedly for each client for the duration of the block.
 
-    They complete the steps that they have begun.
+    On exit, wait for the steps that are in progress to complete.
     """
     stopping, stopped = trio.Event(), trio.Event()
 
@@ -68,10 +68,10 @@ async def stepping(
 
 
 class CheckedLoad(HistoryWorkload):
-    """Gets, each followed by a put that replaces what was found."""
+    """A workload in which each get is followed by a put that replaces the values that it read."""
 
     def __init__(self, size: Size, name: str = "checked") -> None:
-        """``name`` is also the bucket's."""
+        """``name`` is also used as the name of the bucket."""
         self.size = size
         self._shared = [f"shared-{number}" for number in range(size.shared_keys)]
         self._own = {
@@ -84,7 +84,7 @@ class CheckedLoad(HistoryWorkload):
 
     @asynccontextmanager
     async def running(self, store: Store) -> AsyncIterator[None]:
-        """Run the clients while the body runs; they complete the steps that they have begun."""
+        """Run the clients for the duration of the block, and let them finish their last steps."""
         clients = [
             Client(f"client-{number}", store, random.Random(number), trio.current_time)
             for number in range(self.size.clients)
@@ -93,7 +93,7 @@ class CheckedLoad(HistoryWorkload):
             yield
 
     async def step(self, client: Client) -> None:
-        """One get and one put."""
+        """Read a random key, and replace its value."""
         is_shared = client.random.random() < SHARED_PROBABILITY
         key = client.random.choice(self._shared if is_shared else self._own[client.name])
         found = await self.get(client, key)
@@ -102,14 +102,14 @@ class CheckedLoad(HistoryWorkload):
 
     @property
     def failed(self) -> int:
-        """Operations that were not acknowledged."""
+        """The number of operations that were not acknowledged."""
         done = self.statistics
         return done.unknown + done.not_applied
 
     async def find_violations(self, store: Store) -> list[str]:
-        """Read all keys from all replicas; returns a line for each lost or missed write.
+        """Read all keys from all replicas, and return a line for each lost or missed write.
 
-        Raises `DynamoError` where a key cannot be read.
+        Raises `DynamoError` if a key cannot be read.
         """
         bucket, waiting = store.bucket(self.name), iter(self.keys)
 

@@ -1,4 +1,4 @@
-"""Runs generated files and a fuzzer against a reader of `dyn-cli import`, without a cluster."""
+"""Tests a file reader of `dyn-cli import` with generated files and a fuzzer, without a cluster."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ CORPUS_FILES = 200
 
 
 class Violation(Exception):
-    """A row is lost, changed or read differently after resuming."""
+    """Raised if a row is lost, changed, or read differently after resuming."""
 
 
 class Checks(NamedTuple):
@@ -34,10 +34,10 @@ class Checks(NamedTuple):
 
     suffix: str
     check_generated: Callable[[Path, int], None]
-    """Writes the file of a seed, and compares its rows with those that it was made from."""
+    """Writes the file for a seed, and compares the imported rows with the generated rows."""
     fuzz_input: Callable[[Random], bytes]
     check_input: Callable[[Path, bytes], None]
-    """Writes an input of the fuzzer, and checks the rules that hold for every file."""
+    """Writes a fuzzer input to a file, and checks the rules that must hold for any file."""
     input_bytes_max: int
 
 
@@ -54,7 +54,7 @@ class FileTally:
         self._inputs += 1
         try:
             check()
-        except Exception as error:  # A crash is a result of the study.
+        except Exception as error:  # Count a crash as a finding, and continue.
             self._unaccounted += isinstance(error, Violation)
             self._crashes += not isinstance(error, Violation)
             if self._unaccounted + self._crashes <= SAVED_MAX:

@@ -1,7 +1,7 @@
-"""Clients that send gets or puts as fast as they are answered, or at a rate whatever comes back.
+"""Clients that flood nodes with gets or puts, in a closed loop or at a fixed rate.
 
-They have no tasks: the event loop of the nodes that they ask calls `Flood.step` again and again
-(`studies.overload`). So what they use can be told from what the nodes use.
+The clients have no tasks of their own. Instead, the nodes' event loop calls `Flood.step` in each
+iteration (see `studies.overload`), so that the clients' CPU time can be separated from the nodes'.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ from dynamo_py.wire.messages import Failure, Message
 
 CONNECTIONS = 32
 IN_FLIGHT = 16
-"""Requests in flight on each connection, where no rate is given."""
+"""Number of requests in flight per connection if no rate is given."""
 WAIT_S = 1.0
-"""After this time a client gives up."""
+"""The clients' timeout for each request."""
 KEYS = 10_000
 VALUE = bytes(100)
 READ_BYTES = 256 * 1024
@@ -35,7 +35,10 @@ ANSWERS = (NUMBERS[Fetched], NUMBERS[Stored])
 
 
 def request_of(workload: str, flood: bytes, number: int) -> Message:
-    """A get of one of `KEYS` keys, or a put of a new one: ``flood`` differs for each `Flood`."""
+    """Return a get for one of `KEYS` keys, or a put for a new key.
+
+    ``flood`` is the unique ID of the `Flood` that sends the request.
+    """
     if workload == "get":
         return Get(b"flood\0%d" % (number % KEYS), Quorum(), 0)
     write_id = flood + number.to_bytes(8, "big")
@@ -57,20 +60,24 @@ class _Connection:
         self.unsent = bytearray()
 
     def send(self) -> None:
-        """Send what the other side takes; a client's requests wait here as well."""
+        """Send as much as the socket accepts. The rest stays queued, as in a real client."""
         if self.unsent:
             with suppress(BlockingIOError):
                 del self.unsent[: self.socket.send(self.unsent)]
 
     def receive(self) -> list[Frame]:
-        """The answers that have arrived."""
+        """Return the responses that have arrived."""
         if data := self.socket.recv(READ_BYTES):
             return self._decoder.feed(data)
         raise Failed("the node has closed a connection")
 
 
 class Flood:
-    """Requests over several connections. Without a ``rate`` one follows each answer."""
+    """Sends requests over several connections.
+
+    With a ``rate``, requests are sent at that rate regardless of the responses. Otherwise, each
+    response triggers the next request.
+    """
 
     def __init__(
         self,
@@ -79,7 +86,10 @@ class Flood:
         now_s: Callable[[], float],
         rate: float | None = None,
     ) -> None:
-        """Connect to all nodes in turn; they have to answer meanwhile, so call this in a thread."""
+        """Open the connections, spread evenly over the nodes.
+
+        Call this in a thread, because it blocks until the nodes have answered the handshakes.
+        """
         self._connections = [
             _Connection(addresses[number % len(addresses)], now_s) for number in range(CONNECTIONS)
         ]
@@ -89,19 +99,19 @@ class Flood:
         self._selector = selectors.DefaultSelector()
         for connection in self._connections:
             self._selector.register(connection.socket, selectors.EVENT_READ, connection)
-        self._began_s: list[float] = [0.0]  # By request id, which begins with 1.
+        self._started_s: list[float] = [0.0]  # Indexed by request ID, which starts at 1.
         self._first_s = now_s()
         self.counts_from_s = math.inf
-        """Only what is answered after this moment counts."""
+        """Responses are only counted from this time on."""
         self.in_time = self.late = self.refused = 0
-        """Requests that were answered before their client gave up, after that, and by an error."""
+        """Counts of responses within the timeout, responses after the timeout, and errors."""
 
     def step(self, now_s: float) -> None:
-        """Send what is due, and take the answers that have arrived."""
+        """Send the requests that are due, and process the responses that have arrived."""
         due = CONNECTIONS * IN_FLIGHT
         if self._rate is not None:
             due = int((now_s - self._first_s) * self._rate)
-        for number in range(len(self._began_s) - 1, due):
+        for number in range(len(self._started_s) - 1, due):
             self._queue(self._connections[number % CONNECTIONS], now_s)
         for key, _ in self._selector.select(0):
             for frame in key.data.receive():
@@ -119,8 +129,8 @@ class Flood:
             connection.socket.close()
 
     def _queue(self, connection: _Connection, now_s: float) -> None:
-        request_id = len(self._began_s)
-        self._began_s.append(now_s)
+        request_id = len(self._started_s)
+        self._started_s.append(now_s)
         number, body = encode_body(request_of(self._workload, self._id, request_id))
         wait_ms, sent_ms = int(WAIT_S * 1000), moment_ms(now_s)
         connection.unsent += encode_frame(
@@ -130,7 +140,7 @@ class Flood:
     def _count(self, frame: Frame, now_s: float) -> None:
         if frame.number not in ANSWERS:
             self.refused += 1 + len(frame.other_ids)
-        elif now_s - self._began_s[frame.request_id] <= WAIT_S:
+        elif now_s - self._started_s[frame.request_id] <= WAIT_S:
             self.in_time += 1
         else:
             self.late += 1

@@ -1,8 +1,9 @@
 """`python -m studies.interruptions`: kills restores and imports, and checks what they report.
 
-Each round starts a command on three real nodes and kills it with SIGKILL at a random moment. Then
-the bucket is dropped, other clients write to it, or the progress notes are removed, and the command
-runs again. A round fails if that run exits with 0 although the bucket is not as it should be.
+Each round starts a command on three real nodes and kills it with SIGKILL at a random moment. The
+study then drops the bucket, writes to it as another client, or deletes the command's progress
+files, and runs the command again. A round fails if the second run exits with 0 although the bucket
+has the wrong contents.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ FOREIGN_KEYS = 50
 
 
 class Study:
-    """A cluster, a backup and an export of one bucket, and the rounds on them."""
+    """Runs the rounds on a cluster, using a backup and an export of one bucket."""
 
     def __init__(self, store: Store, addresses: Sequence[str], folder: Path, keys: int) -> None:
         self._store = store
@@ -66,9 +67,9 @@ class Study:
     def duration_s(self, command: Sequence[str]) -> float:
         """Return how long a command takes on an empty bucket."""
         self._store.admin.drop_bucket(BUCKET)
-        began_s = time.monotonic()
+        started_s = time.monotonic()
         self._start(command).wait()
-        return time.monotonic() - began_s
+        return time.monotonic() - started_s
 
     def round(
         self, command: Sequence[str], kill_s: float, event: str, chance: random.Random
@@ -91,7 +92,7 @@ class Study:
     def _disturb(
         self, command: Sequence[str], event: str, chance: random.Random
     ) -> dict[str, bytes]:
-        """Make ``event`` happen, and return the foreign values that the command has to keep."""
+        """Cause ``event``, and return the other clients' values that the command must preserve."""
         if event == "drop":
             self._store.admin.drop_bucket(BUCKET)
         elif event == "notes removed":
@@ -128,7 +129,7 @@ def run_rounds(addresses: Sequence[str], keys: int, kills: int, seed: int) -> bo
 
 @click.command()
 @click.option("--keys", default=12_000, show_default=True)
-@click.option("--kills", default=20, show_default=True, help="For each of the two commands.")
+@click.option("--kills", default=20, show_default=True, help="Number of kills per command.")
 @click.option("--seed", default=1, show_default=True)
 def main(keys: int, kills: int, seed: int) -> None:
     """Kill restores and imports at random moments, and check the next run."""

@@ -30,7 +30,7 @@ SHAPES = ("lines", "consecutive", "pretty", "compact array", "array of lines", "
 ENCODINGS = ("utf-8",) * 5 + ("utf-8-sig", "utf-16", "utf-16-be", "utf-32")
 INPUT_BYTES_MAX = 8192
 RESUMES = 3
-"""Number of rows at which each file is resumed."""
+"""Number of positions in each file at which resuming is tested."""
 _NAMES = ("value", "text", "key", "a.b", "$ref", "S", "Items", 'q"', "é", "", "}", "n:1", "kids")
 _STRINGS = ("", "Zoë 😀", '"', "\\", "a\nb", "},{", '{"_id":1}', "]", "{", "NaN", "\u2028", "7")
 _NUMBERS = ("0", "-7", "9223372036854775807", "1.250", "0.1", "1E+400", "-2.5e-7", "1." + "3" * 37)
@@ -41,18 +41,18 @@ _BETWEEN = re.compile(rb"(?:[ \t\r\n,\[\]\x1e]|\xef\xbb\xbf)*")
 
 
 class Generated(NamedTuple):
-    """A file and the rows that it was made from."""
+    """A generated file, and the rows that it was generated from."""
 
     text: str
     rows: dict[str, Any]
-    """By key."""
+    """The generated rows, by key."""
     damaged: set[str]
     """The keys of the rows that are damaged or cut off."""
     is_incomplete: bool
     is_exact: bool
-    """Whether the damage leaves no doubt about where each row starts."""
+    """Whether the start of each row is still unambiguous despite the damage."""
     unwrap: Any
-    """The annotations in the rows."""
+    """The kind of type annotations in the rows: ``none``, ``mongodb`` or ``dynamodb``."""
 
 
 def _value(random: Random, depth: int) -> Any:
@@ -71,13 +71,19 @@ def _value(random: Random, depth: int) -> Any:
 
 
 def _object(random: Random, key: str, depth: int) -> dict[str, Any]:
-    """Inner objects have a key too, so that they are stored if they are mistaken for rows."""
+    """Return a random object with the ID ``key``.
+
+    Nested objects also get an ID, so that a reader that mistakes one for a row would store it.
+    """
     names = random.sample(_NAMES, random.randrange(4))
     return {"_id": key} | {name: _value(random, depth) for name in names}
 
 
 def _annotated(value: Any, unwrap: str) -> Any:
-    """Return ``value`` for `json.dumps`. A number is a string that starts with ``#``."""
+    """Return ``value`` with type annotations, ready for `json.dumps`.
+
+    A number without an annotation becomes a string that starts with ``#``, to preserve its digits.
+    """
     inner: Any = value
     if isinstance(value, dict):
         inner = {name: _annotated(each, unwrap) for name, each in value.items()}
@@ -107,7 +113,7 @@ def _damaged(text: str, random: Random) -> tuple[str, bool]:
 
 
 def generate(seed: int) -> Generated:
-    """Return the file of a seed."""
+    """Generate the file for a seed."""
     random = Random(seed)
     shape = random.choice(SHAPES)
     unwrap = random.choice(("none", "none", "mongodb", "dynamodb"))
@@ -124,7 +130,7 @@ def generate(seed: int) -> Generated:
             written = {"Item": written["M"]} if has_item else written["M"]
         text = json.dumps(written, indent=indent, separators=separators, ensure_ascii=is_ascii)
         texts[key] = _NUMBER_MARK.sub(r"\1", text)
-    # Damaged rows are apart, because two faults in a row can cancel each other out.
+    # Never damage adjacent rows, because two consecutive faults can cancel each other out.
     damaged = {key for key in list(rows)[random.randrange(4) :: 4] if random.random() < 0.3}
     is_exact = True
     for key in sorted(damaged):
@@ -169,7 +175,8 @@ def _require(condition: object, fault: str) -> None:
 
 
 def check_generated(path: Path, seed: int) -> None:
-    """Import the file of a seed; raises `Violation` if the result differs from its rows."""
+    """Import the file for a seed. Raises `Violation` if the result differs from the generated
+    rows."""
     made, random = generate(seed), Random(-seed)
     data = made.text.encode(encoding := random.choice(ENCODINGS))
     path.write_bytes(gzip.compress(data, 1) if random.random() < 0.2 else data)
@@ -204,8 +211,9 @@ def check_generated(path: Path, seed: int) -> None:
         _require(made.is_incomplete or rejected == len(made.damaged), f"{rejected} are rejected")
     for name in made.rows.keys() - made.damaged:
         _require(stored.get(name, made.rows[name]) == made.rows[name], f"{name} has changed")
-    # A row that is cut off after a name absorbs the next row. One that is cut off in a list
-    # absorbs all others unless lines separate them, and the reason must then say so.
+    # A row that is truncated after a field name absorbs the next row. A row that is truncated
+    # inside a list absorbs all remaining rows unless line breaks separate them, and the rejection
+    # message must then say so.
     missing = made.rows.keys() - made.damaged - stored.keys()
     _require(is_rest_rejected or len(missing) <= len(made.damaged), f"missing: {sorted(missing)}")
     _require("inner" not in stored, "an inner object is stored as a row")
@@ -266,7 +274,8 @@ def check_input(path: Path, data: bytes) -> None:
 
 
 def _objects_in_array(path: Path, plan: ReadingPlan) -> int | None:
-    """Return the length of the file's array according to Python, if it has only objects."""
+    """Return the array's length according to Python's `json`, if the file is an array of
+    objects."""
     with open_text(path, plan.encoding) as stream, suppress(ValueError, RecursionError):
         array = json.loads(stream.read().decode())
         if isinstance(array, list) and all(isinstance(each, dict) for each in array):

@@ -1,8 +1,8 @@
-"""What locks leave behind, on the disk and in the memory of a node.
+"""Measures how much disk space and memory released locks leave behind on a node.
 
-``python -m studies.locks`` (in ``tools``) runs one real node. Programs take locks and release them,
-as many as you like. Then it waits until the node has moved its log into its tables, and has nothing
-left to collect, and compares with what it used after the first of these locks.
+``python -m studies.locks`` (run in ``tools``) starts one real node, and acquires and releases a
+configurable number of locks. It then waits for the node to move its log into its tables and purge
+its tombstones. Finally, it compares the node's usage with a baseline taken after a warm-up.
 """
 
 from __future__ import annotations
@@ -24,36 +24,36 @@ from dynamo_py.runtime.lifetimes import in_parallel
 from studies.objectives import Objective, directory_option, print_progress, run_study
 
 PROGRAMS = 64
-FIRST = 1_000
-"""So many locks come before the first look: a node that has just started grows in any case."""
+WARM_UP_LOCKS = 1_000
+"""Number of locks taken before the baseline, because a newly started node grows in any case."""
 SETTLED_S = 180.0
-"""Tombstones are kept for a minute, and collected at the pace of background work."""
+"""Time to wait at the end. Tombstones are kept for a minute, and then purged in the background."""
 MB = 1e6
 LEFT_MB_MAX = 10.0
 
 
 class Footprint(NamedTuple):
-    """What a node uses, in bytes."""
+    """A node's disk and memory usage, in bytes."""
 
     disk: int
     memory: int
-    """That which belongs to no file."""
+    """Anonymous memory, which is not backed by a file."""
 
 
 def size_of(cluster: DevCluster) -> Footprint:
-    """What the only node of ``cluster`` uses; raises `Failed` if it has ended."""
+    """Return the usage of the cluster's only node. Raises `Failed` if the node has exited."""
     ((server,), (node,)) = servers_of(cluster), cluster.nodes
     seen, disk = used(server.pid), 0
     if seen is None:
         raise Failed("the node has ended")
     for file in cluster.directory.data_of(node).iterdir():
-        with suppress(FileNotFoundError):  # Segments of the log come and go.
+        with suppress(FileNotFoundError):  # Log segments can be deleted at any time.
             disk += file.stat().st_size
     return Footprint(disk, seen.anonymous_bytes)
 
 
 async def take(store: Store, count: int, names: int) -> None:
-    """Take and release ``count`` locks, with so many ``names`` in turn."""
+    """Acquire and release ``count`` locks, cycling through ``names`` different lock names."""
 
     async def run(program: int) -> None:
         for number in range(program, count, PROGRAMS):
@@ -67,7 +67,7 @@ async def take(store: Store, count: int, names: int) -> None:
 async def _study(count: int, names: int, directory: Path | None) -> tuple[Objective, ...]:
     async with temporary_cluster(nodes=1, replicas=1, parent=directory) as cluster:
         async with connect(*cluster.addresses) as store:
-            await take(store, FIRST, names)
+            await take(store, WARM_UP_LOCKS, names)
             before = size_of(cluster)
             await take(store, count, names)
         print_progress(f"{count:,} locks were taken and released")
@@ -86,11 +86,11 @@ async def _study(count: int, names: int, directory: Path | None) -> tuple[Object
     type=click.IntRange(min=PROGRAMS),
     default=PROGRAMS,
     show_default=True,
-    help="How many different locks these are.",
+    help="Number of distinct lock names.",
 )
 @directory_option
 def main(locks: int, names: int, directory: Path | None) -> None:
-    """Take and release locks, and say what that leaves on disk and in memory."""
+    """Acquire and release locks, and report how much disk space and memory remain in use."""
     raise SystemExit(run_study(lambda: _study(locks, names, directory)))
 
 

@@ -1,17 +1,18 @@
 """`make sim-mutants`: plants bugs in a copy of the store, and checks that the simulator finds them.
 
-A bug is a file of `tests/simulation/mutants`:
+Each bug (mutant) is a TOML file in `tests/simulation/mutants`, with these fields:
 
-    why          the reason why it is there
-    faults       the simulator's faults that show it; "bounded" if it names none
-    workloads    what clients do; a mix of everything if it names none
-    test         a test with a fixed course of events that shows it, where chance rarely does
-    [[change]]   in ``file``, the text ``before``, which must occur once, becomes ``after``
-    [[given]]    a change that is no bug: it sets the conditions in which the bug shows. The code
-                 without the bug must pass under it too
+    why          a description of the bug and why it matters
+    faults       the simulated faults that expose the bug; "bounded" by default
+    workloads    the clients' workloads; a mix of all workloads by default
+    test         a deterministic test that exposes the bug, if random seeds rarely do
+    [[change]]   replaces the text ``before``, which must occur once in ``file``, with ``after``
+    [[given]]    a harmless change that creates the conditions for the bug to appear;
+                 the code without the bug must still pass with this change
 
-For each bug `python -m dynamo_py.testing many` runs on a copy of the packages. The unchanged code
-runs first in the same conditions: a failure there would be found with any bug, and prove nothing.
+For each bug, `python -m dynamo_py.testing many` runs on a modified copy of the packages. The code
+without the bug runs first under the same conditions. If that run failed, every bug would appear to
+be found, and the result would prove nothing.
 """
 
 from __future__ import annotations
@@ -34,26 +35,26 @@ from msgspec.structs import replace
 ROOT = Path(__file__).resolve().parents[2]
 MUTANTS = ROOT / "tests" / "simulation" / "mutants"
 PACKAGES = ("dynamo_py", "ring", "gossip")
-"""What a simulation imports."""
+"""The packages that a simulation imports."""
 FAULTS = "bounded"
 WORKLOADS = "standard"
 
 INTERRUPTED = 130
 RUN_WALL_S_MAX = 120
-"""A run that takes longer is killed: a bug may make it loop for ever."""
+"""Time after which a run is killed, because a bug can cause an infinite loop."""
 SHOWN_MAX = 100
-"""Characters of a violation in the table."""
+"""Maximum number of characters of a violation to show in the table."""
 
 
 # --- bugs -------------------------------------------------------------------------------------
 
 
 class DoesNotApply(Exception):
-    """The code has changed since the bug was written, or the file holds no valid bug."""
+    """Raised if a mutant no longer matches the source code, or if its file is invalid."""
 
 
 class Edit(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Replaces one text of a file."""
+    """A replacement of one piece of text in a source file."""
 
     file: str
     before: str
@@ -61,7 +62,7 @@ class Edit(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Mutant(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A planted bug. Without a ``change`` it is the unchanged code, in the same conditions."""
+    """A planted bug. With an empty ``change``, it is the correct code under the same conditions."""
 
     why: str
     change: tuple[Edit, ...]
@@ -70,12 +71,13 @@ class Mutant(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     test: str = ""
     given: tuple[Edit, ...] = ()
     name: str = ""
-    """That of its file."""
+    """The name of the mutant's file, without the extension."""
 
     def sources(self, root: Path) -> dict[str, str]:
-        """The changed sources of the files below ``root``, by path; raises `DoesNotApply`.
+        """Return the modified source of each affected file under ``root``, by path.
 
-        ``given`` is applied before ``changes``, each in order.
+        The ``given`` edits are applied first, and then the ``change`` edits, each in order. Raises
+        `DoesNotApply` if an edit does not match exactly once.
         """
         changed: dict[str, str] = {}
         for change in self.given + self.change:
@@ -96,7 +98,8 @@ class Mutant(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             raise DoesNotApply(f"{self.name}: {file}: {error.strerror}") from None
 
     def plant(self, root: Path) -> None:
-        """Write the changed files below ``root``; raises `DoesNotApply` before any is written."""
+        """Apply the edits to the files under ``root``. If `DoesNotApply` is raised, none
+        changed."""
         changed = self.sources(root)
         for file, source in changed.items():
             try:
@@ -108,7 +111,7 @@ class Mutant(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def load(file: Path) -> Mutant:
-    """Read a bug; raises `DoesNotApply` where the file is not valid."""
+    """Read a mutant from a file. Raises `DoesNotApply` if the file is invalid."""
     try:
         found = tomllib.loads(file.read_text(encoding="utf-8"))
         return msgspec.convert({**found, "name": file.stem}, Mutant)
@@ -117,12 +120,12 @@ def load(file: Path) -> Mutant:
 
 
 def load_all(folder: Path = MUTANTS) -> list[Mutant]:
-    """All bugs, by name."""
+    """Return all mutants, sorted by name."""
     return [load(file) for file in sorted(folder.glob("*.toml"))]
 
 
 def unchanged(mutant: Mutant) -> Mutant:
-    """The code without the bug, with the same faults, workloads and ``given``."""
+    """Return a mutant's control: the same faults, workloads and ``given`` edits, but no bug."""
     conditions = "" if mutant.workloads == WORKLOADS else f", {mutant.workloads}"
     conditions += ", otherwise set" if mutant.given else ""
     name = f"(unchanged: {'its test' if mutant.test else mutant.faults}{conditions})"
@@ -134,9 +137,9 @@ def unchanged(mutant: Mutant) -> Mutant:
 
 @contextmanager
 def copy_of(root: Path) -> Iterator[Path]:
-    """A temporary folder with a copy of `PACKAGES`."""
-    with tempfile.TemporaryDirectory(prefix="mutant-") as place:
-        folder = Path(place).resolve()
+    """Yield a temporary folder that contains a copy of `PACKAGES`."""
+    with tempfile.TemporaryDirectory(prefix="mutant-") as directory:
+        folder = Path(directory).resolve()
         for package in PACKAGES:
             ignored = shutil.ignore_patterns("__pycache__")
             shutil.copytree(root / package, folder / package, ignore=ignored)
@@ -144,16 +147,16 @@ def copy_of(root: Path) -> Iterator[Path]:
 
 
 def environment_of(folder: Path) -> dict[str, str]:
-    """The environment of a process that imports the packages of ``folder``, not installed ones."""
+    """Return environment variables that make Python import the packages from ``folder``."""
     return {**os.environ, "PYTHONPATH": str(folder), "PYTHONSAFEPATH": "1"}
 
 
 RunMany = Callable[[Sequence[str], Path], bytes]
-"""Runs ``python -m`` with these arguments on the packages of a folder; returns its output."""
+"""Runs ``python -m`` with the given arguments and a folder's packages, and returns its output."""
 
 
 def run_many(arguments: Sequence[str], folder: Path) -> bytes:
-    """A `RunMany` that starts a process; raises `DoesNotApply` where it prints no result."""
+    """Implement `RunMany` with a subprocess. Raises `DoesNotApply` if it prints no result."""
     done = subprocess.run(
         [sys.executable, "-m", *arguments],
         cwd=folder,
@@ -179,14 +182,14 @@ class _Failing(msgspec.Struct, frozen=True):
 
 
 class _Result(msgspec.Struct, frozen=True):
-    """The fields that are used of the document that ``many --json`` prints."""
+    """The fields that this module needs from the output of ``many --json``."""
 
     seeds: int
     failing: list[_Failing]
 
 
 class MutantFinding(msgspec.Struct, frozen=True):
-    """The result of the seeds for one bug, or for the unchanged code."""
+    """The result of running the seeds on one mutant, or on the unchanged code."""
 
     name: str
     is_planted: bool
@@ -195,23 +198,23 @@ class MutantFinding(msgspec.Struct, frozen=True):
     found: int = 0
     """The number of seeds that failed."""
     seed: int | None = None
-    """The lowest of them, and its first violation."""
+    """The lowest seed that failed. ``violation`` is the first violation with this seed."""
     violation: str = ""
     trouble: str = ""
-    """Why there is no result."""
+    """The reason why the search produced no result, or an empty string."""
 
     @property
     def is_as_wanted(self) -> bool:
-        """A bug must be found, and the unchanged code must pass."""
+        """Whether the result is as expected: a bug was found, or the unchanged code passed."""
         return not self.trouble and (self.found > 0) is self.is_planted
 
 
 def look_for(
     mutant: Mutant, options: Sequence[str], run_many: RunMany, *, root: Path
 ) -> MutantFinding:
-    """Plant ``mutant`` in a copy of the packages in ``root``, and run seeds with these options.
+    """Plant ``mutant`` in a copy of the packages in ``root``, and run seeds with ``options``.
 
-    One that has a test is looked for by that alone.
+    If the mutant names a test, run only that test instead.
     """
     nothing = MutantFinding(mutant.name, bool(mutant.change))
     arguments = ["dynamo_py.testing", "many", "--json", *options, "--faults", mutant.faults]
@@ -227,7 +230,7 @@ def look_for(
     nothing = replace(nothing, seeds=result.seeds)
     if not result.failing:
         return nothing
-    # A process that ended without an answer shows no violation.
+    # A process that died without a result does not count as finding the bug.
     died = next((each for each in result.failing if each.verdict == "died"), None)
     if died is not None:
         return replace(nothing, trouble=f"seed {died.seed}: {died.violations[0]}")
@@ -252,8 +255,10 @@ def _try_test(mutant: Mutant, run_many: RunMany, folder: Path) -> MutantFinding:
 @click.command()
 @click.option("--count", type=click.IntRange(min=1), default=40, show_default=True)
 @click.option("--from", "first", type=int, default=1, show_default=True)
-@click.option("--duration", default=30.0, show_default=True, help="Virtual seconds of a run.")
-@click.option("--faults", help=f"For all bugs; by default those of each bug, or {FAULTS}.")
+@click.option("--duration", default=30.0, show_default=True, help="Simulated seconds per run.")
+@click.option(
+    "--faults", help=f"Faults to use for all bugs.  [default: each bug's own, or {FAULTS}]"
+)
 @click.option("--processes", type=click.IntRange(min=1), default=2, show_default=True)
 @click.option("--only", multiple=True, metavar="NAME", help="Search for these bugs only.")
 @click.option("--stop-at-first", is_flag=True, help="Stop at the first seed that finds a bug.")
@@ -266,7 +271,7 @@ def main(
     only: tuple[str, ...],
     stop_at_first: bool,
 ) -> None:
-    """Plant bugs, and say in how many seeds the simulator finds each."""
+    """Plant bugs, and report how many simulator seeds find each bug."""
     every = load_all()
     if unknown := {*only} - {mutant.name for mutant in every}:
         raise click.UsageError(f"there is no mutant {min(unknown)!r}")
@@ -286,14 +291,15 @@ def main(
 
 
 def line_of(finding: MutantFinding) -> str:
-    """A row of the table: name, failing seeds, the first of them, and its violation."""
+    """Format a table row: the name, the number of failing seeds, the first one and its
+    violation."""
     share = "-" if finding.trouble else f"{finding.found} of {finding.seeds}"
     what = shorten(finding.trouble or finding.violation, SHOWN_MAX, placeholder="…")
     return f"{finding.name:<40}  {share:>9}  {finding.seed or '-':>6}  {what}".rstrip()
 
 
 def verdict_of(findings: Sequence[MutantFinding]) -> str:
-    """The last line."""
+    """Return the summary line that says how many bugs were found."""
     planted = [finding for finding in findings if finding.is_planted]
     missed = [finding.name for finding in planted if not finding.is_as_wanted]
     verdict = f"{len(planted) - len(missed)} of {len(planted)} found"

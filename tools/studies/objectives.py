@@ -1,6 +1,7 @@
-"""Objectives: measured figures and the limits that are promised for them, and how a study runs.
+"""Runs a study, and compares its measurements with their limits (objectives).
 
-A study ends with its objectives. They are printed, and it exits with 1 where one is missed.
+A study returns a list of objectives. They are printed as a table, and the exit status is 1 if any
+objective is missed.
 """
 
 from __future__ import annotations
@@ -23,11 +24,11 @@ MET, MISSED, INTERRUPTED = 0, 1, 130
 
 
 class Objective(NamedTuple):
-    """A measured figure and the highest value that is promised for it."""
+    """A measured value, and the maximum that is acceptable for it."""
 
     name: str
     measured: float
-    """A latency is infinite where requests failed."""
+    """The measured value. A latency is infinite if requests failed."""
     limit: float
     unit: str = ""
 
@@ -36,7 +37,7 @@ class Objective(NamedTuple):
         return self.measured <= self.limit
 
     def row(self) -> tuple[str, str, str, str]:
-        """Name, figure, limit and verdict, as text."""
+        """Return the name, the measured value, the limit and the verdict as text."""
         limit = f"at most {self._shown(self.limit)}"
         verdict = "met" if self.is_met else "MISSED"
         return self.name, self._shown(self.measured), limit, verdict
@@ -51,19 +52,19 @@ directory_option = click.option(
     "--dir",
     "directory",
     type=click.Path(exists=True, file_okay=False, path_type=Path),
-    help="Holds the nodes' data while the study runs.  [default: the temporary directory]",
+    help="Directory for the nodes' data during the study.  [default: the temporary directory]",
 )
 
 Study = Callable[[], Awaitable[Sequence[Objective]]]
 
 
 def run_study(study: Study) -> int:
-    """Run a study and print its objectives; returns the exit status.
+    """Run a study, print its objectives, and return the exit status.
 
-    A signal cancels it, so that it stops what it has started.
+    A signal cancels the study, so that it can stop the processes that it started.
     """
     try:
-        # A garbage collection of this process would count as latency of the nodes.
+        # A garbage collection pause in this process would be measured as latency of the nodes.
         return print_objectives(run_alone(until_signal, study))
     except (Failed, DynamoError) as error:
         print_progress(f"FAILED: {error}")
@@ -74,7 +75,7 @@ def run_study(study: Study) -> int:
 
 
 def print_objectives(objectives: Sequence[Objective]) -> int:
-    """Print them as a table; returns the exit status."""
+    """Print the objectives as a table, and return the exit status."""
     if objectives:
         print_text("")
         print_table(("objective", "measured", "limit", ""), [each.row() for each in objectives])

@@ -1,12 +1,14 @@
-"""Nodes are asked for three times as much as they can serve.
+"""Measures how nodes behave when they receive three times as many requests as they can serve.
 
-``python -m studies.overload`` measures how many gets, and then puts, one node answers in time when
-each client waits for its answer, and then at a constant rate of three times that. Clients give up
-after a second. Goodput must hardly fall, and the commands of an operator must pass. With
-``--nodes 3`` it asks three nodes that share a core.
+``python -m studies.overload`` tests gets and then puts on one node. It first measures the node's
+capacity with clients that wait for each response, and then sends requests at three times that rate.
+Clients time out after a second. Goodput (the rate of responses within the timeout) must barely
+drop, and an operator's commands must still succeed. ``--nodes 3`` tests three nodes that share a
+core.
 
-The nodes and their clients are one process, whose time is that of the nodes' own CPU (`NodeTime`).
-So a busy machine gives the same figures as an idle one: it only takes longer.
+The nodes and their clients run in one process, whose clock counts only the nodes' CPU time and idle
+time (see `NodeTime`). A busy machine therefore gives the same results as an idle machine, although
+the study takes longer.
 """
 
 from __future__ import annotations
@@ -40,57 +42,58 @@ from studies.objectives import Objective, directory_option, print_objectives
 
 LOST_PERCENT_MAX = 20.0
 STATUS_S_MAX = 1.0
-ASKED_EACH_S = 0.25
+STATUS_INTERVAL_S = 0.25
 STATUS_S = 5.0
-"""How long an operator waits for `cluster status`."""
+"""The operator's timeout for `cluster status`."""
 WARM_UP_S = 1.0
 
 
 class NodeTime(trio.abc.Clock, trio.abc.Instrument):
-    """The clock of the event loop, and of the nodes and the operator in it.
+    """An event loop clock that excludes the time used by other programs and by the load generator.
 
-    It goes on while the event loop works, by the CPU time of its thread, and while it waits. It
-    stands still while other programs have the core, and while the clients of ``flood`` work.
+    The clock advances with the CPU time of the event loop's thread, and with real time while the
+    loop waits for I/O. It stands still while other programs use the core, and while the clients in
+    ``flood`` run. The nodes and the simulated operator all use this clock.
     """
 
     def __init__(self) -> None:
         self.flood: Flood | None = None
         self._waited_s = 0.0
-        self._left_out_s = 0.0
+        self._excluded_s = 0.0
         self._waits_since_s = math.nan
         self._cpu = time.pthread_getcpuclockid(threading.get_ident())
 
     def monotonic(self) -> float:
-        """The time in seconds, the same for all threads."""
-        return time.clock_gettime(self._cpu) + self._waited_s - self._left_out_s
+        """Return the time in seconds. All threads see the same time."""
+        return time.clock_gettime(self._cpu) + self._waited_s - self._excluded_s
 
     def start_clock(self) -> None:
-        """Called by trio."""
+        """See `trio.abc.Clock`."""
 
     def current_time(self) -> float:
-        """Called by trio."""
+        """See `trio.abc.Clock`."""
         return self.monotonic()
 
     def deadline_to_sleep_time(self, deadline: float) -> float:
-        """Called by trio."""
+        """See `trio.abc.Clock`."""
         return deadline - self.monotonic()
 
     def before_io_wait(self, timeout: float) -> None:
-        """Called by trio in each iteration: the clients have their turn."""
+        """Run the flooding clients with the clock stopped. trio calls this in each iteration."""
         if self.flood is not None:
             now_s = self.monotonic()
             self.flood.step(now_s)
-            self._left_out_s += self.monotonic() - now_s
+            self._excluded_s += self.monotonic() - now_s
         self._waits_since_s = time.perf_counter() if timeout > 0 else math.nan
 
     def after_io_wait(self, timeout: float) -> None:
-        """Called by trio."""
+        """Add the time that the loop spent waiting for I/O to the clock."""
         if timeout > 0:
             self._waited_s += time.perf_counter() - self._waits_since_s
 
 
 class Operator:
-    """Asks for the cluster's status again and again, over a new connection each time."""
+    """Repeatedly requests the cluster's status, using a new connection each time."""
 
     def __init__(self, address: str) -> None:
         self._address = address
@@ -98,20 +101,20 @@ class Operator:
 
     async def run(self) -> None:
         while True:
-            began_s = trio.current_time()
+            started_s = trio.current_time()
             try:
                 async with connect(self._address) as store:
                     await store.admin.status(timeout=STATUS_S)
             except DynamoError as error:
                 self.slowest_s = math.inf
                 click.echo(f"status: {error.message}")
-            self.slowest_s = max(self.slowest_s, trio.current_time() - began_s)
-            await trio.sleep(ASKED_EACH_S)
+            self.slowest_s = max(self.slowest_s, trio.current_time() - started_s)
+            await trio.sleep(STATUS_INTERVAL_S)
 
 
 @asynccontextmanager
 async def _nodes(count: int, parent: Path | None) -> AsyncIterator[list[str]]:
-    """The addresses of nodes that run meanwhile."""
+    """Run ``count`` nodes in this process, and yield their client addresses."""
     environment, addresses = real_environment(), list[str]()
     seeds: tuple[str, ...] = ()
     async with AsyncExitStack() as stack:
@@ -143,7 +146,7 @@ class _Study:
         self.rows: list[tuple[str, ...]] = []
 
     async def _flooded(self, workload: str, rate: float | None = None) -> Flood:
-        """The clients after their time, beside a warm-up."""
+        """Flood the nodes for a warm-up and one measurement, and return the finished `Flood`."""
         clock = self._clock
         arguments = self._addresses, workload, clock.monotonic, rate
         flood = await trio.to_thread.run_sync(Flood, *arguments)
@@ -151,22 +154,23 @@ class _Study:
         await trio.sleep(WARM_UP_S + self._seconds)
         clock.flood = None
         flood.close()
-        await trio.sleep(WARM_UP_S)  # The nodes still read what they have sent.
+        await trio.sleep(WARM_UP_S)  # Let the nodes read the remaining requests.
         return flood
 
-    async def _best(self, workload: str) -> float:
-        """How many requests a second are answered where each client waits for its answer."""
+    async def _capacity(self, workload: str) -> float:
+        """Return the capacity in requests per second, with clients that wait for each response."""
         return (await self._flooded(workload)).in_time / self._seconds
 
     async def overload(self, workload: str, factor: float) -> tuple[Objective, ...]:
-        """Ask for ``factor`` times the best rate."""
-        before = await self._best(workload)
+        """Send requests at ``factor`` times the nodes' capacity, and return the objectives."""
+        before = await self._capacity(workload)
         operator = Operator(self._addresses[0])
         async with background() as nursery:
             nursery.start_soon(operator.run)
             flood = await self._flooded(workload, factor * before)
-        # A core that others heat or share is not always as fast; and nodes slow down as they fill.
-        best = (before + await self._best(workload)) / 2
+        # Measure the capacity again and use the mean, because a hot or shared core varies in speed,
+        # and nodes slow down as they store more data.
+        best = (before + await self._capacity(workload)) / 2
         found = [each / self._seconds for each in (flood.in_time, flood.late, flood.refused)]
         figures = (f"{figure:,.0f}" for figure in (best, factor * before, *found))
         self.rows.append((f"{workload}s", *figures))
@@ -189,7 +193,7 @@ async def _study(
     async with _nodes(nodes, parent) as addresses:
         gc.collect()
         gc.freeze()
-        gc.disable()  # The clients' garbage would count as the nodes'.
+        gc.disable()  # Collecting the clients' garbage would count as the nodes' CPU time.
         study, objectives = _Study(clock, addresses, seconds), list[Objective]()
         for workload in workloads:
             objectives += await study.overload(workload, factor)
@@ -199,17 +203,22 @@ async def _study(
 
 @click.command()
 @click.option("--workload", "workloads", type=click.Choice(["get", "put"]), multiple=True)
-@click.option("--factor", type=float, default=3.0, show_default=True, help="Asked by served.")
-@click.option("--seconds", type=float, default=4.0, show_default=True, help="Of each load.")
+@click.option(
+    "--factor", type=float, default=3.0, show_default=True, help="Load divided by capacity."
+)
+@click.option(
+    "--seconds", type=float, default=4.0, show_default=True, help="Duration of each load."
+)
 @click.option("--nodes", type=int, default=1, show_default=True)
 @directory_option
 def main(
     workloads: tuple[str, ...], factor: float, seconds: float, nodes: int, directory: Path | None
 ) -> None:
-    """Ask nodes for more than they can serve; say what is left of their goodput."""
+    """Send nodes more requests than they can serve, and report how much goodput remains."""
     logging.disable()
     clock, chosen = NodeTime(), workloads or ("get", "put")
-    RealClock.monotonic = staticmethod(clock.monotonic)  # Of the nodes and the operator's client.
+    # The nodes and the operator's client must use this clock too.
+    RealClock.monotonic = staticmethod(clock.monotonic)
     arguments = clock, chosen, factor, seconds, nodes, directory
     raise SystemExit(print_objectives(trio.run(_study, *arguments, clock=clock)))
 

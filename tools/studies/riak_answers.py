@@ -34,7 +34,7 @@ from dyn_cli.files.riak.answers import (
 )
 
 CASE_CPU_S_MAX = 2.0
-"""A case takes milliseconds, so one that exceeds this has found superlinear behaviour."""
+"""CPU time limit per case. Cases take milliseconds, so exceeding it shows superlinear behaviour."""
 BOUNDARY = b"Yh7aQ2"
 _BODY_BYTES_MAX = 16 * 1024 * 1024
 _CRUMBS = (
@@ -43,7 +43,7 @@ _CRUMBS = (
     *(b"0\r\n\r\n", b"ffffffff", b"-1", b";a= ", b"<a>", b"Content-Length: 3\r\n", b"x"),
     b"\r\n--" + BOUNDARY + b"x",
 )
-"""Bytes that mean something to one of the parsers."""
+"""Byte sequences that have a special meaning for at least one parser."""
 _DELIMITERS = (b"\r\n--" + BOUNDARY + b"\r\n", b"\r\n--" + BOUNDARY + b"--")
 _LETTERS = 'ab/%+ "\\{}[],:\n\0ä€😀'
 _CONTENT_TYPES = (b"text/plain; charset=utf-8", b"message/rfc822", b"multipart/mixed; boundary=x")
@@ -84,7 +84,7 @@ def random_value(random: Random) -> SentValue:
 
 
 def header_lines(headers: list[tuple[bytes, bytes]]) -> bytes:
-    """Return headers as they are sent."""
+    """Encode headers as HTTP header lines."""
     return b"".join(b"%s: %s\r\n" % header for header in headers)
 
 
@@ -125,7 +125,8 @@ def _unless_refused(read: Callable[[bytes], T], response: bytes) -> T | None:
 
 
 def _read_object(response: bytes) -> tuple[list[bytes], list[tuple[bytes, object]], str]:
-    """Return the bodies of all siblings, the values to store with their fields, and the loss."""
+    """Parse a response into its siblings' bodies, the values and fields to store, and any data
+    loss."""
     stream = io.BytesIO(response)
     head = read_head(stream)
     body = read_body(stream, head, _BODY_BYTES_MAX)
@@ -187,7 +188,7 @@ def _unless_invalid(body: bytes) -> list[str] | None:
 
 
 def check_listing(random: Random) -> None:
-    """Check a random key listing; raises as `check_object`."""
+    """Check a random key listing. Raises the same exceptions as `check_object`."""
     pages = [
         ["".join(random.choices(_LETTERS, k=random.randrange(9))) for _ in range(size)]
         for size in random.choices((0, 1, 3, 20), k=random.randrange(5))
@@ -217,7 +218,7 @@ def check(seed: int) -> None:
 @click.option("--seed", "first", type=int, default=0, help="The seed of the first case.")
 @click.option("--cases", type=int, help="Stop after this number of cases.")
 def main(fuzz_minutes: float, first: int, cases: int | None) -> None:
-    """Run cases until the time is over, and exit with 1 if there is a finding."""
+    """Run cases until the time is up, and exit with 1 if any case failed."""
     started_s, minutes, done, findings = time.monotonic(), 0, 0, 0
     for seed in islice(count(first), cases):
         cpu_s = time.process_time()

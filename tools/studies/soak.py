@@ -1,14 +1,15 @@
-"""Four nodes under a mixed load for twenty minutes: does anything grow, is anything lost?
+"""A soak test that looks for resource leaks and lost writes during twenty minutes of mixed load.
 
-``python -m studies.soak`` (in ``tools``; as root, since it mounts a file system) runs four real
-nodes. Clients get, put, update, delete and scan, with values of up to 8 MiB, at a modest rate.
+``python -m studies.soak`` runs four real nodes. Run it in ``tools``, and as root, because it mounts
+a file system. Clients get, put, update, delete and scan at a modest rate, with values of up to 8
+MiB.
 
-    node 1       is left alone
-    node 2, 4    are killed, or stopped, and started again, in turns; mostly while they still start
-    node 3       has a small disk of its own, which another program fills up for a while
+- Node 1 runs undisturbed.
+- Nodes 2 and 4 take turns being killed or stopped and then restarted, often during startup.
+- Node 3 has its own small disk, which another program fills up for a while.
 
-The first minutes are for caches and tables to fill. Afterwards memory, file descriptors and threads
-of each node must stay where they are, and the disks may hold twice the live data. In the end no
+The first minutes allow caches and tables to fill. After that, each node's memory, file descriptors
+and threads must stay constant, and the disks may hold at most twice the live data. At the end, no
 acknowledged write may be missing.
 """
 
@@ -53,55 +54,56 @@ MIB = 1 << 20
 
 BUCKET = "listed"
 KEYS, KEY_BYTES = [f"key-{number:08d}" for number in range(30_000)], 1024
-"""Values that are put once, and listed by each scan."""
+"""Keys that are written once and must appear in every scan, and the size of their values."""
 LARGE_KEYS, LARGE_BYTES = 16, 8 * MIB
 LARGE_S = 20.0
 """The pause between two puts of a large value."""
 SIZE = Size(clients=8, own_keys=64, shared_keys=128, think_s=1.0)
-"""Of the clients whose every answer is checked."""
-DELETES = 0.15
-"""How often a checked client deletes a key that it has found."""
+"""The size of the load whose responses are all checked."""
+DELETE_PROBABILITY = 0.15
+"""Probability that a step of a checked client deletes a key instead of writing it."""
 UPDATES_S = 0.5
 SCAN_S = 30.0
 
 RESTART_S = 75.0
-STARTS_S = 1.5
-"""Nodes get up to so many further signals in a row, each within this time after a start."""
-AWAY_S = 10.0
+STARTUP_SIGNAL_S = 1.5
+"""Maximum delay between restarting a node and killing or stopping it again during its startup."""
+DOWNTIME_S = 10.0
 FULL_FROM, FULL_TO = 0.45, 0.6
-"""When the disk is full, as shares of the time."""
+"""Start and end of the period with a full disk, as fractions of the test's duration."""
 SMALL_DISK_MIB = 1536
 FILLER = "another-program"
 
 SETTLED_S = 300.0
-"""Figures count from then on."""
+"""Warm-up time. Only samples taken after this time count."""
 SAMPLE_S = 10.0
 POLL_S = 3.0
 GROWTH_MAX = 1.1
-MORE_MAX = 3.0
-"""By how many file descriptors or threads two medians may differ: connections come and go."""
+COUNT_GROWTH_MAX = 3.0
+"""Maximum growth in the median number of file descriptors or threads, as connections come and
+go."""
 DISK_FACTOR_MAX = 2.0
 VIOLATIONS_SHOWN_MAX = 10
 
 LIVE_BYTES = len(KEYS) * KEY_BYTES + LARGE_KEYS * LARGE_BYTES
-"""What is stored all the time, without that of the checked clients: they have less than 1 MB."""
+"""Size of the permanently stored data. It excludes the checked clients' data of less than 1 MB."""
 
 
-# --- what nodes use -------------------------------------------------------------------------------
+# --- resource usage -------------------------------------------------------------------------------
 
 
 class Sample(NamedTuple):
-    """What a node used at one moment."""
+    """A node's resource usage at one moment."""
 
     at_s: float
     memory_mib: float
-    """Resident memory that belongs to no file."""
+    """Resident anonymous memory, which is not backed by a file."""
     files: int
     threads: int
 
 
 def sample(server: Server, at_s: float) -> Sample | None:
-    """What the node uses; None if its process has ended."""
+    """Return a node's current resource usage, or None if its process has exited."""
     seen, process = used(server.pid), Path("/proc", str(server.pid))
     with suppress(OSError):
         threads = named_numbers((process / "status").read_text())["Threads"]
@@ -112,12 +114,12 @@ def sample(server: Server, at_s: float) -> Sample | None:
 
 
 class Usage:
-    """Samples of all nodes by name, and of their disks together."""
+    """Samples of each node's resource usage, by node name, and of the total disk usage."""
 
     def __init__(self) -> None:
         self.nodes: dict[str, list[Sample]] = {}
         self.disk_factors: list[tuple[float, float]] = []
-        """A time, and the bytes on all disks by those of all live copies."""
+        """Pairs of a time and the ratio of total disk usage to the size of all live replicas."""
 
     async def watch(self, cluster: DevCluster) -> None:
         """Take samples until cancelled."""
@@ -128,14 +130,14 @@ class Usage:
                     self.nodes.setdefault(server.name, []).append(seen)
             stored = 0
             for file in (f for n in cluster.nodes for f in cluster.directory.data_of(n).iterdir()):
-                with suppress(FileNotFoundError):  # Segments of the log come and go.
+                with suppress(FileNotFoundError):  # Log segments can be deleted at any time.
                     stored += 0 if file.name == FILLER else file.stat().st_blocks * 512
             self.disk_factors.append((now_s, stored / (LIVE_BYTES * REPLICAS)))
             await trio.sleep(SAMPLE_S)
 
 
 def first_and_last(samples: Iterable[Sample], from_s: float, to_s: float) -> tuple[Sample, Sample]:
-    """The medians of each figure in the first and in the last third of a time."""
+    """Return the median of each metric in the first third and in the last third of a period."""
     third_s = (to_s - from_s) / 3
     counted = [each for each in samples if from_s <= each.at_s <= to_s]
     first = [each for each in counted if each.at_s < from_s + third_s]
@@ -148,7 +150,7 @@ def first_and_last(samples: Iterable[Sample], from_s: float, to_s: float) -> tup
 
 
 def objectives(usage: Usage, *, from_s: float, to_s: float, lost: int) -> tuple[Objective, ...]:
-    """The node that grew most counts."""
+    """Return the study's objectives. Each growth limit applies to the node that grew most."""
     pairs = [first_and_last(each, from_s, to_s) for each in usage.nodes.values()]
     memory = max(last.memory_mib / first.memory_mib for first, last in pairs)
     files = max(last.files - first.files for first, last in pairs)
@@ -156,8 +158,8 @@ def objectives(usage: Usage, *, from_s: float, to_s: float, lost: int) -> tuple[
     disk = max(factor for at_s, factor in usage.disk_factors if at_s >= from_s)
     return (
         Objective("memory at the end, by that after 5 minutes", memory, GROWTH_MAX),
-        Objective("more file descriptors than then", files, MORE_MAX),
-        Objective("more threads than then", threads, MORE_MAX),
+        Objective("more file descriptors than then", files, COUNT_GROWTH_MAX),
+        Objective("more threads than then", threads, COUNT_GROWTH_MAX),
         Objective("bytes on disk, by those of live copies", disk, DISK_FACTOR_MAX),
         Objective("acknowledged writes lost, or missed by a read", lost, 0),
     )
@@ -175,8 +177,8 @@ class MixedLoad(CheckedLoad):
         self.keys = (*self.keys, *self._large)
 
     async def step(self, client: Client) -> None:
-        """One get, and mostly a put or a delete of what it has found."""
-        if client.random.random() >= DELETES:
+        """Read a key, and then usually replace its value, or sometimes delete it."""
+        if client.random.random() >= DELETE_PROBABILITY:
             await super().step(client)
             return
         key = client.random.choice(self._own[client.name])
@@ -185,7 +187,7 @@ class MixedLoad(CheckedLoad):
             await self.delete(client, key, context=found)
 
     async def put_large(self, client: Client, key: str) -> bool:
-        """Replace a large value; returns whether that was acknowledged."""
+        """Replace a large value, and return whether the write was acknowledged."""
         found = await self.get(client, key)
         if found is None:
             return False
@@ -193,13 +195,13 @@ class MixedLoad(CheckedLoad):
         return await self._write(client, key, value, found) is not None
 
     async def fill_large(self, client: Client) -> None:
-        """Put every large value."""
+        """Write every large value once."""
         for key in self._large:
-            while not await self.put_large(client, key):  # noqa: ASYNC110 - it is tried again
+            while not await self.put_large(client, key):  # noqa: ASYNC110 - retry loop
                 await trio.sleep(1)
 
     async def replace_large(self, client: Client) -> None:
-        """Replace one large value after the other, until cancelled."""
+        """Periodically replace a random large value, until cancelled."""
         while True:
             await trio.sleep(LARGE_S)
             await self.put_large(client, client.random.choice(self._large))
@@ -212,7 +214,7 @@ async def _update(sets: Sets, client: Client) -> None:
 
 
 async def _scan(store: Store, lost: list[str]) -> None:
-    """List all keys that were put in the beginning, again and again; note those that are not."""
+    """Scan the initial keys repeatedly, and add a line to ``lost`` for each missing key."""
     while True:
         await trio.sleep(SCAN_S)
         with suppress(DynamoError):
@@ -224,14 +226,14 @@ async def _scan(store: Store, lost: list[str]) -> None:
 
 
 async def _restart(cluster: DevCluster) -> None:
-    """Kill one node, stop another one, and so on; each comes back after a while."""
+    """Alternately kill and stop the nodes in `RESTARTED`, and restart each after a while."""
     moments = random.Random(1)
     for number, is_kill in cycle(product(RESTARTED, (True, False))):
-        await trio.sleep(RESTART_S - AWAY_S)
+        await trio.sleep(RESTART_S - DOWNTIME_S)
         for _ in range(moments.randint(1, 4)):
             if cluster.state(number) is ProcessState.STOPPED:
                 cluster.launch(number)
-                await trio.sleep(moments.uniform(0, STARTS_S))
+                await trio.sleep(moments.uniform(0, STARTUP_SIGNAL_S))
             if not is_kill:
                 try:
                     await cluster.stop(number)
@@ -239,13 +241,13 @@ async def _restart(cluster: DevCluster) -> None:
                     print_progress(error.message)
             if cluster.state(number) is not ProcessState.STOPPED:
                 await cluster.kill(number)
-        await trio.sleep(AWAY_S)
+        await trio.sleep(DOWNTIME_S)
         cluster.launch(number)
 
 
 @asynccontextmanager
 async def _small_disk(directory: Path) -> AsyncIterator[None]:
-    """Mount a file system in memory at ``directory`` while the body runs."""
+    """Mount a tmpfs at ``directory`` for the duration of the block."""
     command = ["mount", "-t", "tmpfs", "-o", f"size={SMALL_DISK_MIB}m", "tmpfs", str(directory)]
     done = await trio.run_process(command, check=False, capture_stderr=True)
     if done.returncode:
@@ -254,7 +256,7 @@ async def _small_disk(directory: Path) -> AsyncIterator[None]:
         yield
     finally:
         with trio.CancelScope(shield=True):
-            # A node that was killed just now may still hold it.
+            # Unmount lazily, because a node that was just killed may still have files open.
             await trio.run_process(["umount", "--lazy", str(directory)])
 
 
@@ -262,11 +264,11 @@ async def _fill_up(directory: Path, seconds: float) -> None:
     """Keep the disk of ``directory`` full for ``seconds``."""
     file = os.open(directory / FILLER, os.O_WRONLY | os.O_CREAT)
     try:
-        began_s = trio.current_time()
-        while trio.current_time() < began_s + seconds:
+        started_s = trio.current_time()
+        while trio.current_time() < started_s + seconds:
             disk = os.fstatvfs(file)
             if free_bytes := disk.f_bavail * disk.f_frsize:
-                with suppress(OSError):  # What the node itself gives back is taken as well.
+                with suppress(OSError):  # Also take any space that the node has freed.
                     os.posix_fallocate(file, os.fstat(file).st_size, free_bytes)
             await trio.sleep(1)
     finally:
@@ -279,7 +281,7 @@ async def _fill_up(directory: Path, seconds: float) -> None:
 
 @asynccontextmanager
 async def _running(parent: Path | None) -> AsyncIterator[tuple[DevCluster, Path]]:
-    """The cluster, and the data directory that has the small disk."""
+    """Run the cluster, and yield it with the data directory that is on the small disk."""
     async with temporary_cluster(nodes=NODES, parent=parent) as cluster:
         data = cluster.directory.data_of(cluster.node(FULL))
         await cluster.stop(FULL)
@@ -298,7 +300,7 @@ async def _study(minutes: float, directory: Path | None) -> tuple[Objective, ...
         await store.bucket(BUCKET).overwrite_many(dict.fromkeys(KEYS, bytes(KEY_BYTES)))
         await load.fill_large(client)
         print_progress("filled")
-        began_s, seconds = trio.current_time(), minutes * 60
+        started_s, seconds = trio.current_time(), minutes * 60
         async with background() as nursery, load.running(store):
             nursery.start_soon(usage.watch, cluster)
             nursery.start_soon(load.replace_large, client)
@@ -309,9 +311,9 @@ async def _study(minutes: float, directory: Path | None) -> tuple[Objective, ...
             print_progress(f"the disk of node {FULL} is full")
             await _fill_up(data, seconds * (FULL_TO - FULL_FROM))
             print_progress("it has room again")
-            await trio.sleep_until(began_s + seconds)
+            await trio.sleep_until(started_s + seconds)
             ended_s = trio.current_time()
-        for node in cluster.nodes:  # The last restart may have been cut short.
+        for node in cluster.nodes:  # The last restart may have been interrupted.
             if cluster.state(node.number) is ProcessState.STOPPED:
                 cluster.launch(node.number)
         await cluster.wait_for(CONVERGED, HINTS, SYNC, within_s=SETTLED_S, poll_s=POLL_S)
@@ -323,7 +325,7 @@ async def _study(minutes: float, directory: Path | None) -> tuple[Objective, ...
         lost += [*await load.find_violations(store), *sets.violations((), is_lossless=True)]
     for violation in lost[:VIOLATIONS_SHOWN_MAX]:
         click.echo(violation)
-    from_s = began_s + min(SETTLED_S, seconds / 3)
+    from_s = started_s + min(SETTLED_S, seconds / 3)
     rows = []
     for name, samples in sorted(usage.nodes.items()):
         pairs = list(zip(*first_and_last(samples, from_s, ended_s), strict=True))[1:]
@@ -337,11 +339,15 @@ async def _study(minutes: float, directory: Path | None) -> tuple[Objective, ...
 
 @click.command()
 @click.option(
-    "--minutes", type=click.FloatRange(min=1), default=20.0, show_default=True, help="Of load."
+    "--minutes",
+    type=click.FloatRange(min=1),
+    default=20.0,
+    show_default=True,
+    help="Duration of the load.",
 )
 @directory_option
 def main(minutes: float, directory: Path | None) -> None:
-    """Run four nodes under a mixed load; say what grows, and what is lost."""
+    """Run four nodes under a mixed load, and report resource growth and lost writes."""
     raise SystemExit(run_study(lambda: _study(minutes, directory)))
 
 

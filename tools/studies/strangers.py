@@ -1,15 +1,17 @@
-"""What a client notices of a thousand unauthenticated ones that connect to a node at once.
+"""Measures how a thousand concurrent unauthenticated connections affect a legitimate client.
 
-``python -m studies.strangers`` opens such connections of each kind to each port of a secure node.
-The node must close those that send something within a second, those that send nothing or stop
-half-way within ten. What each sends first is prepared before, since it would do that on a machine
-of its own. Meanwhile a client with a certificate must be let in within a second, too.
+``python -m studies.strangers`` opens each kind of unauthenticated connection to each port of a
+secure node. The node must close a connection within one second if it sends something invalid, and
+within the handshake timeout plus one second if it sends nothing or stops halfway. The first bytes
+for each connection are prepared in advance, because a real sender would compute them on its own
+machine. Meanwhile, a client with a certificate must be able to connect within one second.
 
-Then further thousands come, in turns with pauses, and the latency of a client's gets beside them is
-compared with that in the pauses. The node has one core now, the client another one. There the
-others get what the client leaves, as if they were on a machine of their own. Since that does not
-hide them wholly, their process is busy in the pauses, too. Where this may be done, as by root, node
-and client also go before all other programs of the machine, which would hide everything.
+The study then alternates further waves of connections with pauses, and compares a client's get
+latency during the waves and during the pauses. In this phase, the node has one core and the client
+has another. The unauthenticated clients share the client's core at a lower priority, as if they ran
+on a separate machine. They still have a small effect on the client, so their process stays busy
+during the pauses too. When run as root, the study also gives the node and the client priority over
+all other programs, whose noise would otherwise hide the effect being measured.
 """
 
 from __future__ import annotations
@@ -49,29 +51,30 @@ from dynamo_py.security.private_files import write_private
 from dynamo_py.wire.handshake import HANDSHAKE_S, hello_from_client
 from studies.objectives import Objective, directory_option, run_study
 
-GONE_S = 1.0
-SILENT_S = HANDSHAKE_S + GONE_S
+CLOSED_S = 1.0
+SILENT_S = HANDSHAKE_S + CLOSED_S
 P99_MAX = 1.2
-"""The most by which the client's p99 may grow, as a factor."""
+"""Maximum factor by which the legitimate client's p99 latency may grow."""
 CONNECTED_S = 1.0
-CLIENT_COMES_S = 0.1
-"""How long after the unauthenticated clients one with a certificate connects."""
+CLIENT_DELAY_S = 0.1
+"""Delay between the start of a wave and the connection attempt of a client with a certificate."""
 READ_BYTES = 64 * 1024
 HELLO = hello_frame(hello_from_client(None, "unauthenticated"), 1.0)
 
 
 class _Kind(NamedTuple):
-    says: bytes
-    gone_s: float = GONE_S
-    """When the node must have closed the connections of this kind."""
+    payload: bytes
+    closed_s: float = CLOSED_S
+    """Time within which the node must close a connection of this kind."""
     context: SSLContext | None = None
-    """For those who do a TLS handshake first."""
+    """The TLS context, if this kind of client completes a TLS handshake first."""
 
 
 def _kinds(authorities: str) -> dict[str, _Kind]:
-    """The kinds of unauthenticated clients.
+    """Return the kinds of unauthenticated clients, by name.
 
-    ``authorities`` is the file that clients of the cluster trust; the authority's key is beside it.
+    ``authorities`` is the path of the CA certificate file that the cluster's clients trust. The
+    CA's key must be in the same directory.
     """
     context = connecting_context(authorities)
     known, now = Path(authorities), datetime.now(UTC)
@@ -82,9 +85,9 @@ def _kinds(authorities: str) -> dict[str, _Kind]:
         write_private(file, signed.certificate + signed.key)
         return _Kind(HELLO, context=connecting_context(authorities, str(file)))
 
-    begun = TlsSession(context, remote="", host="localhost")
-    begun.advance()
-    hello = begun.outgoing()
+    session = TlsSession(context, remote="", host="localhost")
+    session.advance()
+    hello = session.outgoing()
     return {
         "plain text": _Kind(b"hello?\r\n\r\n"),
         "HTTP": _Kind(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n"),
@@ -92,7 +95,8 @@ def _kinds(authorities: str) -> dict[str, _Kind]:
         "TLS without a credential": _Kind(HELLO, context=context),
         "an expired certificate": showing(own, -1),
         "a foreign certificate": showing(Authority.create("foreign", now), 1),
-        # What follows a recorded ClientHello fits no other session, so any record does.
+        # Records that follow a replayed ClientHello are invalid in any new session, so an arbitrary
+        # record is just as good.
         "replayed TLS": _Kind(hello + b"\x17\x03\x03\x00\x40" + bytes(64)),
         "half a TLS handshake": _Kind(hello[:100], SILENT_S),
         "silence": _Kind(b"", SILENT_S),
@@ -100,10 +104,10 @@ def _kinds(authorities: str) -> dict[str, _Kind]:
 
 
 class _Unauthenticated:
-    """One such client, until the node has closed its connection."""
+    """One unauthenticated client, which stays connected until the node closes the connection."""
 
     def __init__(self, kind: _Kind, host: str) -> None:
-        self._says = self._next = kind.says
+        self._payload = self._next = kind.payload
         self._handshake: TlsSession | None = None
         if kind.context is not None:
             self._handshake = TlsSession(kind.context, remote="the node", host=host)
@@ -111,112 +115,114 @@ class _Unauthenticated:
             self._next = self._handshake.outgoing()
 
     def connect(self, address: tuple[str, int]) -> socket.socket:
-        self._came_s = time.monotonic()
+        self._connected_at_s = time.monotonic()
         self._socket = socket.create_connection(address)
         self._socket.sendall(self._next)
         return self._socket
 
-    def gone_s(self) -> float | None:
-        """Go on with what has arrived. Once the connection has ended: how long it was there."""
-        with suppress(DynamoError, OSError):  # The node has refused it.
+    def closed_s(self) -> float | None:
+        """Process incoming data. Return the connection's lifetime if it has closed, or None."""
+        with suppress(DynamoError, OSError):  # The node rejected the connection.
             if data := self._socket.recv(READ_BYTES):
                 if self._handshake is not None:
                     self._shake_hands(self._handshake, data)
                 return None
         self._socket.close()
-        return time.monotonic() - self._came_s
+        return time.monotonic() - self._connected_at_s
 
     def _shake_hands(self, handshake: TlsSession, data: bytes) -> None:
         if handshake.advance(data):
             self._handshake = None
-            said = b"".join(handshake.encrypted(self._says))
-            self._socket.sendall(handshake.outgoing() + said)
+            encrypted = b"".join(handshake.encrypted(self._payload))
+            self._socket.sendall(handshake.outgoing() + encrypted)
         else:
             self._socket.sendall(handshake.outgoing())
 
 
-def _visit(address: tuple[str, int], clients: Sequence[_Unauthenticated]) -> float:
-    """Have all come at once; returns how long the last one was there."""
+def _connect_all(address: tuple[str, int], clients: Sequence[_Unauthenticated]) -> float:
+    """Connect all clients concurrently, and return the longest time that any stayed connected."""
     slowest_s = 0.0
     with selectors.DefaultSelector() as selector:
         for client in clients:
             selector.register(client.connect(address), selectors.EVENT_READ, client)
         while selector.get_map():
             for key, _ in selector.select():
-                if (gone_s := key.data.gone_s()) is not None:
+                if (closed_s := key.data.closed_s()) is not None:
                     selector.unregister(key.fileobj)
-                    slowest_s = max(slowest_s, gone_s)
+                    slowest_s = max(slowest_s, closed_s)
     return slowest_s
 
 
-def _come_again(
-    pipe: Connection, kind: str, authorities: str, address: str, count: int, is_far: bool
+def _send_waves(
+    pipe: Connection, kind: str, authorities: str, address: str, count: int, is_low_priority: bool
 ) -> None:
-    """Have the clients connect each time that the other process says so."""
-    if is_far and os.geteuid() != 0:
+    """Send a wave of connections each time that the parent process requests one through
+    ``pipe``."""
+    if is_low_priority and os.geteuid() != 0:
         os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
-    place, its_kind = split_address(address), _kinds(authorities)[kind]
+    target, its_kind = split_address(address), _kinds(authorities)[kind]
     while True:
-        clients = [_Unauthenticated(its_kind, place[0]) for _ in range(count)]
+        clients = [_Unauthenticated(its_kind, target[0]) for _ in range(count)]
         pipe.send(None)
-        while is_far and not pipe.poll():
+        while is_low_priority and not pipe.poll():
             sha256(READ_BYTES * b"-")
         pipe.recv()
-        pipe.send(_visit(place, clients))
+        pipe.send(_connect_all(target, clients))
 
 
-class _Others:
-    """The unauthenticated clients of one kind, in a process of their own."""
+class _WaveProcess:
+    """Controls the process that runs the unauthenticated clients of one kind."""
 
     def __init__(self, pipe: Connection) -> None:
         self._pipe = pipe
 
     async def ready(self) -> None:
-        """Wait until the next thousand can come."""
+        """Wait until the next wave of clients is prepared."""
         await trio.to_thread.run_sync(self._pipe.recv)
 
-    async def come(self) -> float:
-        """Have them come, and wait until they are gone; returns how long the last one was there."""
+    async def send_wave(self) -> float:
+        """Send a wave, wait until all its connections are closed, and return the longest
+        lifetime."""
         self._pipe.send(None)
         slowest_s: float = await trio.to_thread.run_sync(self._pipe.recv)
         return slowest_s
 
 
 @asynccontextmanager
-async def _others(*arguments: object) -> AsyncIterator[_Others]:
-    """The arguments are those of `_come_again`."""
+async def _wave_process(*arguments: object) -> AsyncIterator[_WaveProcess]:
+    """Start a process of unauthenticated clients. ``arguments`` are passed to `_send_waves`."""
     context = get_context("spawn")
     here, there = context.Pipe()
-    process = context.Process(target=_come_again, args=(there, *arguments), daemon=True)
+    process = context.Process(target=_send_waves, args=(there, *arguments), daemon=True)
     process.start()
-    there.close()  # So that reading ends if the process fails.
+    there.close()  # This makes reads from the pipe fail if the child process dies.
     try:
-        yield _Others(here)
+        yield _WaveProcess(here)
     finally:
         process.kill()
         process.join()
 
 
 async def _connected_s(cluster: DevCluster) -> float:
-    """How long a new client waits until it is connected."""
-    await trio.sleep(CLIENT_COMES_S)
-    began_s = trio.current_time()
+    """Return the time that a new legitimate client needs to connect, or infinity if it fails."""
+    await trio.sleep(CLIENT_DELAY_S)
+    started_s = trio.current_time()
     try:
         async with connect(cluster.addresses[0], **cluster.access):
-            return trio.current_time() - began_s
+            return trio.current_time() - started_s
     except NodeUnavailable:
         return math.inf
 
 
 async def _latencies_s(bucket: Bucket, others: Callable[[], Awaitable[object]]) -> list[float]:
-    """Of gets, one after the other, while ``others`` goes on."""
+    """Send gets sequentially while ``others`` runs, and return their latencies."""
     found = []
 
     async def ask() -> None:
         while True:
-            began_s = time.perf_counter()
+            started_s = time.perf_counter()
             await bucket.get("key")
-            found.append(time.perf_counter() - began_s)
+            found.append(time.perf_counter() - started_s)
 
     async with background() as nursery:
         nursery.start_soon(ask)
@@ -228,13 +234,16 @@ def _p99(latencies_s: Sequence[float]) -> float:
     return statistics.quantiles(latencies_s, n=100)[-1]
 
 
-def _go_first(thread: int, policy: int) -> None:
+def _raise_priority(thread: int, policy: int) -> None:
     os.sched_setscheduler(thread, policy, os.sched_param(1))
 
 
 @contextmanager
 def _apart_from(node: int) -> Iterator[None]:
-    """Have this process and those that it starts on another core than that of the node's pid."""
+    """Pin the process with the ID ``node`` to one core, and this process to the other cores.
+
+    Child processes of this process inherit its cores.
+    """
     cores = os.sched_getaffinity(0)
     if len(cores) < 2:
         raise Failed("this takes two cores: one for the node, one for its client")
@@ -243,8 +252,9 @@ def _apart_from(node: int) -> Iterator[None]:
     try:
         if os.geteuid() == 0:
             for thread in Path(f"/proc/{node}/task").iterdir():
-                _go_first(int(thread.name), os.SCHED_RR)
-            _go_first(0, os.SCHED_RR | os.SCHED_RESET_ON_FORK)  # But not the others.
+                _raise_priority(int(thread.name), os.SCHED_RR)
+            # The unauthenticated clients must not inherit this priority.
+            _raise_priority(0, os.SCHED_RR | os.SCHED_RESET_ON_FORK)
         yield
     finally:
         os.sched_setscheduler(0, os.SCHED_OTHER, os.sched_param(0))
@@ -256,25 +266,25 @@ async def _compare(
     cluster: DevCluster, name: str, kind: _Kind, count: int, seconds: float, waves: int
 ) -> tuple[Objective, ...]:
     node, authorities = cluster.node(1), cluster.variables["DYN_TLS"]
-    gone_s, connected_s = [], []
+    closed_s, connected_s = [], []
 
-    async def note_connected() -> None:
+    async def record_connected() -> None:
         connected_s.append(await _connected_s(cluster))
 
     for address in (node.client, node.peer, node.http):
-        async with _others(name, authorities, address, count, False) as others:
+        async with _wave_process(name, authorities, address, count, False) as others:
             for _ in range(waves):
                 await others.ready()
                 async with trio.open_nursery() as nursery:
-                    nursery.start_soon(note_connected)
-                    gone_s.append(await others.come())
+                    nursery.start_soon(record_connected)
+                    closed_s.append(await others.send_wave())
     alone_s: list[float] = []
-    beside_s: list[float] = []
+    during_wave_s: list[float] = []
     pid = cluster.pid(1)
     assert pid is not None, "it runs"
     with _apart_from(pid):
         async with (
-            _others(name, authorities, node.client, count, True) as others,
+            _wave_process(name, authorities, node.client, count, True) as others,
             connect(node.client, **cluster.access) as store,
         ):
             bucket = store.bucket("beside others")
@@ -282,11 +292,11 @@ async def _compare(
             for _ in range(waves):
                 await others.ready()
                 alone_s += await _latencies_s(bucket, partial(trio.sleep, seconds))
-                beside_s += await _latencies_s(bucket, others.come)
+                during_wave_s += await _latencies_s(bucket, others.send_wave)
     return (
-        Objective(f"{name}: the last one is gone after", max(gone_s), kind.gone_s, "s"),
+        Objective(f"{name}: the last one is gone after", max(closed_s), kind.closed_s, "s"),
         Objective(f"{name}: a client connects after", max(connected_s), CONNECTED_S, "s"),
-        Objective(f"{name}: p99 by that alone", _p99(beside_s) / _p99(alone_s), P99_MAX),
+        Objective(f"{name}: p99 by that alone", _p99(during_wave_s) / _p99(alone_s), P99_MAX),
     )
 
 
@@ -304,16 +314,20 @@ async def _study(
 
 
 @click.command()
-@click.option("--count", default=1000, show_default=True, help="Connections at once.")
-@click.option("--waves", default=3, show_default=True, help="How often so many come.")
-@click.option("--seconds", default=2.0, show_default=True, help="Of gets before each wave.")
-@click.option("--kind", default="", help="Only the kinds that have this in their name.")
-@click.option("--port", type=int, help="The first one to be tried.")
+@click.option("--count", default=1000, show_default=True, help="Concurrent connections per wave.")
+@click.option("--waves", default=3, show_default=True, help="Number of waves.")
+@click.option(
+    "--seconds", default=2.0, show_default=True, help="Duration of gets before each wave."
+)
+@click.option(
+    "--kind", default="", help="Only test the kinds of client whose name contains this text."
+)
+@click.option("--port", type=int, help="First port to try.")
 @directory_option
 def main(
     count: int, waves: int, seconds: float, kind: str, port: int | None, directory: Path | None
 ) -> None:
-    """Open unauthenticated connections to a node, and see what its client notices."""
+    """Flood a node with unauthenticated connections, and measure the effect on a real client."""
     raise SystemExit(run_study(lambda: _study(count, seconds, waves, kind, port, directory)))
 
 

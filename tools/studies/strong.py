@@ -1,12 +1,12 @@
-"""Strong keys and a lock, while nodes are killed and frozen in turn, and while the members change.
+"""Checks strong keys and a lock while nodes are killed or frozen and the membership changes.
 
-``python -m studies.strong`` (in ``tools``) runs three real nodes. Ten clients change four keys and
-wait for one lock. One node at a time is killed, or frozen, and comes back after a while. In the
-second half of the time two nodes join meanwhile, and one of the first leaves.
+``python -m studies.strong`` (run in ``tools``) starts three real nodes. Ten clients update four
+keys and compete for one lock. One node at a time is killed or frozen, and returns after a while.
+During the second half of the study, two nodes also join, and one of the original nodes leaves.
 
-All that the clients saw must fit one order of the changes, and the lock has one holder at a time.
-As one node alone is away, a majority of each key's replicas is there. So no call may fail, except
-while a place moves to another node.
+The clients' history must be linearizable, and the lock must never have two holders. Only one node
+fails at a time, so a majority of each key's replicas is always available. No call may therefore
+fail, except while one of the key's replicas is moving to another node.
 """
 
 from __future__ import annotations
@@ -44,69 +44,69 @@ from studies.objectives import Objective, directory_option, print_progress, run_
 
 CLIENTS, KEYS = 10, 4
 THINK_S = 0.02
-"""The mean pause of a client between two steps."""
+"""A client's mean pause between two steps."""
 STEADY_S = 5.0
-AWAY_S = 4.0, 10.0
-"""For how long a node is away, at least and at most: others notice after some 3 s."""
+DOWNTIME_S = 4.0, 10.0
+"""Minimum and maximum duration of a node failure. Other nodes detect it after about 3 s."""
 JOINING, LEAVING = 2, 1
-"""How many nodes join, and which one leaves."""
+"""The number of nodes that join, and the number that identifies the node that leaves."""
 MEMBERS_S = 240.0
-"""How long a change of the members may take beside the failures."""
+"""Maximum time for a membership change while nodes keep failing."""
 SHOWN_MAX = 10
 
 KILLED, FROZEN = "killed", "frozen"
-NEXT_S_MAX = {KILLED: 1.5, FROZEN: 5.0}
-"""Within which time after it each key has its next success."""
+RECOVERY_S_MAX = {KILLED: 1.5, FROZEN: 5.0}
+"""Maximum time from a node failure until each key's next successful request, by kind of failure."""
 
 T = TypeVar("T")
 
 
 class NodeFailure(NamedTuple):
-    """A node was killed or frozen."""
+    """A record of when a node was killed or frozen."""
 
     kind: str
     at_s: float
 
 
 class Answers(Recorder):
-    """What all clients of this process are told of strong keys."""
+    """Records the responses and errors that this process's clients receive for strong keys."""
 
     def __init__(self) -> None:
         self._answered: defaultdict[bytes, list[tuple[float, float]]] = defaultdict(list)
-        """When requests for a key were sent, and answered."""
+        """The send time and response time of each answered request, by key."""
         self.errors: Counter[str] = Counter()
         self.without_majority = 0
 
     def requests(self, requests: T) -> T:
-        """Note what ``requests.ask`` returns and raises."""
+        """Wrap ``requests.ask`` so that its results and errors are recorded."""
         observed: Any = requests
         ask = observed.ask
 
-        async def noted(message: Message, *, timeout_s: float) -> Message:
-            began_s = trio.current_time()
+        async def recorded_ask(message: Message, *, timeout_s: float) -> Message:
+            started_s = trio.current_time()
             try:
                 answer: Message = await ask(message, timeout_s=timeout_s)
             except ConditionFailed:
-                self._note(message, began_s)
+                self._record(message, started_s)
                 raise
             except DynamoError as error:
-                self._note_error(message, error, timeout_s)
+                self._record_error(message, error, timeout_s)
                 raise
-            self._note(message, began_s)
+            self._record(message, started_s)
             return answer
 
-        observed.ask = noted
+        observed.ask = recorded_ask
         return requests
 
-    def _note(self, message: Message, began_s: float) -> None:
+    def _record(self, message: Message, started_s: float) -> None:
         if isinstance(message, Get | Put):
-            self._answered[message.key].append((began_s, trio.current_time()))
+            self._answered[message.key].append((started_s, trio.current_time()))
 
-    def _note_error(self, message: Message, error: DynamoError, timeout_s: float) -> None:
+    def _record_error(self, message: Message, error: DynamoError, timeout_s: float) -> None:
         if not isinstance(message, Get | Put):
             return
         if isinstance(error, WriteExpired) and error.outcome == "not_applied":
-            return  # The client sends the write again under a new id, so the call has not failed.
+            return  # The client retries with a new write ID, so the call has not failed.
         if isinstance(error, QuorumNotMet):
             self.without_majority += 1
         else:
@@ -114,12 +114,12 @@ class Answers(Recorder):
             self.errors[f"{type(error).__name__}: {error.message} ({request})"] += 1
 
     def next_s(self, failure: NodeFailure) -> float:
-        """After which time each key had a request answered that was sent after the failure.
+        """Return the time from ``failure`` until every key had served a request sent after it.
 
-        Infinite if one had none.
+        The result is infinite if some key never did.
         """
         return max(
-            min((ended for began, ended in each if began >= failure.at_s), default=math.inf)
+            min((ended for started, ended in each if started >= failure.at_s), default=math.inf)
             - failure.at_s
             for each in self._answered.values()
         )
@@ -128,18 +128,18 @@ class Answers(Recorder):
 async def _fail_in_turn(
     cluster: DevCluster, numbers: Iterable[int], failures: list[NodeFailure]
 ) -> None:
-    """Kill one node after the other, then freeze them, and so on, until cancelled."""
+    """Kill each node in turn, then freeze each node in turn, and repeat until cancelled."""
     moments = random.Random(1)
     for kind, number in cycle(product((KILLED, FROZEN), numbers)):
         await trio.sleep(STEADY_S)
         failures.append(NodeFailure(kind, trio.current_time()))
         await (cluster.kill(number) if kind == KILLED else cluster.pause(number))
-        await trio.sleep(moments.uniform(*AWAY_S))
+        await trio.sleep(moments.uniform(*DOWNTIME_S))
         await (cluster.start(number) if kind == KILLED else cluster.resume(number))
 
 
 async def _change_members(cluster: DevCluster, store: Store) -> None:
-    """Have nodes join, and then one of the first leave."""
+    """Add new nodes, and then make one of the original nodes leave."""
     for _ in range(JOINING):
         await cluster.add(is_staged=False)
     await cluster.wait_for(TRANSFERS, within_s=MEMBERS_S)
@@ -152,7 +152,8 @@ async def _change_members(cluster: DevCluster, store: Store) -> None:
 async def _load(
     cluster: DevCluster, workloads: Iterable[Workload], seconds: float, failures: list[NodeFailure]
 ) -> None:
-    """Run the clients for ``seconds`` on steady members, and as long while these change."""
+    """Run the clients for ``seconds`` with fixed members, and as long again while members
+    change."""
     async with AsyncExitStack() as stack:
         for workload in workloads:
             clients = [
@@ -173,9 +174,9 @@ async def _load(
         numbers.remove(LEAVING)
         async with background() as nursery:
             nursery.start_soon(_fail_in_turn, cluster, numbers, failures)
-            began_s = trio.current_time()
+            started_s = trio.current_time()
             await _change_members(cluster, clients[0].store)
-            await trio.sleep_until(began_s + seconds)
+            await trio.sleep_until(started_s + seconds)
         await cluster.up()
 
 
@@ -215,18 +216,22 @@ async def _study(minutes: float, directory: Path | None) -> tuple[Objective, ...
                 limit,
                 "s",
             )
-            for kind, limit in NEXT_S_MAX.items()
+            for kind, limit in RECOVERY_S_MAX.items()
         ),
     )
 
 
 @click.command()
 @click.option(
-    "--minutes", type=click.FloatRange(min=2), default=20.0, show_default=True, help="Of load."
+    "--minutes",
+    type=click.FloatRange(min=2),
+    default=20.0,
+    show_default=True,
+    help="Duration of the load.",
 )
 @directory_option
 def main(minutes: float, directory: Path | None) -> None:
-    """Change strong keys and take a lock while nodes fail and members change; check the history."""
+    """Use strong keys and a lock while nodes fail, join and leave, and then check the history."""
     raise SystemExit(run_study(lambda: _study(minutes, directory)))
 
 

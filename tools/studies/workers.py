@@ -1,8 +1,9 @@
-"""Does each addition count, however a Python program gets its workers?
+"""Checks that no counter increment is lost, however a Python program creates its workers.
 
-``python -m studies.workers`` (in ``tools``) runs three real nodes, and programs that connect, and
-have four workers make 10,000 additions to a counter then: by `multiprocessing` with each of its
-start methods, by C code that forks, and by gunicorn and uWSGI where those are installed.
+``python -m studies.workers`` (run in ``tools``) starts three real nodes and a series of programs.
+Each program connects first, and then creates four workers that increment a counter 10,000 times in
+total. The workers are created by `multiprocessing` with each of its start methods, by a fork from C
+code, and by gunicorn and uWSGI if they are installed.
 """
 
 from __future__ import annotations
@@ -31,8 +32,8 @@ from studies.objectives import (
     run_study,
 )
 
-WORKERS, AT_ONCE = 4, 100
-"""As in `studies.workers_app`, which connects when it is imported."""
+WORKERS, ADDS_PER_REQUEST = 4, 100
+"""Copied from `studies.workers_app`, because importing that module connects to a cluster."""
 APP = "studies.workers_app"
 START_S_MAX = 60.0
 END_S_MAX = 60.0
@@ -52,17 +53,17 @@ SERVERS = {
     "uwsgi --lazy-apps": f"{UWSGI} AT --lazy-apps",
     "uwsgi --threads 4": f"{UWSGI} AT --threads 4",
 }
-"""Their commands, where AT stands for the address to listen at."""
+"""The command for each web server. ``AT`` is a placeholder for the address to listen on."""
 
 
 def run_program(how: str, additions: int, environment: Mapping[str, str]) -> None:
-    """Have a program make workers by itself."""
+    """Run a program that creates its own workers with the method ``how``."""
     command = [sys.executable, "-m", APP, how, f"{additions // WORKERS}"]
     subprocess.run(command, env=environment, check=True)
 
 
 def run_server(command: Sequence[str], additions: int, environment: Mapping[str, str]) -> None:
-    """Have the workers of a web server make the additions, each for a request."""
+    """Run a web server, and send it requests that make its workers increment the counter."""
     with socket.create_server(("127.0.0.1", 0)) as free:
         at = f"127.0.0.1:{free.getsockname()[1]}"
     server = subprocess.Popen(
@@ -75,7 +76,7 @@ def run_server(command: Sequence[str], additions: int, environment: Mapping[str,
         trio.run(lambda: wait_until(lambda: listens(at), "nobody listens", within_s=START_S_MAX))
         visit = partial(_visit, f"http://{at}/")
         with ThreadPoolExecutor(2 * WORKERS) as visitors:
-            list(visitors.map(visit, range(additions // AT_ONCE)))
+            list(visitors.map(visit, range(additions // ADDS_PER_REQUEST)))
     finally:
         server.terminate()
         server.wait(END_S_MAX)
@@ -119,7 +120,10 @@ async def _study(ways: Sequence[str], additions: int, parent: Path | None) -> Se
 @click.option("--additions", type=click.IntRange(min=400), default=10_000, show_default=True)
 @directory_option
 def main(**options: Any) -> None:
-    """Have workers add to a counter, made in these WAYS or in all; say how many are lost."""
+    """Increment a counter from worker processes, and report how many increments are lost.
+
+    WAYS selects the methods for creating the workers. By default, all methods are tested.
+    """
     ways, additions = options["ways"], options["additions"] // 400 * 400
     raise SystemExit(run_study(partial(_study, ways, additions, options["directory"])))
 

@@ -1,7 +1,8 @@
-"""The program of `studies.workers`: connects when it is loaded, and has workers add to a counter.
+"""The program that `studies.workers` tests. It connects on import, and its workers add to a
+counter.
 
-Web servers run its ``application``. By itself it is given how to make workers: a start method of
-`multiprocessing`, or ``"C code"``.
+Web servers run its WSGI ``application``. When run as a script, its first argument says how to
+create the workers: a `multiprocessing` start method, or ``"C code"``.
 """
 
 from __future__ import annotations
@@ -16,30 +17,30 @@ from typing import Any
 from dynamo_py.sync import connect
 
 WORKERS = 4
-AT_ONCE = 100
-"""How many a web server makes for one request."""
-PLENTY_S = 60.0
+ADDS_PER_REQUEST = 100
+"""Number of increments that a web server's worker makes per request."""
+TIMEOUT_S = 60.0
 
 counter = connect().bucket("workers").counter(os.environ["COUNTER"])
 
 
 def add(times: int) -> None:
-    """What a worker does."""
+    """Increment the counter ``times`` times."""
     for _ in range(times):
-        counter.add(1, timeout=PLENTY_S)
+        counter.add(1, timeout=TIMEOUT_S)
 
 
 def application(
     environ: dict[str, Any], start_response: Callable[[str, list[tuple[str, str]]], object]
 ) -> Iterable[bytes]:
-    """Answer a request to a web server."""
-    add(AT_ONCE)
+    """Handle a WSGI request by incrementing the counter."""
+    add(ADDS_PER_REQUEST)
     start_response("200 OK", [])
     return [b""]
 
 
 def main(how: str, times: int) -> None:
-    """Make workers that add so many ``times`` each, and wait for them."""
+    """Create workers that each increment the counter ``times`` times, and wait for them."""
     if how == "C code":
         fork = ctypes.PyDLL(None).fork
         for _ in range(WORKERS):

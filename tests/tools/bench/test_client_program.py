@@ -20,7 +20,7 @@ class Client:
         self.users: dict[str, set[object]] = defaultdict(set)
 
     def run(self, way: str, operation: str) -> dict[str, Any]:
-        load = {"operation": operation, "at_once": 3, "warm_up_s": 0, "seconds": 0.02}
+        load = {"operation": operation, "concurrency": 3, "warm_up_s": 0, "seconds": 0.02}
         if way == "threads":
             return in_threads([{"put": self._put_in_thread, "get": self._get}], **load)
         clients = [{"put": self._put_in_task, "get": self._get_in_task}]

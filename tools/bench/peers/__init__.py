@@ -1,1 +1,1 @@
-"""Compares the store with etcd and Valkey, three nodes each."""
+"""Compares the store with etcd and Valkey, using three nodes of each."""

@@ -1,8 +1,8 @@
-"""`make bench-peers`: measures the store, etcd and Valkey on this machine.
+"""`make bench-peers`: benchmarks the store, etcd and Valkey on this machine.
 
-Each run starts all three, and measures them in turns: a load on one, the same load on the next. The
-first loads come from a generator in C, and show what the servers do; the others from programs in
-Python, through each system's client. docs/PERFORMANCE.md says what is compared with what.
+Each run starts all three systems, and applies each load to one system after the other. The first
+loads come from a generator written in C, and measure the servers. The remaining loads come from
+Python programs that use each system's client. docs/PERFORMANCE.md describes the comparison.
 """
 
 from __future__ import annotations
@@ -41,18 +41,18 @@ IN_PYTHON = {
 }
 OPERATIONS = ("put", "get")
 SWAPS = Load("Python", "16 threads", "swap")
-"""Puts on condition: in strong buckets, and in etcd's transactions."""
+"""The compare-and-set load, which uses the store's strong buckets and etcd's transactions."""
 FILL_CONNECTIONS = 64
 OTHERS_CORES_MAX = 0.2
 
 
 class Subject:
-    """A running system, and the clients that load it."""
+    """A running system under test, and the clients that generate load on it."""
 
     def __init__(
         self, system: System, generator: Path, times: dict[str, Any], **options: object
     ) -> None:
-        """``times`` are those of each load, ``options`` those of the load generator."""
+        """``times`` holds each load's duration and warm-up. ``options`` go to the C generator."""
         self.system = system
         self._generator = generator
         self._times = times
@@ -60,17 +60,19 @@ class Subject:
         self._programs: dict[str, Program] = {}
 
     async def prepare(self, stack: AsyncExitStack) -> None:
-        """Write all records, and start the programs until ``stack`` ends."""
+        """Write all records, and start the Python clients, which run until ``stack`` is closed."""
         await self._generate("put", fill=1, connections=FILL_CONNECTIONS)
         for way in ("threads", "asyncio"):
             context = running(self.system.name, way, self.system.targets)
             self._programs[way] = await stack.enter_async_context(context)
 
     async def measure(self, load: Load, turn: int) -> Measurement | None:
-        """Put the load on the system; None if it does not exist for this system."""
+        """Run a load and return the measurement, or None if this system does not support it."""
         if self.system.name == "valkey" and (load == SWAPS or load.way == "64 in flight"):
-            return None  # No majority decides; and WAIT holds up what follows on its connection.
-        began_s, busy_s, before_s = trio.current_time(), _busy_s(), self._servers_cpu_s()
+            # Valkey has no consensus for compare-and-set, and WAIT blocks later commands on the
+            # same connection.
+            return None
+        started_s, busy_s, before_s = trio.current_time(), _busy_s(), self._servers_cpu_s()
         answer = await self._answer(load, turn)
         used_s = self._servers_cpu_s() - before_s
         if not answer.operations:
@@ -86,7 +88,7 @@ class Subject:
             p99_ms=answer.percentiles_ms["99"],
             client_cpu_us=answer.cpu_s / answer.operations * 1e6,
             servers_cpu_us=used_s / answer.ended * 1e6,
-            others_cores=others_s / (trio.current_time() - began_s),
+            others_cores=others_s / (trio.current_time() - started_s),
             failed=answer.failed,
             failure=answer.failure,
         )
@@ -94,8 +96,8 @@ class Subject:
     async def _answer(self, load: Load, turn: int) -> LoadResult:
         if load.client == "C":
             return await self._generate(load.operation, **IN_C[load.way], **self._times, seed=turn)
-        way, at_once = IN_PYTHON[load.way]
-        return await self._programs[way].run(load.operation, at_once, **self._times)
+        way, concurrency = IN_PYTHON[load.way]
+        return await self._programs[way].run(load.operation, concurrency, **self._times)
 
     async def _generate(self, operation: str, **options: Any) -> LoadResult:
         options["warm_up"] = options.pop("warm_up_s", 0)
@@ -105,7 +107,7 @@ class Subject:
         )
 
     def _servers_cpu_s(self) -> float:
-        """What the servers have used since their start; raises `Failed` if one has ended."""
+        """Return the servers' total CPU time. Raises `Failed` if a server has exited."""
         try:
             return sum(cpu_s(server.pid) for server in self.system.servers)
         except OSError:
@@ -119,7 +121,7 @@ async def measure_run(
     times: dict[str, Any],
     options: dict[str, int],
 ) -> Run:
-    """Start the systems, measure them in turns, and stop them; raises `Failed`."""
+    """Start the systems, measure them alternately, and stop them. Raises `Failed` on failure."""
     loads = [Load("C", way, operation) for way in IN_C for operation in OPERATIONS]
     loads += [Load("Python", way, operation) for way in IN_PYTHON for operation in OPERATIONS]
     loads.append(SWAPS)
@@ -132,7 +134,9 @@ async def measure_run(
             subjects.append(Subject(system, generator, times, contexts=contexts, **options))
             await subjects[-1].prepare(stack)
         for turn in range(1, turns + 1):
-            subjects.reverse()  # What one leaves to do in the background meets each of the others.
+            # Alternate the order, so that one system's background work does not always slow the
+            # same competitor.
+            subjects.reverse()
             for load in loads:
                 for subject in subjects:
                     measurement = await subject.measure(load, turn)
@@ -143,14 +147,14 @@ async def measure_run(
 
 
 def _busy_s() -> float:
-    """How long all cores have been busy since the machine's start."""
+    """Return the total busy time of all cores since the machine booted."""
     fields = Path("/proc/stat").read_text().splitlines()[0].split()[1:]
     user, nice, system, _idle, _waiting, *rest = map(int, fields)
     return (user + nice + system + sum(rest[:3])) / os.sysconf("SC_CLK_TCK")
 
 
 def _line(found: Measurement) -> str:
-    """A measurement, to show progress."""
+    """Format a measurement as a progress line."""
     failed = f", {found.failed} failed: {found.failure}" if found.failed else ""
     return (
         f"turn {found.turn}, {found.system}, {found.load.operation} from {found.load.client},"
@@ -160,8 +164,12 @@ def _line(found: Measurement) -> str:
 
 @click.command()
 @click.option("--runs", type=click.IntRange(1), default=3, show_default=True)
-@click.option("--turns", type=click.IntRange(1), default=5, show_default=True, help="In each run.")
-@click.option("--seconds", type=float, default=0.5, show_default=True, help="For each load.")
+@click.option(
+    "--turns", type=click.IntRange(1), default=5, show_default=True, help="Turns per run."
+)
+@click.option(
+    "--seconds", type=float, default=0.5, show_default=True, help="Duration of each load."
+)
 @click.option("--warm-up", type=float, default=0.2, show_default=True)
 @click.option("--records", type=click.IntRange(128), default=10_000, show_default=True)
 @click.option("--value-bytes", type=click.IntRange(1, 700), default=100, show_default=True)
@@ -173,9 +181,9 @@ def _line(found: Measurement) -> str:
     type=click.Path(file_okay=False, path_type=Path),
     default=Path("build/bench-peers"),
     show_default=True,
-    help="Where the results are written.",
+    help="Directory for the results.",
 )
-@click.option("--publish", is_flag=True, help="Write the figures into README.md and docs.")
+@click.option("--publish", is_flag=True, help="Write the results into README.md and the docs.")
 def main(
     runs: int,
     turns: int,
@@ -187,7 +195,7 @@ def main(
     directory: Path,
     publish: bool,
 ) -> None:
-    """Measure the store beside etcd and Valkey, and print what was found."""
+    """Benchmark the store against etcd and Valkey, and print the results."""
     times = {"seconds": seconds, "warm_up_s": warm_up}
     options = {"records": records, "value_bytes": value_bytes}
     found = []

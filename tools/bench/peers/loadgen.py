@@ -1,6 +1,7 @@
 """Compiles and runs the load generator.
 
-It is written in C (`generator/`), since servers answer faster than a client in Python can ask.
+The generator is written in C (see `generator/`), because the servers can handle requests faster
+than a Python client can send them.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from dyn_cli.framework.failures import Refused
 SOURCES = Path(__file__).with_name("generator")
 FLAGS = ("-std=c11", "-O2", "-Wall", "-Wextra", "-Wconversion", "-Wshadow", "-Werror")
 LONGEST_S = 150.0
-"""The generator itself stops after 120 s."""
+"""Timeout for the generator's process. The generator stops itself after 120 s."""
 
 
 class LoadResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -26,20 +27,23 @@ class LoadResult(msgspec.Struct, frozen=True, kw_only=True):
 
     seconds: float
     operations: int
-    """Successful ones."""
+    """Number of successful operations."""
     failed: int
     failure: str
-    """The answer to the first operation that failed."""
+    """The response to the first operation that failed."""
     ended: int
-    """Operations that have ended, warm-up included."""
+    """Number of completed operations, including the warm-up."""
     cpu_s: float
     """CPU time of the client."""
     percentiles_ms: dict[str, float]
-    """Latency by per cent, as in ``"99"``."""
+    """Latencies by percentile, with keys such as ``"99"``."""
 
 
 def built(directory: Path) -> Path:
-    """Compile the program into ``directory`` unless it is up to date; raises `Refused`."""
+    """Compile the generator into ``directory`` unless it is up to date, and return its path.
+
+    Raises `Refused` if there is no compiler or compilation fails.
+    """
     program = directory / "loadgen"
     changed = max(path.stat().st_mtime for path in SOURCES.iterdir())
     if program.exists() and program.stat().st_mtime >= changed:
@@ -60,11 +64,11 @@ def built(directory: Path) -> Path:
 async def run(
     program: Path, system: str, operation: str, targets: Sequence[str], **options: object
 ) -> LoadResult:
-    """Run the generator with these options.
+    """Run the generator, and return its result.
 
-    ``system`` is ``store``, ``etcd`` or ``valkey``; ``operation`` is ``put`` or ``get``. The
-    options are those in `generator/loadgen.c`, with ``_`` for ``-``. Raises `Refused` where the
-    servers cannot be reached.
+    ``system`` is ``store``, ``etcd`` or ``valkey``, and ``operation`` is ``put`` or ``get``. The
+    options are listed in `generator/loadgen.c`; write them with ``_`` instead of ``-``. Raises
+    `Refused` if the servers cannot be reached.
     """
     command = [str(program), system, operation, "--targets", ",".join(targets)]
     for name, value in options.items():

@@ -1,4 +1,4 @@
-"""Results of `make bench-peers`, as documents: one for each run."""
+"""The results of `make bench-peers`, which are saved as one JSON document per run."""
 
 from __future__ import annotations
 
@@ -12,43 +12,46 @@ from dyn_cli.bench.results import MeasuringMachine
 
 
 class Load(NamedTuple):
-    """What clients did."""
+    """A kind of load: the client's language, its concurrency and the operation."""
 
     client: Literal["C", "Python"]
     way: str
-    """How many requests at once, and over what: ``64 connections``."""
+    """The concurrency and how it is achieved, such as ``64 connections``."""
     operation: str
 
 
 class Measurement(msgspec.Struct, frozen=True, kw_only=True):
-    """One load on one system, in one turn."""
+    """The result of running one load on one system in one turn."""
 
     system: str
     load: Load
     turn: int
     per_second: float
-    """Successful operations."""
+    """Successful operations per second."""
     p50_ms: float
     p99_ms: float
     client_cpu_us: float
-    """For one operation."""
+    """The client's CPU time per operation."""
     servers_cpu_us: float
-    """For one operation, of all servers."""
+    """The CPU time of all servers together, per operation."""
     others_cores: float
-    """What all other programs of the machine used meanwhile, in cores."""
+    """Number of cores that other programs on the machine used during the measurement."""
     failed: int
     failure: str
 
 
 class Run(msgspec.Struct, frozen=True, kw_only=True):
-    """The turns in which systems were measured that were started once."""
+    """All measurements taken between starting the systems and stopping them."""
 
     machine: MeasuringMachine
     measurements: tuple[Measurement, ...]
 
 
 def others_cores(run: Run) -> float:
-    """What other programs used at the median: figures of a busy machine say little."""
+    """Return the median number of cores that other programs used during a run.
+
+    Results from a busy machine are unreliable.
+    """
     return median(each.others_cores for each in run.measurements)
 
 
@@ -56,18 +59,21 @@ Figure = Callable[[Measurement], float]
 
 
 def loads(runs: Sequence[Run]) -> list[Load]:
-    """All loads, in the order in which they were measured."""
+    """Return all loads, in the order in which they were measured."""
     return list(dict.fromkeys(each.load for run in runs for each in run.measurements))
 
 
 def figure(runs: Sequence[Run], load: Load, system: str, of: Figure) -> float | None:
-    """The middle one of the runs' medians; None if the system did not have this load."""
+    """Return the median of the per-run medians, or None if the system did not run this load."""
     medians = [median(turns.values()) for run in runs if (turns := _turns(run, load, system, of))]
     return median(medians) if medians else None
 
 
 def ratio(runs: Sequence[Run], load: Load, of: Figure, system: str, to: str) -> float | None:
-    """``system``'s figure divided by that of ``to``, taken within each turn; else as `figure`."""
+    """Return the ratio of a metric for ``system`` to the same metric for the system ``to``.
+
+    Ratios are computed within each turn, and then combined as in `figure`.
+    """
     medians = []
     for run in runs:
         ours, theirs = _turns(run, load, system, of), _turns(run, load, to, of)

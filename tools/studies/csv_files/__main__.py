@@ -19,7 +19,7 @@ from studies.file_checks import Checks, command_for
 
 
 def check_generated(path: Path, seed: int) -> None:
-    """Check the file of this seed. One in five is an export, and one an ordinary table."""
+    """Check the file for this seed. One seed in five gives an export, and one an ordinary table."""
     random = Random(seed)
     if seed % 5 == 1:
         check_table(path, generate_ordinary_table(random), random)

@@ -1,4 +1,4 @@
-"""The properties of the CSV reader. Each check raises `Violation` if one does not hold."""
+"""Property checks for the CSV reader. Each check raises `Violation` if a property fails."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from studies.csv_files.tables import Cell, GeneratedTable
 from studies.file_checks import Violation
 
 _RESUMES_MAX = 4
-"""Maximum number of rows of a file after which reading is resumed."""
+"""Maximum number of positions in each file at which resuming is tested."""
 _FORMULA = re.compile(r"[\t\r]|[\s\0]*[-=+@\uff1d]")
 _NEGATIVE = re.compile(r"-[\d.]+")
 
@@ -82,7 +82,7 @@ def check_file(path: Path, wishes: Wishes, random: Random) -> Reading:
 
 
 def _check_coverage(path: Path, reading: Reading) -> None:
-    """Every byte after the header belongs to exactly one row, or to a blank line."""
+    """Check that every byte after the header belongs to exactly one row, or to a blank line."""
     with open_text(path, reading.plan.encoding) as stream:
         text = stream.read()
     blank = b' \t\r\n\v\f\0"' + reading.layout.dialect.delimiter.encode()
@@ -98,7 +98,7 @@ def _check_coverage(path: Path, reading: Reading) -> None:
 
 
 def _check_cells(text: bytes, fields: Fields, layout: CsvLayout) -> None:
-    """A stored row has the cells that Python's own CSV reader finds in its text."""
+    """Check that a stored row has the same cells as Python's `csv` module finds in its text."""
     dialect = layout.dialect
     stored = list(json.loads(fields.document, parse_int=str, parse_float=str).values())
     if dialect.quoting == "backslash":
@@ -140,7 +140,7 @@ def check_table(path: Path, table: GeneratedTable, random: Random) -> None:
 
 
 def _check_rows(table: GeneratedTable, reading: Reading, *, is_explicit: bool) -> None:
-    """Each intact row is stored as written, is rejected, or is affected by a reported guess."""
+    """Check that each intact row is stored as written, rejected, or covered by a reported guess."""
     documents, said = reading.documents, " ".join(reading.guesses)
     if table.is_ordinary or (is_explicit and table.damage is None):
         _require(documents == table.rows and not reading.rejected, "an intact table is changed")
@@ -154,7 +154,7 @@ def _check_rows(table: GeneratedTable, reading: Reading, *, is_explicit: bool) -
             continue
         if key not in by_key:
             is_rejected = any(key.encode() in each.text for each in reading.rejected)
-            # A stray quote and a later one form a valid cell. Only detection warns of it.
+            # Two stray quotes can form a valid cell. Only automatic detection warns about this.
             is_in_cell = any(key in str(each) for each in documents) and (
                 is_explicit or "--quoting" in said or reading.rejected
             )
@@ -171,7 +171,7 @@ def _check_rows(table: GeneratedTable, reading: Reading, *, is_explicit: bool) -
 
 
 def _has_reported_other_style(table: GeneratedTable, reading: Reading) -> bool:
-    """Whether detection chose another style than the writer, and named the option for it."""
+    """Return whether detection chose the wrong style, but named the option that corrects it."""
     said, dialect = " ".join(reading.guesses), reading.layout.dialect
     encoding = reading.plan.encoding.name
     return (
@@ -188,7 +188,8 @@ def exported(keys: list[Saved], delimiter: str = ",") -> bytes:
 
 
 def check_export(path: Path, keys: list[Saved], random: Random) -> None:
-    """An export has no formula, and imports unchanged without any guess."""
+    """Check that an export contains no spreadsheet formula, and imports unchanged without
+    guesses."""
     delimiter = delimiter_of(path) or ","
     path.write_bytes(data := exported(keys, delimiter))
     for cells in csv.reader(io.StringIO(data.decode(), newline=""), delimiter=delimiter):

@@ -1,4 +1,4 @@
-"""Makes inputs for the fuzzer. The first bytes of an input choose the options of the import."""
+"""Generates inputs for the fuzzer. The first bytes of an input select the import options."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def mutated(data: bytes, random: Random) -> bytes:
 
 
 def check_input(path: Path, data: bytes) -> None:
-    """Check one input of the fuzzer. A refusal is a valid result."""
+    """Check one fuzzer input. The reader is allowed to reject the file."""
     chosen = {
         name: values[byte % len(values)]
         for (name, values), byte in zip(_OPTIONS.items(), data, strict=False)

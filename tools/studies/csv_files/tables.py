@@ -26,9 +26,9 @@ _ENCODINGS = {
     "cp1251": "Жя",
     "cp932": "日表ソ",
 }
-"""Some letters of each encoding. In cp932, the second byte of two of them is a backslash."""
+"""Sample letters for each encoding. In cp932, two of them have a backslash as their second byte."""
 _INVALID = "\ue000"
-"""Stands for a byte that is invalid in UTF-8 until the text is encoded."""
+"""A placeholder that is replaced with an invalid UTF-8 byte after the text is encoded."""
 _ESCAPES = str.maketrans({"\\": "\\\\", "\t": "\\t", "\n": "\\n", "\r": "\\r"})
 _DAMAGES = ("short", "long", "open quote", "two quotes", "invalid byte", "cut", "cut gzip")
 _PHRASES = (
@@ -36,12 +36,12 @@ _PHRASES = (
     *("Mozilla/5.0 (X11; Linux)", "a;b;c", "a|b", "192.168.100.200", "Köln", "plain"),
     *("„Viel Spaß“", "Grüße, viel Spaß…", "Société ou SOCIÉTÉ\xa0: x", "«\xa0café\xa0»"),
 )
-"""Cells of ordinary files that resemble rows, other delimiters, numbers or UTF-8."""
+"""Realistic cells that could be mistaken for rows, other delimiters, numbers or UTF-8."""
 
 
 @dataclass(frozen=True)
 class Style:
-    """How a table is written."""
+    """The dialect, encoding and header layout in which a table is written."""
 
     delimiter: str
     quoting: Quoting
@@ -55,7 +55,7 @@ class Style:
 
 @dataclass(frozen=True)
 class GeneratedTable:
-    """A file, and the rows that it is meant to hold."""
+    """A generated file, and the rows that a reader should find in it."""
 
     data: bytes
     rows: list[dict[str, Cell]]
@@ -64,13 +64,13 @@ class GeneratedTable:
     damage: str | None
     style: Style
     needed: Wishes
-    """The options without which no reader could read the file."""
+    """The minimum options that any reader would need for this file."""
     explicit: Wishes
-    """The options that leave nothing to guess."""
+    """A complete set of options, so that the reader does not have to guess."""
     is_ordinary: bool = False
-    """Whether the ``needed`` options must give exactly these rows."""
+    """Whether reading with only the ``needed`` options must produce exactly these rows."""
     has_table_above: bool = False
-    """Whether other rows of data precede the header, so that only the user may skip them."""
+    """Whether data rows precede the header. The reader may only skip them if told to."""
 
     @property
     def suffix(self) -> str:
@@ -182,7 +182,7 @@ def _cell(random: Random, kind: str, style: Style) -> Cell:
     text = "".join(pieces)
     if style.quoting == "none":
         return text.translate(dict.fromkeys(f"{style.delimiter}\r\n".encode()))
-    # A file with carriage returns as line breaks has its line breaks converted, also in cells.
+    # If lines end with carriage returns, the reader converts them, even inside cells.
     return text.replace("\r", "") if style.line_break == "\r" else text
 
 

@@ -1,11 +1,11 @@
-/* etcd's protocol: the part of HTTP/2 and gRPC that unary calls need. */
+/* etcd's protocol: the subset of HTTP/2 and gRPC that unary calls need. */
 #include "loadgen.h"
 
 #include <string.h>
 
-#define WINDOW_BYTES 0x3fffffff   /* granted to the server, for a call and for a connection */
-#define IN_FLIGHT_BYTES_MAX 49152 /* of a connection; the server grants 65,535, less a quarter */
-#define CALL_BYTES_MAX 64         /* besides the value */
+#define WINDOW_BYTES 0x3fffffff   /* flow-control window per call and per connection */
+#define IN_FLIGHT_BYTES_MAX 49152 /* per connection: 3/4 of the server's window of 65,535 */
+#define CALL_BYTES_MAX 64         /* excluding the value */
 #define HEAD_BYTES 9
 
 enum frame_type { DATA, HEADERS, RESET = 3, SETTINGS, PING = 6, GOAWAY, WINDOW };
@@ -48,7 +48,7 @@ static void shake_hands(connection *c) {
     append(c, "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", 24);
     frame(c, 6, SETTINGS, 0, 0);
     append_8(c, 0);
-    append_8(c, 4); /* the window of a call */
+    append_8(c, 4); /* SETTINGS_INITIAL_WINDOW_SIZE */
     append_32(c, WINDOW_BYTES);
     widen_window(c, WINDOW_BYTES);
     flush_all(c);
@@ -65,14 +65,14 @@ static void call(connection *c, request *r, const char *path, const uint8_t *mes
                  size_t length) {
     uint8_t headers[128] = {0x83, 0x86}; /* :method POST, :scheme http */
     size_t n = 2;
-    if (!c->last_id) { /* the other four enter the table once, and are sent by index later */
+    if (!c->last_id) { /* add the other four headers to the HPACK table; later calls send indexes */
         headers[n++] = 0x44, n += put_text(headers + n, path);
         headers[n++] = 0x41, n += put_text(headers + n, "127.0.0.1");
         headers[n++] = 0x5f, n += put_text(headers + n, "application/grpc");
         headers[n++] = 0x40, n += put_text(headers + n, "te"),
         n += put_text(headers + n, "trailers");
     } else {
-        for (uint8_t place = 0xc1; place >= 0xbe; place--) headers[n++] = place;
+        for (uint8_t index = 0xc1; index >= 0xbe; index--) headers[n++] = index;
     }
     r->id = c->last_id += c->last_id ? 2 : 1;
     frame(c, n, HEADERS, END_HEADERS, r->id);
@@ -94,11 +94,11 @@ static void ask(connection *c, request *r, const char *key) {
     call(c, r, "/etcdserverpb.KV/Range", message, n);
 }
 
-/* A frame of a reply: headers, data, then headers that end it. */
+/* Handles one frame of a reply. A reply consists of headers, data and trailers. */
 static void take_reply(connection *c, uint32_t id, int type, int flags, const uint8_t *body,
                        size_t n) {
-    /* A call that has ended may be reset as well: etcd does so where it has answered before it saw
-     * that the request was whole (RFC 9113, 8.1). */
+    /* Ignore a reset of a completed call. etcd sends one if it replied before it saw the end of the
+     * request (RFC 9113, 8.1). */
     if (type == RESET && id <= c->last_id && !find_request(c, id)) return;
     request *r = request_of(c, id);
     if (type == DATA) r->parts += is_put || has_value(r, body, n);

@@ -1,18 +1,19 @@
-/* loadgen: a closed loop against the store, etcd or Valkey, over their own wire protocols.
+/* loadgen: a closed-loop load generator that speaks the protocols of the store, etcd and Valkey.
  *
  *   cc -O2 -o loadgen *.c
  *   loadgen store|etcd|valkey put|get --targets 127.0.0.1:7700,… [OPTION VALUE]…
  *
- *   --connections 1      spread over the targets
- *   --in-flight 1        requests of all connections together; one for each by default
- *   --seconds 5          after --warm-up 1; or until --operations have ended
- *   --records 10000      drawn uniformly from those without a request in flight, by --seed 1
+ *   --connections 1      number of connections, spread over the targets
+ *   --in-flight 1        total concurrent requests; by default one per connection
+ *   --seconds 5          duration after --warm-up 1; stops earlier after --operations N
+ *   --records 10000      each request picks an idle record uniformly at random (--seed 1)
  *   --value-bytes 100
- *   --fill 1             writes each record once, then ends
- *   --contexts FILE      store: what was seen of each record, for the next run
+ *   --fill 1             write each record once, then exit
+ *   --contexts FILE      store only: keeps each record's context for the next run
  *
- * One thread with epoll. It connects to loopback only, and ends after 120 s at most, when all
- * requests are answered. Prints one line of JSON, in which "ended" includes the warm-up.
+ * The program uses one thread with epoll, and only connects to loopback addresses. It generates
+ * load for at most 120 s, and then waits for the outstanding replies. It prints one line of JSON,
+ * in which the count "ended" includes the warm-up.
  */
 #define _GNU_SOURCE
 #include "loadgen.h"
@@ -35,8 +36,8 @@
 #define SECONDS_MAX 120
 #define LAST_ANSWERS_S 5
 #define EVENTS 256
-#define KEY_ROOM 24            /* for any int */
-#define REQUEST_BYTES_MAX 2048 /* besides the value */
+#define KEY_BUFFER 24          /* large enough for any int */
+#define REQUEST_BYTES_MAX 2048 /* excluding the value */
 
 static const protocol *const protocols[] = {&store_protocol, &etcd_protocol, &valkey_protocol};
 static const protocol *spoken;
@@ -46,21 +47,21 @@ int is_put = 0, connections = 1, in_flight = 0, records = 10000, value_bytes = 1
 char *value;
 
 static int is_filling = 0, targets = 0;
-static long operations_max = 0; /* 0: as many as the time allows */
+static long operations_max = 0; /* 0 means no limit */
 static double seconds = 5, warm_up_s = 1;
 static struct sockaddr_in target[TARGETS_MAX];
 static uint64_t generator = 88172645463325252u, seed = 1;
 
 static connection *all;
 static size_t buffer_bytes;
-static char *is_busy; /* by record */
+static char *is_busy; /* indexed by record */
 static int next_record = 0, open_requests = 0, is_measuring = 0, is_over = 0;
 static double over_s;
 
 static long failed = 0, all_ended = 0;
 static char first_failure[160];
-static uint32_t *latencies; /* in 0.1 us */
-static size_t counted = 0, room = 1 << 20;
+static uint32_t *latencies; /* in units of 0.1 us */
+static size_t counted = 0, capacity = 1 << 20;
 
 static double now(void) {
     struct timespec t;
@@ -80,13 +81,13 @@ void die(const char *what) {
     exit(2);
 }
 
-/* Ends the program after a call that has set errno. */
+/* Prints errno for a failed call, and exits. */
 static _Noreturn void die_of(const char *call) {
     fprintf(stderr, "loadgen: %s: %s\n", call, strerror(errno));
     exit(2);
 }
 
-/* ---- bytes out and in ---- */
+/* ---- sending and receiving ---- */
 
 void append(connection *c, const void *bytes, size_t n) {
     if (c->filled + n > buffer_bytes) die("the requests are too long");
@@ -102,7 +103,7 @@ uint32_t read_32(const uint8_t *p) {
     return (uint32_t)p[0] << 24 | (uint32_t)p[1] << 16 | (uint32_t)p[2] << 8 | p[3];
 }
 
-/* Sends what the socket takes. epoll reports when it takes more. */
+/* Sends as much as the socket accepts. epoll reports when it can accept more. */
 void flush_all(connection *c) {
     while (c->sent < c->filled) {
         ssize_t n = write(c->fd, c->out + c->sent, c->filled - c->sent);
@@ -115,18 +116,18 @@ void flush_all(connection *c) {
     c->sent = 0;
 }
 
-/* Reads what has arrived; returns whether there may be more. */
+/* Reads and handles the available bytes. Returns whether more may be available. */
 static int receive(connection *c) {
-    size_t space = buffer_bytes - c->read, begin = 0, taken;
+    size_t space = buffer_bytes - c->read, start = 0, taken;
     ssize_t got = read(c->fd, c->in + c->read, space);
     if (got < 0 && errno == EAGAIN) return 0;
     if (got < 0) die_of("read");
     if (got == 0) die(space ? "the server has closed a connection" : "a reply is too long");
     c->read += (size_t)got;
-    while (begin < c->read && (taken = spoken->answer(c, c->in + begin, c->read - begin)))
-        begin += taken;
-    c->read -= begin;
-    memmove(c->in, c->in + begin, c->read);
+    while (start < c->read && (taken = spoken->answer(c, c->in + start, c->read - start)))
+        start += taken;
+    c->read -= start;
+    memmove(c->in, c->in + start, c->read);
     return (size_t)got == space;
 }
 
@@ -159,22 +160,22 @@ static int choose_record(void) {
     return record;
 }
 
-/* Each value begins with its key, so that one can be told from another. */
+/* Each value starts with its key, so that a reply with the wrong value is detected. */
 static void set_value(const char *key) {
     memcpy(value, key, value_bytes < KEY_BYTES ? (size_t)value_bytes : KEY_BYTES);
 }
 
-static void write_key(char *key, int record) { snprintf(key, KEY_ROOM, "k%09d", record); }
+static void write_key(char *key, int record) { snprintf(key, KEY_BUFFER, "k%09d", record); }
 
 int has_value(const request *r, const uint8_t *bytes, size_t n) {
-    char key[KEY_ROOM];
+    char key[KEY_BUFFER];
     write_key(key, r->record);
     set_value(key);
     return memmem(bytes, n, value, (size_t)value_bytes) != NULL;
 }
 
-static void begin(connection *c, request *r) {
-    char key[KEY_ROOM];
+static void start_request(connection *c, request *r) {
+    char key[KEY_BUFFER];
     if (is_over || (is_filling && next_record == records)) return;
     r->record = choose_record();
     is_busy[r->record] = 1;
@@ -182,13 +183,14 @@ static void begin(connection *c, request *r) {
     r->parts = r->has_failed = 0;
     write_key(key, r->record);
     set_value(key);
-    r->began_s = now();
+    r->started_s = now();
     spoken->ask(c, r, key);
 }
 
-static void note_latency(double latency_s) {
+static void record_latency(double latency_s) {
     double tenths = latency_s * 1e7;
-    if (counted == room && !(latencies = realloc(latencies, (room *= 2) * sizeof *latencies)))
+    if (counted == capacity &&
+        !(latencies = realloc(latencies, (capacity *= 2) * sizeof *latencies)))
         die_of("realloc");
     latencies[counted++] = tenths > 4e9 ? 4000000000u : (uint32_t)tenths;
 }
@@ -211,10 +213,10 @@ void ended(connection *c, request *r) {
     r->id = 0;
     if (!is_over) {
         if (r->has_failed) failed++;
-        else note_latency(now() - r->began_s);
+        else record_latency(now() - r->started_s);
         if (is_measuring && (long)counted + failed == operations_max) is_over = 1, over_s = now();
     }
-    begin(c, r);
+    start_request(c, r);
 }
 
 /* ---- options ---- */
@@ -304,7 +306,7 @@ static void close_all(int poll) {
     free(latencies);
 }
 
-/* Handles what arrives, until this moment or until no request is in flight. */
+/* Handles replies until the deadline, or until no request is in flight. */
 static void serve(int poll, double until_s) {
     struct epoll_event events[EVENTS];
     while (open_requests && now() < until_s) {
@@ -339,8 +341,8 @@ static void report(double length_s, double used_s) {
     printf("\"mean_ms\":%.4f,\"max_ms\":%.4f,\"percentiles_ms\":{",
            counted ? sum / (double)counted / 1e4 : 0, counted ? latencies[counted - 1] / 1e4 : 0);
     for (size_t i = 0; i < sizeof percents / sizeof *percents; i++) {
-        size_t place = counted ? (size_t)((double)(counted - 1) * percents[i] / 100) : 0;
-        printf("%s\"%g\":%.4f", i ? "," : "", percents[i], counted ? latencies[place] / 1e4 : 0);
+        size_t at = counted ? (size_t)((double)(counted - 1) * percents[i] / 100) : 0;
+        printf("%s\"%g\":%.4f", i ? "," : "", percents[i], counted ? latencies[at] / 1e4 : 0);
     }
     printf("}}\n");
 }
@@ -351,21 +353,21 @@ int main(int count, char **arguments) {
     buffer_bytes = (size_t)each * (size_t)(value_bytes + REQUEST_BYTES_MAX) + (1 << 16);
     value = zeroed(1, (size_t)value_bytes);
     for (int i = 0; i < value_bytes; i++) value[i] = (char)('a' + draw() % 26);
-    generator ^= seed * 2654435761u; /* only now, since all runs expect the same values */
-    latencies = zeroed(room, sizeof *latencies);
+    generator ^= seed * 2654435761u; /* seed only now, because all runs must use the same values */
+    latencies = zeroed(capacity, sizeof *latencies);
     is_busy = zeroed((size_t)records, 1);
     all = zeroed((size_t)connections, sizeof *all);
     for (int i = 0; i < connections; i++) open_connection(all + i, i, poll);
 
     for (int i = 0; i < connections; i++) {
-        for (int k = 0; k < each; k++) begin(all + i, all[i].requests + k);
+        for (int k = 0; k < each; k++) start_request(all + i, all[i].requests + k);
         flush_all(all + i);
     }
     serve(poll, now() + warm_up_s);
     counted = 0, failed = 0, first_failure[0] = 0, is_measuring = 1;
-    double begin_s = now(), used_s = cpu_s();
-    serve(poll, begin_s + seconds);
-    double length_s = (is_over ? over_s : now()) - begin_s;
+    double start_s = now(), used_s = cpu_s();
+    serve(poll, start_s + seconds);
+    double length_s = (is_over ? over_s : now()) - start_s;
     used_s = cpu_s() - used_s;
     is_over = 1;
     serve(poll, now() + LAST_ANSWERS_S);

@@ -1,4 +1,5 @@
-/* What the load loop (loadgen.c) and the protocols (store.c, etcd.c, valkey.c) share. */
+/* Declarations shared by the load loop (loadgen.c) and the protocols (store.c, etcd.c,
+ * valkey.c). */
 #ifndef LOADGEN_H
 #define LOADGEN_H
 
@@ -6,46 +7,46 @@
 #include <stdint.h>
 
 #define KEY_BYTES 10          /* "k000000042" */
-#define VALUE_BYTES_MAX 16000 /* so that a request or a reply is one HTTP/2 frame */
+#define VALUE_BYTES_MAX 16000 /* so that a request or a reply fits in one HTTP/2 frame */
 
-/* A place for one request at a time. */
+/* A slot that holds one request at a time. */
 typedef struct {
-    uint32_t id; /* on its connection, never used twice; 0: no request is in flight */
+    uint32_t id; /* unique on its connection; 0 if the slot is idle */
     int record;
-    double began_s;
-    int parts; /* of the reply, as the protocol counts them */
+    double started_s;
+    int parts; /* number of reply parts received, as defined by the protocol */
     int has_failed;
 } request;
 
 typedef struct {
     int fd;
     uint32_t last_id;
-    uint64_t received_bytes; /* etcd: since the window was last widened */
-    request *requests;       /* `in_flight` of all connections, divided by their number */
-    uint8_t *in, *out;       /* of `buffer_bytes` each */
+    uint64_t received_bytes; /* etcd only: bytes since the last window update */
+    request *requests;       /* `in_flight / connections` slots */
+    uint8_t *in, *out;       /* buffers of `buffer_bytes` each */
     size_t read, filled, sent;
 } connection;
 
 typedef struct {
     const char *name;
-    /* Checks the options, once; may be NULL. */
+    /* Called once to check the options. May be NULL. */
     void (*prepare)(void);
-    /* Does the handshake through the socket, which still blocks; may be NULL. */
+    /* Performs the handshake while the socket is still in blocking mode. May be NULL. */
     void (*shake_hands)(connection *);
     /* Appends a request to `out`. */
     void (*ask)(connection *, request *, const char *key);
-    /* Reads the first whole reply, or part of one, among n bytes; calls `ended` where that ends a
-     * request. Returns how many bytes it took; 0: more must arrive first. */
+    /* Parses the first complete reply or reply part in the n bytes, and calls `ended` if it
+     * completes a request. Returns the number of bytes consumed, or 0 if more are needed. */
     size_t (*answer)(connection *, const uint8_t *bytes, size_t n);
 } protocol;
 
 extern const protocol store_protocol, etcd_protocol, valkey_protocol;
 
-/* The options, as given. What is no put is a get. */
+/* The command-line options. If `is_put` is 0, the operation is get. */
 extern const char *contexts_path;
 extern int is_put, connections, in_flight, records, value_bytes;
 
-/* The value of the request that is asked. */
+/* The value for the request that is being built. */
 extern char *value;
 
 _Noreturn void die(const char *what);
@@ -56,19 +57,19 @@ void append_32(connection *, uint32_t number); /* big-endian */
 uint32_t read_32(const uint8_t *);
 void flush_all(connection *);
 
-/* The request in flight with this id; NULL where there is none. */
+/* Returns the in-flight request with this id, or NULL if there is none. */
 request *find_request(connection *, uint32_t id);
 
-/* The same; it ends the program where there is none. */
+/* Like `find_request`, but exits the program if there is no such request. */
 request *request_of(connection *, uint32_t id);
 
-/* Whether the value of the request's record is among these bytes. */
+/* Returns whether the bytes contain the expected value of the request's record. */
 int has_value(const request *, const uint8_t *bytes, size_t n);
 
-/* The request has failed; the bytes say why. It ends with `ended` like any other. */
+/* Marks the request as failed for the given reason. The caller must still call `ended`. */
 void fail(request *, const void *reason, size_t n);
 
-/* Counts the request, and begins the next one in its place. */
+/* Counts the completed request, and starts the next request in its slot. */
 void ended(connection *, request *);
 
 #endif

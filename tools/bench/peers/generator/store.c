@@ -1,7 +1,7 @@
-/* The store's own protocol: docs/PROTOCOL.md.
+/* The store's own protocol, which docs/PROTOCOL.md describes.
  *
- * A put names what it replaces by the context that the last put of the record returned. With
- * --contexts FILE these outlive the program, so that one run fills the store and others go on.
+ * Each put passes the context from the record's previous put, so that it replaces the old value.
+ * --contexts FILE saves the contexts, so that one run can fill the store and later runs update it.
  */
 #define _GNU_SOURCE
 #include "loadgen.h"
@@ -25,7 +25,7 @@ typedef struct {
     uint8_t bytes[CONTEXT_BYTES_MAX];
 } context;
 
-static context *contexts; /* by record */
+static context *contexts; /* indexed by record */
 static uint64_t write_id[2];
 
 static void prepare(void) {
@@ -56,7 +56,7 @@ typedef struct {
 enum kind { NUMBER, BYTES, ARRAY };
 typedef struct {
     enum kind kind;
-    uint64_t size; /* of an array or of bytes and text; the number itself */
+    uint64_t size; /* the length of an array, bytes or text, or the value of a number */
 } item;
 
 static uint64_t read_number(reader *r, size_t width) {
@@ -66,7 +66,7 @@ static uint64_t read_number(reader *r, size_t width) {
     return number;
 }
 
-/* The next item; `at` is then behind its head, where bytes and elements begin. */
+/* Reads the next item's header, and leaves `at` pointing to its bytes or elements. */
 static item next_item(reader *r) {
     unsigned head = (unsigned)read_number(r, 1);
     if (head < 0x80 || head >= 0xe0) return (item){NUMBER, head};
@@ -96,22 +96,22 @@ static void skip(reader *r) {
 
 /* ---- messages ---- */
 
-/* Returns where the frame begins in `out`, for `end_frame`. */
-static size_t begin_frame(connection *c, enum message message, uint32_t id) {
-    size_t place = c->filled;
+/* Returns the frame's offset in `out`, which `end_frame` needs. */
+static size_t start_frame(connection *c, enum message message, uint32_t id) {
+    size_t offset = c->filled;
     append_32(c, 0);
     append_8(c, message);
     append_8(c, 0);
     append_32(c, id);
     append_32(c, id ? WAIT_MS : 0);
     append(c, (uint8_t[16]){0}, 16);
-    return place;
+    return offset;
 }
 
-static void end_frame(connection *c, size_t place) {
+static void end_frame(connection *c, size_t offset) {
     size_t end = c->filled;
-    c->filled = place;
-    append_32(c, (uint32_t)(end - place - 4));
+    c->filled = offset;
+    append_32(c, (uint32_t)(end - offset - 4));
     c->filled = end;
 }
 
@@ -120,9 +120,9 @@ static void shake_hands(connection *c) {
     static const char hello[] = "\x97\x01\xa6"
                                 "client\xc0\xc0\xc0\xa7loadgen\xc4\x08\x81\xa5level\x01";
     uint8_t welcome[1024 + 4];
-    size_t place = begin_frame(c, HELLO, 0), got = 0;
+    size_t offset = start_frame(c, HELLO, 0), got = 0;
     append(c, hello, sizeof hello - 1);
-    end_frame(c, place);
+    end_frame(c, offset);
     flush_all(c);
     while (got < HEAD_BYTES || got < 4 + read_32(welcome)) {
         ssize_t n = read(c->fd, welcome + got, sizeof welcome - got);
@@ -133,11 +133,11 @@ static void shake_hands(connection *c) {
 }
 
 static void ask(connection *c, request *r, const char *key) {
-    static const uint8_t quorum[] = {0x93, 0, 0, 0}; /* the bucket's: a majority */
+    static const uint8_t quorum[] = {0x93, 0, 0, 0}; /* the bucket's default: a majority */
     char routing_key[sizeof BUCKET + KEY_BYTES] = BUCKET;
     memcpy(routing_key + sizeof BUCKET, key, KEY_BYTES);
     r->id = ++c->last_id;
-    size_t place = begin_frame(c, is_put ? PUT : GET, r->id);
+    size_t offset = start_frame(c, is_put ? PUT : GET, r->id);
     append_8(c, is_put ? 0x97 : 0x93);
     put_bytes(c, routing_key, sizeof routing_key);
     if (is_put) {
@@ -149,11 +149,12 @@ static void ask(connection *c, request *r, const char *key) {
         append_8(c, 0); /* the first attempt */
     }
     append(c, quorum, sizeof quorum);
-    append_8(c, 0); /* no ring: any node is asked */
-    end_frame(c, place);
+    append_8(c, 0); /* no ring digest, because any node may receive the request */
+    end_frame(c, offset);
 }
 
-/* Keeps the context, and checks that the put has replaced what was there. */
+/* Saves the new context, and checks that the put replaced the old value without leaving
+ * siblings. */
 static void take_stored(request *r, reader reply) {
     context *seen = contexts + r->record;
     next_item(&reply);

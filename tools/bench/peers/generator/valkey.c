@@ -1,4 +1,4 @@
-/* Valkey's protocol, RESP. A put waits until the primary has synced it, and a replica has it. */
+/* Valkey's protocol, RESP. A put waits until the primary has synced it and a replica has it. */
 #define _GNU_SOURCE
 #include "loadgen.h"
 
@@ -24,8 +24,8 @@ static void ask(connection *c, request *r, const char *key) {
     append(c, wait, sizeof wait - 1);
 }
 
-/* The length of one reply, 0 if it is incomplete. WAIT returns how many replicas have the write:
- * none is a failure. */
+/* Returns the length of the first reply, or 0 if it is incomplete. WAIT returns the number of
+ * replicas that have the write, and 0 counts as a failure. */
 static size_t reply_length(const uint8_t *p, size_t n, int *is_bad) {
     const uint8_t *end = memmem(p, n, "\r\n", 2);
     if (!end) return 0;
@@ -37,7 +37,7 @@ static size_t reply_length(const uint8_t *p, size_t n, int *is_bad) {
 }
 
 static size_t answer(connection *c, const uint8_t *bytes, size_t n) {
-    request *r = c->requests; /* the only one */
+    request *r = c->requests; /* a connection has only one slot */
     int is_bad = 0;
     size_t length = reply_length(bytes, n, &is_bad);
     if (!length) return 0;
