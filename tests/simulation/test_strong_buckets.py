@@ -591,6 +591,7 @@ def test_a_place_that_moves_takes_along_what_was_accepted() -> None:
             return set(view.route(view.partition_of(routing_key(SEATS, key))).primaries)
 
         keys = [key for key in keys_of(sim, 1, 100) if primaries(key) == {ids[1], ids[2], ids[4]}]
+        assert keys
         for key in keys:
             await seats.put(key, b"ann")
         await trio.sleep(0.1)  # Until all have heard that it was chosen.
@@ -604,7 +605,7 @@ def test_a_place_that_moves_takes_along_what_was_accepted() -> None:
         for key in moved:
             assert (await seats.get(key)).one() == b"bob"
 
-    Simulation(nodes=4).run(main)
+    Simulation(seed=2, nodes=4).run(main)
 
 
 def test_a_replica_that_missed_a_ballot_promises_it_when_another_one_fails():
