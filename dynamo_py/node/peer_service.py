@@ -109,7 +109,7 @@ class PeerService:
         self._admissions = Admissions(
             membership,
             is_serving=is_serving,
-            on_admitted=_ignore if control is None else control.note_joined,
+            on_admitted=_ignore if control is None else control.record_join,
             on_unexpected=on_unexpected,
         )
         self.requests = PeerRequests(
@@ -124,7 +124,7 @@ class PeerService:
             config=settings.answer,
             admit=self._admit,
             forwarded=on_forwarded,
-            filling=bootstrapping,
+            bootstrapping=bootstrapping,
             monotonic=clock.monotonic,
             on_latency=background.throttle.record_latency,
             incoming_links=connections.incoming_links,

@@ -1,1 +1,1 @@
-"""What comes in: requests of clients and of peers, admitted, decoded and dispatched."""
+"""The server side of a node: admits, decodes and dispatches requests from clients and peers."""

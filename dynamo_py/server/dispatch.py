@@ -1,7 +1,7 @@
-"""Which part of a node answers which request.
+"""The dispatch tables that map each request type to its handler.
 
-Each part offers a table from the class of a message to the method that answers it. When the node
-starts, `one_table` makes one of them all, in which every request has exactly one answer.
+Each component of a node provides a table from message classes to handlers. When the node starts,
+`one_table` merges these tables and checks that every request has exactly one handler.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ OF_CLIENTS = frozenset(kind for kind in NUMBERS if DECLARED[kind].needs is not N
 OF_NODES = frozenset(kind for kind in NUMBERS if DECLARED[kind].nodes_ask)
 
 ClientHandlers = dict[type[Message], Callable[..., Awaitable[Message]]]
-"""Methods that get a client's message, and return the answer or raise an error."""
+"""Handlers for client requests, by message class. Each returns the reply or raises an error."""
 NodeHandler = Callable[[Any, OnReply], None]
-"""Gets a node's message, and calls what it gets with it once: now or later, with the answer or an
-error."""
+"""A handler for a request from another node. It receives the message and a callback, which it must
+call exactly once, immediately or later, with the reply or an error."""
 NodeHandlers = dict[type[Message], NodeHandler]
 H = TypeVar("H")
 
@@ -32,20 +32,20 @@ H = TypeVar("H")
 def one_table(
     *offers: Mapping[type[Message], H], of: Collection[type[Message]] | None = None
 ) -> dict[type[Message], H]:
-    """All ``offers`` as one table.
+    """Merge the handler tables in ``offers`` into one table.
 
-    Raises `TypeError` if two of them answer the same message or, where there is an ``of``, unless
-    they answer exactly those.
+    Raises `TypeError` if two tables handle the same message class. If ``of`` is given, it also
+    raises `TypeError` unless the merged table handles exactly those classes.
     """
     table: dict[type[Message], H] = {}
     for offer in offers:
-        if twice := _names(table.keys() & offer.keys()):
-            raise TypeError(f"two parts of the node answer {twice}")
+        if duplicates := _names(table.keys() & offer.keys()):
+            raise TypeError(f"two parts of the node answer {duplicates}")
         table |= offer
     if of is not None and (missing := _names(of - table.keys())):
         raise TypeError(f"no part of the node answers {missing}")
-    if of is not None and (unasked := _names(table.keys() - of)):
-        raise TypeError(f"nobody may ask {unasked}, which a part of the node answers")
+    if of is not None and (unexpected := _names(table.keys() - of)):
+        raise TypeError(f"nobody may ask {unexpected}, which a part of the node answers")
     return table
 
 
@@ -54,7 +54,10 @@ def _names(kinds: Collection[type[Message]]) -> str:
 
 
 def without_trace(frame: Frame) -> Frame:
-    """The request in a `Traced`, for nodes that record no traces; raises `ProtocolError`."""
+    """Unwrap the request in a `Traced` frame, for nodes that do not record traces.
+
+    Raises `ProtocolError` if the frame is malformed.
+    """
     traced = decode_body(frame.number, frame.body)
     assert isinstance(traced, Traced)
     return replace(frame, number=traced.number, body=traced.body)

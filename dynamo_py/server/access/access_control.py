@@ -1,11 +1,12 @@
-"""Guards a node's requests: who has connected, what they may do, and what is recorded of it.
+"""Access control for a node: authenticates clients, authorizes their requests, and audits them.
 
-A node without security has none of this. While security is optional, a client that shows no
-credential may do everything but change users, rights and settings of security: so nobody makes
-himself an admin before a running cluster has become a secure one.
+A node without security does not use this module. While security is optional, a client without a
+credential may do everything except change users, rights and security settings. That prevents anyone
+from making themselves an admin while a running cluster is being secured.
 
-A node that does not reach most of the cluster may miss that rights were withdrawn. It trusts what
-it knew for ``trust_s``, and then refuses all but the admin of its own machine.
+A node that cannot reach half of the members may miss the revocation of a right. It trusts its last
+known users and rights for ``trust_s``, and then rejects everyone except the holder of its local
+``admin.token``.
 """
 
 from __future__ import annotations
@@ -54,9 +55,9 @@ from dynamo_py.wire.peer.membership import Join
 from dynamo_py.wire.rights import ADMIN_OF_ALL, ALL_RIGHTS, EVERYTHING, Scopes
 
 FIRST_ADMIN = "first-admin"
-"""The file beside the certificates that holds the first admin's name."""
+"""The file in the certificate directory that contains the name of the first admin."""
 REMOTE: ContextVar[str] = ContextVar("remote", default="")
-"""Where the HTTP request has come from whose handler runs, for the audit log."""
+"""The client address of the HTTP request that is being handled, for the audit log."""
 
 _NOT_AUDITED = (*OF_ONE_KEY, *BULK)
 """Requests that are not recorded in the audit log, and whose replies are never filtered."""
@@ -66,24 +67,25 @@ log = get_logger(__name__)
 
 
 class KnownUsers:
-    """The users and rights that one node knows."""
+    """The users and rights that this node currently knows."""
 
     def __init__(self, first: str) -> None:
-        """``first`` is the admin of a cluster that has no users yet; empty if there is none.
+        """``first`` is the name of the admin of a cluster that has no users yet, or "" for none.
 
-        The entries are the same on every node. The first change of users stores them.
+        Every node derives the same entries for that admin. They are stored with the first change to
+        the users.
         """
         self._first = AccessMap(first_admin(first) if first else ())
         self.now = self._first
 
     def on_view(self, view: ClusterView) -> bool:
-        """Take over what the cluster knows by now; returns whether that is another map."""
+        """Update the users from a new cluster view, and return whether the access map changed."""
         before, self.now = self.now, view.access if view.access.entries else self._first
         return self.now is not before
 
 
 class AccessControl:
-    """Decides about the clients of one node."""
+    """Decides which clients may connect to this node, and which requests they may send."""
 
     def __init__(
         self,
@@ -96,7 +98,7 @@ class AccessControl:
         is_required: Callable[[], bool],
         trust_s: Callable[[], float],
     ) -> None:
-        """``is_required`` says whether clients without a credential are refused."""
+        """``is_required`` returns whether clients without a credential must be rejected."""
         self.users = users
         self.authentication = authentication
         self.audit = audit
@@ -104,24 +106,30 @@ class AccessControl:
         self._monotonic = monotonic
         self._is_required = is_required
         self._trust_s = trust_s
-        self._alone_since_s: float | None = monotonic()
-        """Since when this node does not reach half of the members."""
+        self._isolated_since_s: float | None = monotonic()
+        """The time since which this node has reached fewer than half of the members, or None."""
         self._allowed: dict[tuple[str | None, type[Message]], Scopes] = {}
-        """Where a user may send requests of one kind; empty with each new view."""
+        """Caches the scopes in which a user may send each request type. Each new view clears it."""
 
     def on_view(self, view: ClusterView) -> bool:
-        """Take over another view; returns whether connections may have to end: see `is_valid`."""
+        """Apply a new cluster view, and return whether the users or rights have changed.
+
+        If they have, the caller should check its open connections with `is_valid`.
+        """
         if len(view.up) * 2 >= len(view.nodes):
-            self._alone_since_s = None
-        elif self._alone_since_s is None:
-            self._alone_since_s = self._monotonic()
+            self._isolated_since_s = None
+        elif self._isolated_since_s is None:
+            self._isolated_since_s = self._monotonic()
         self._allowed.clear()
         return self.users.on_view(view)
 
     # --- connections --------------------------------------------------------------------------
 
     async def log_in(self, connection: Connection, hello: Hello) -> Login | None:
-        """Whose connection it is, None for nobody in particular; raises why it is refused."""
+        """Authenticate a new connection, and return its login, or None for an anonymous client.
+
+        Raises a `DynamoError` if the connection is rejected.
+        """
         credential = decode_terms(hello.proof).credential
         if credential and not connection.is_encrypted:
             raise PermissionDenied(
@@ -137,11 +145,11 @@ class AccessControl:
         return None
 
     def is_valid(self, login: Login | None) -> bool:
-        """Whether a connection with this login may go on."""
+        """Return whether a connection with this login may stay open."""
         return not self._is_required() if login is None else self.authentication.is_valid(login)
 
-    def note_joined(self, link: Link, join: Join) -> None:
-        """A node has joined the cluster by this one."""
+    def record_join(self, link: Link, join: Join) -> None:
+        """Record in the audit log that a node has joined the cluster through this node."""
         shown = link.connection.certificate
         user = None if shown is None else shown.name
         self.audit.joined(join.name, user, link.connection.remote)
@@ -156,10 +164,11 @@ class AccessControl:
         on_reply: OnReply,
         login: Login | None = None,
     ) -> OnReply:
-        """Let a user's request pass, or raise why not.
+        """Authorize a request, or raise the error that rejects it.
 
-        Returns what is to be called with the answer in place of ``on_reply``. ``user`` is None for
-        a client that has shown no credential. ``login`` is that of the link, if there is one.
+        Returns the reply callback to use instead of ``on_reply``, which audits and filters the
+        reply if necessary. ``user`` is None for a client without a credential. ``login`` is the
+        connection's login, if it has one.
         """
         asked = user, type(message)
         allowed = self._allowed.get(asked, ())
@@ -170,31 +179,32 @@ class AccessControl:
         except DynamoError as error:
             self._record(user, remote, message, type(error).__name__)
             raise
-        if self._alone_since_s is None:
+        if self._isolated_since_s is None:
             self._allowed[asked] = allowed
         if isinstance(message, _NOT_AUDITED) or (isinstance(message, Scan) and not message.deletes):
             return on_reply
         return partial(self._answer, user, remote, message, on_reply)
 
     def check(self, user: str | None, message: Message, login: Login | None = None) -> Scopes:
-        """Raise why a user may not send ``message``.
+        """Raise an error if ``user`` may not send ``message``.
 
-        Returns where he may send others of its kind, as far as that will hold until the next view.
+        Returns the scopes in which the user may send other requests of the same type. The caller
+        may cache them until the next view.
         """
         if user is None:
-            is_lasting = isinstance(message, _CHANGES_USERS) or (
+            changes_security = isinstance(message, _CHANGES_USERS) or (
                 isinstance(message, SetConfig) and message.is_about_security
             )
-            if self._is_required() or is_lasting:
+            if self._is_required() or changes_security:
                 raise PermissionDenied(NEEDS_CREDENTIAL)
             return ()
         if user == OWNER:
             return ADMIN_OF_ALL
-        if self._alone_since_s is not None and (reason := self.why_closed):
+        if self._isolated_since_s is not None and (reason := self.why_closed):
             log.warning("clients are refused", reason=reason)
             raise NodeUnavailable(reason, outcome="not_applied")
         known = self.users.now
-        if not known.is_user(user):  # His connection is about to end.
+        if not known.is_user(user):  # The user was removed, so the connection is about to close.
             raise PermissionDenied(f"login refused: there is no user {user} any more")
         if isinstance(message, ChangeUser) and is_own_password(user, message):
             self._check_own_password(user, login)
@@ -202,10 +212,10 @@ class AccessControl:
         return authorization.check(user, known.rights(user), message)
 
     def _check_own_password(self, user: str, login: Login | None) -> None:
-        """Raise `PermissionDenied` unless the user has logged in by the present password.
+        """Raise `PermissionDenied` unless the user logged in with their current password.
 
-        So nobody who has found a token sets a password, which would outlast the token. Admins of
-        everything may set any.
+        This prevents someone who has stolen an access token from setting a password, which would
+        still work after the token was revoked. Cluster admins are exempt from this check.
         """
         proof = None if login is None else login.proof
         is_shown = proof is not None and proof.kind == PASSWORD and self.users.now.holds(proof)
@@ -216,22 +226,30 @@ class AccessControl:
             )
 
     def check_bucket(self, user: str | None, bucket: str) -> None:
-        """Raise `PermissionDenied` if a user may read no key of a bucket, or of a bucket type."""
+        """Raise `PermissionDenied` unless the user may read part of a bucket or bucket type."""
         is_known = user is not None and user != OWNER
         if is_known and not reads_some(self.users.now.rights(str(user)), bucket):
             raise PermissionDenied(f"{user} may read nothing in bucket {bucket!r}")
 
     def administers(self, user: str | None) -> Scopes:
-        """Where the user is an admin; nobody in particular, while security is optional, is one."""
+        """Return the scopes on which the user is an admin.
+
+        An anonymous client, which is possible only while security is optional, is an admin of
+        everything.
+        """
         if user in (None, OWNER):
             return ADMIN_OF_ALL
         return self.users.now.rights(str(user)).admin
 
     @property
     def why_closed(self) -> str:
-        """Why all users are refused: this node cannot know their rights. Empty if they are not."""
+        """The reason why this node rejects all users, or "" if it accepts them.
+
+        It rejects them when it has been cut off from the cluster for too long to trust their
+        rights.
+        """
         trust_s = self._trust_s()
-        if self._alone_since_s is None or self._monotonic() - self._alone_since_s <= trust_s:
+        if self._isolated_since_s is None or self._monotonic() - self._isolated_since_s <= trust_s:
             return ""
         return (
             f"node {self._node} has not reached most of the cluster for {trust_s:g} s"
@@ -252,7 +270,8 @@ class AccessControl:
         on_reply: OnReply,
         answer: Message | DynamoError,
     ) -> None:
-        """Record what was done, and pass on what the user may know of the answer."""
+        """Record the outcome in the audit log, and pass on the part of the reply the user may
+        see."""
         outcome = type(answer).__name__ if isinstance(answer, DynamoError) else "done"
         self._record(user, remote, message, outcome)
         is_trial = isinstance(message, RestoreUsers) and message.is_trial
@@ -271,11 +290,13 @@ def access_control_of(
     security: Callable[[], SecurityConfig],
     why_refused: Callable[[Certificate], str],
 ) -> AccessControl | None:
-    """The access control of a node; None if it has no certificates.
+    """Create the access control for a node, or return None if the node has no certificates.
 
-    The node's directory gets the audit log, and the token of this process for the machine's owner.
-    ``security`` returns the settings in force. Raises `InvalidRequest` if the
-    first admin's name cannot be read, and `StorageError` if the token cannot be written.
+    The node's data directory receives the audit log and ``admin.token``, the local admin credential
+    for this process. ``security`` returns the current security settings.
+
+    Raises `InvalidRequest` if the first admin's name cannot be read, and `StorageError` if the
+    token cannot be written.
     """
     if not config.security.directory:
         return None
@@ -311,8 +332,8 @@ def access_control_of(
 
 
 def _first_admin(config: NodeConfig) -> str:
-    """The user whom ``dyn-cli security init`` has made; empty with other certificates."""
-    # Here, since it takes long to load, and nodes without certificates go without.
+    """Return the admin's name from ``dyn-cli security init``, or "" if it was not used."""
+    # Imported here because it is slow to load, and nodes without certificates do not need it.
     from dynamo_py.security.node_keys import files_in
 
     file = files_in(Path(config.security.directory or "")) / FIRST_ADMIN

@@ -1,14 +1,17 @@
-"""The audit log: who has logged in, and who has changed members, buckets, settings and rights.
+"""The audit log, which records logins and changes to members, buckets, settings and rights.
 
-One JSON document a line, in the file ``audit.log`` of the node's directory, without values or
-secrets. A node writes what was asked of it, and the changes of members and users that were asked of
-others (`dynamo_py.server.access.audit_sharing`). Once the file has `FILE_BYTES_MAX` it becomes
-``audit.log.1``, in place of the former one.
+The log is the file ``audit.log`` in the node's data directory. It has one JSON document per line,
+and never contains stored values or secrets. A node records the requests that it received, and also
+the membership and user changes that other nodes carried out (see
+`dynamo_py.server.access.audit_sharing`). When the file reaches `FILE_BYTES_MAX`, it is renamed to
+``audit.log.1``, replacing the previous file of that name.
 
-Lines are written in a thread, soon after the answer. Lines that the disk does not take wait for it.
+Lines are written in a thread shortly after the reply. If a write fails, they are buffered and
+retried.
 
-Nobody pushes out what the log has, but for admins of everything: what repeats is counted and
-written once (`dynamo_py.observability.repeated_lines`), and texts are cut.
+Only a cluster admin can generate enough lines to push older entries out of the log. For all other
+clients, repeated events are counted and written once (see
+`dynamo_py.observability.repeated_lines`). Long strings are truncated.
 """
 
 from __future__ import annotations
@@ -40,122 +43,127 @@ from dynamo_py.wire.rights import ROLE
 
 FILE = "audit.log"
 FILE_BYTES_MAX = 16 * 1024 * 1024
-"""The log takes twice as much at most, with the former file."""
+"""Size at which the log is rotated. Together with the previous file, it uses up to twice this."""
 PENDING_MAX = 10_000
-"""How many lines may wait for the disk. Of more the oldest are dropped, and a line counts them."""
+"""Maximum number of lines buffered for the disk. Beyond that, the oldest lines are dropped, and an
+extra line reports their number."""
 REPEATED_S = 5.0
-"""How often repeated lines are looked through."""
+"""Interval at which the counts of repeated events are checked for being due."""
 LOGINS_S = 3600.0
-"""How often a user who logs in again and again from one host gets a line."""
+"""Interval at which repeated logins of one user from one host are logged."""
 LOGINS_MAX = 5000
-"""Users and hosts whose logins have lines of their own; further ones share one."""
+"""Maximum number of user and host pairs whose logins get their own lines. Others share one line."""
 CHANGES_MAX = 100
-"""Changes by users who administer a bucket: the same for each of them, within a minute."""
+"""Maximum number of distinct changes per minute that get their own lines, for each user who is not
+a cluster admin."""
 TEXT_MAX = 200
-"""Characters of a text."""
+"""Maximum number of characters of a string in the log."""
 LIST_MAX = 20
-"""Items of a list."""
+"""Maximum number of items of a list in the log."""
 
 SHARED = (ChangeMember, CommitChanges, ChangeUser, ChangeGrant, RestoreAccess, RestoreUsers)
-"""Those that each member records, once they are done."""
+"""The requests that appear in every member's audit log when they succeed."""
 DONE = "done"
 
-Facts = dict[str, object]
+Fields = dict[str, object]
 log = get_logger(__name__)
 
 
 class AuditLog:
-    """The log of one node, written while `run` runs."""
+    """The audit log of one node. Lines are written to disk while `run` is running."""
 
     def __init__(self, directory: Path | None, node: str, clock: Clock, offload: Offload) -> None:
-        """Without a ``directory`` nothing is written."""
+        """If ``directory`` is None, nothing is written to disk."""
         self._path = None if directory is None else directory / FILE
         self._node = node
         self._clock = clock
         self._offload = offload
         self.on_shared: Subscribers[[bytes]] = Subscribers()
-        """Called with each line that the other members are to write too."""
+        """Called with each line that the other members should also record."""
         self._pending: list[bytes] = []
         self._dropped = 0
-        self._refusals: RepeatedLines[Facts] = RepeatedLines()
-        self._logins: RepeatedLines[Facts] = RepeatedLines(
+        self._refusals: RepeatedLines[Fields] = RepeatedLines()
+        self._logins: RepeatedLines[Fields] = RepeatedLines(
             pause_s=LOGINS_S, period_s=LOGINS_S, facts_max=LOGINS_MAX
         )
-        self._changes: RepeatedLines[Facts] = RepeatedLines(facts_max=CHANGES_MAX)
+        self._changes: RepeatedLines[Fields] = RepeatedLines(facts_max=CHANGES_MAX)
         self._wake = trio.Event()
 
     def changed(
         self, user: str | None, remote: str, message: Message, outcome: str, *, is_admin: bool
     ) -> None:
-        """Record a request that changes something; ``outcome`` is ``done``, or the error's kind.
+        """Record a request that changes something, if its type is audited.
 
-        ``is_admin`` says whether the user is an admin of everything, whose changes are never
-        counted together.
+        ``outcome`` is ``done`` or the name of the error class. ``is_admin`` is true for a cluster
+        admin, whose successful changes each get their own line, except for bulk deletes.
         """
-        what = dict(_facts(message))
-        if not what:
+        details = dict(_audit_fields(message))
+        if not details:
             return
-        facts: Facts = {"user": user, "remote": remote, **what, "outcome": outcome}
+        fields: Fields = {"user": user, "remote": remote, **details, "outcome": outcome}
         if outcome != DONE:
-            # Without what was asked: who asks for something else each time is counted as well.
-            kind: tuple[object, ...] = (user, _host(remote), what["action"])
-            self._add_unless_repeated(self._refusals, outcome, kind, facts)
+            # Ignore the details, so that a client cannot flood the log by varying its requests.
+            kind: tuple[object, ...] = (user, _host(remote), details["action"])
+            self._add_unless_repeated(self._refusals, outcome, kind, fields)
         elif is_admin and not isinstance(message, Scan):
-            self._add(facts, is_shared=isinstance(message, SHARED))
+            self._add(fields, is_shared=isinstance(message, SHARED))
         else:
-            kind = (_host(remote), *(str(_cut(each)) for each in what.values()))
+            kind = (_host(remote), *(str(_truncated(each)) for each in details.values()))
             self._add_unless_repeated(
-                self._changes, user, kind, facts, is_shared=isinstance(message, SHARED)
+                self._changes, user, kind, fields, is_shared=isinstance(message, SHARED)
             )
 
     def restored(self, user: str | None, remote: str, outcomes: Iterable[AccessOutcome]) -> None:
         """Record each user, credential and right that a restore has added."""
         for each in outcomes:
             if not each.reason:
-                what = {**dict(_facts(_as_change(each))), "by": "restore"}
-                self._add({"user": user, "remote": remote, **what, "outcome": DONE}, is_shared=True)
+                details = {**dict(_audit_fields(_as_change(each))), "by": "restore"}
+                self._add(
+                    {"user": user, "remote": remote, **details, "outcome": DONE}, is_shared=True
+                )
 
     def joined(self, name: str, user: str | None, remote: str) -> None:
-        """Record that this node has let another one in; ``user`` is whom its certificate names."""
-        facts = {"user": user, "remote": remote, "action": "member join", "member": name}
-        self._add({**facts, "outcome": DONE}, is_shared=True)
+        """Record that this node has admitted a new member. ``user`` is the name in its
+        certificate."""
+        fields = {"user": user, "remote": remote, "action": "member join", "member": name}
+        self._add({**fields, "outcome": DONE}, is_shared=True)
 
     def logged_in(self, user: str, remote: str) -> None:
-        """Record a login, or count it if it repeats. That of the machine's owner has a line."""
-        facts: Facts = {"user": user, "remote": remote, "action": "login", "outcome": DONE}
-        self._add_unless_repeated(self._logins, "login", (user, _host(remote)), facts)
+        """Record a login, or only count it if the user recently logged in from the same host."""
+        fields: Fields = {"user": user, "remote": remote, "action": "login", "outcome": DONE}
+        self._add_unless_repeated(self._logins, "login", (user, _host(remote)), fields)
 
     def login_failed(self, user: str, remote: str) -> None:
-        """Record a failed login, or count it if it repeats. ``user`` is empty if he is unknown."""
+        """Record a failed login, or only count it if it repeats. ``user`` is "" if unknown."""
         host = _host(remote)
-        line: Facts = {"user": user, "remote": host, "action": "login", "outcome": "refused"}
+        line: Fields = {"user": user, "remote": host, "action": "login", "outcome": "refused"}
         self._add_unless_repeated(self._refusals, "login", (user, host), line)
 
     def add_lines(self, lines: Iterable[bytes]) -> None:
-        """Write lines that other members have shared."""
+        """Append audit lines that other members have shared with this node."""
         self._append(line.replace(b"\n", b"") + b"\n" for line in lines)
 
-    def _line(self, facts: Facts) -> bytes:
+    def _line(self, fields: Fields) -> bytes:
         now = datetime.fromtimestamp(self._clock.wall_ms() / 1000, UTC)
         time = now.isoformat("T", "milliseconds")
-        cut = {name: _cut(value) for name, value in facts.items()}
-        line = msgspec.json.encode({"time": time, "node": self._node, **cut})
+        truncated = {name: _truncated(value) for name, value in fields.items()}
+        line = msgspec.json.encode({"time": time, "node": self._node, **truncated})
         return f"{printable_json(line.decode())}\n".encode()
 
     def _add_unless_repeated(
         self,
-        repeated: RepeatedLines[Facts],
+        repeated: RepeatedLines[Fields],
         message: str | None,
         kind: tuple[object, ...],
-        facts: Facts,
+        fields: Fields,
         *,
         is_shared: bool = False,
     ) -> None:
-        if not repeated.hold_back(message, kind, facts, self._clock.monotonic()):
-            self._add(facts, is_shared=is_shared)
+        if not repeated.hold_back(message, kind, fields, self._clock.monotonic()):
+            self._add(fields, is_shared=is_shared)
 
-    def _add(self, facts: Facts, *, is_shared: bool = False) -> None:
-        line = self._line(facts)
+    def _add(self, fields: Fields, *, is_shared: bool = False) -> None:
+        line = self._line(fields)
         self._append([line])
         if is_shared:
             self.on_shared(line)
@@ -170,7 +178,7 @@ class AuditLog:
         del self._pending[:-PENDING_MAX]
 
     async def run(self) -> None:
-        """Write until cancelled, and then the rest."""
+        """Write lines to disk until cancelled, and then flush the remaining lines."""
         try:
             while True:
                 with trio.move_on_after(REPEATED_S):
@@ -189,7 +197,7 @@ class AuditLog:
         lines, self._pending = self._pending, []
         dropped, self._dropped = self._dropped, 0
         if lines and (path := self._path) is not None:
-            gap: Facts = {"action": "audit", "outcome": "dropped", "times": dropped}
+            gap: Fields = {"action": "audit", "outcome": "dropped", "times": dropped}
             data = b"".join([self._line(gap), *lines] if dropped else lines)
             try:
                 await self._offload(lambda: append(path, data))
@@ -201,9 +209,9 @@ class AuditLog:
 
 
 def append(path: Path, data: bytes) -> None:
-    """Add ``data`` to the file, which only its owner can read; begin another one if it is full.
+    """Append ``data`` to a file that only its owner can read, rotating the file if it is full.
 
-    If this raises `OSError`, the file is as before.
+    If this raises `OSError`, none of ``data`` has been appended.
     """
     if path.exists() and path.stat().st_size + len(data) > FILE_BYTES_MAX:
         path.replace(path.with_name(f"{path.name}.1"))
@@ -213,7 +221,7 @@ def append(path: Path, data: bytes) -> None:
         try:
             while rest:
                 rest = rest[os.write(file, rest) :]
-        except OSError:  # The disk is full: all is written later, and nothing twice.
+        except OSError:  # The disk is full. Undo the partial write, so a retry adds no duplicates.
             if os.fstat(file).st_size > before_bytes:
                 os.ftruncate(file, before_bytes)
             raise
@@ -225,17 +233,17 @@ def _host(remote: str) -> str:
     return remote.rpartition(":")[0]
 
 
-def _cut(value: object) -> object:
-    """The value without the end of a long text or list."""
+def _truncated(value: object) -> object:
+    """Truncate a string to `TEXT_MAX` characters, or a list to `LIST_MAX` items."""
     if isinstance(value, str) and len(value) > TEXT_MAX:
         return f"{value[:TEXT_MAX]}…"
     if isinstance(value, list):
-        return [_cut(each) for each in value[:LIST_MAX]]
+        return [_truncated(each) for each in value[:LIST_MAX]]
     return value
 
 
 def _as_change(added: AccessOutcome) -> ChangeUser | ChangeGrant:
-    """Return the request whose audit line describes the same change."""
+    """Return the request that is equivalent to a restored entry, to use for its audit line."""
     if added.kind == USER:
         return ChangeUser(ADD, added.user)
     if added.kind in (PASSWORD, TOKEN):
@@ -243,8 +251,11 @@ def _as_change(added: AccessOutcome) -> ChangeUser | ChangeGrant:
     return ChangeGrant(added.user, added.kind, added.scope)
 
 
-def _facts(message: Message) -> Iterator[tuple[str, object]]:
-    """What was asked, without values; nothing if it is not recorded."""
+def _audit_fields(message: Message) -> Iterator[tuple[str, object]]:
+    """Yield the audit fields of a request, without any values or secrets.
+
+    Yields nothing if the request's type is not audited.
+    """
     match message:
         case ChangeMember():
             yield "action", f"member {message.kind}"

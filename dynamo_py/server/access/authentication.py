@@ -1,13 +1,14 @@
-"""Who has connected: the user of a password, of a token or of a certificate.
+"""Authentication: determines the user from a password, an access token or a client certificate.
 
-    user:password   checked by scrypt in a thread. That costs a quarter of a second of CPU, so a
-                    credential that was right is remembered until it is changed
-    token:…         256 random bits, of which the cluster keeps the SHA-256
-    a certificate   its common name is the user's; TLS has checked it
+- ``user:password`` is checked with scrypt in a thread. That takes a quarter of a second of CPU
+  time, so a correct password is cached until it changes.
+- ``token:…`` contains 256 random bits, of which the cluster stores only the SHA-256.
+- A certificate has already been verified by TLS. Its common name is the user's name.
 
-Nobody learns anything by trying: a wrong password and an unknown user have the same answer after
-the same time, and after a few failures there is none for a while (`FailedLogins`). A credential
-that is known to be right is always accepted, so that nobody locks a user out.
+Guessing reveals nothing, because a wrong password and an unknown user get the same reply after the
+same time. After a few failures, further attempts are rejected for a while (see `FailedLogins`). A
+credential that is already known to be correct is always accepted, so an attacker cannot lock a user
+out.
 """
 
 from __future__ import annotations
@@ -36,40 +37,43 @@ from dynamo_py.wire.peer.membership import AccessEntry
 
 TOKEN_PREFIX = "token:"
 OWNER = "admin.token"
-"""The name of whoever logs in with the token in this node's directory."""
+"""The user name for a login with the file ``admin.token`` from this node's data directory."""
 
 SCRYPT = (14, 8, 5)
-"""log2(n), r and p for new passwords: 16 MiB and some 0.25 s. Of the choices of equal strength that
-the OWASP Password Storage Cheat Sheet lists, the one with the least memory."""
+"""The scrypt parameters log2(n), r and p for new passwords, which take 16 MiB and about 0.25 s.
+Among the equally strong choices in the OWASP Password Storage Cheat Sheet, this choice needs the
+least memory."""
 SCRYPT_BYTES_MAX = 64 * 1024 * 1024
 NICENESS = 5
-"""The niceness of the threads that check passwords: a quarter of a core where others need it all.
-With less a login could take longer than its client waits."""
+"""The nice value of the threads that check passwords. It gives them a quarter of a busy core. With
+a smaller share, a login could exceed the client's timeout."""
 NICENESS_OF_MANY = 19
-"""The same while others from the same host wait: single logins from elsewhere go before them."""
+"""The nice value while several passwords from the same host are pending. It lets single logins from
+other hosts go first."""
 CHECKS_MAX = 3
-"""How many passwords are checked at the same time."""
+"""Maximum number of passwords that are checked concurrently."""
 CHECKS_OF_HOST_MAX = 2
-"""How many of them may be from one host, so that it does not keep the others waiting."""
+"""Maximum number of concurrent checks for one host, so that it cannot block other hosts."""
 CHECK_S = 8.0
-"""How long a check may take. A client waits 10 s for the answer to its `Hello`."""
+"""Timeout for checking a password. A client waits 10 s for the reply to its `Hello`."""
 CHECKS_WAITING_MAX = 64
-"""How many passwords from one host may wait to be checked."""
+"""Maximum number of passwords from one host that may be waiting for a check."""
 ADMINS = ""
-"""In place of a host: for the passwords that admins set."""
-REMEMBERED_MAX = 4096
-"""How many right passwords are remembered."""
+"""The pseudo host name under which the passwords that admins set are queued for hashing."""
+CACHED_PASSWORDS_MAX = 4096
+"""Maximum number of correct passwords that are cached."""
 
 FAILURES_PERIOD_S = 60.0
 FAILURES_OF_HOST = 10
-"""A host may fail this many times as often as a single user from it."""
+"""The failure limit for a whole host, as a multiple of the limit for one user on that host."""
 FAILURES_KEPT_MAX = 10_000
 
 
 def host_of(remote: str) -> str:
-    """The host at an address, to which failures are counted; of IPv6 its network of 64 bits.
+    """Return the host against which failed logins from the address ``remote`` are counted.
 
-    Who has one such address usually has all of that network.
+    For IPv6, this is the /64 network, because the owner of one address usually controls that whole
+    network.
     """
     host = remote.rpartition(":")[0].strip("[]")
     if ":" not in host:
@@ -84,15 +88,16 @@ def host_of(remote: str) -> str:
 
 
 class FailedLogins:
-    """Counts failed logins, by remote host and user, for `FAILURES_PERIOD_S` at a time."""
+    """Counts failed logins per remote host and user, in windows of `FAILURES_PERIOD_S`."""
 
     def __init__(self, monotonic: Callable[[], float]) -> None:
         self._monotonic = monotonic
         self._failures: dict[tuple[str, str | None], tuple[float, int]] = {}
-        """The beginning of the period and the count, the latest last. The user None counts all."""
+        """The start of the window and the failure count, by host and user. The user None holds the
+        host's total. The most recently updated entry is last."""
 
-    def note(self, host: str, user: str) -> None:
-        """Count one."""
+    def record(self, host: str, user: str) -> None:
+        """Count one failed login."""
         now_s = self._monotonic()
         for key in ((host, user), (host, None)):
             since_s, count = self._failures.pop(key, (now_s, 0))
@@ -102,7 +107,7 @@ class FailedLogins:
             del self._failures[next(iter(self._failures))]
 
     def wait_s(self, host: str, user: str, failures_max: int) -> float:
-        """How long this user must wait before he may try again from this host; 0 if not at all."""
+        """Return how long the user must wait before trying again from this host, or 0."""
         return max(
             self._wait_s((host, user), failures_max),
             self._wait_s((host, None), failures_max * FAILURES_OF_HOST),
@@ -115,17 +120,17 @@ class FailedLogins:
 
 
 class _Check:
-    """A password that is being checked, for all who show the same one meanwhile."""
+    """A password check in progress. Concurrent logins with the same credential share it."""
 
     def __init__(self, host: str, user: str) -> None:
         self.of = host, user
         self.ended = trio.Event()
-        self.is_right: bool | None = None
-        """None if it was broken off."""
+        self.is_correct: bool | None = None
+        """The result, or None while the check is running or if it was cancelled."""
 
 
 class Authentication:
-    """Finds the users of credentials."""
+    """Verifies credentials, and determines the user that each belongs to."""
 
     def __init__(
         self,
@@ -140,11 +145,11 @@ class Authentication:
         on_login: Callable[[str, str], None],
         why_refused: Callable[[Certificate], str],
     ) -> None:
-        """``own_token`` is that of the machine's owner.
+        """``own_token`` is the local admin token from the node's data directory.
 
-        ``on_login`` gets the user and the remote address of each login, ``on_failure`` those of
-        each failed one. ``why_refused`` says why a certificate does not count, such as
-        ``was revoked``; empty if it does.
+        ``on_login`` and ``on_failure`` are called with the user and remote address of each
+        successful or failed login. ``why_refused`` returns the reason why a certificate is not
+        accepted, such as ``was revoked``, or "" if it is accepted.
         """
         self._on_login = on_login
         self._why_refused = why_refused
@@ -156,16 +161,18 @@ class Authentication:
         self._on_failure = on_failure
         self._failed = FailedLogins(monotonic)
         self._key = random.randbytes(32)
-        self._right: dict[bytes, AccessEntry] = {}
-        """The passwords that were right, by a hash that only this process can make."""
+        self._verified: dict[bytes, AccessEntry] = {}
+        """The verified passwords, by a keyed hash that only this process can compute."""
         self._checks: dict[bytes, _Check] = {}
         self._turns = Turns(CHECKS_MAX, of_host=CHECKS_OF_HOST_MAX)
         self._counts = {"logins_total": 0, "logins_failed_total": 0, "logins_refused_total": 0}
 
     async def log_in(self, credential: str, remote: str) -> Login:
-        """Who has shown ``user:password`` or ``token:…``, from a client at ``remote``.
+        """Verify a ``user:password`` or ``token:…`` credential from ``remote``, and return its
+        login.
 
-        Raises `PermissionDenied` for a wrong one, and `Overloaded` after too many of these.
+        Raises `PermissionDenied` if the credential is wrong, and `Overloaded` after too many failed
+        logins.
         """
         if credential.startswith(TOKEN_PREFIX):
             user = "token"
@@ -182,58 +189,59 @@ class Authentication:
                 if check.cancelled_caught:
                     raise Overloaded(f"this login was not checked within {CHECK_S:g} s: try again")
             if found is None:
-                self._failed.note(host, user)
-                # What is no user's name may be a password that was typed in its place.
-                self._note_failure(user if self._access().is_user(user) else "", remote)
+                self._failed.record(host, user)
+                # Do not log an unknown name, because it may be a password in the wrong field.
+                self._record_failure(user if self._access().is_user(user) else "", remote)
                 raise PermissionDenied(
                     "login refused: the user, the password or the token is wrong. A credential is"
                     " user:password or token:…, and an admin can set a new one"
                 )
-        self._note_login(found.user, remote)
+        self._record_login(found.user, remote)
         return found
 
     def of_certificate(
         self, certificate: Certificate, remote: str = "", *, is_known: bool = False
     ) -> Login:
-        """The user whom a certificate names; raises `PermissionDenied` if there is none.
+        """Return the login of the user that a client certificate names.
 
-        ``is_known`` says that the connection has led to a login before.
+        Raises `PermissionDenied` if the certificate is not accepted or names no user. ``is_known``
+        means that this connection has already logged in, so the login is not recorded again.
         """
         if reason := self._why_refused(certificate):
-            self._note_failure(certificate.name, remote)
+            self._record_failure(certificate.name, remote)
             raise PermissionDenied(f"login refused: this certificate {reason}")
         found = None if certificate.is_node else self._access().user(certificate.name)
         if found is None:
-            self._note_failure(certificate.name, remote)
+            self._record_failure(certificate.name, remote)
             what = "a node" if certificate.is_node else f"{certificate.name!r}, who is no user here"
             raise PermissionDenied(
                 f"login refused: the certificate is that of {what}. `dyn-cli security user add`"
                 " adds a user"
             )
         if not is_known:
-            self._note_login(found.user, remote)
+            self._record_login(found.user, remote)
         return Login(found.user, found)
 
-    def _note_login(self, user: str, remote: str) -> None:
+    def _record_login(self, user: str, remote: str) -> None:
         self._counts["logins_total"] += 1
         self._on_login(user, remote)
 
-    def _note_failure(self, user: str, remote: str) -> None:
+    def _record_failure(self, user: str, remote: str) -> None:
         self._counts["logins_failed_total"] += 1
         self._on_failure(user, remote)
 
     def is_valid(self, login: Login) -> bool:
-        """Whether nobody has withdrawn or replaced what ``login`` was made with."""
+        """Return whether the credential behind ``login`` has been neither revoked nor replaced."""
         return login.proof is None or self._access().holds(login.proof)
 
     async def hashed(self, password: str) -> str:
-        """A password as the cluster keeps it."""
+        """Return the salted hash of a password, in the form that the cluster stores."""
         salt = self._random.randbytes(16)
         async with self._turns.of(ADMINS):
             return await self._offload(partial(hashed_password, password, salt, SCRYPT))
 
     async def has_password(self, user: str, password: str) -> bool:
-        """Whether it is the user's present password."""
+        """Return whether ``password`` is the user's current password."""
         held = self._access().password(user)
         if held is None:
             return False
@@ -241,13 +249,13 @@ class Authentication:
             return await self._offload(partial(is_password, password, held.secret))
 
     def metrics(self) -> dict[str, float]:
-        """The metrics by name."""
+        """Return the login metrics by name."""
         return dict(self._counts)
 
     def _refuse_if_many(self, host: str, user: str, credential: str) -> None:
         failures_max, digest = self._failures_max(), self._digest(credential)
         wait_s = self._failed.wait_s(host, user, failures_max)
-        # Those who guess at many connections at once have no more tries.
+        # Count pending checks too, so that guessing on many connections gains no extra attempts.
         others = [key for key, check in self._checks.items() if check.of == (host, user)]
         if wait_s or (digest not in others and len(others) >= failures_max):
             self._counts["logins_refused_total"] += 1
@@ -264,14 +272,14 @@ class Authentication:
             )
 
     def _of_token(self, token: str) -> Login | None:
-        shown = token.encode(errors="replace")
-        if self._own_token and hmac.compare_digest(shown, self._own_token.encode()):
+        presented = token.encode(errors="replace")
+        if self._own_token and hmac.compare_digest(presented, self._own_token.encode()):
             return Login(OWNER, None)
-        found = self._access().token(sha256(shown).digest())
+        found = self._access().token(sha256(presented).digest())
         return None if found is None else Login(found.user, found)
 
     def _of_known_password(self, user: str, credential: str) -> Login | None:
-        found = self._right.get(self._digest(credential))
+        found = self._verified.get(self._digest(credential))
         return Login(user, found) if found is not None and self._access().holds(found) else None
 
     def _digest(self, credential: str) -> bytes:
@@ -279,44 +287,47 @@ class Authentication:
 
     async def _of_password(self, host: str, user: str, credential: str) -> Login | None:
         held, digest = self._access().password(user), self._digest(credential)
-        # An unknown user costs as much time as a wrong password.
-        kept = _with(SCRYPT, bytes(16), bytes(32)) if held is None else held.secret
+        # Check against a dummy hash, so that an unknown user takes as long as a wrong password.
+        stored_hash = _format_hash(SCRYPT, bytes(16), bytes(32)) if held is None else held.secret
         check = _Check(host, user)
-        is_right = await self._is_right(check, digest, credential.partition(":")[2], kept)
-        if held is None or not is_right or not self._access().holds(held):
+        is_correct = await self._verify(check, digest, credential.partition(":")[2], stored_hash)
+        if held is None or not is_correct or not self._access().holds(held):
             return None
-        self._right[digest] = held
-        while len(self._right) > REMEMBERED_MAX:
-            del self._right[next(iter(self._right))]
+        self._verified[digest] = held
+        while len(self._verified) > CACHED_PASSWORDS_MAX:
+            del self._verified[next(iter(self._verified))]
         return Login(user, held)
 
-    async def _is_right(self, new: _Check, digest: bytes, password: str, kept: str) -> bool:
-        """Check a password in a thread, once for all who show it at the same time.
+    async def _verify(self, new: _Check, digest: bytes, password: str, stored_hash: str) -> bool:
+        """Check a password in a thread, sharing one check among concurrent identical logins.
 
-        After a restart many clients connect again at once.
+        This matters after a restart, when many clients reconnect at the same time.
         """
         while (check := self._checks.get(digest)) is not None:
             await check.ended.wait()
-            if check.is_right is not None:
-                return check.is_right
+            if check.is_correct is not None:
+                return check.is_correct
         self._checks[digest] = new
         try:
             async with self._turns.of(new.of[0]):
                 hosts = [check.of[0] for check in self._checks.values()]
                 niceness = NICENESS if hosts.count(new.of[0]) == 1 else NICENESS_OF_MANY
-                new.is_right = await self._offload(partial(is_password, password, kept, niceness))
+                new.is_correct = await self._offload(
+                    partial(is_password, password, stored_hash, niceness)
+                )
         finally:
             del self._checks[digest]
             new.ended.set()
-        return new.is_right
+        return new.is_correct
 
 
 def hashed_password(password: str, salt: bytes, cost: tuple[int, int, int]) -> str:
-    """The scrypt hash of a password, with its parameters. Blocks for as long as ``cost`` says."""
-    return _with(cost, salt, _scrypt(password, salt, cost, niceness=0))  # Nobody guesses.
+    """Return a password's scrypt hash with its parameters. Blocks for a time that ``cost`` sets."""
+    # Use normal priority, because this is not a login attempt that could be a guess.
+    return _format_hash(cost, salt, _scrypt(password, salt, cost, niceness=0))
 
 
-def _with(cost: tuple[int, int, int], salt: bytes, digest: bytes) -> str:
+def _format_hash(cost: tuple[int, int, int], salt: bytes, digest: bytes) -> str:
     return ":".join([*map(str, cost), b64encode(salt).decode(), b64encode(digest).decode()])
 
 
@@ -327,24 +338,25 @@ def is_password_hash(text: str) -> bool:
 
 
 def is_password(password: str, hashed: str, niceness: int = NICENESS) -> bool:
-    """Whether ``hashed`` was made from ``password``. Blocks as long as that took."""
+    """Return whether ``password`` matches ``hashed``. This blocks for as long as hashing does."""
     *cost, salt, digest = hashed.split(":")
     n, r, p = map(int, cost)
-    shown = _scrypt(password, b64decode(salt), (n, r, p), niceness)
-    return hmac.compare_digest(shown, b64decode(digest))
+    presented = _scrypt(password, b64decode(salt), (n, r, p), niceness)
+    return hmac.compare_digest(presented, b64decode(digest))
 
 
 def _scrypt(password: str, salt: bytes, cost: tuple[int, int, int], niceness: int) -> bytes:
     n, r, p = cost
-    shown, memory = password.encode(errors="replace"), SCRYPT_BYTES_MAX
-    work = partial(scrypt, shown, salt=salt, n=2**n, r=r, p=p, maxmem=memory, dklen=32)
-    # In a thread of its own, whose priority nobody else inherits.
-    with ThreadPoolExecutor(1, initializer=_yield_to_others, initargs=(niceness,)) as thread:
+    presented, memory = password.encode(errors="replace"), SCRYPT_BYTES_MAX
+    work = partial(scrypt, presented, salt=salt, n=2**n, r=r, p=p, maxmem=memory, dklen=32)
+    # Use a dedicated thread, so that no other work inherits its lowered priority.
+    with ThreadPoolExecutor(1, initializer=_lower_priority, initargs=(niceness,)) as thread:
         return thread.submit(work).result()
 
 
-def _yield_to_others(niceness: int) -> None:
-    """Have this thread yield to others, so that who guesses does not slow down clients."""
+def _lower_priority(niceness: int) -> None:
+    """Lower this thread's priority, so that password guessing cannot slow down other clients."""
     thread = threading.get_native_id()
-    niceness = max(niceness, os.getpriority(os.PRIO_PROCESS, thread))  # Less needs a privilege.
+    # Reducing the nice value would need a privilege.
+    niceness = max(niceness, os.getpriority(os.PRIO_PROCESS, thread))
     os.setpriority(os.PRIO_PROCESS, thread, niceness)

@@ -1,8 +1,8 @@
-"""What a user may do and know: one decision for each message, whichever way it has come in.
+"""Authorization: decides what a user may do and see, for every protocol in the same way.
 
-The message itself declares the right that it needs, and what its answer tells whom
-(`dynamo_py.wire.messages`). `check` applies it before the message is carried out, and `shown`
-afterwards.
+Each message declares the right that it needs, and which parts of its reply each user may see (see
+`dynamo_py.wire.messages`). `check` enforces the right before the request is executed, and `shown`
+filters the reply afterwards. The rights allow the following:
 
     read on a key or prefix     gets, scans and explanations
     write                       puts and deletes; includes read
@@ -10,7 +10,7 @@ afterwards.
     read on everything          stats of the whole cluster
     admin on everything         members, settings, users
 
-Users who have logged in by their password change it without any right.
+A user who has logged in with their password needs no right to change that password.
 """
 
 from __future__ import annotations
@@ -33,9 +33,9 @@ NEEDS_CREDENTIAL = (
 def check(user: str, rights: Rights, message: Message) -> Scopes:
     """Raise `PermissionDenied` if a user with these rights may not send ``message``.
 
-    Returns where he has the right that it needs.
+    Returns all scopes on which the user has the right that the message needs.
     """
-    # What only nodes send is refused further in, and tells nobody but admins that it is.
+    # Node-only messages are rejected later. Require admin, so that only admins learn of that.
     right, scopes = (DECLARED[type(message)].needs or ADMIN_ALL).of(message)
     allowed: Scopes = getattr(rights, right) if right else ()
     for scope in scopes:
@@ -45,12 +45,13 @@ def check(user: str, rights: Rights, message: Message) -> Scopes:
 
 
 def is_own_password(user: str, message: ChangeUser) -> bool:
-    """Whether the user only changes his own password, for which he needs no right."""
+    """Return whether ``message`` only changes the user's own password, which needs no right."""
     return (message.kind, message.user) == (CHANGE, user) and not message.token
 
 
 def shown(user: str, rights: Rights, asked: Message, answer: Message) -> Message:
-    """``answer`` to ``asked`` without what a user with these rights may not know."""
+    """Return the reply ``answer`` to the request ``asked``, without the parts the user may
+    not see."""
     shows = DECLARED[type(asked)].shows
     return answer if shows is None else shows(user, rights, asked, answer)
 
@@ -60,7 +61,7 @@ def _refusal(user: str, right: str, scope: bytes) -> str:
     name = bucket[:BUCKET_BYTES_MAX].decode(errors="replace")
     where = f"bucket {name!r}" if separator else "the whole cluster"
     option = f"--bucket {quote(name)}" if separator else "--all"
-    # To replace a value is to read it first, so this may answer a write.
+    # Replacing a value reads it first, so a user who wanted to write may get this error.
     more = " (`write` includes it)" if right == READ and separator else ""
     return (
         f"{user} has no right to {_VERBS[right]} {where} here: an admin can give it with"

@@ -1,6 +1,7 @@
-"""Lets a few work at once, not all of them from one host, and each host in its turn.
+"""A concurrency limit that is shared fairly among remote hosts.
 
-So one host that asks for much hardly delays the others.
+Waiting hosts are served round-robin, and no host can take all slots. A host that sends many
+requests therefore hardly delays the others.
 """
 
 from __future__ import annotations
@@ -13,22 +14,23 @@ import trio
 
 
 class Turns:
-    """A semaphore that is fair to hosts."""
+    """A semaphore that serves waiting hosts round-robin, and limits the slots of each host."""
 
     def __init__(self, count: int, *, of_host: int) -> None:
-        """``count`` is how many may work at once, ``of_host`` how many of them from one host."""
+        """``count`` is the total number of slots, and ``of_host`` is the maximum for one host."""
         self._free = count
         self._of_host = of_host
         self._working: Counter[str] = Counter()
         self._waiting: dict[str, deque[trio.Event]] = {}
-        """By host, the one whose turn is next first."""
+        """The waiting tasks of each host. The host whose turn is next comes first."""
 
     @asynccontextmanager
     async def of(self, host: str) -> AsyncIterator[None]:
-        """Wait for a turn of this host, which lasts as long as the body."""
+        """Wait for a slot for ``host``, and hold it for the duration of the ``async with``
+        block."""
         turn = trio.Event()
         self._waiting.setdefault(host, deque()).append(turn)
-        self._begin_next()
+        self._start_next()
         try:
             await turn.wait()
             yield
@@ -36,20 +38,20 @@ class Turns:
             if turn.is_set():
                 self._free += 1
                 self._working[host] -= 1
-                self._working += Counter()  # Without hosts from which nobody works.
-                self._begin_next()
+                self._working += Counter()  # Removes hosts whose count is zero.
+                self._start_next()
             else:
                 self._waiting[host].remove(turn)
                 if not self._waiting[host]:
                     del self._waiting[host]
 
-    def _begin_next(self) -> None:
-        able = (host for host in self._waiting if self._working[host] < self._of_host)
-        host = next(able, None) if self._free else None
+    def _start_next(self) -> None:
+        eligible = (host for host in self._waiting if self._working[host] < self._of_host)
+        host = next(eligible, None) if self._free else None
         if host is not None:
             self._free -= 1
             self._working[host] += 1
             waiting = self._waiting.pop(host)
             waiting.popleft().set()
             if waiting:
-                self._waiting[host] = waiting  # Behind all others.
+                self._waiting[host] = waiting  # Move the host to the back of the queue.

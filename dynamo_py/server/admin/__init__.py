@@ -1,1 +1,1 @@
-"""Answers administrative requests: status, members, buckets, settings and users."""
+"""Handles administrative requests: status, members, buckets, settings and users."""

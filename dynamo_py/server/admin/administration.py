@@ -1,4 +1,4 @@
-"""Answers clients' requests that are not about keys: each by the part of the node that knows."""
+"""Dispatches every client request that is not about keys to the responsible component."""
 
 from __future__ import annotations
 
@@ -44,12 +44,13 @@ from dynamo_py.wire.messages import Message, Request
 from dynamo_py.wire.rights import ADMIN_OF_ALL
 
 DRAIN_S = 5.0
-"""How long a node that is to be drained may take: it asks all others first."""
+"""Timeout for a drain request that is forwarded to another node. That node first queries all other
+members."""
 NOBODY = -1
 
 
 class Administration:
-    """Answers these requests on one node."""
+    """Handles the administrative requests that one node receives."""
 
     def __init__(
         self,
@@ -67,7 +68,7 @@ class Administration:
         on_drained: Callable[[], Awaitable[None]],
         access_control: AccessControl | None,
     ) -> None:
-        """``hints`` reports the hints of this node."""
+        """``hints`` returns a report of the hints that this node stores."""
         self._membership = membership
         self._links = links
         self._peers = peers
@@ -102,21 +103,22 @@ class Administration:
         )
 
     async def answer(self, message: Message, deadline: float, user: str | None = None) -> Message:
-        """The answer to any client request that is not about keys.
+        """Handle a client request that is not about keys, and return the reply.
 
-        ``user`` is who asks; None for nobody in particular, and for this process.
+        ``user`` is the authenticated user. It is None for an anonymous client, and for requests
+        from this process.
         """
         handler = self._handlers.get(type(message))
         if handler is None:
             raise InvalidRequest(f"{type(message).__name__} is no request of clients")
-        if isinstance(message, SetBucket | ChangeGrant):  # Which admins of some buckets may send.
+        if isinstance(message, SetBucket | ChangeGrant):  # Bucket-level admins may send these too.
             control = self._access_control
             within = ADMIN_OF_ALL if control is None else control.administers(user)
             return await handler(message, within)
         return await handler(message)
 
     async def status(self) -> Status:
-        """The cluster as this node sees it, with the stats that each member reports."""
+        """Return the status of the cluster as this node sees it, with each member's stats."""
         return await self._status.status()
 
     async def _report(self, asked: Request[Message]) -> Message:
@@ -144,7 +146,7 @@ class Administration:
         return await explain(self._peers, view, asked.key, slow, self._wall_ms())
 
     async def _drain(self, asked: DrainNode) -> Message:
-        """Drain this node, or have the member of that name do it itself."""
+        """Drain this node if the request names it, and otherwise forward it to the named member."""
         view = self._membership.view
         seen = view.member_named(asked.node)
         if seen.node == view.me:

@@ -1,6 +1,6 @@
-"""Asks all members the same, and makes one report of their answers.
+"""Sends the same request to all members, and combines their replies into one report.
 
-Each gets only a short time to answer, because administrators ask most when some members are down.
+The timeout is short, because administrators are most likely to ask when some members are down.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from dynamo_py.wire.messages import DECLARED, Message, Request
 from dynamo_py.wire.peer.membership import GetNodeFacts, NodeFacts
 
 ANSWER_S = 1.0
-"""How long each member may take to answer."""
+"""How long to wait for each member's reply."""
 
 M = TypeVar("M", bound=Message)
 
@@ -28,7 +28,10 @@ M = TypeVar("M", bound=Message)
 async def ask_members(
     peers: PeerAsking, view: ClusterView, nodes: Iterable[bytes], message: Request[M]
 ) -> dict[bytes, M]:
-    """The answers of ``nodes``, by node id, without those that give none."""
+    """Send ``message`` to ``nodes`` concurrently, and return their replies by node id.
+
+    Nodes that fail or do not reply in time are omitted.
+    """
     found: dict[bytes, M] = {}
 
     async def ask_one(node: bytes) -> None:
@@ -36,31 +39,37 @@ async def ask_members(
             found[node] = await ask(peers, view, node, message, wait_s=ANSWER_S)
 
     async with trio.open_nursery() as nursery:
-        for node in sorted(nodes):  # A set has another order in each process.
+        for node in sorted(nodes):  # Sort, because a set's order differs between processes.
             nursery.start_soon(ask_one, node)
     return found
 
 
 async def stats_of_all(peers: PeerAsking, view: ClusterView) -> dict[bytes, NodeFacts | None]:
-    """The stats of each member; None for one that is down or did not answer."""
+    """Return each member's stats by node id, with None for a member that is down or silent."""
     found = await ask_members(peers, view, view.up, GetNodeFacts())
     return {node: found.get(node) for node in view.nodes}
 
 
 async def report_of_all(peers: PeerAsking, view: ClusterView, asked: Request[M]) -> M:
-    """What all members answer to ``asked``, as one; ``silent`` names those that do not."""
+    """Send ``asked`` to all members that are up, and merge their replies into one report.
+
+    The report's ``silent`` field names the members that did not reply.
+    """
     kind = cast(type[M], DECLARED[type(asked)].answer)
     found = await ask_members(peers, view, view.up, asked)
     return joined(kind, list(found.values()), silent_among(view, found))
 
 
 def silent_among(view: ClusterView, found: Collection[bytes]) -> list[str]:
-    """The names of the members of which nothing was ``found``."""
+    """Return the sorted names of the members whose ids are not in ``found``."""
     return sorted(seen.name for seen in view.nodes.values() if seen.node not in found)
 
 
 def joined(kind: type[M], reports: Sequence[M], silent: list[str]) -> M:
-    """One report of several: their lists joined and sorted, their numbers added up."""
+    """Merge several reports into one, by summing numbers and by concatenating and sorting lists.
+
+    The last field of the result is set to ``silent``.
+    """
     values = []
     for name in kind.__struct_fields__:
         found = [getattr(report, name) for report in reports]

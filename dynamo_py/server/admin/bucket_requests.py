@@ -1,4 +1,4 @@
-"""Answers clients' requests for the properties of buckets, which any node can change."""
+"""Handles client requests that read or change bucket properties. Any node can change them."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ log = get_logger(__name__)
 
 
 class BucketRequests:
-    """Answers these requests on one node."""
+    """Handles `GetBuckets` and `SetBucket` on one node."""
 
     def __init__(self, membership: Membership) -> None:
         self._membership = membership
@@ -24,15 +24,16 @@ class BucketRequests:
         self.handlers: ClientHandlers = {GetBuckets: self.get, SetBucket: self.set}
 
     async def get(self, asked: GetBuckets) -> Buckets:
-        """Every bucket that has ever had properties."""
+        """Return the entry of every bucket that has ever had properties."""
         return Buckets(self._state.buckets.entries)
 
     async def set(self, change: SetBucket, within: Scopes = ADMIN_OF_ALL) -> Buckets:
-        """Change a bucket's properties, on this node's disk first and then on all nodes.
+        """Change a bucket's properties. This node stores the change, which then spreads to all
+        nodes.
 
-        ``within`` says where the one who asks is an admin.
-        Raises `InvalidRequest` or `WrongState` if the change is not allowed, and `StorageError` if
-        it cannot be stored.
+        ``within`` contains the scopes on which the requesting user is an admin. Raises
+        `InvalidRequest` or `WrongState` if the change is not allowed, and `StorageError` if it
+        cannot be stored.
         """
         for is_asked, level in (
             (change.http, LEVEL_WITH_FIELDS),
@@ -40,8 +41,8 @@ class BucketRequests:
         ):
             if is_asked:
                 self._membership.view.check_level(level, "these properties")
-        await self._membership.drop_gone()  # It may make room for the change.
-        # One at a time: of two changes with the same version only one would last.
+        await self._membership.drop_gone()  # Purging old entries may free space for this one.
+        # Serialize changes, because only one of two changes with the same version would survive.
         async with self._lock:
             known = self._state.buckets
             replicas = self._state.placement.ring.replicas_in_force

@@ -1,4 +1,4 @@
-"""The cluster's status: its members with their stats, and what keeps it from being at rest."""
+"""Builds the cluster status: the members, their stats, and why the cluster has not settled yet."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ Stats = Mapping[bytes, NodeFacts | None]
 
 
 class ClusterStatus:
-    """The cluster as one node sees it."""
+    """Reports the status of the cluster from one node's point of view."""
 
     def __init__(
         self, membership: Membership, peers: PeerAsking, *, monotonic: Callable[[], float]
@@ -31,22 +31,22 @@ class ClusterStatus:
         self._peers = peers
         self._monotonic = monotonic
         self._states: dict[bytes, tuple[str, float]] = {}
-        """The state of each member, and since when this node sees it there."""
-        membership.observe(self._note_states)
+        """The state of each member, and the time at which this node first saw it in that state."""
+        membership.observe(self._record_states)
 
     async def status(self) -> Status:
-        """The status, with the stats that each member reports."""
+        """Query all members for their stats, and return the status of the cluster."""
         view = self._membership.view
         stats = await stats_of_all(self._peers, view)
         known = [found for found in stats.values() if found is not None]
-        one_state = len({(found.table_digest, found.members_digest) for found in known}) == 1
+        is_agreed = len({(found.table_digest, found.members_digest) for found in known}) == 1
         answered = all(stats[seen.node] is not None for seen in view.others_up)
         ahead_ms = self._membership.clocks_ahead_ms
         return Status(
             view.cluster,
             view.table.version,
             f"{view.table.digest:016x}",
-            one_state and answered and self._membership.is_converged,
+            is_agreed and answered and self._membership.is_converged,
             [
                 self._node_status(view, seen, stats[seen.node], ahead_ms.get(seen.node, 0))
                 for seen in sorted(view.nodes.values(), key=lambda seen: seen.name)
@@ -59,7 +59,7 @@ class ClusterStatus:
             + [f"{found.name}: {warning}" for found in known for warning in found.warnings],
         )
 
-    def _note_states(self, view: ClusterView) -> None:
+    def _record_states(self, view: ClusterView) -> None:
         now_s = self._monotonic()
         before = self._states
         self._states = {
@@ -100,9 +100,9 @@ class ClusterStatus:
 
 
 def waiting_for(view: ClusterView, stats: Stats, ahead_ms: Mapping[bytes, int]) -> list[str]:
-    """Why the cluster is not at rest, a line for each reason.
+    """Return one line for each reason why the cluster is not yet stable and healthy.
 
-    ``ahead_ms`` has the nodes with wrong clocks.
+    ``ahead_ms`` contains the clock offset of each node whose clock is wrong.
     """
     return [
         *(
@@ -119,7 +119,7 @@ def waiting_for(view: ClusterView, stats: Stats, ahead_ms: Mapping[bytes, int]) 
 def _node_waits(
     view: ClusterView, seen: NodeView, found: NodeFacts | None, ahead_ms: int
 ) -> Iterator[str]:
-    """What is not at rest with one node."""
+    """Yield a description of each problem or unfinished change on one node."""
     if found is not None and found.drained:
         yield "is drained: it serves clients again once it is restarted"
     if seen.state not in ("up", DRAINED):
@@ -151,7 +151,7 @@ def _node_waits(
 
 
 def spare_warning(partitions: int) -> str:
-    """The warning of a node that gets no token."""
+    """Return the warning for a node whose share of the ring is too small for a single token."""
     return (
         f"gets no token, because its share of the {partitions} partitions is less than one: it"
         " serves requests, but stores no replicas until another node leaves"
@@ -159,7 +159,7 @@ def spare_warning(partitions: int) -> str:
 
 
 def _tombstone_waits(stats: Stats) -> list[str]:
-    """How many keys have tombstones that cannot be collected yet, by the reason."""
+    """Return a line for each reason that blocks tombstone collection, with the number of keys."""
     keys: Counter[str] = Counter()
     for found in stats.values():
         for count, reason in found.forgetting if found else ():
@@ -171,5 +171,5 @@ def _tombstone_waits(stats: Stats) -> list[str]:
 
 
 def counted(count: int, one: str, several: str) -> str:
-    """The number with its noun."""
+    """Format a count with the singular or plural form of its noun."""
     return f"{count} {one if count == 1 else several}"

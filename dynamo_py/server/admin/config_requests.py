@@ -1,7 +1,7 @@
-"""Shows the settings of a running node, and changes those that may change while it runs.
+"""Reads the settings of a running node, and changes the settings that need no restart.
 
-Any node takes these requests, and passes them on to the node that they name. A change lasts until
-that node restarts: nothing is written to its configuration file.
+Any node accepts these requests, and forwards them to the node that they name. A change lasts only
+until that node restarts, because its configuration file is not modified.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from dynamo_py.server.dispatch import ClientHandlers
 from dynamo_py.wire.client.settings import Config, GetConfig, SetConfig, SettingInForce
 
 ANSWER_S = 2.0
-"""How long the node that is named may take to answer."""
+"""How long to wait for the reply to a forwarded request."""
 _SECRET = re.compile("password|passphrase|secret|token|credential")
 _CONFIG_SET = "config set"
 
@@ -44,7 +44,7 @@ log = get_logger(__name__)
 
 
 class RunningConfig:
-    """The settings of this node."""
+    """The current settings of this node, including changes made at runtime."""
 
     def __init__(
         self,
@@ -53,18 +53,21 @@ class RunningConfig:
         in_force: Callable[[], Mapping[str, Any]],
         apply: Callable[[NodeConfig], None],
     ) -> None:
-        """``in_force`` returns what the cluster, or the system, has decided in place of ``config``.
+        """``in_force`` returns the values that the cluster or the system has chosen, which override
+        those in ``config``.
 
-        ``apply`` gives the node another configuration: settings differ that can change at once.
+        ``apply`` switches the node to a new configuration. That configuration differs only in
+        settings that can change at runtime.
         """
         self._at_start = self._config = config
         self._in_force = in_force
         self._apply = apply
 
     def answer(self, message: GetConfig | SetConfig, is_unauthenticated: bool = False) -> Config:
-        """All settings, or those that were changed; raises `InvalidRequest` or `WrongState`.
+        """Return all settings for `GetConfig`, or apply `SetConfig` and return the changed ones.
 
-        Raises `PermissionDenied` if a node without a certificate would change who can enter.
+        Raises `InvalidRequest` or `WrongState` if a change is not allowed. Raises
+        `PermissionDenied` if a peer without a certificate tries to change a security setting.
         """
         if isinstance(message, SetConfig):
             if is_unauthenticated and message.is_about_security and self._config.security.directory:
@@ -73,7 +76,7 @@ class RunningConfig:
                     f" {self._config.name} itself"
                 )
             return self._set(message.changes)
-        return Config(self._config.name, [self._shown(name) for name in SETTINGS])
+        return Config(self._config.name, [self._setting_in_force(name) for name in SETTINGS])
 
     def _set(self, changes: list[tuple[str, str]]) -> Config:
         values: dict[str, Any] = {}
@@ -99,12 +102,17 @@ class RunningConfig:
         given |= dict.fromkeys(values, _CONFIG_SET)
         self._config = with_values(changed, {"given": given})
         rows = [
-            self._shown(name)._replace(keep=self._to_keep(name, values[name])) for name in values
+            self._setting_in_force(name)._replace(keep=self._how_to_persist(name, values[name]))
+            for name in values
         ]
         return Config(self._config.name, rows)
 
     def _new_value(self, name: str, text: str) -> Any:
-        """The value in ``text``; raises where the setting cannot take it while the node runs."""
+        """Parse ``text`` as the new value of the setting ``name``.
+
+        Raises `InvalidRequest` if the name or value is invalid, and `WrongState` if the setting
+        cannot change at runtime.
+        """
         if name not in SETTINGS:
             near = nearest_setting(name)
             raise InvalidRequest(
@@ -119,10 +127,10 @@ class RunningConfig:
         if change.since:
             raise WrongState(f"{name} holds since {change.since}")
         if change.when != "now":
-            raise WrongState(f"{name} needs a restart: {self._to_keep(name, value)}")
+            raise WrongState(f"{name} needs a restart: {self._how_to_persist(name, value)}")
         return value
 
-    def _shown(self, name: str) -> SettingInForce:
+    def _setting_in_force(self, name: str) -> SettingInForce:
         setting, value = SETTINGS[name], value_of(self._config, name)
         set_by = self._config.given.get(name, "")
         held = self._in_force().get(name, value)
@@ -133,11 +141,11 @@ class RunningConfig:
         default = "" if setting.default is msgspec.NODEFAULT else json.dumps(setting.default)
         return SettingInForce(name, json.dumps(value), default, set_by, setting.change.when)
 
-    def _to_keep(self, name: str, value: object) -> str:
-        """What to change so that the node also starts with ``value``."""
+    def _how_to_persist(self, name: str, value: object) -> str:
+        """Return instructions that tell the user how to keep ``value`` after a restart."""
         given = self._at_start.given
         origin = given.get(name, "")
-        if value is None:  # Neither a file nor a variable can say it.
+        if value is None:  # Neither a file nor an environment variable can express None.
             where = f"take {name} out of" if "/" in origin else "start the node without"
             return f"{where} {origin or name}"
         if origin.startswith("--"):
@@ -155,12 +163,12 @@ class RunningConfig:
 
 
 def is_secret(name: str) -> bool:
-    """Whether the setting ``name`` has a value that is never shown."""
+    """Return whether the setting ``name`` is a secret, whose value must never be shown."""
     return _SECRET.search(name) is not None
 
 
 def _plain(value: object) -> str:
-    """``value`` as it is typed on a command line."""
+    """Format ``value`` as a user would type it on the command line."""
     if isinstance(value, float):
         return repr(value).removesuffix(".0")
     if isinstance(value, bool):
@@ -169,7 +177,7 @@ def _plain(value: object) -> str:
 
 
 class ConfigRequests:
-    """Answers clients' requests for the settings of any node of the cluster."""
+    """Handles client requests that read or change the settings of any node in the cluster."""
 
     def __init__(self, own: RunningConfig, view: Callable[[], ClusterView], links: Links) -> None:
         self._own = own
@@ -178,10 +186,11 @@ class ConfigRequests:
         self.handlers: ClientHandlers = dict.fromkeys((GetConfig, SetConfig), self.answer)
 
     async def answer(self, message: GetConfig | SetConfig) -> Config:
-        """The answer of the node that is named.
+        """Handle the request locally, or forward it to the node that it names, and return the
+        reply.
 
-        Raises `InvalidRequest` or `WrongState` where it refuses, and `NodeUnavailable` where it is
-        down.
+        Raises `InvalidRequest` or `WrongState` if that node rejects the request, and
+        `NodeUnavailable` if it is down.
         """
         view = self._view()
         if not message.node:
@@ -192,8 +201,8 @@ class ConfigRequests:
         if not view.is_up(node.node):
             raise NodeUnavailable(f"{message.node} is {node.state}", outcome="not_applied")
         changes = message.changes if isinstance(message, SetConfig) else None
-        passed_on = GetConfig("") if changes is None else SetConfig("", changes)
-        reply = await self._links.ask(node.peer_address, passed_on, wait_s=ANSWER_S, node=node.node)
+        forwarded = GetConfig("") if changes is None else SetConfig("", changes)
+        reply = await self._links.ask(node.peer_address, forwarded, wait_s=ANSWER_S, node=node.node)
         if not isinstance(reply, Config):
             raise ProtocolError(f"{message.node} answered with a {type(reply).__name__}")
         return reply

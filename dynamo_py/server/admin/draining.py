@@ -1,11 +1,11 @@
-"""Draining: takes this node out of service, so that it can be stopped without anybody noticing.
+"""Draining, which takes this node out of service so that stopping it does not affect clients.
 
-A drained node refuses clients' gets, puts and scans until it is restarted, and they turn to others.
-It still stores what others write, as a replica, answers administrators, and takes part in repairs:
-so nothing is missing as long as it runs. Others ask it last.
+A drained node rejects clients' gets, puts and scans until it is restarted, and the clients switch
+to other nodes. It still stores writes as a replica, answers administrative requests and takes part
+in repairs, so it misses no data while it keeps running. Other nodes contact it last.
 
-Its hints are delivered as always. The drain is over once none is left for a node that takes them.
-The others stay on the disk, and are delivered after the restart.
+The node keeps delivering its hints. The drain is complete when no hints remain for nodes that are
+accepting them. Any other hints stay on disk, and are delivered after the restart.
 """
 
 from __future__ import annotations
@@ -25,16 +25,16 @@ from dynamo_py.wire.client.values import ALL, MAJORITY
 from dynamo_py.wire.peer.membership import NodeFacts
 
 PROGRESS_S = 0.5
-"""A request is answered after this time if hints are still being delivered."""
+"""How long a drain request waits for hints to be delivered before it replies with the progress."""
 POLL_S = 0.05
 STALLED_S = 20.0
-"""After this time without a delivered hint the rest stays here."""
+"""If no hint is delivered for this long, the drain stops waiting for the remaining hints."""
 
 log = get_logger(__name__)
 
 
 class Draining:
-    """Drains one node, at most once in its life."""
+    """Drains this node. A drain cannot be undone until the process restarts."""
 
     def __init__(
         self,
@@ -44,10 +44,10 @@ class Draining:
         hints: Callable[[], HintFigures],
         on_drained: Callable[[], Awaitable[None]],
     ) -> None:
-        """``stats`` asks all members for theirs, ``hints`` reports the hints of this node.
+        """``stats`` collects the stats of all members, and ``hints`` reports this node's hints.
 
-        ``on_drained`` closes this node to clients, tells the others, and waits for the requests in
-        flight.
+        ``on_drained`` stops accepting client requests, notifies the other nodes, and waits for the
+        requests in flight.
         """
         self._view = view
         self._stats = stats
@@ -55,31 +55,32 @@ class Draining:
         self._on_drained = on_drained
         self.is_drained = False
         self.is_asked = False
-        """Whether it is drained, or checks whether it may be. Other nodes must not be then."""
+        """Whether this node is drained, or is checking whether it may be drained. Other nodes then
+        treat it as unavailable when they check their own drain."""
         self._delivering = 0
         self._counted_at_s = self._changed_at_s = -math.inf
-        """When the hints on their way were counted last, and when their number had changed."""
+        """When the undelivered hints were last counted, and when their number last changed."""
 
     async def drain(self, *, is_forced: bool) -> Drained:
-        """Drain this node, and say which hints are still here.
+        """Drain this node, and report the hints that it still holds.
 
-        Raises `WrongState` if too few other nodes would be left, unless ``is_forced``.
+        Raises `WrongState` if too few other nodes would remain, unless ``is_forced`` is true.
         """
         was_drained = self.is_drained
         if not was_drained:
             await self._check(is_forced=is_forced)
-        if not self.is_drained:  # Another request may have been faster.
+        if not self.is_drained:  # A concurrent request may have drained it during the check.
             self.is_drained = True
             log.info("node drained", node=self._view().name_of(self._view().me))
             await self._on_drained()
         with trio.move_on_after(PROGRESS_S):
-            while self._left()[0]:  # noqa: ASYNC110  Deliveries have no event for it.
+            while self._remaining_hints()[0]:  # noqa: ASYNC110  Deliveries have no event for it.
                 await trio.sleep(POLL_S)
-        delivering, left = self._left()
+        delivering, left = self._remaining_hints()
         return Drained(was_drained, delivering, left)
 
     async def _check(self, *, is_forced: bool) -> None:
-        # Of two nodes that are drained at the same moment each sees that the other is asked, too.
+        # Set this before the check, so that two nodes that drain concurrently see each other.
         self.is_asked = True
         try:
             view = self._view()
@@ -92,11 +93,13 @@ class Draining:
             self.is_asked = self.is_drained
             raise
 
-    def _left(self) -> tuple[int, list[HintsLeft]]:
-        """How many hints are being delivered, and those that stay here."""
+    def _remaining_hints(self) -> tuple[int, list[HintsLeft]]:
+        """Return the number of hints still being delivered, and the hints that will stay here."""
         view, found = self._view(), self._hints()
         down = {seen.name for seen in view.nodes.values() if not view.is_up(seen.node)}
-        stays = [HintsLeft(k.target, k.hints, "is down") for k in found.kept if k.target in down]
+        undeliverable = [
+            HintsLeft(k.target, k.hints, "is down") for k in found.kept if k.target in down
+        ]
         others = [kept for kept in found.kept if kept.target not in down]
         count = sum(kept.hints for kept in others)
         now_s = trio.current_time()
@@ -104,41 +107,41 @@ class Draining:
             self._delivering, self._changed_at_s = count, now_s
         self._counted_at_s = now_s
         if now_s - self._changed_at_s >= STALLED_S:
-            stays += [HintsLeft(kept.target, kept.hints, "takes none") for kept in others]
-            return 0, stays
-        return count + len(found.counting), stays
+            undeliverable += [HintsLeft(kept.target, kept.hints, "takes none") for kept in others]
+            return 0, undeliverable
+        return count + len(found.counting), undeliverable
 
 
 def why_needed(view: ClusterView, stats: Mapping[bytes, NodeFacts | None]) -> str:
-    """Why the others cannot do without this node; empty if they can."""
+    """Return the reason why the cluster cannot spare this node, or "" if it can be drained."""
     if len(view.nodes) == 1:
         return "it is the only node, and nobody else has its data"
-    away = {
+    unavailable = {
         node: why
         for node in view.nodes
-        if node != view.me and (why := _why_away(view.nodes[node], stats.get(node)))
+        if node != view.me and (why := _why_unavailable(view.nodes[node], stats.get(node)))
     }
-    left = view.nodes.keys() - away.keys() - {view.me}
+    left = view.nodes.keys() - unavailable.keys() - {view.me}
     lists = [each.primaries for each in view.placement.preference_lists]
-    of_this = [primaries for primaries in lists if view.me in primaries]
-    if not of_this:
+    own_lists = [primaries for primaries in lists if view.me in primaries]
+    if not own_lists:
         return ""
-    short = sum(len(left.intersection(p)) < len(p) // 2 + 1 for p in of_this)
-    names = ", ".join(sorted(f"{view.name_of(node)} {why}" for node, why in away.items()))
+    short = sum(len(left.intersection(p)) < len(p) // 2 + 1 for p in own_lists)
+    names = ", ".join(sorted(f"{view.name_of(node)} {why}" for node, why in unavailable.items()))
     since = f", since {names}" if names else ""
     if short:
         return f"{short} of {len(lists)} partitions would have too few replicas for a quorum{since}"
-    primaries_left = min(len(left.intersection(primaries)) for primaries in of_this)
+    primaries_left = min(len(left.intersection(primaries)) for primaries in own_lists)
     owners_left = len(left.intersection(view.ring.nodes))
     for entry in view.buckets.entries:
-        quorum = _unmet(entry, len(of_this[0]), owners_left, primaries_left)
+        quorum = _unmet_quorum(entry, len(own_lists[0]), owners_left, primaries_left)
         if quorum:
             return f"requests to bucket {entry.bucket} would fail, which has {quorum}{since}"
     return ""
 
 
-def _why_away(seen: NodeView, found: NodeFacts | None) -> str:
-    """Why a node cannot stand in for another; empty if it can."""
+def _why_unavailable(seen: NodeView, found: NodeFacts | None) -> str:
+    """Return the reason why a node cannot cover for a drained node, or "" if it can."""
     if found is None:
         return "is down" if seen.state == DOWN else "does not answer"
     if found.drained:
@@ -146,8 +149,11 @@ def _why_away(seen: NodeView, found: NodeFacts | None) -> str:
     return "is still being filled" if found.starting or found.incomplete else ""
 
 
-def _unmet(entry: BucketEntry, replicas: int, owners_left: int, primaries_left: int) -> str:
-    """A quorum of the bucket that could not be met, as ``w=all``; empty if there is none."""
+def _unmet_quorum(entry: BucketEntry, replicas: int, owners_left: int, primaries_left: int) -> str:
+    """Return a quorum of the bucket that the remaining nodes could not meet, such as ``w=all``.
+
+    Returns "" if all quorums could be met.
+    """
     numbers = {ALL: replicas, MAJORITY: replicas // 2 + 1}
     for name in ("r", "w", "dw", "pr", "pw"):
         value = getattr(entry.properties, name)

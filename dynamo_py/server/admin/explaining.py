@@ -1,4 +1,4 @@
-"""Explains where a key lives, and what each member holds of it."""
+"""Implements ``dyn-cli explain``: which nodes should store a key, and what each member holds."""
 
 from __future__ import annotations
 
@@ -26,17 +26,17 @@ from dynamo_py.wire.peer.replicas import ReplicaGet, ReplicaGets, ReplicaRecord
 async def explain(
     peers: PeerAsking, view: ClusterView, key: bytes, slow: list[str], now_ms: int
 ) -> Explanation:
-    """The nodes that a key belongs to, and what each member holds of it.
+    """Query every member for ``key``, and return its placement and each member's versions.
 
-    ``slow`` has the stages of the last slow request for the key. ``now_ms`` is the time by which
-    values are expired.
+    ``slow`` lists the stages of the most recent slow request for the key. ``now_ms`` is the time
+    used to decide whether a value has expired.
     """
     partition = view.partition_of(key)
     primaries = view.preference_list(partition).primaries
     fallbacks = list(view.placement.fallbacks(partition))
     holdings: dict[bytes, Holding] = {}
     undecided: list[str] = []
-    lock_copies: list[Record] = []
+    lock_records: list[Record] = []
 
     async def ask_one(node: bytes) -> None:
         request = ReplicaGets([ReplicaGet(partition, key, ANY_PLACEMENT)])
@@ -49,7 +49,7 @@ async def explain(
         holdings[node] = _holding(view, partition, node, answer, now_ms)
         if is_strong(key) and isinstance(answer, ReplicaRecord):
             if key.startswith(LOCK_PREFIX) and answer.record is not None:
-                lock_copies.append(decode_record(answer.record))
+                lock_records.append(decode_record(answer.record))
             with suppress(DynamoError):
                 if await _has_proposal(peers, view, node, partition, key):
                     undecided.append(view.name_of(node))
@@ -67,13 +67,13 @@ async def explain(
         slow,
         next((view.name_of(n) for n in primaries if is_strong(key) and view.is_up(n)), ""),
         sorted(undecided),
-        _holder_in(lock_copies, now_ms),
+        _holder_in(lock_records, now_ms),
     )
 
 
-def _holder_in(copies: Iterable[Record], now_ms: int) -> str:
-    """Return the holder named in the newest copy of a lock, or "" if the lock is free."""
-    newest = max(copies, key=lambda record: record.vector.number, default=Record())
+def _holder_in(records: Iterable[Record], now_ms: int) -> str:
+    """Return the holder named in the newest replica of a lock, or "" if the lock is free."""
+    newest = max(records, key=lambda record: record.vector.number, default=Record())
     claims = (decode_claim(each.value) for each in newest.siblings if each.is_value_at(now_ms))
     return next((printable(claim.holder) for claim in claims if claim is not None), "")
 
@@ -81,7 +81,8 @@ def _holder_in(copies: Iterable[Record], now_ms: int) -> str:
 async def _has_proposal(
     peers: PeerAsking, view: ClusterView, node: bytes, partition: int, key: bytes
 ) -> bool:
-    """Whether ``node`` has accepted a record of the key that may or may not have been chosen."""
+    """Return whether ``node`` has accepted a Paxos proposal for the key whose outcome is
+    unknown."""
     start: bytes | None = key[:-1]
     while start is not None and start < key:
         request = AskPromise(partition, ANY_PLACEMENT, 0, view.me, start)

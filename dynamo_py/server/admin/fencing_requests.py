@@ -1,11 +1,12 @@
-"""Reads and raises the fencing tokens of all partitions.
+"""Reads an upper bound on the fencing tokens of all partitions, or raises all future tokens.
 
-The upper bits of a token are the ballot under which it was issued, and a ballot is used only while
-a majority of the partition's primaries has promised it. Any two majorities overlap. So the highest
-promise in a majority bounds all earlier tokens, and a promise by a majority bounds all later ones.
+The upper bits of a fencing token are the Paxos ballot under which it was issued. A ballot is used
+only while a majority of the partition's primaries has promised it, and any two majorities overlap.
+The highest promise in any majority therefore gives an upper bound on all earlier tokens, and a new
+promise by a majority gives a lower bound on all later tokens.
 
-Both requests use the ordinary `AskPromise`. Nodes of release 0.3 therefore take part, and a node
-that joins later inherits the raised promise like any other.
+Both operations use the ordinary `AskPromise` request. As a result, nodes of release 0.3 can take
+part, and a node that joins later inherits the raised promise like any other promise.
 """
 
 from __future__ import annotations
@@ -27,11 +28,13 @@ from dynamo_py.wire.messages import Done
 from dynamo_py.wire.peer.ballots import AskPromise, OtherBallot, Promised
 
 UNFORCED_BITS_MAX = 52
-"""Maximum width of a value without ``force``. It leaves half of the tokens that a double holds."""
+"""Maximum bit length to which tokens can be raised without ``force``. This leaves half of the
+integers that a double can represent exactly."""
 FORCED_BITS_MAX = 62
-"""Maximum width of any value. It leaves half of the tokens that a signed 64-bit integer holds."""
+"""Maximum bit length to which tokens can be raised at all. This leaves half of the positive range
+of a signed 64-bit integer."""
 ANSWER_S = 2.0
-"""How long a primary may take to answer."""
+"""How long to wait for a primary's reply."""
 PARTITIONS_IN_FLIGHT_MAX = 128
 """Maximum number of partitions whose primaries are asked concurrently."""
 
@@ -40,7 +43,7 @@ _AFTER_ALL_KEYS = b"\xff"
 
 
 class FencingRequests:
-    """Answers `GetTokenBound` and `RaiseTokens`."""
+    """Handles `GetTokenBound` and `RaiseTokens` on one node."""
 
     def __init__(self, view: Callable[[], ClusterView], peers: PeerAsking) -> None:
         self._view = view
@@ -68,7 +71,7 @@ class FencingRequests:
         return Done()
 
     async def _ask_all_partitions(self, ballot: int) -> int:
-        """Have every partition promise at least ``ballot``; return the highest promise."""
+        """Make every partition promise at least ``ballot``, and return the highest promise."""
         view = self._view()
         if view.level < LEVEL_WITH_STRONG:
             view.check_level(LEVEL_WITH_STRONG, "fencing tokens")
@@ -81,11 +84,14 @@ class FencingRequests:
         return max(promised)
 
     async def _ask_primaries(self, partition: int, ballot: int) -> int:
-        """Return the highest promise of a partition. Raises `QuorumNotMet` without a majority."""
+        """Ask a partition's primaries to promise ``ballot``, and return their highest promise.
+
+        Raises `QuorumNotMet` unless a majority replies.
+        """
         view = self._view()
         route = view.route(partition)
-        # No node proposes under this promise, so it cannot compete with a coordinator. Marked as
-        # established, it is also granted a second time: a retry then waits for the commit too.
+        # No node proposes under this promise, so it cannot compete with a coordinator. Marking it
+        # as established lets a replica grant it again, so a retry also waits for the commit.
         asked = AskPromise(
             partition,
             route.placement_digest,

@@ -1,4 +1,4 @@
-"""Answers clients that count the keys of buckets: passes each page to one copy of its partition."""
+"""Handles requests to count the keys in buckets, by forwarding each page to one replica."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from dynamo_py.maintenance.peer_calls import ask
 from dynamo_py.wire.client.buckets import CountKeys, KeyCounts
 
 COUNT_S = 2.0
-"""How long one copy may take with a page: it is read as background work."""
+"""How long a replica may take to count one page. It does that as low-priority background work."""
 
 
 class KeyCounting:
-    """Counts through the primaries, as one node asks them."""
+    """Handles `CountKeys` by asking the partition's primaries, nearest first."""
 
     def __init__(
         self, view: Callable[[], ClusterView], peers: Peers, *, wall_ms: Callable[[], int]
@@ -27,10 +27,10 @@ class KeyCounting:
         self._wall_ms = wall_ms
 
     async def count(self, asked: CountKeys) -> KeyCounts:
-        """The counts of the first primary that is up and may vote.
+        """Return the key counts from the first primary that is up and in sync.
 
-        Where there is none, an empty answer that is not ``complete``. Raises the error of a primary
-        that is up and did not answer.
+        If there is no such primary and a request to a primary failed, raise that error. If none
+        failed, return an empty reply whose ``complete`` is false.
         """
         view = self._view()
         if asked.partition >= view.ring.partitions:

@@ -1,12 +1,12 @@
-"""Answers operators' requests about members: changes, and what they would move or lose.
+"""Handles requests to change the membership, and to preview the data a change would move or lose.
 
-A change is refused if it may lose data, by the status that all members have just reported
-(`dynamo_py.cluster.changes.staging`). Once it is committed, the nodes transfer tokens by themselves
-(`dynamo_py.maintenance.ownership_transfer`).
+Before a change, the node asks all members for their status, and rejects the change if it could lose
+data (see `dynamo_py.cluster.changes.staging`). After a change is committed, the nodes transfer
+tokens automatically (see `dynamo_py.maintenance.ownership_transfer`).
 
-A node that has started serves once a majority of the members has answered it. Where most are lost
-for good that never happens, unless the lost ones are removed. So a forced change is made without a
-majority, once `ALONE_AFTER_S` have passed in which none has answered.
+After a start, a node serves requests only once a majority of the members has answered it. If most
+members are permanently lost, that cannot happen until they are removed. A forced removal is
+therefore allowed without a majority, once the node has waited `ALONE_AFTER_S` for one.
 """
 
 from __future__ import annotations
@@ -50,12 +50,12 @@ from dynamo_py.wire.peer.membership import MemberEntry
 from dynamo_py.wire.peer.transfers import GetSizes
 
 ALONE_AFTER_S = 3.0
-"""How long a node that has started leaves the other members to answer, before it makes a forced
-change without them."""
+"""How long after its start a node waits for the other members before it accepts a forced removal
+without a majority."""
 SIZES_S = 2.0
 """How long to wait for the sizes of all partitions."""
-SIZES_AGAIN_S = 0.2
-"""Pause before nodes are asked again, which count the sizes that they do not know yet."""
+SIZES_RETRY_S = 0.2
+"""Delay before asking the nodes again for partition sizes that they are still computing."""
 
 _STATE_OF = {JOIN: MEMBER, LEAVE: LEAVING, REMOVE: REMOVED, REPLACE: REMOVED}
 
@@ -63,7 +63,7 @@ log = get_logger(__name__)
 
 
 class MemberRequests:
-    """Answers these requests on one node."""
+    """Handles membership changes and their previews on one node."""
 
     def __init__(
         self,
@@ -89,14 +89,14 @@ class MemberRequests:
         }
 
     async def loss(self, asked: GetLoss) -> Loss:
-        """What may be lost if some members are removed."""
+        """Estimate the data that could be lost if the named members were removed."""
         return loss_without(self._membership.view, asked.nodes)
 
     async def change(self, message: ChangeMember | CommitChanges | ClearChanges) -> Changed:
-        """Make or stage a change; raises `WrongState` if it is refused."""
+        """Apply, stage, commit or clear membership changes. Raises `WrongState` on rejection."""
         if not self._is_serving():
-            self._refuse_unless_alone(message)
-        # One at a time: of two changes with the same version only one would last.
+            self._refuse_unless_forced_removal(message)
+        # Serialize changes, because only one of two changes with the same version would survive.
         async with self._lock:
             match message:
                 case ChangeMember():
@@ -106,8 +106,13 @@ class MemberRequests:
                 case ClearChanges():
                     return await self._decide(changes.clear(self._membership.state.members))
 
-    def _refuse_unless_alone(self, message: ChangeMember | CommitChanges | ClearChanges) -> None:
-        """Raise unless ``message`` is a forced removal, and most members had time to answer."""
+    def _refuse_unless_forced_removal(
+        self, message: ChangeMember | CommitChanges | ClearChanges
+    ) -> None:
+        """Reject a change on a node that is not serving yet, with one exception.
+
+        A forced removal is allowed if a majority is still unreachable after `ALONE_AFTER_S`.
+        """
         if self._monotonic() - self._started_s < ALONE_AFTER_S or self._is_majority_up():
             raise not_serving_yet(self._membership.view)
         if not _is_forced_removal(message):
@@ -131,8 +136,9 @@ class MemberRequests:
     async def _change(self, asked: ChangeMember) -> Changed:
         change = _change_of(asked)
         members = self._membership.state.members
-        # Joining a node that is a member already is no error: without `--stage` it joins by itself.
-        # Nor is removing a removed one: whoever gave the command may not have seen the answer.
+        # Joining an existing member is not an error, because a node started without `--stage` joins
+        # automatically. Neither is removing a removed node, because the operator may have missed
+        # the first reply.
         is_gone = change.state == REMOVED and members.named(change.node) is None
         may_be_done = asked.attempt or asked.kind == JOIN or is_gone
         if may_be_done and changes.is_done(members, change, is_staged=asked.is_staged):
@@ -168,7 +174,7 @@ class MemberRequests:
         log.info("members changed", done="; ".join(done))
         view = self._membership.view
         others = [seen.node for seen in view.others_up]
-        # Until they have the change: the next request may go to one of them.
+        # Wait until the other members have the change, because the next request may go to them.
         await ask_members(self._peers, view, others, state.message())
         return self._changed(done)
 
@@ -211,13 +217,16 @@ class MemberRequests:
     # --- the plan -----------------------------------------------------------------------------
 
     async def plan(self, asked: GetPlan) -> Plan:
-        """What the staged changes would move; with none staged, what is still to be moved."""
+        """Return the data transfers that the staged changes would cause.
+
+        If nothing is staged, return the transfers that are still outstanding.
+        """
         state = self._membership.state
         members, owners, replicas = state.members, state.table.owners, state.replicas
         after = changes.after_commit(members)
         sizes, silent = await self._sizes() if asked.is_sized else ({}, [])
         target = await self._target(owners, after)
-        # The cluster switches to this rule as soon as it makes a difference.
+        # The cluster starts to spread replicas over zones as soon as that changes the placement.
         can_spread = not self._membership.view.names_below(LEVEL_WITH_ZONE_SPREAD)
         return plan_of(
             ClusterLayout(members, owners, replicas),
@@ -233,7 +242,8 @@ class MemberRequests:
         if not any(claimant.weight for claimant in claimants.values()):
             return owners
         present = changes.owners_for_claim(owners, members)
-        # In a thread: it can take some tenths of a second if few arrangements are possible.
+        # Use a thread, because the claim can take several tenths of a second if few layouts are
+        # valid.
         claim = partial(ring.claim, present, claimants, self._membership.state.replicas)
         return tuple(await self._offload(claim))
 
@@ -245,7 +255,8 @@ class MemberRequests:
         return ""
 
     async def _sizes(self) -> tuple[dict[int, int], list[str]]:
-        """The bytes of one copy by partition, and the names of those that did not answer."""
+        """Return the replica size of each partition in bytes, and the members that did not
+        reply."""
         sizes: dict[int, int] = {}
         silent: list[str] = []
         with trio.move_on_after(SIZES_S):
@@ -257,7 +268,7 @@ class MemberRequests:
                     sizes[each.partition] = max(sizes.get(each.partition, 0), each.bytes)
                 if len(sizes) == view.ring.partitions:
                     break
-                await trio.sleep(SIZES_AGAIN_S)
+                await trio.sleep(SIZES_RETRY_S)
         return sizes, silent
 
 

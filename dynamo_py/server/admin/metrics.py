@@ -1,7 +1,7 @@
-"""The metrics of a node's stats and of its store.
+"""Builds the metrics for a node's general stats and its store.
 
-Other parts of the node name their metrics themselves, in a method ``metrics``; `Node.metrics` puts
-all of them together.
+Other components report their own metrics through a ``metrics`` method, and `Node.metrics` combines
+them all.
 """
 
 from __future__ import annotations
@@ -20,18 +20,19 @@ EARLIER_NAMES = {
     "peer_greetings_failed_total": "peer_handshakes_failed_total",
     "requests_under_way": "requests_in_flight",
 }
-"""The names of release 0.2, each with that of today. Dashboards and alerts still have them."""
+"""Maps the metric names of release 0.2 to their current names. The old names are still exported,
+because existing dashboards and alerts use them."""
 
 
 def with_earlier_names(metrics: dict[str, float]) -> dict[str, float]:
-    """``metrics``, and those that were renamed once more under their earlier names."""
+    """Return ``metrics`` with each renamed metric also included under its old name."""
     return metrics | {old: metrics[new] for old, new in EARLIER_NAMES.items() if new in metrics}
 
 
 def metrics_of(
     stats: NodeFacts, commits: CommitterStatistics, *, nodes_up: int, clock_alarms: int
 ) -> dict[str, float]:
-    """The metrics by name."""
+    """Return the metrics for a node's stats and commit statistics, by name."""
     return {
         "tokens": stats.tokens,
         "records": stats.keys,

@@ -1,4 +1,4 @@
-"""Answers admins' requests for users and their rights, which any node can change."""
+"""Handles admin requests that read or change users and their rights. Any node can change them."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ from dynamo_py.wire.peer.membership import AccessEntry
 from dynamo_py.wire.rights import ADMIN_OF_ALL, RIGHTS, ROLE, Scopes
 
 CATCH_UP_S = 0.25
-"""How long a change that does not fit this node's users waits for news from other nodes."""
+"""How long a change waits for updates from other nodes if it conflicts with this node's users."""
 POLL_S = 0.01
 
 
 class UserRequests:
-    """Answers these requests on one node."""
+    """Handles the requests about users, credentials and rights on one node."""
 
     def __init__(self, membership: Membership, access_control: AccessControl | None) -> None:
         """``access_control`` is None on a node without security."""
@@ -50,15 +50,15 @@ class UserRequests:
         }
 
     async def get(self, asked: GetUsers) -> Users:
-        """All users."""
+        """Return all users with their rights."""
         known = self._control().users.now
         return Users([_user(known, name) for name in known.users])
 
     async def get_access(self, asked: GetAccess) -> Access:
-        """All that is given now; nothing on a node without security."""
-        return Access(self._given())
+        """Return all current users, credentials and rights. A node without security has none."""
+        return Access(self._current_entries())
 
-    def _given(self) -> list[AccessEntry]:
+    def _current_entries(self) -> list[AccessEntry]:
         known = self._membership.state.access
         return [entry for entry in known.entries if known.holds(entry)]
 
@@ -69,10 +69,11 @@ class UserRequests:
         return await self._restore(message.entries, Source(), is_trial=False)
 
     async def restore_users(self, message: RestoreUsers) -> Access:
-        """Add the users, credentials and rights of a backup that were never withdrawn here.
+        """Add those users, credentials and rights from a backup that were never revoked here.
 
         Raises `WrongState` on a node without security, `NodeUnavailable` if this node may have
-        missed a removal, and `StorageError`. Nothing is changed then.
+        missed a removal, and `StorageError` if the entries cannot be stored. In all these cases,
+        nothing is changed.
         """
         is_own = message.cluster_id == self._membership.state.cluster_id.hex()
         source = Source(message.cluster_id or "", message.began_ms, message.ended_ms, is_own)
@@ -93,7 +94,7 @@ class UserRequests:
                     )
                 if not is_trial:
                     await self._store(known.merged(restored.entries))
-            return Access(self._given(), restored.outcomes)
+            return Access(self._current_entries(), restored.outcomes)
 
     async def _store(self, after: AccessMap) -> None:
         """Store the new entries of ``after``. The first change also stores the first admin."""
@@ -103,7 +104,7 @@ class UserRequests:
 
     def _refuse_older_nodes(self) -> None:
         nodes = self._membership.view.nodes.values()
-        # One that is down may miss the change: rights can be withdrawn all the same.
+        # Ignore nodes that are down, so that rights can still be revoked. They may miss the change.
         if older := [node.name for node in nodes if 0 <= node.level < LEVEL_WITH_ACCESS]:
             raise WrongState(
                 f"users need release {release_of(LEVEL_WITH_ACCESS)} on every node: upgrade"
@@ -121,20 +122,20 @@ class UserRequests:
     async def change(
         self, message: ChangeUser | ChangeGrant, within: Scopes = ADMIN_OF_ALL
     ) -> Users:
-        """Make a change, and return the user as he is then, if he remains.
+        """Change a user or a grant, and return the updated user, or no user after a removal.
 
-        ``within`` says where the one who asks is an admin.
-        Raises `InvalidRequest` or `WrongState` if the change is not allowed, and `StorageError` if
-        it cannot be stored.
+        ``within`` contains the scopes on which the requesting user is an admin. Raises
+        `InvalidRequest` or `WrongState` if the change is not allowed, and `StorageError` if it
+        cannot be stored.
         """
         control = self._control()
-        await self._membership.drop_gone()  # It may make room for the change.
+        await self._membership.drop_gone()  # Purging old entries may free space for this one.
         self._refuse_older_nodes()
         hashed = ""
         if isinstance(message, ChangeUser) and message.password:
             hashed = await control.authentication.hashed(message.password)
         await self._catch_up(message, hashed, within)
-        # One at a time: of two changes with the same version only one would last.
+        # Serialize changes, because only one of two changes with the same version would survive.
         async with self._lock:
             if isinstance(message, ChangeUser) and await self._is_done(message, control):
                 return Users([_user(control.users.now, message.user)])
@@ -154,8 +155,9 @@ class UserRequests:
     ) -> None:
         """Wait up to `CATCH_UP_S` until ``message`` can be applied to this node's users.
 
-        A client sends consecutive changes to different nodes. So a grant can arrive here before the
-        announcement of the user that the same client has just added on another node.
+        A client may send consecutive changes to different nodes. A grant can therefore arrive
+        before this node has learned of the user that the same client has just added on another
+        node.
         """
         with trio.move_on_after(CATCH_UP_S):
             while len(self._membership.view.nodes) > 1:
@@ -166,7 +168,10 @@ class UserRequests:
                     await trio.sleep(POLL_S)
 
     async def _is_done(self, message: ChangeUser, control: AccessControl) -> bool:
-        """Whether an earlier attempt to add the user has succeeded, and not somebody else's."""
+        """Return whether this request is a retry of an add that has already succeeded.
+
+        The credential is compared, in case another client has added a user with the same name.
+        """
         name, known = message.user, control.users.now
         if message.kind != ADD or not message.attempt or not known.is_user(name):
             return False
@@ -179,7 +184,7 @@ class UserRequests:
 def _entries(
     known: AccessMap, message: ChangeUser | ChangeGrant, hashed: str, within: Scopes
 ) -> list[AccessEntry]:
-    """The entries that ``message`` makes; none if an earlier attempt has made them."""
+    """Return the access entries that apply ``message``. A retried removal may need none."""
     if isinstance(message, ChangeGrant):
         return _grant(known, message, within)
     name = message.user
@@ -189,14 +194,14 @@ def _entries(
         return [] if message.attempt and not known.is_user(name) else _removal(known, name)
     if message.kind not in (ADD, CHANGE):
         raise InvalidRequest(f"{message.kind!r}: use {ADD}, {CHANGE} or {REMOVE}")
-    made = []
+    entries = []
     if message.kind == ADD:
-        made.append(known.added(name))
-        known = known.merged(made)
+        entries.append(known.added(name))
+        known = known.merged(entries)
     elif not (hashed or message.token):
         raise InvalidRequest("give a password or a token")
     if hashed:
-        made.append(known.with_password(name, hashed))
+        entries.append(known.with_password(name, hashed))
     if message.token:
         try:
             digest = bytes.fromhex(message.token)
@@ -204,19 +209,20 @@ def _entries(
             digest = b""
         if len(digest) != 32:
             raise InvalidRequest("a token is sent as its SHA-256: 64 hexadecimal digits")
-        made.append(known.given_to(name, TOKEN, digest))
-    return made
+        entries.append(known.given_to(name, TOKEN, digest))
+    return entries
 
 
 def _removal(known: AccessMap, name: str) -> list[AccessEntry]:
-    """The entries that remove a user, and take the role away from everybody who has it.
+    """Return the entries that remove a user, and revoke that user as a role from all other users.
 
-    A later user of that name is somebody else: nobody should have those rights unasked.
+    A new user with the same name is a different user, whose rights must not be inherited by
+    accident.
     """
     role = name.encode()
     others = [other for other in known.users if other != name]
-    having = [o for o in others if any(held.scope == role for held in known.given(o, ROLE))]
-    return [known.removed(name), *(known.withdrawn(other, ROLE, role) for other in having)]
+    holders = [o for o in others if any(held.scope == role for held in known.given(o, ROLE))]
+    return [known.removed(name), *(known.withdrawn(other, ROLE, role) for other in holders)]
 
 
 def _grant(known: AccessMap, message: ChangeGrant, within: Scopes) -> list[AccessEntry]:
@@ -230,7 +236,10 @@ def _grant(known: AccessMap, message: ChangeGrant, within: Scopes) -> list[Acces
 
 
 def _token(known: AccessMap, name: str, beginning: str) -> bytes:
-    """The SHA-256 of the user's only token that begins so."""
+    """Return the SHA-256 of the user's access token whose hex digest starts with ``beginning``.
+
+    Raises `WrongState` unless exactly one token matches.
+    """
     tokens = [each.scope for each in known.given(name, TOKEN)]
     found = [token for token in tokens if token.hex().startswith(beginning.lower())]
     if len(found) != 1:

@@ -1,1 +1,1 @@
-"""Answers the requests of other nodes."""
+"""Handles requests from other nodes."""

@@ -1,8 +1,9 @@
-"""Answers nodes that compare their copies with this node's: hashes, digests, records.
+"""Handles anti-entropy requests, with which other nodes compare their replicas to this node's.
 
-`dynamo_py.server.peers.replica_requests` has compared the request's placement digest before, except
-for `GetRoots`, which has one for each partition. Hashes and records are answered at once, in
-bounded answers; leaves in the background, since listing them reads the whole partition.
+`dynamo_py.server.peers.replica_requests` has already checked each request's placement digest,
+except for `GetRoots`, which has a separate digest for each partition. Requests for Merkle tree
+hashes and for records are answered immediately, with replies of bounded size. Requests for leaves
+are answered in the background, because listing leaves reads the whole partition.
 """
 
 from __future__ import annotations
@@ -29,12 +30,12 @@ from dynamo_py.wire.peer.anti_entropy import (
 )
 
 RECORDS_BYTES_MAX = 256 * 1024
-"""Bytes of records in one answer, about. The peer asks again for the rest."""
+"""Approximate maximum size of the records in one reply. The peer requests the rest separately."""
 RECORDS_MAX = 200
 
 
 class ExchangeRequests:
-    """Serves this node's hash trees and records."""
+    """Serves this node's Merkle trees and records to other nodes for anti-entropy."""
 
     def __init__(
         self,
@@ -44,7 +45,7 @@ class ExchangeRequests:
         *,
         is_bootstrapping: Callable[[int], bool],
     ) -> None:
-        """``is_bootstrapping`` returns whether this node is still fetching a partition's copy."""
+        """``is_bootstrapping`` returns whether this node is still copying a partition's data."""
         self._replica = replica
         self._trees = trees
         self._is_bootstrapping = is_bootstrapping
@@ -57,9 +58,10 @@ class ExchangeRequests:
         }
 
     def roots(self, asked: GetRoots, is_current: Callable[[int, int], bool]) -> Roots:
-        """The roots of the built trees.
+        """Return the Merkle tree root of each requested partition.
 
-        ``is_current`` returns whether a placement digest of a partition is this node's.
+        A root is None if the tree is not built yet, or if ``is_current`` reports that the request's
+        placement digest for the partition differs from this node's.
         """
         found: list[int | None] = []
         for partition, placement_digest in asked.asked:

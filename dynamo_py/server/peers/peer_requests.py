@@ -1,7 +1,7 @@
-"""Requests of other nodes: decoded, and passed to the part that answers them.
+"""Decodes requests from other nodes, and dispatches each to its handler.
 
-Requests to this node's copies and gossip are handled at once; joins and forwarded requests of
-clients get a task.
+Gossip and requests to this node's replicas are handled synchronously. Joins and forwarded client
+requests run in a task.
 """
 
 from __future__ import annotations
@@ -50,7 +50,19 @@ Report = Callable[[Any], Message]
 
 
 class PeerRequests:
-    """Takes the frames that arrive from other nodes."""
+    """Receives and dispatches the request frames that other nodes send.
+
+    These arguments connect it to the rest of the node:
+
+    - ``reports`` maps request types to functions that return a report about this node.
+    - ``admit`` handles joins and ``forwarded`` handles forwarded requests. Both reply later.
+    - ``bootstrapping`` returns the partitions whose replicas are still incomplete.
+    - ``on_latency`` receives the seconds that each get or put of a coordinator took here.
+    - ``incoming_links`` tracks the links that other nodes have opened.
+    - ``on_time`` receives the sender's id and the timestamp of each gossip message.
+    - ``shows_node`` returns whether a connection's peer has presented a node certificate.
+    - ``on_audited`` receives lines for the audit log.
+    """
 
     def __init__(
         self,
@@ -61,7 +73,7 @@ class PeerRequests:
         config: Callable[[GetConfig | SetConfig, bool], Config],
         admit: Callable[[Link, Frame, Join], None],
         forwarded: Callable[[Link, Frame, Message], None],
-        filling: Callable[[], list[int]],
+        bootstrapping: Callable[[], list[int]],
         monotonic: Callable[[], float],
         on_latency: Callable[[float], object],
         incoming_links: IncomingLinks,
@@ -69,20 +81,11 @@ class PeerRequests:
         shows_node: Callable[[Connection], bool],
         on_audited: Callable[[list[bytes]], None],
     ) -> None:
-        """``reports`` has what this node says of itself, by the request for it.
-
-        ``admit`` and ``forwarded`` answer a request later. ``filling`` returns the partitions whose
-        copies are not complete. ``on_latency`` gets the seconds that each get and put of a
-        coordinator took here. ``incoming_links`` holds the links that other nodes have made.
-        ``on_time`` gets the timestamp of each gossip message, and the id of the node that sent it.
-        ``shows_node`` says whether the other side of a connection has shown a node's certificate.
-        ``on_audited`` gets lines for the audit log.
-        """
         self._replicas = replicas
         self._membership = membership
         self._config = config
         self._monotonic = monotonic
-        self._filling = filling
+        self._bootstrapping = bootstrapping
         self._on_latency = on_latency
         self._incoming_links = incoming_links
         self._on_time = on_time
@@ -108,12 +111,12 @@ class PeerRequests:
             own,
             dict.fromkeys(self._reports, self._report),
             dict.fromkeys(replicas.handlers, self._ask_replica),
-            dict.fromkeys((ReplicaPut, ReplicaGet), self._ask_singly),
+            dict.fromkeys((ReplicaPut, ReplicaGet), self._ask_unbatched),
             of=OF_NODES,
         )
 
     def handle(self, link: Link, frame: Frame) -> None:
-        """Take a request's frame from a peer; raises `ProtocolError` for a malformed one."""
+        """Handle a request frame from a peer. Raises `ProtocolError` if it is malformed."""
         if frame.number == TRACED:
             frame = without_trace(frame)
         message = decode_body(frame.number, frame.body)
@@ -125,7 +128,8 @@ class PeerRequests:
             handler(link, frame, message)
 
     def answer_here(self, message: Message, reply: OnReply) -> None:
-        """Answer what this node asks itself, as it asks the others: for a report, or its copies."""
+        """Handle a report or replica request that this node sends to itself, without the
+        network."""
         report = self._reports.get(type(message))
         if report is None:
             self._replicas.answer(message, reply)
@@ -136,7 +140,7 @@ class PeerRequests:
         link.reply(frame, self._reports[type(asked)](asked))
 
     def _progress(self, asked: AskProgress) -> Progress:
-        return Progress(self._membership.progress_of(asked.node), self._filling())
+        return Progress(self._membership.progress_of(asked.node), self._bootstrapping())
 
     def _gossip(self, link: Link, frame: Frame, gossip: Gossip) -> None:
         if (node := self._incoming_links.node_of(link)) is not None:
@@ -154,7 +158,8 @@ class PeerRequests:
         link.reply(frame, Done())
 
     def _flush(self, link: Link, frame: Frame, flush: Flush) -> None:
-        # All earlier frames of this link were handled; those of older links never will be.
+        # All earlier frames on this link have been handled. Closing the peer's older links ensures
+        # that none of their frames is handled later.
         self._incoming_links.close_older(link)
         link.reply(frame, Done())
 
@@ -170,22 +175,23 @@ class PeerRequests:
     def _ask_replica(
         self, link: Link, frame: Frame, message: Message, *, is_single: bool = False
     ) -> None:
-        """Have this node's copies answer, and measure how long a coordinator waits for it."""
+        """Pass a request to this node's replicas, and measure its latency if a coordinator
+        waits."""
         is_waited_for = isinstance(message, ReplicaGets) or (
             isinstance(message, ReplicaPuts) and not any(put.is_repair for put in message.puts[:1])
         )
-        came_s = self._monotonic() - frame.delay_ms / 1000 if is_waited_for else None
-        reply: OnReply = partial(self._reply, link, frame, came_s)
+        arrived_s = self._monotonic() - frame.delay_ms / 1000 if is_waited_for else None
+        reply: OnReply = partial(self._reply, link, frame, arrived_s)
         if is_single:
             self._replicas.answer(message, lambda answer: reply(_as_single(answer)))
         else:
             self._replicas.answer(message, reply)
 
-    def _ask_singly(self, link: Link, frame: Frame, message: Message) -> None:
-        """Answer a get or put that came by itself, as a batch of one.
+    def _ask_unbatched(self, link: Link, frame: Frame, message: Message) -> None:
+        """Handle an unbatched get or put as a batch of one.
 
-        Release 0.1 sends each so that is alone, release 0.2 those of read repair, anti-entropy,
-        ownership transfer and ``dyn-cli explain``.
+        Release 0.1 sends a request in this form if it has nothing to batch it with. Release 0.2
+        uses this form for read repair, anti-entropy, ownership transfer and ``dyn-cli explain``.
         """
         batch: Message
         if isinstance(message, ReplicaGet):
@@ -196,13 +202,16 @@ class PeerRequests:
         self._ask_replica(link, frame, batch, is_single=True)
 
     def _reply(
-        self, link: Link, frame: Frame, came_s: float | None, answer: Message | DynamoError
+        self, link: Link, frame: Frame, arrived_s: float | None, answer: Message | DynamoError
     ) -> None:
-        """Answer a request that came at ``came_s``; None: nobody waits for the answer."""
-        if came_s is not None:
-            self._on_latency(self._monotonic() - came_s)
+        """Send the reply to a request, and record its latency since ``arrived_s``.
+
+        ``arrived_s`` is None for background requests, whose latency is not recorded.
+        """
+        if arrived_s is not None:
+            self._on_latency(self._monotonic() - arrived_s)
         if isinstance(answer, _ACKNOWLEDGED):
-            link.reply_batched(frame, answer)  # One commit gives many equal answers.
+            link.reply_batched(frame, answer)  # One commit produces many identical replies.
         else:
             link.reply(frame, to_message(answer) if isinstance(answer, DynamoError) else answer)
 
@@ -211,7 +220,7 @@ _ACKNOWLEDGED = (ReplicaAck, ReplicaAcks)
 
 
 def _as_single(answer: Message | DynamoError) -> Message | DynamoError:
-    """The answer to a batch of one, as the sender of its only get or put expects it."""
+    """Convert the reply to a batch of one into the reply to an unbatched get or put."""
     match answer:
         case ReplicaAcks():
             return ReplicaAck(answer.durable, not answer.non_voting)

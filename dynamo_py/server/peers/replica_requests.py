@@ -1,11 +1,13 @@
-"""What coordinators and other nodes ask of this node's copies.
+"""Handles the requests that coordinators and other nodes send to this node's replicas.
 
-Knows nothing of links or frames: `answer` takes a message, and calls ``reply`` once with the answer
-or the error, at once or when a commit, a listing or a barrier is done.
+This module is independent of links and frames. `ReplicaRequests.answer` takes a message, and calls
+``reply`` exactly once with the result or an error. It does so either immediately, or after a
+commit, a listing or a barrier has finished.
 
-A request names the digest of the placement by which its sender found the partition's primaries.
-Where this node knows another placement it does nothing and answers `OtherPlacement`, so that no
-write is ever acknowledged by nodes that disagree on who the primaries are.
+Each request carries a placement digest, a hash of the token owners from which the sender derived
+the partition's primaries. If this node's digest differs, it does not execute the request and
+replies with `OtherPlacement`. Nodes that disagree about the primaries can therefore never
+acknowledge the same write.
 """
 
 from __future__ import annotations
@@ -64,16 +66,17 @@ from dynamo_py.wire.peer.tombstones import AskWatermark
 from dynamo_py.wire.terms import HEADER_INDEX
 
 NAMED_MAX = 5
-"""How many of the missing members an error names."""
+"""Maximum number of unreachable members that an error message lists."""
 ANY_PLACEMENT = 0
-"""The digest of a request for this node's own copy, whoever the primaries are."""
+"""A placement digest that skips the check, to access this node's replica regardless of which nodes
+are the primaries."""
 
 
 def not_serving_yet(view: ClusterView | None = None) -> NodeUnavailable:
-    """The answer of a node that does not know yet whether its data directory is an old copy.
+    """Return the error for a newly started node that has not yet verified that its data is current.
 
-    With a ``view`` it names those whom the node waits for. It does not advise to remove them: after
-    a restart of the whole cluster they may be back in a moment.
+    If ``view`` is given, the message names the members that the node is waiting for. It does not
+    suggest removing them, because after a restart of the whole cluster they may be back shortly.
     """
     missing = sorted(n.name for n in view.nodes.values() if not view.is_up(n.node)) if view else []
     more = f" and {len(missing) - NAMED_MAX} more" if len(missing) > NAMED_MAX else ""
@@ -86,7 +89,7 @@ def not_serving_yet(view: ClusterView | None = None) -> NodeUnavailable:
 
 
 class ReplicaRequests:
-    """Answers requests to this node's copies."""
+    """Handles reads, writes and maintenance requests for this node's replicas."""
 
     def __init__(
         self,
@@ -101,10 +104,8 @@ class ReplicaRequests:
         ballots: AcceptorRequests | None,
         index: Index | None,
     ) -> None:
-        """Each of the last five answers the requests of one kind of maintenance.
-
-        Without it they are refused.
-        """
+        """``exchanges``, ``tombstones``, ``transfers``, ``ballots`` and ``index`` each handle one
+        family of requests. If one of them is None, its requests are rejected."""
         self._replica = replica
         self._voting_copies = voting_copies
         self._view = view
@@ -129,13 +130,14 @@ class ReplicaRequests:
         self.handlers = one_table(own, *(part.handlers for part in parts if part is not None))
         for kind, handler in self.handlers.items():
             if "placement_digest" in kind.__struct_fields__:
-                self.handlers[kind] = partial(self._if_placed_so, handler)
+                self.handlers[kind] = partial(self._if_placement_matches, handler)
 
     def answer(self, message: Message, reply: OnReply) -> None:
-        """Do what ``message`` asks, and ``reply`` with the answer or the error.
+        """Execute ``message``, and call ``reply`` with the result or an error.
 
-        Until this node knows that its directory is no old copy it refuses nearly everything: what
-        it holds may have been deleted since, and what it takes may have to be thrown away.
+        The node rejects almost all requests until it has verified that its data directory was not
+        rolled back to an older state. Until then, its records may have been deleted in the cluster,
+        and any writes that it accepted might have to be discarded.
         """
         try:
             if self._voting_copies.is_suspended and not isinstance(message, AskWatermark):
@@ -151,13 +153,16 @@ class ReplicaRequests:
 
     def _gets(self, asked: ReplicaGets, reply: OnReply) -> None:
         gets, ballots = asked.gets, self._ballots
-        refused: Message | None = self._other_of(gets)
+        refused: Message | None = self._placement_mismatch(gets)
         if refused is None and ballots and gets and gets[0].ballot:
             refused = ballots.refusal_of(gets)
         reply(refused or self.read(gets))
 
     def read(self, gets: Sequence[ReplicaGet]) -> ReplicaRecords:
-        """A record for each get, None for a damaged one. Ends early past `BATCH_BYTES_MAX`."""
+        """Read the record for each get, with None in place of a damaged record.
+
+        The result stops early once its size reaches `BATCH_BYTES_MAX`.
+        """
         records: list[ReplicaRecord | None] = []
         size_bytes = 0
         for get in gets:
@@ -174,9 +179,12 @@ class ReplicaRequests:
         return ReplicaRecords(records)
 
     def _puts(self, asked: ReplicaPuts, reply: OnReply) -> None:
-        """Merge all records, and reply once all are committed; none where a placement differs."""
+        """Merge all records into the store, and reply once they are committed.
+
+        If the placement digest of any put differs from this node's, nothing is stored.
+        """
         puts = asked.puts
-        other = self._other_of(puts)
+        other = self._placement_mismatch(puts)
         if other is not None:
             reply(other)
             return
@@ -194,7 +202,8 @@ class ReplicaRequests:
             reply(refused)
 
     def _take_hint(self, hand_off: HandOff, reply: OnReply) -> None:
-        """Store a hint's record, on disk before the reply: its holder drops it then."""
+        """Store a handed-off hint. It is synced to disk first, because the sender then
+        deletes it."""
         view = self._view()
         if not view.is_primary(hand_off.partition, view.me):
             raise WrongState("a hint is handed to a primary of its key; this node is none")
@@ -210,19 +219,19 @@ class ReplicaRequests:
 
     def _get_page(self, get: GetPage, reply: OnReply) -> None:
         if get.patient and self._exchanges:
-            # For background work of another node: it must not delay this node's clients.
+            # This is another node's background work, so it must not delay this node's clients.
             self._exchanges.answer_later(partial(self._page, get), reply)
         else:
             reply(self._page(get))
 
     def _count_keys(self, asked: CountKeys, reply: OnReply) -> None:
         if asked.names_only or not self._exchanges:
-            reply(self._count(asked))  # No more work than a page of keys.
+            reply(self._count(asked))  # This costs no more than reading a page of keys.
         else:
             self._exchanges.answer_later(partial(self._count, asked), reply)
 
     def _page(self, get: GetPage) -> Message:
-        other = self._other_of((get,))
+        other = self._placement_mismatch((get,))
         if other is not None:
             return other
         page = read_page(self._replica, get)
@@ -232,7 +241,10 @@ class ReplicaRequests:
         return Page(list(page.rows), page.next_start, list(page.damaged_keys), is_voting, undecided)
 
     def _proposed(self, keys: KeyRange, partition: int | None) -> list[tuple[bytes, Proposal]]:
-        """What may have been acknowledged of strong keys, and is no copy here yet."""
+        """Return the Paxos proposals for these strong keys that are not in the replica yet.
+
+        Such a write may already have been acknowledged to a client.
+        """
         return [] if self._ballots is None else self._ballots.proposals.among(keys, partition)
 
     def _get_entries(self, asked: GetEntries, reply: OnReply) -> None:
@@ -262,7 +274,7 @@ class ReplicaRequests:
         reply(Entries([key for key, _ in page.rows], page.next_start, built, voting))
 
     def _count(self, asked: CountKeys) -> Message:
-        self._is_current(asked.partition, ANY_PLACEMENT)  # Raises if there is none such.
+        self._is_current(asked.partition, ANY_PLACEMENT)  # Raises if the partition is unknown.
         buckets = self._view().buckets
         counted = count_keys(
             self._replica,
@@ -283,24 +295,28 @@ class ReplicaRequests:
     def _leaves(self, asked: GetLeaves, reply: OnReply) -> None:
         assert self._exchanges is not None
 
-        def reply_if_still_here(answer: Message | DynamoError) -> None:
-            # Meanwhile the copy may have been given away and dropped.
-            reply(self._other_of((asked,)) or answer)
+        def reply_if_still_placed(answer: Message | DynamoError) -> None:
+            # The replica may have been transferred and dropped in the meantime, so check again.
+            reply(self._placement_mismatch((asked,)) or answer)
 
-        self._exchanges.leaves(asked, reply_if_still_here)
+        self._exchanges.leaves(asked, reply_if_still_placed)
 
     # --- placements -------------------------------------------------------------------------------
 
-    def _if_placed_so(self, handler: NodeHandler, message: Any, reply: OnReply) -> None:
-        """Answer a request that names one placement, if this node knows the same."""
-        other = self._other_of((message,))
+    def _if_placement_matches(self, handler: NodeHandler, message: Any, reply: OnReply) -> None:
+        """Call ``handler`` if the request's placement digest matches this node's.
+
+        Otherwise reply with `OtherPlacement`.
+        """
+        other = self._placement_mismatch((message,))
         if other is None:
             handler(message, reply)
         else:
             reply(other)
 
-    def _other_of(self, requests: Sequence[Any]) -> OtherPlacement | None:
-        """The first placement that differs here from what one of the requests names."""
+    def _placement_mismatch(self, requests: Sequence[Any]) -> OtherPlacement | None:
+        """Return `OtherPlacement` for the first request with a different placement digest, if
+        any."""
         for request in requests:
             if not self._is_current(request.partition, request.placement_digest):
                 entries = self._view().placement.deciding_entries(request.partition)
@@ -308,7 +324,7 @@ class ReplicaRequests:
         return None
 
     def _is_current(self, partition: int, digest: int) -> bool:
-        """Whether ``digest`` names this node's placement of ``partition``."""
+        """Return whether ``digest`` matches this node's placement of ``partition``."""
         placement = self._view().placement
         if partition >= placement.partitions:
             raise InvalidRequest(f"there is no partition {partition}")

@@ -1,8 +1,8 @@
-"""Answers the rounds of tombstone collection: inspect, barrier, confirm, collect.
+"""Handles the four rounds of tombstone collection: inspect, barrier, confirm and collect.
 
-`dynamo_py.maintenance.tombstones.collector` is the side that asks. It gets nowhere with a node that
-has another placement of the partition, or another member map: one of the two does not know all
-nodes that have to be asked.
+`dynamo_py.maintenance.tombstones.collector` sends these requests. Collection cannot proceed if this
+node and the collector disagree about the partition's placement or the membership, because one of
+them then does not know all the nodes that must be asked.
 """
 
 from __future__ import annotations
@@ -33,11 +33,12 @@ from dynamo_py.wire.peer.tombstones import (
 )
 
 RESTARTED = "restarted, or learned of other members, since its inspection"
-"""A failed commit counts as a restart: the inspection may have seen what was lost with it."""
+"""The error for an inspection that is no longer valid. A failed commit also counts as a restart,
+because the inspection may have seen data that was lost with that commit."""
 
 
 class TombstoneRequests:
-    """One member's answers."""
+    """Handles the tombstone collection requests that one member receives."""
 
     def __init__(
         self,
@@ -50,7 +51,7 @@ class TombstoneRequests:
         *,
         sequence: Callable[[], int],
     ) -> None:
-        """``sequence`` returns how far this node's store has come, of what is committed."""
+        """``sequence`` returns the sequence number up to which this node's store has committed."""
         self._replica = replica
         self._inspections = inspections
         self._watermarks = watermarks
@@ -103,7 +104,7 @@ class TombstoneRequests:
             reply(error)
 
     def _confirm(self, asked: Confirm, reply: OnReply) -> None:
-        """Store the watermarks of the other members, and only then look for changes."""
+        """Store the other members' watermarks, and only then check for changes since inspection."""
 
         def on_commit(error: StorageError | None) -> None:
             reply(error or self._confirmed(asked))

@@ -1,6 +1,6 @@
-"""Answers the peers' requests of an ownership transfer, and requests for sizes.
+"""Handles requests from other nodes for ownership transfers and partition sizes.
 
-`dynamo_py.server.peers.replica_requests` has checked the placement digest of a request before.
+`dynamo_py.server.peers.replica_requests` has already checked each request's placement digest.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from dynamo_py.wire.peer.transfers import ConfirmCopy, CopyPartition, GetSizes, 
 
 
 class TransferRequests:
-    """Answers these requests on one node."""
+    """Handles the ownership transfer and size requests that one node receives."""
 
     def __init__(
         self,
@@ -24,7 +24,7 @@ class TransferRequests:
         held: Callable[[], list[int]],
         transfers: Callable[[], Transfers],
     ) -> None:
-        """``held`` returns the partitions that this node is a primary of."""
+        """``held`` returns the partitions for which this node is a primary."""
         self._trees = trees
         self._held = held
         self.handlers: NodeHandlers = {
@@ -35,7 +35,10 @@ class TransferRequests:
         }
 
     def sizes(self) -> Sizes:
-        """The sizes of the partitions whose hash trees are built; asking starts building others."""
+        """Return the size of each partition whose Merkle tree is built.
+
+        This call also starts building the missing trees, so a later call returns more sizes.
+        """
         sizes = []
         for partition in self._held():
             if self._trees.tree(partition) is not None:

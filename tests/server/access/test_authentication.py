@@ -222,7 +222,7 @@ async def test_a_host_that_tries_ever_new_users_is_refused_too(autojump_clock):
     failed = FailedLogins(trio.current_time)
     for number in range(FAILURES_OF_HOST):
         assert not failed.wait_s("host", "ann", 1)
-        failed.note("host", f"user {number}")
+        failed.record("host", f"user {number}")
     assert failed.wait_s("host", "ann", 1) == FAILURES_PERIOD_S
     assert not failed.wait_s("other host", "ann", 1)
 

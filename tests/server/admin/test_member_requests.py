@@ -351,7 +351,7 @@ async def test_members_are_asked_again_for_sizes_not_counted_yet(cluster, autoju
     cluster.sizes["n1"] = Sizes([])
 
     async def count() -> None:
-        await trio.sleep(member_requests.SIZES_AGAIN_S * 2.5)
+        await trio.sleep(member_requests.SIZES_RETRY_S * 2.5)
         cluster.sizes["n2"] = Sizes([PartitionSize(p, 1, 7) for p in range(PARTITIONS)])
 
     async with trio.open_nursery() as nursery:
