@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import ast
+import builtins
+import re
+
 import pytest
 
 from studies.mutants import MUTANTS, ROOT, Mutant, load, load_all, unchanged
@@ -33,3 +37,27 @@ def test_every_planted_bug_has_a_reason() -> None:
         return why.endswith(".") and len(why) > 60
 
     assert [mutant.name for mutant in load_all() if not has_reason(mutant)] == []
+
+
+def test_planted_bugs_use_only_names_that_exist() -> None:
+    """After a rename, a bug could otherwise be found only because its own code crashes."""
+    files = [
+        file for name in ("dynamo_py", "ring", "gossip") for file in (ROOT / name).rglob("*.py")
+    ]
+    known = set(re.findall(r"\w+", "\n".join(file.read_text(encoding="utf-8") for file in files)))
+    known |= {*dir(builtins), *dir(dict), *dir(list), *dir(set), *dir(bytes)}
+    unknown = set()
+    for mutant in load_all():
+        nodes = [
+            node for source in mutant.sources(ROOT).values() for node in ast.walk(ast.parse(source))
+        ]
+        used = [node for node in nodes if isinstance(node, ast.Name | ast.Attribute)]
+        names = {
+            kind: {
+                getattr(node, "attr", None) or node.id for node in used if type(node.ctx) is kind
+            }
+            for kind in (ast.Load, ast.Store)
+        }
+        defined = {getattr(node, "name", None) or getattr(node, "arg", None) for node in nodes}
+        unknown |= {(mutant.name, n) for n in names[ast.Load] - names[ast.Store] - defined - known}
+    assert unknown == set()
