@@ -64,7 +64,8 @@ PLAN_S = 20.0
 
 
 class Admin:
-    """Inspects the cluster, and manages its members, buckets and users. Available as `Store.admin`.
+    """Inspects the cluster, and manages its members, buckets and users. Available as
+    ``store.admin``.
 
     You refer to nodes by name. Any node can serve these calls, and each ``timeout`` is in seconds.
 

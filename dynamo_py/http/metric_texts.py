@@ -95,7 +95,7 @@ METRIC_TEXTS = {
     "tombstones_pending": (
         "Keys with a tombstone or an expired value that is waiting for collection."
     ),
-    "trimmed_total": "Keys that had a tombstone purged, but still have a value.",
+    "trimmed_total": "Keys that still have a value, but had obsolete metadata removed.",
     "unexpected_errors_total": "Requests that triggered a bug. The log has the tracebacks.",
     **{old: f"An earlier name of dynamo_{new}." for old, new in EARLIER_NAMES.items()},
 }
