@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from dyn_cli.files.plans import Wishes, find_plan, read_plan
+from dyn_cli.files.plans import ImportOptions, find_plan, read_plan
 from dyn_cli.files.saved import values_of
 from dynamo_py.causality.data_types import TYPE_FIELD, decode_state
 from dynamo_py.client.values.codecs import value_of
@@ -49,7 +49,7 @@ def test_an_export_of_release_0_3_imports_unchanged(suffix: str) -> None:
     imported = {}
     for name, codec in (("all", None), ("cbor", "cbor")):
         path = FOLDER / f"{name}.{suffix}"
-        plan, guesses = find_plan(path, Wishes())
+        plan, guesses = find_plan(path, ImportOptions())
         assert (plan.is_exported, guesses) == (True, [])
         for row in read_plan(path, plan, 0, 1):
             key = routing_key(row.content.bucket, row.content.key_bytes)

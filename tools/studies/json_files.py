@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 import cbor2
 
 from dyn_cli.files.columns import Columns, choose_columns, key_and_value
-from dyn_cli.files.plans import ReadingPlan, Wishes, find_plan, read_plan
+from dyn_cli.files.plans import ImportOptions, ReadingPlan, find_plan, read_plan
 from dyn_cli.files.rows import Fields, SourceRow
 from dyn_cli.files.saved import UNREADABLE_ROW, Saved, values_of
 from dyn_cli.files.stream import open_text
@@ -181,7 +181,7 @@ def check_generated(path: Path, seed: int) -> None:
     data = made.text.encode(encoding := random.choice(ENCODINGS))
     path.write_bytes(gzip.compress(data, 1) if random.random() < 0.2 else data)
     is_intact = not (made.damaged or made.is_incomplete)
-    wishes = Wishes(key="_id", value=".", unwrap=None if is_intact else made.unwrap)
+    wishes = ImportOptions(key="_id", value=".", unwrap=None if is_intact else made.unwrap)
     if encoding == "utf-16-be":
         wishes = wishes._replace(encoding=encoding)
     try:
@@ -252,7 +252,7 @@ def check_input(path: Path, data: bytes) -> None:
     """Import any file; raises `Violation` if text is skipped, or if valid JSON is misread."""
     path.write_bytes(data)
     try:
-        plan, _ = find_plan(path, Wishes(format="jsonl"))
+        plan, _ = find_plan(path, ImportOptions(format="jsonl"))
     except Refused:
         return
     if plan.json is None:

@@ -1,1 +1,2 @@
-"""`export` and `import`: keys and values in files, and from other stores."""
+"""The `export` and `import` commands, which move keys to and from files, and in from other
+databases."""

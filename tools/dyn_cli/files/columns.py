@@ -1,6 +1,7 @@
-"""Chooses the columns that hold the key and the value, and takes both from each row.
+"""Chooses the columns of an imported file that hold the key and the value, and extracts both from
+each row.
 
-A name that is not a column of the file may be a dotted path into a column, such as ``user.id``. A
+Instead of a column name, the user may specify a dotted path into a column, such as ``user.id``. A
 key may also combine several columns, such as ``customer,date``.
 """
 
@@ -27,7 +28,7 @@ from dyn_cli.files.json_values import (
     repeated_name,
     text_of,
 )
-from dyn_cli.files.plans import ReadingPlan, Wishes, read_plan
+from dyn_cli.files.plans import ImportOptions, ReadingPlan, read_plan
 from dyn_cli.files.rows import Fields
 from dyn_cli.files.saved import check_readable
 from dyn_cli.framework.failures import Refused
@@ -36,32 +37,34 @@ from dynamo_py.errors import InvalidRequest
 
 _SHOWN_MAX = 20
 _NAME_CHARACTERS_MAX = 200
-"""Longer names are cut in messages."""
+"""Column names longer than this are truncated in messages."""
 _encode = msgspec.json.Encoder().encode
 
 
 class Columns(NamedTuple):
-    """The columns of the key and of the value."""
+    """The columns from which an import takes each row's key and value."""
 
     key: str | None
-    """None if `export` wrote the rows."""
+    """The key column, or None if the rows were written by `export` and need no column choice."""
     value: str | None
-    """None if the value is the whole row."""
+    """The value column, or None if the whole row becomes the value."""
     further_keys: tuple[str, ...] = ()
-    """The other parts of a key that combines several columns."""
+    """The remaining columns of a key that combines several columns."""
     is_value_guessed: bool = False
-    """Whether ``value`` was chosen because the first rows have no other column besides the key."""
+    """Whether ``value`` was chosen automatically, because it is the only column in the first rows
+    apart from the key."""
     unique_key_advice: str = ""
-    """Set if rows with the same key are different records: says how to choose a unique key."""
+    """Advice on how to choose a unique key. It is set only if rows with the same key would be
+    different records, not versions of one record."""
 
 
-def choose_columns(path: Path, plan: ReadingPlan, wishes: Wishes) -> Columns:
-    """Return the columns of the key and of the value; both are None for exported rows.
+def choose_columns(path: Path, plan: ReadingPlan, options: ImportOptions) -> Columns:
+    """Return the key and value columns. Both are None for a file that `export` wrote.
 
-    Raises `Refused` if a column does not exist, or if the first rows show that the key does not
-    identify DynamoDB's items or MongoDB's documents.
+    Raises `Refused` if a column does not exist, or if the first rows show that the key is not
+    unique among DynamoDB items or MongoDB documents.
     """
-    key, value, columns = wishes.key, wishes.value, plan.columns
+    key, value, columns = options.key, options.value, plan.columns
     if plan.is_exported and key in (None, "key") and value in (None, "value"):
         if plan.json:
             plan.json.drops_other_members = value is not None
@@ -69,7 +72,9 @@ def choose_columns(path: Path, plan: ReadingPlan, wishes: Wishes) -> Columns:
     plan.is_exported = False
     has_id = plan.json is not None and "_id" in columns
     if key is None and "key" not in columns and not has_id:
-        raise Refused(f"which column has the key? Say it by --key: {path} has {_known(plan)}")
+        raise Refused(
+            f"which column has the key? Say it by --key: {path} has {_describe_columns(plan)}"
+        )
     key = key or ("key" if "key" in columns else "_id")
     is_value_guessed = value is None and {key, "value"} == set(columns)
     if is_value_guessed:
@@ -79,22 +84,22 @@ def choose_columns(path: Path, plan: ReadingPlan, wishes: Wishes) -> Columns:
     advice = ""
     if plan.json and plan.json.unwrap == "dynamodb":
         advice = f"If the table has a sort key, name it too: --key {key.split(',')[0]},SORT_KEY"
-    elif has_id and key == "key" and wishes.key is None:
+    elif has_id and key == "key" and options.key is None:
         advice = "Give --key _id to keep all documents, or --key key to keep the last of each key"
     if key in columns and value in (None, *columns) and not advice:
         return Columns(key, value, (), is_value_guessed)
     rows = _first_rows(path, plan)
-    parts = [key] if _existing(key, plan, rows) else key.split(",")
-    first, *further = (_checked("--key", each, path, plan, rows) for each in parts)
+    parts = [key] if _resolve_column(key, plan, rows) else key.split(",")
+    first, *further = (_require_column("--key", each, path, plan, rows) for each in parts)
     if value is not None:
-        value = _checked("--value", value, path, plan, rows)
+        value = _require_column("--value", value, path, plan, rows)
     chosen = Columns(first, value, tuple(further), is_value_guessed, advice)
     if advice:
         _check_unique(path, rows, chosen)
     return chosen
 
 
-def _known(plan: ReadingPlan) -> str:
+def _describe_columns(plan: ReadingPlan) -> str:
     names = ", ".join(name[:_NAME_CHARACTERS_MAX] for name in plan.columns[:_SHOWN_MAX])
     more = ", …" if len(plan.columns) > _SHOWN_MAX else ""
     advice = plan.json.advice if plan.json else f". {NO_HEADER_ADVICE}" if plan.layout else ""
@@ -113,8 +118,11 @@ def _first_rows(path: Path, plan: ReadingPlan) -> list[Fields]:
     return found
 
 
-def _existing(name: str, plan: ReadingPlan, rows: list[Fields]) -> str | None:
-    """Return the column or path that ``name`` means, which may include removed annotations."""
+def _resolve_column(name: str, plan: ReadingPlan, rows: list[Fields]) -> str | None:
+    """Resolve the user's ``name`` to an existing column or dotted path, or return None.
+
+    ``name`` may still include MongoDB or DynamoDB type annotations that the import removes.
+    """
     steps = name.split(".")
     spellings = [name]
     match plan.json and plan.json.unwrap:
@@ -134,22 +142,27 @@ def _existing(name: str, plan: ReadingPlan, rows: list[Fields]) -> str | None:
     return None
 
 
-def _checked(option: str, name: str, path: Path, plan: ReadingPlan, rows: list[Fields]) -> str:
-    if (found := _existing(name, plan, rows)) is not None:
+def _require_column(
+    option: str, name: str, path: Path, plan: ReadingPlan, rows: list[Fields]
+) -> str:
+    if (found := _resolve_column(name, plan, rows)) is not None:
         return found
     names = plan.columns
     outer = name.rpartition(".")[0]
     if outer and rows:
         with suppress(InvalidRequest):
-            names = [*names, *(f"{outer}.{each}" for each in _inner(_cell(rows[0].values, outer)))]
-    by_small = {each.lower(): each for each in names if len(each) <= _NAME_CHARACTERS_MAX}
-    nearest = difflib.get_close_matches(name.lower(), by_small, n=1, cutoff=0.5)
-    hint = f": did you mean {by_small[nearest[0]]}?" if nearest else "."
-    raise Refused(f"{option}: {path} has no column {name}{hint} It has {_known(plan)}")
+            names = [
+                *names,
+                *(f"{outer}.{each}" for each in _members(_cell(rows[0].values, outer))),
+            ]
+    by_lower_case = {each.lower(): each for each in names if len(each) <= _NAME_CHARACTERS_MAX}
+    nearest = difflib.get_close_matches(name.lower(), by_lower_case, n=1, cutoff=0.5)
+    hint = f": did you mean {by_lower_case[nearest[0]]}?" if nearest else "."
+    raise Refused(f"{option}: {path} has no column {name}{hint} It has {_describe_columns(plan)}")
 
 
 def _check_unique(path: Path, rows: list[Fields], columns: Columns) -> None:
-    """Refuse a key under which different rows would replace each other."""
+    """Raise `Refused` if two different rows have the same key and would overwrite each other."""
     documents: dict[bytes, bytes] = {}
     for row in rows:
         with suppress(InvalidRequest):
@@ -163,7 +176,10 @@ def _check_unique(path: Path, rows: list[Fields], columns: Columns) -> None:
 
 
 def key_and_value(row: Fields, columns: Columns, codec: str | None) -> tuple[bytes, bytes]:
-    """Return the key of a row, and its value in the bucket's codec; raises `InvalidRequest`."""
+    """Return a row's key, and its value encoded with the bucket's codec.
+
+    Raises `InvalidRequest` if the row has no usable key or value.
+    """
     key, document = _key_of(row, columns), row.document
     if columns.value is not None:
         if columns.is_value_guessed and not row.values.keys() <= {columns.key, columns.value}:
@@ -191,14 +207,15 @@ def _key_of(row: Fields, columns: Columns) -> bytes:
     if not columns.further_keys:
         return _key_part(row, columns.key)
     *leading, last = (_key_part(row, name) for name in (columns.key, *columns.further_keys))
-    # The escapes keep the parts ("a/b", "c") apart from ("a", "b/c").
+    # Escape slashes, so that the parts ("a/b", "c") and ("a", "b/c") produce different keys.
     return b"/".join(
         (*(each.replace(b"%", b"%25").replace(b"/", b"%2F") for each in leading), last)
     )
 
 
 def _key_part(row: Fields, name: str) -> bytes:
-    """Return a string in UTF-8, or a number as it is written."""
+    """Return the cell ``name`` as part of a key: a string as UTF-8, or a number as it is
+    written."""
     cell = _cell(row.values, name)
     key = b""
     if isinstance(cell, Raw):
@@ -208,7 +225,7 @@ def _key_part(row: Fields, name: str) -> bytes:
         key = cell if isinstance(cell, bytes) else str(cell).encode()
     if key:
         return key
-    inner = next(iter(_inner(cell)), None)
+    inner = next(iter(_members(cell)), None)
     if inner is None:
         raise InvalidRequest(f"there is no key in column {name}")
     raise InvalidRequest(
@@ -218,19 +235,23 @@ def _key_part(row: Fields, name: str) -> bytes:
 
 
 def _cell(values: Mapping[str, Any], name: str) -> Any:
-    """Return the cell at a dotted path, or `UNSET`. A name that contains dots takes precedence."""
+    """Return the cell at a dotted path, or `UNSET` if there is none.
+
+    A column whose own name contains the dots takes precedence over a nested member.
+    """
     cell, end = values.get(name, UNSET), len(name)
     while cell is UNSET and (end := name.rfind(".", 0, end)) >= 0:
         if (outer := values.get(name[:end])) is REPEATED:
             raise repeated_name(name[:end])
-        cell = _cell(inner, name[end + 1 :]) if (inner := _inner(outer)) else UNSET
+        cell = _cell(inner, name[end + 1 :]) if (inner := _members(outer)) else UNSET
     if cell is REPEATED:
         raise repeated_name(name)
     return cell
 
 
-def _inner(cell: Any) -> Mapping[str, Any]:
-    """Return the members of a cell, which has none unless it is an object."""
+def _members(cell: Any) -> Mapping[str, Any]:
+    """Return the members of a cell that is a JSON object, or an empty mapping for any other
+    cell."""
     if isinstance(cell, Raw) and first_byte(cell) == b"{":
         return members_of(cell)
     return cell if isinstance(cell, dict) else {}

@@ -1,4 +1,4 @@
-"""`export` and `import`."""
+"""The options and argument checks of the `export` and `import` commands."""
 
 from __future__ import annotations
 
@@ -19,7 +19,8 @@ from dyn_cli.framework.terminal import progress_line
 
 FORMATS = ("jsonl", "csv", "parquet")
 _NOT_FOR_FILES = ("idna", "punycode", "unicode-escape", "raw-unicode-escape", "utf-7")
-"""Python's codecs that are not meant for files, or that buffer their input without a bound."""
+"""Python codecs that ``--encoding`` rejects, because they are not meant for files or because they
+buffer an unlimited amount of input."""
 
 _format = click.option(
     "--format",
@@ -62,7 +63,8 @@ def _checked_columns(
 
 
 def _check_is_file(path: Path) -> None:
-    """Refuse pipes and devices, in which an interrupted command could not go on."""
+    """Reject directories, pipes and devices. An interrupted command can only resume in a regular
+    file."""
     if path.is_dir():
         raise Refused(f"{path} is a directory: name a file in it")
     if str(path) == "-" or (path.exists() and not path.is_file()):
@@ -182,7 +184,7 @@ def export(
     type=click.Choice(("mongodb", "dynamodb", "none")),
     help="The kind of type annotations to remove from JSON.  [default: detected automatically]",
 )
-def import_(settings: Settings, source: str, bucket: str | None, **wishes: Any) -> Answer:
+def import_(settings: Settings, source: str, bucket: str | None, **options: Any) -> Answer:
     """Import the rows of a file, or the keys of another store.
 
     FILE can be JSON Lines, CSV or Parquet. JSON and CSV may be compressed (.gz). Rows written by
@@ -203,10 +205,10 @@ def import_(settings: Settings, source: str, bucket: str | None, **wishes: Any) 
       dyn-cli import redis://127.0.0.1:6379/0 --bucket sessions
     """
     from dyn_cli.files.import_job import import_file, import_server
-    from dyn_cli.files.plans import Wishes
+    from dyn_cli.files.plans import ImportOptions
 
     scheme, is_url, _ = source.partition("://")
     if is_url:
         return import_server(settings, scheme, source, bucket)
     _check_is_file(Path(source))
-    return import_file(settings, Path(source), bucket, Wishes(**wishes))
+    return import_file(settings, Path(source), bucket, ImportOptions(**options))

@@ -1,8 +1,9 @@
-"""Writes the keys of a bucket to a file, and resumes after an interruption.
+"""Exports the keys of a bucket to a file, and resumes after an interruption.
 
-The rows are collected in ``FILE.part``. ``FILE.exporting`` has that file's length and checksum, and
-the position in each partition. The next run resumes only if the file still matches. A Parquet file
-cannot be appended to, so its rows are collected as JSON lines first.
+Rows are appended to ``FILE.part``. The progress file ``FILE.exporting`` records the length and
+checksum of ``FILE.part``, and the position reached in each partition. A later run resumes only if
+``FILE.part`` still matches. A Parquet file cannot be appended to, so its rows are collected as JSON
+lines and converted at the end.
 """
 
 from __future__ import annotations
@@ -33,34 +34,36 @@ from dynamo_py.wire.client.values import ScanPage
 from dynamo_py.wire.keys import bucket_prefix
 
 READERS = 3
-"""Partitions that are read at once."""
+"""Number of partitions that are read concurrently."""
 LEVEL = 6
-"""Of the compression."""
-NOTE_BYTES = 8 * 1024 * 1024
-NOTE_S = 0.5
-"""What was written is noted after so much, or so long."""
+"""The gzip compression level."""
+CHECKPOINT_BYTES = 8 * 1024 * 1024
+CHECKPOINT_S = 0.5
+"""Buffered rows are written, and the progress is saved, once `CHECKPOINT_BYTES` have accumulated or
+`CHECKPOINT_S` seconds have passed."""
 
 
 class Exported(msgspec.Struct):
-    """How far an export has come, in all runs of the command."""
+    """The progress of an export, accumulated over all runs of the command."""
 
     cluster: str = ""
     partitions: int = 0
     size_bytes: int = 0
     checksum: int = 0
-    """The length of the file, and its CRC-32."""
+    """The CRC-32 of the first ``size_bytes`` bytes of the partial file."""
     keys: int = 0
     began: str = ""
-    """When the first run began: what was read then is not read again."""
+    """The start time of the first run. Exported values may be this old, because a resumed run does
+    not read them again."""
     read: dict[int, bytes | None] = {}
-    """The last routing key of each partition that is in the file; None: the partition is complete.
-    """
+    """For each partition, the last routing key that has been written to the file, or None if the
+    partition is complete."""
     degraded: bool = False
-    """Whether acknowledged writes may be missing."""
+    """Whether the export may lack acknowledged writes, because too few replicas were up to date."""
 
 
 class Exporter:
-    """One run of an export."""
+    """One run of the `export` command, which writes the keys of a bucket to a file."""
 
     def __init__(
         self,
@@ -72,7 +75,8 @@ class Exporter:
         wait_s: float,
         on_progress: Callable[[Exported], object],
     ) -> None:
-        """Waits for a partition that cannot be read, but no longer than ``wait_s`` seconds."""
+        """Prepare the export. A partition that cannot be read is retried for up to ``wait_s``
+        seconds."""
         self._path = path
         self._format = format
         self._bucket = bucket
@@ -81,24 +85,27 @@ class Exporter:
         self._on_progress = on_progress
         self._part = path.with_name(f"{path.name}.part")
         self._delimiter = delimiter_of(path) or ","
-        given = (__version__, format, self._delimiter, bucket, prefix.hex())
-        self._job = ResumableJob(path.with_name(f"{path.name}.exporting"), given, Exported)
+        arguments = (__version__, format, self._delimiter, bucket, prefix.hex())
+        self._job = ResumableJob(path.with_name(f"{path.name}.exporting"), arguments, Exported)
         self._is_compressed = path.suffix == ".gz" and format != "parquet"
         self._done = Exported()
-        self._note_at_s = 0.0
-        # What is not written yet.
+        self._next_checkpoint_s = 0.0
+        # Rows and progress that have not been written to disk yet.
         self._rows: list[bytes] = []
         self._rows_bytes = 0
         self._keys = 0
         self._read: dict[int, bytes | None] = {}
 
     async def run(self, store: Store) -> Exported:
-        """Write all keys that are left; the file is there once it is complete."""
+        """Export the remaining keys, and return the totals. The output file appears only when it is
+        complete."""
         requests = store.low_level.requests
         cluster = requests.cluster_id, requests.partitions
 
         async def still_holds(earlier: Exported) -> bool:
-            return (earlier.cluster, earlier.partitions) == cluster and self._part_has(earlier)
+            return (earlier.cluster, earlier.partitions) == cluster and self._partial_file_matches(
+                earlier
+            )
 
         done = await self._job.resume(still_holds)
         if done is None:
@@ -113,9 +120,9 @@ class Exporter:
             page = await pages.read(part.partition, part.prefix, start)
             done.degraded |= page.degraded
             self._add(part.number, page, codec)
-            if requests.monotonic() >= self._note_at_s:
+            if requests.monotonic() >= self._next_checkpoint_s:
                 self._write()
-                self._note_at_s = requests.monotonic() + NOTE_S
+                self._next_checkpoint_s = requests.monotonic() + CHECKPOINT_S
             return page.next_start
 
         walk = PartitionWalk(requests, [self._prefix], concurrency=READERS)
@@ -138,17 +145,17 @@ class Exporter:
             self._rows_bytes += len(row)
         self._keys += len(page.keys)
         self._read[partition] = page.next_start
-        if self._rows_bytes >= NOTE_BYTES:
+        if self._rows_bytes >= CHECKPOINT_BYTES:
             self._write()
 
     def _write(self) -> None:
-        """Append what has gathered, and note it."""
+        """Append the buffered rows to the partial file, and save the progress."""
         done = self._done
         if self._rows and not done.size_bytes and self._format == "csv":
             self._rows.insert(0, csv_export.header(self._delimiter))
         data = b"".join(self._rows)
         if data and self._is_compressed:
-            data = gzip.compress(data, LEVEL)  # Several such parts are one file.
+            data = gzip.compress(data, LEVEL)  # Concatenated gzip members form a valid file.
         try:
             with self._part.open("ab") as file:
                 file.truncate(done.size_bytes)
@@ -163,16 +170,16 @@ class Exporter:
         self._rows, self._rows_bytes, self._keys, self._read = [], 0, 0, {}
         self._on_progress(done)
 
-    def _part_has(self, done: Exported) -> bool:
-        """Return whether the partial file still begins with the bytes that were written to it."""
-        checksum, left = 0, done.size_bytes
+    def _partial_file_matches(self, done: Exported) -> bool:
+        """Return whether the partial file still starts with the bytes that ``done`` describes."""
+        checksum, remaining = 0, done.size_bytes
         with suppress(FileNotFoundError), self._part.open("rb") as file:
-            while data := file.read(min(left, NOTE_BYTES)):
-                checksum, left = zlib.crc32(data, checksum), left - len(data)
-        return not left and checksum == done.checksum
+            while data := file.read(min(remaining, CHECKPOINT_BYTES)):
+                checksum, remaining = zlib.crc32(data, checksum), remaining - len(data)
+        return not remaining and checksum == done.checksum
 
     def _finish(self) -> None:
-        if not self._part_has(self._done):
+        if not self._partial_file_matches(self._done):
             raise OutputFailed(f"another program has changed {self._part}: export again")
         new = self._part
         try:

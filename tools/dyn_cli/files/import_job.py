@@ -1,4 +1,4 @@
-"""Runs an import from a file or from another store, and prints its summary."""
+"""Runs an import from a file or from another database, and prints its summary."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 from dyn_cli.files.columns import Columns, choose_columns
 from dyn_cli.files.importing import Importer, RowSource
 from dyn_cli.files.ledger import Ledger
-from dyn_cli.files.plans import FileSource, Wishes, find_plan
+from dyn_cli.files.plans import FileSource, ImportOptions, find_plan
 from dyn_cli.framework.bulk_options import WAIT_S
 from dyn_cli.framework.command import usage_error
 from dyn_cli.framework.connection import with_store
@@ -22,20 +22,25 @@ from dynamo_py.backup.restore.expected import as_os_errors
 from dynamo_py.client.bucket import Store
 
 
-def import_file(settings: Settings, path: Path, bucket: str | None, wishes: Wishes) -> Answer:
-    """Import the rows of a file. Without a ``bucket``, exported rows go to their own."""
+def import_file(
+    settings: Settings, path: Path, bucket: str | None, options: ImportOptions
+) -> Answer:
+    """Import the rows of a file, and return the summary.
+
+    If ``bucket`` is None, each row that `export` wrote goes to the bucket named in the row.
+    """
     before = path.stat()
-    # A program can set the modification time, but not the time of the last change of the inode.
+    # Include ctime, because a program can reset a file's modification time but not its ctime.
     version = (before.st_ino, before.st_size, before.st_mtime_ns, before.st_ctime_ns)
-    ledger = Ledger(path, (version, bucket, wishes), "line")
+    ledger = Ledger(path, (version, bucket, options), "line")
     plan = ledger.done.plan
     if plan is None:
         with progress_line(f"looking at {path}"):
-            plan, guesses = find_plan(path, wishes)
+            plan, guesses = find_plan(path, options)
         if guesses:
             note(f"{path} is read as: {', '.join(guesses)}")
         ledger.done.plan = plan
-    columns = choose_columns(path, plan, wishes)
+    columns = choose_columns(path, plan, options)
     skipped = plan.layout.skipped if plan.layout else []
     for line, excerpt in skipped:
         note(f"line {line} is skipped as a title above the header (--header-line): {excerpt!r}")
@@ -57,7 +62,7 @@ def import_file(settings: Settings, path: Path, bucket: str | None, wishes: Wish
 
 
 def import_server(settings: Settings, scheme: str, url: str, bucket: str | None) -> Answer:
-    """Import the keys of Redis or Riak."""
+    """Import the keys of a Redis or Riak server, and return the summary."""
     server: Any
     if scheme in ("redis", "rediss"):
         from dyn_cli.files.redis.server import RedisServer
@@ -78,7 +83,7 @@ def import_server(settings: Settings, scheme: str, url: str, bucket: str | None)
 def _run(
     settings: Settings, ledger: Ledger, source: RowSource, columns: Columns, bucket: str | None
 ) -> None:
-    """Import the rows that are left."""
+    """Import the rows that no earlier run has imported."""
     unit = ledger.unit
 
     async def run(store: Store) -> None:
@@ -98,7 +103,7 @@ def _run(
 
 
 def _summary(ledger: Ledger, skipped_lines: list[int]) -> Answer:
-    """Report the outcome of every row."""
+    """Return the summary of an import: how many rows were stored, replaced, expired or rejected."""
     done, unit = ledger.done, ledger.unit
     if not done.rows:
         raise AnswerIsNo(f"{ledger.path} has no {unit}s to store: nothing was imported")

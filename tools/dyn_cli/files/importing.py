@@ -1,7 +1,8 @@
-"""Stores the rows of a file or of another store, one window of rows after the other.
+"""Stores the rows of a file or of another database in the cluster, one *window* at a time.
 
-The rows of a window are read and stored concurrently. Then the ledger counts them and saves its
-position, so a window bounds both the memory and the work that an interruption loses.
+A window is a bounded run of consecutive rows, which are read and stored concurrently. After each
+window, the `Ledger` counts its rows and saves the position in the source. The window size therefore
+limits both the memory use and the work that an interruption loses.
 """
 
 from __future__ import annotations
@@ -29,14 +30,15 @@ from dynamo_py.wire.client.backups import EXPIRED, SavedValue
 from dynamo_py.wire.keys import routing_key
 
 IN_FLIGHT_MAX = 8
-"""Maximum number of messages in flight, each with up to 128 keys or one large value."""
+"""Maximum number of messages in flight. Each message has up to 128 keys or one large value."""
 WINDOW_ROWS = 8192
 WINDOW_BYTES = 4 * 1024 * 1024
 WINDOW_S = 1.0
-"""A window ends at the first of these limits. It may grow to twice as much while it waits for a row
-after which its reader can resume."""
+"""A window of rows ends when it reaches any of these three limits. If the source cannot resume
+after the current row, the window continues until it can, up to twice the limit."""
 LOOKED_UP_MAX = 2000
-"""Up to this number of stored keys are checked one by one, because a scan would cost more."""
+"""Maximum number of already imported keys that a resumed import checks with individual gets. Up to
+this number, a scan would cost more."""
 
 UNMERGED = (
     "release 0.3 has exported the concurrent changes of this counter, set or map separately, so its"
@@ -47,19 +49,22 @@ _Pending = tuple[ReadRow, ImportedKey]
 
 
 class RowSource(Protocol):
-    """What rows come from."""
+    """A source of rows to import: a file or another database."""
 
     def buckets(self) -> set[str]:
-        """The buckets that rows name."""
+        """Return the names of the buckets that the rows specify."""
         ...
 
     def rows(self, end: Any, line: int) -> Iterator[SourceRow]:
-        """The rows from a place on; ``end`` is 0 at the begin."""
+        """Yield the rows after the position ``end``, which is 0 for the start of the source.
+
+        ``line`` is the line number at that position.
+        """
         ...
 
 
 class Importer:
-    """One run of an import."""
+    """One run of the `import` command, which stores the rows of a source in the cluster."""
 
     def __init__(
         self,
@@ -71,7 +76,11 @@ class Importer:
         *,
         wait_s: float,
     ) -> None:
-        """``bucket`` None: each row has its own. ``wait_s`` is how long nodes are waited for."""
+        """Prepare the import.
+
+        If ``bucket`` is None, each row goes to the bucket that it names, or to the default bucket.
+        ``wait_s`` is how long to wait for nodes that are down.
+        """
         self._store = store
         self._requests = store.low_level.requests
         self._ledger = ledger
@@ -80,10 +89,10 @@ class Importer:
         self._bucket = bucket
         self._wait_s = wait_s
         self._offset_ms = 0.0
-        """The cluster's time minus the monotonic time."""
+        """The offset to add to the local monotonic clock to get the cluster's time."""
 
     async def is_in_cluster(self, earlier: ImportProgress, keys: ExpectedKeys) -> bool:
-        """Return whether the cluster still has every key as an earlier run has stored it."""
+        """Return whether every key that an earlier run stored is still unchanged in the cluster."""
         properties_of = self._requests.properties_of
         if any(properties_of(bucket).codec != codec for bucket, codec in earlier.codecs.items()):
             return False
@@ -102,7 +111,7 @@ class Importer:
         return not (wrong or comparison.is_degraded)
 
     async def run(self, on_progress: Callable[[], object]) -> None:
-        """Store all rows after the position of the open ledger."""
+        """Store all rows after the position that the ledger has saved. The ledger must be open."""
         requests, done = self._requests, self._ledger.done
         self._offset_ms = milliseconds(await hybrid_time(requests)) - requests.monotonic() * 1000
         if not done.rows:
@@ -110,18 +119,19 @@ class Importer:
         rows = self._source.rows(done.end, done.line)
         while window := await self._store_window(rows):
             self._ledger.add(window)
-            del window  # It may be large.
+            del window  # Free the rows before reading the next window.
             on_progress()
         self._ledger.finish()
 
     async def _check_rights(self) -> None:
-        """Raise `PermissionDenied` before the first write if a row names a forbidden bucket."""
+        """Raise `PermissionDenied`, before anything is written, if a row names a bucket that the
+        user may not write to."""
         for bucket in sorted(self._source.buckets()) if self._bucket is None else ():
             try:
                 await check_may_write(self._requests, [routing_key(bucket, "key")])
             except InvalidRequest:
-                continue  # No bucket can have this name, so its rows are rejected.
-            except PermissionDenied:  # The user may have the right to a prefix.
+                continue  # The bucket name is invalid, so its rows will be rejected.
+            except PermissionDenied:  # The user may still be allowed to write a key prefix.
                 await check_may_write(self._requests, self._first_key_of(bucket))
 
     def _first_key_of(self, bucket: str) -> list[bytes]:
@@ -136,7 +146,10 @@ class Importer:
     # --- one window -------------------------------------------------------------------------------
 
     async def _store_window(self, rows: Iterator[SourceRow]) -> list[ReadRow]:
-        """Read and store the next rows, and return them. Returns none at the end of the source."""
+        """Read and store the next window of rows, and return them with their outcomes.
+
+        Returns an empty list at the end of the source.
+        """
         window: list[ReadRow] = []
         seen: set[bytes] = set()
         repeated: defaultdict[bytes, list[_Pending]] = defaultdict(list)
@@ -144,21 +157,24 @@ class Importer:
         def first_of_each_key() -> Iterator[_Pending]:
             for read, entry in self._read_window(rows, window):
                 if (key := entry.routing_key) in seen:
-                    repeated[key].append((read, entry))  # It has to be sent after the first.
+                    repeated[key].append((read, entry))  # Send it after the key's first row.
                 else:
                     seen.add(key)
                     yield read, entry
 
         await self._store_all(first_of_each_key())
-        left = list(repeated.values())
-        while left:  # Only the last row of a key is stored, or the last that the nodes accept.
-            await self._store_all([each[-1] for each in left])
-            left = [each for each in left if not each.pop()[0].stored and each]
+        pending_by_key = list(repeated.values())
+        # For each repeated key, store its last row. If the nodes reject that row, try the previous
+        # row.
+        while pending_by_key:
+            await self._store_all([each[-1] for each in pending_by_key])
+            pending_by_key = [each for each in pending_by_key if not each.pop()[0].stored and each]
         return window
 
     def _read_window(self, rows: Iterator[SourceRow], window: list[ReadRow]) -> Iterator[_Pending]:
-        """Append the next rows to ``window``, and yield those that are to be stored."""
-        began_s, size_bytes = self._requests.monotonic(), 0
+        """Append the next rows to ``window`` until it is full, and yield each row that is valid and
+        has not expired."""
+        started_s, size_bytes = self._requests.monotonic(), 0
         for row in rows:
             window.append(read := ReadRow(row._replace(content="")))
             now_s = self._requests.monotonic()
@@ -178,13 +194,13 @@ class Importer:
                 if not read.has_expired:
                     yield read, entry
             filled = max(
-                len(window) / WINDOW_ROWS, size_bytes / WINDOW_BYTES, (now_s - began_s) / WINDOW_S
+                len(window) / WINDOW_ROWS, size_bytes / WINDOW_BYTES, (now_s - started_s) / WINDOW_S
             )
             if filled >= (1 if row.end is not None else 2):
                 return
 
     async def _store_all(self, pending: Iterable[_Pending]) -> None:
-        """Store rows that all have different keys, and set their outcomes."""
+        """Store the rows, whose keys must all be different, and record the outcome of each row."""
         requests = self._requests
 
         def address_of(each: _Pending) -> tuple[int, int]:
@@ -192,7 +208,7 @@ class Importer:
 
         batches = by_node(requests, pending, address_of)
 
-        async def store_in_turn() -> None:
+        async def store_batches() -> None:
             for batch in batches:
                 now_ms = int(requests.monotonic() * 1000 + self._offset_ms)
                 entries = [entry for _, entry in batch]
@@ -205,7 +221,7 @@ class Importer:
                     else:
                         read.stored = expected_key(requests, entry)
 
-        await requests.in_parallel(store_in_turn, IN_FLIGHT_MAX)
+        await requests.in_parallel(store_batches, IN_FLIGHT_MAX)
 
     # --- from a row to a key ----------------------------------------------------------------------
 
@@ -214,7 +230,10 @@ class Importer:
         return self._bucket or named or DEFAULT_BUCKET
 
     def _entry(self, row: SourceRow) -> ImportedKey:
-        """What is to be stored; raises one of `UNREADABLE_ROW`."""
+        """Convert a row to the key and values to store.
+
+        Raises one of the exceptions in `UNREADABLE_ROW` if the row is invalid.
+        """
         content, bucket = row.content, self._bucket_of(row)
         codec = self._requests.properties_of(bucket).codec or None
         self._ledger.done.codecs.setdefault(bucket, codec or "")

@@ -1,8 +1,9 @@
-"""Takes one JSON document apart without changing its values, in bounded memory.
+"""Parses a single JSON document in bounded memory, without altering any of its values.
 
-Decoded JSON can take a hundred times the memory of its text. Values therefore stay `Raw` if
-possible, and a large document is measured before it is decoded. All functions raise
-`InvalidRequest` with a reason that is fit for the file of rejected rows.
+Decoded JSON can take a hundred times as much memory as its text. Values are therefore kept as
+undecoded `Raw` text if possible, and the memory for a large document is estimated before it is
+decoded. On invalid input, these functions raise `InvalidRequest` with a message that is suitable
+for the file of rejected rows.
 """
 
 from __future__ import annotations
@@ -27,24 +28,29 @@ from dynamo_py.errors import InvalidRequest
 MEMBERS_MAX = 100_000
 """Maximum number of members in a row, and of siblings of an exported key."""
 DECODED_BYTES_MAX = 112 * 1024 * 1024 * limits_factor()
-"""Maximum estimated memory for a document that has to be decoded."""
+"""Maximum estimated memory that a document may take once it is decoded."""
 DIGITS_MAX = 4000
-"""Maximum length of a number that is converted, because conversion takes quadratic time."""
+"""Maximum number of characters in a number that is converted, because conversion takes quadratic
+time."""
 REPEATED = Raw(b"")
-"""Stands for the value of a name that occurs more than once in an object."""
+"""A placeholder for the value of a member whose name occurs more than once in an object."""
 TOO_DEEP = "it is nested too deeply"
 
 STRING = rb'"[^"\\]*+(?:\\.[^"\\]*+)*+"'
 _SMALL_BYTES = 512 * 1024
-"""Documents up to this size cannot exceed the limits above, so they are not measured."""
+"""Documents up to this size cannot exceed `MEMBERS_MAX` or `DECODED_BYTES_MAX`, so they skip those
+checks."""
 _STRINGS = re.compile(STRING, re.S)
 _TOKENS = re.compile(STRING + rb"|[{}\[\],]", re.S)
 _DECODED_BYTES = {b",": 40, b":": 100, b"[": 90, b"{": 190, b"e": 70, b"E": 70, b'"': 30}
-"""Memory that each of these characters stands for. An exponent may need a `Decimal`."""
+"""The estimated bytes of decoded objects for each occurrence of these characters in a document. An
+``e`` counts because a number with an exponent may need a `Decimal`."""
 _WIDE = re.compile(rb"[\xf0-\xf4]|\\u[dD]")
-"""A character that makes Python use four bytes for each character of its string."""
+"""Matches a character, such as an emoji, that makes Python store its whole string with four bytes
+per character."""
 _WIDE_BYTES_MAX = 20 * 1024 * 1024
-"""Python's decoder holds the text twice, and so needs eight times this for such a document."""
+"""Maximum size of a document with a `_WIDE` character that is decoded. Python's decoder holds the
+text twice, so it needs eight times this much memory."""
 _ESCAPES = re.compile(rb"(?:\\u[dD][89abAB]..\\u....|\\u....|\\.){1,4096}")
 _NOT_FINITE = re.compile(rb"[:,\[]\s*+[-+]?(?:NaN|Infinity)\s*+[,\]}]")
 _SURROGATES = re.compile(rb"\\\\|\\u[dD][89abAB]..\\u[dD][c-fC-F]|\\u([dD][89a-fA-F])")
@@ -57,9 +63,12 @@ _decode_raw = msgspec.json.Decoder(Raw).decode
 
 
 def members_of(text: bytes | Raw) -> dict[str, Raw]:
-    """Validate a JSON object and return its members as written, or as `REPEATED`."""
+    """Validate a JSON object, and return its members with their values still undecoded.
+
+    If a name occurs more than once, its value is `REPEATED`.
+    """
     is_small = len(text) <= _SMALL_BYTES
-    document = bytes(text) if is_small else memoryview(text)  # A large one is never copied.
+    document = bytes(text) if is_small else memoryview(text)  # Never copy a large document.
     _check_utf8(document)
     try:
         if not is_small:
@@ -68,8 +77,11 @@ def members_of(text: bytes | Raw) -> dict[str, Raw]:
     except RecursionError:
         raise InvalidRequest(TOO_DEEP) from None
     except msgspec.MsgspecError as error:
-        raise InvalidRequest(f"it is no object of JSON: {_explained(document, error)}") from None
-    # Each name has two quotes. Any further quote is escaped, or belongs to a repeated name.
+        raise InvalidRequest(
+            f"it is no object of JSON: {_describe_error(document, error)}"
+        ) from None
+    # Detect repeated names cheaply. Outside the values, each name accounts for two quotes. Any
+    # further quote is either escaped or part of a repeated member.
     quotes = _count(document, b'"')
     if is_small:
         quotes -= b"".join(members.values()).count(b'"')
@@ -101,8 +113,8 @@ def _check_utf8(document: bytes | memoryview) -> None:
         raise InvalidRequest("it has bytes that are no text in UTF-8") from None
 
 
-def _explained(document: bytes | memoryview, error: msgspec.MsgspecError) -> str:
-    """Return a reason without a byte offset, so that the summary can group equal reasons."""
+def _describe_error(document: bytes | memoryview, error: msgspec.MsgspecError) -> str:
+    """Describe a JSON error without its byte offset, so that the summary can group equal errors."""
     if _NOT_FINITE.search(document):
         return "JSON has neither NaN nor Infinity"
     if any(escape[1] for escape in _SURROGATES.finditer(document)):
@@ -121,7 +133,7 @@ def _outer_tokens(document: bytes | memoryview) -> Iterator[re.Match[bytes]]:
 
 
 def _names(document: bytes | memoryview) -> Iterator[memoryview]:
-    """Yield the member names of a valid object as written."""
+    """Yield the member names of a valid JSON object, still quoted and escaped."""
     is_name, view = False, memoryview(document)
     for token in _outer_tokens(document):
         if is_name:
@@ -130,7 +142,8 @@ def _names(document: bytes | memoryview) -> Iterator[memoryview]:
 
 
 def check_width(text: Raw) -> None:
-    """Reject a valid list or object that has too many members, or whose names are too long."""
+    """Raise `InvalidRequest` if a valid JSON list or object has too many members, or if its member
+    names are too long in total."""
     document = memoryview(text)
     if _count(document, b",") >= MEMBERS_MAX:
         commas = (each for each in _outer_tokens(document) if document[each.start()] == ord(","))
@@ -153,12 +166,12 @@ def is_deeper(document: bytes, depth: int) -> bool:
 
 
 def first_byte(value: Raw) -> bytes:
-    """Return the first byte of a value, which tells its type."""
+    """Return the first byte of a JSON value, which determines its type."""
     return bytes(memoryview(value)[:1])
 
 
 def text_of(string: Raw) -> bytes:
-    """Return the content of a valid JSON string in UTF-8."""
+    """Return the unescaped content of a valid JSON string, as UTF-8."""
     if len(string) <= KEY_BYTES_MAX:
         return _decode_string(string).encode()
     text, start, view = bytearray(), 1, memoryview(string)
@@ -171,7 +184,8 @@ def text_of(string: Raw) -> bytes:
 
 
 def check_decodable(document: bytes) -> None:
-    """Reject a valid document that would take more than `DECODED_BYTES_MAX` when decoded."""
+    """Raise `InvalidRequest` if decoding this valid JSON document would take more than
+    `DECODED_BYTES_MAX` of memory."""
     if len(document) <= _SMALL_BYTES:
         return
 
@@ -179,21 +193,24 @@ def check_decodable(document: bytes) -> None:
         return sum(document.count(mark, start, end) * each for mark, each in _DECODED_BYTES.items())
 
     characters = len(document) - document.count(b"\\") // 2 - 4 * document.count(b"\\u00")
-    left = DECODED_BYTES_MAX - characters * (4 if _WIDE.search(document) else 2)
-    if cost(0, len(document)) <= left:
+    budget_bytes = DECODED_BYTES_MAX - characters * (4 if _WIDE.search(document) else 2)
+    if cost(0, len(document)) <= budget_bytes:
         return
     start = 0
     for string in _STRINGS.finditer(document):  # Punctuation inside strings costs nothing.
-        left -= cost(start, string.start()) + 2 * _DECODED_BYTES[b'"']
+        budget_bytes -= cost(start, string.start()) + 2 * _DECODED_BYTES[b'"']
         start = string.end()
-        if left < 0:
+        if budget_bytes < 0:
             break
-    if left < 0 or cost(start, len(document)) > left:
+    if budget_bytes < 0 or cost(start, len(document)) > budget_bytes:
         raise InvalidRequest(f"it has too many values to be converted ({ADVICE})")
 
 
 def decoded(document: bytes) -> Any:
-    """Return a valid document as Python objects, with exact numbers and no member lost."""
+    """Decode a valid JSON document to Python objects without losing data.
+
+    Numbers keep their exact value. A repeated member name raises `InvalidRequest`.
+    """
     check_decodable(document)
     if len(document) > _WIDE_BYTES_MAX and _WIDE.search(document):
         raise InvalidRequest("it is too large to be converted")
@@ -208,7 +225,8 @@ def decoded(document: bytes) -> Any:
 
 
 def cbor_of(document: bytes) -> bytes:
-    """Return a valid document as CBOR. A number that no float can hold is a decimal fraction."""
+    """Convert a valid JSON document to CBOR. A number that a float cannot represent exactly becomes
+    a CBOR decimal fraction."""
     return codec_named("cbor").encode(decoded(document))
 
 
@@ -225,7 +243,8 @@ def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 def _fraction(text: str) -> float | Decimal:
-    """Return a float if it prints as ``text`` again, with the same number of digits."""
+    """Parse a non-integer JSON number. Return a float if the float prints with the same digits as
+    ``text``, and an exact `Decimal` otherwise."""
     number = float(text)
     if repr(number) == text:
         return number

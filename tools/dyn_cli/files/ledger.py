@@ -1,10 +1,14 @@
 """Accounts for every row of an import: rows read = stored + replaced + expired + rejected.
 
-The ledger keeps three files beside the source. ``SOURCE.rejected`` lists the rows that were not
-stored, or not completely. The other two only let an interrupted import resume, and are removed at
-its end: ``SOURCE.importing`` has the position and the counts, and ``SOURCE.importing.keys`` has a
-fingerprint of each row that was stored. If the folder is read-only, or another import is using
-these files, the import keeps no progress, and lists rejected rows in the user's state folder.
+The ledger keeps three files next to the source:
+
+- ``SOURCE.rejected`` lists the rows that were not stored, or were stored incompletely.
+- ``SOURCE.importing`` holds the position in the source and the counts.
+- ``SOURCE.importing.keys`` holds a fingerprint of each stored row.
+
+The last two only let an interrupted import resume, and are removed when the import completes. If
+the folder is read-only, or another import is using these files, the import saves no progress and
+lists rejected rows in the user's state folder instead.
 """
 
 from __future__ import annotations
@@ -25,29 +29,32 @@ from dynamo_py.backup.restore.expected import ExpectedKey, ExpectedKeys
 
 REASONS_MAX = 20
 OTHERS = "other reasons"
-"""Stands for all but the first `REASONS_MAX` reasons."""
+"""The label under which all reasons after the first `REASONS_MAX` are counted together."""
 _encode = msgspec.json.Encoder().encode
 
 
 class ImportProgress(msgspec.Struct):
-    """How far an import has come, in all runs of the command."""
+    """The position and row counts of an import, accumulated over all runs of the command."""
 
     cluster: str = ""
     end: int | str = 0
     line: int = 1
     stored: int = 0
-    """Until the import ends, this includes rows that a distant later row has replaced."""
+    """The number of stored rows. Until the import ends, this includes rows that were overwritten by
+    a row with the same key in a later window."""
     replaced: int = 0
     expired: int = 0
     rejected: int = 0
     incomplete: int = 0
-    """Rows that were stored without some of their parts. They also count as stored or replaced."""
+    """The number of rows that were stored with parts missing. They also count as stored or
+    replaced."""
     rejected_bytes: int = 0
     """The length of the file of rejected rows."""
     reasons: dict[str, tuple[int, str]] = {}
-    """For each reason of a rejection or a loss: the number of rows, and the first of them."""
+    """For each reason why rows were rejected or stored incompletely: the number of such rows, and
+    the line or key of the first."""
     codecs: dict[str, str] = {}
-    """The codec for which the rows of each bucket were encoded."""
+    """The codec with which the rows were encoded, by bucket."""
     plan: ReadingPlan | None = None
 
     @property
@@ -57,28 +64,32 @@ class ImportProgress(msgspec.Struct):
 
 
 class ReadRow(msgspec.Struct):
-    """A row, and what has become of it. With no outcome set, a later row has replaced it."""
+    """A row that has been read, and its outcome: stored, expired or rejected.
+
+    If no outcome is set, the row was superseded by a later row with the same key.
+    """
 
     row: SourceRow
-    """Without its content, which may be large."""
+    """The row without its content, which may be large."""
     stored: ExpectedKey | None = None
     has_expired: bool = False
     reason: str = ""
-    """Why it was rejected."""
+    """The reason why the row was rejected, or an empty string."""
 
 
 class Ledger:
-    """The counts and the files of one import. Close it at the end."""
+    """Keeps the row counts, progress files and rejected rows of one import. Close it afterwards."""
 
     def __init__(self, path: Path, arguments: object, unit: str) -> None:
-        """A later run resumes only if it has the same ``arguments``."""
+        """Keep the ledger's files next to ``path``. The progress of an earlier run is used only if
+        that run had the same ``arguments``."""
         self.path = path
         self.rejected_path = path.with_name(f"{path.name}.rejected")
         self.unit = unit
         """The word for a row in messages: "line" or "key"."""
-        note_path = path.with_name(f"{path.name}.importing")
-        self._job = ResumableJob(note_path, (__version__, arguments), ImportProgress)
-        self._keys_path: Path | None = note_path.with_name(f"{note_path.name}.keys")
+        progress_path = path.with_name(f"{path.name}.importing")
+        self._job = ResumableJob(progress_path, (__version__, arguments), ImportProgress)
+        self._keys_path: Path | None = progress_path.with_name(f"{progress_path.name}.keys")
         self._keys: ExpectedKeys | None = None
         self.done = ImportProgress(plan=(self._job.unchecked() or ImportProgress()).plan)
         self._is_open = False
@@ -88,7 +99,11 @@ class Ledger:
     async def open(
         self, cluster: str, is_in_cluster: Callable[[ImportProgress, ExpectedKeys], Awaitable[bool]]
     ) -> None:
-        """Resume an earlier run if everything that it has stored ``is_in_cluster``, or start."""
+        """Open the ledger, resuming an earlier run if possible and starting from zero otherwise.
+
+        To resume, the ledger's files must be intact, and ``is_in_cluster`` must confirm that the
+        cluster still has everything that the earlier run stored.
+        """
         keys = self._keys = self._open_keys()
         if self._keys_path is None:
             with suppress(OSError):
@@ -126,7 +141,10 @@ class Ledger:
             return ExpectedKeys()
 
     def add(self, rows: Sequence[ReadRow]) -> None:
-        """Count the next rows of the source, and save the progress if a reader can resume there."""
+        """Record the outcomes of the next rows of the source.
+
+        The progress is saved too, if the source can resume after the last of these rows.
+        """
         assert self._keys is not None, "the ledger is open"
         done = self.done
         stored = [read.stored for read in rows if read.stored is not None]
@@ -145,21 +163,26 @@ class Ledger:
             self._save()
 
     def finish(self) -> None:
-        """Count the rows that distant later rows have replaced, and remove the progress notes."""
+        """Finalize the counts, and remove the progress files.
+
+        Rows that were overwritten by a row in a later window now count as replaced instead of
+        stored.
+        """
         assert self._keys is not None, "the ledger is open"
         distinct = self._keys.distinct()
         self.done.replaced += self.done.stored - distinct
         self.done.stored = distinct
-        self._remove_notes()
+        self._remove_progress_files()
 
     def close(self) -> None:
-        """Close the table of keys. An import that has failed at its start leaves no notes."""
+        """Close the table of stored keys. If the import failed before it counted any row, also
+        remove its progress files."""
         if self._keys is not None:
             if self._is_open and not self.done.rows:
-                self._remove_notes()
+                self._remove_progress_files()
             self._keys.close()
 
-    def _remove_notes(self) -> None:
+    def _remove_progress_files(self) -> None:
         if self._keys_path is not None:
             self._job.finish()
             with suppress(OSError):
@@ -183,8 +206,8 @@ class Ledger:
                 if why not in reasons and len(reasons) >= REASONS_MAX:
                     why = OTHERS
                 times, first = reasons.get(why, (0, ""))
-                place = f"line {row.line}" if self.unit == "line" else text
-                reasons[why] = times + 1, first or place
+                location = f"line {row.line}" if self.unit == "line" else text
+                reasons[why] = times + 1, first or location
             self.done.rejected_bytes = file.tell()
 
 

@@ -1,4 +1,4 @@
-"""Turns the keys that another store lists page by page into numbered, resumable rows."""
+"""Converts another database's paged key listing into numbered rows that an import can resume."""
 
 from __future__ import annotations
 
@@ -12,20 +12,23 @@ _TEXT_BYTES_MAX = 64 * 1024
 
 
 class SourceKey(NamedTuple):
-    """A key of another store, or a part of that store that cannot be read."""
+    """A key read from another database, or a report that part of that database cannot be read."""
 
     name: bytes
     content: ImportedKey | str
-    """As in `SourceRow`."""
+    """The key and its values, or the reason why they cannot be read."""
     loss: str = ""
 
 
 Page = tuple[Iterable[SourceKey], str]
-"""Some keys, and the position at which a later run resumes after all of them."""
+"""A batch of keys, and the position at which a later run can resume once all of them are stored."""
 
 
 def rows_of(pages: Iterable[Page], line: int) -> Iterator[SourceRow]:
-    """Number the keys from ``line`` on, and give the last row of each page its position."""
+    """Yield a row for each key, numbered consecutively from ``line``.
+
+    Only the last row of each page has a position at which the import can resume.
+    """
     for page, end in pages:
         row = None
         for found in page:

@@ -1,4 +1,4 @@
-"""Finds out what a file is, and reads its rows accordingly."""
+"""Detects the format, encoding and layout of a file to import, and reads its rows accordingly."""
 
 from __future__ import annotations
 
@@ -31,7 +31,8 @@ from dyn_cli.framework.failures import Refused
 Format = Literal["jsonl", "csv", "parquet"]
 FORMATS: tuple[Format, ...] = get_args(Format)
 BUCKETS_MAX = 10_000
-"""Maximum number of an export's buckets whose rights are checked before the import starts."""
+"""Maximum number of buckets in an exported file for which the user's write permission is checked
+before the import starts."""
 _BY_SUFFIX: dict[str, Format] = {
     **dict.fromkeys((".jsonl", ".ndjson", ".json"), "jsonl"),
     **dict.fromkeys((".csv", ".tsv", ".tab", ".txt"), "csv"),
@@ -39,8 +40,8 @@ _BY_SUFFIX: dict[str, Format] = {
 }
 
 
-class Wishes(NamedTuple):
-    """What the user has said about a file. None is found out."""
+class ImportOptions(NamedTuple):
+    """The user's command-line options for reading a file. None means "detect automatically"."""
 
     format: Format | None = None
     key: str | None = None
@@ -49,21 +50,22 @@ class Wishes(NamedTuple):
     delimiter: str | None = None
     decimal: str | None = None
     is_text: bool = False
-    """Whether all cells of a table are texts."""
+    """Whether ``--text`` is set, which reads CSV numbers, and Parquet binary columns and NaN, as
+    strings."""
     unwrap: Literal["mongodb", "dynamodb", "none"] | None = None
-    """The type annotations to remove from JSON."""
+    """The database whose type annotations are removed from JSON rows."""
     columns: tuple[str, ...] | None = None
-    """The names of the columns of a CSV file that has no header."""
+    """The column names for a CSV file that has no header."""
     header_line: int | None = None
     quoting: Quoting | None = None
 
 
 class ReadingPlan(msgspec.Struct):
-    """How a file is read."""
+    """Everything that is needed to read a file's rows: its format, encoding and layout."""
 
     format: Format
     columns: list[str]
-    """The columns of the header, or the members of the first rows of JSON."""
+    """The column names in the header or, for JSON, the member names in the first rows."""
     is_exported: bool
     encoding: Encoding = msgspec.field(default_factory=lambda: Encoding("utf-8"))
     layout: CsvLayout | None = None
@@ -72,7 +74,7 @@ class ReadingPlan(msgspec.Struct):
 
 
 def format_of(path: Path) -> Format | None:
-    """The format that a file's name stands for."""
+    """Return the format that a file's extension implies, or None for an unknown extension."""
     return _BY_SUFFIX.get(_suffix(path))
 
 
@@ -88,39 +90,44 @@ def _suffix(path: Path) -> str:
     return suffixes[-1].lower() if suffixes else ""
 
 
-def find_plan(path: Path, wishes: Wishes) -> tuple[ReadingPlan, list[str]]:
-    """How to read a file, and what of that is a guess; raises `Refused` where it cannot be read."""
+def find_plan(path: Path, options: ImportOptions) -> tuple[ReadingPlan, list[str]]:
+    """Determine how to read a file.
+
+    Returns the plan, and a description of each guess to show to the user. Raises `Refused` if the
+    file cannot be read.
+    """
     sample = first_bytes(path)
     is_parquet = sample.startswith(PARQUET)
-    name = "parquet" if is_parquet else wishes.format or format_of(path)
-    if (wishes.columns or wishes.header_line) and name not in ("csv", None):
+    name = "parquet" if is_parquet else options.format or format_of(path)
+    if (options.columns or options.header_line) and name not in ("csv", None):
         raise Refused(f"--columns and --header-line are for CSV, but {path} is read as {name}")
     if name == "parquet":
         if not is_parquet:
             raise Refused(f"{path} is no Parquet file: say what it is by --format jsonl or csv")
-        options = parquet_file.ParquetLayout(wishes.key, wishes.value, wishes.is_text)
-        columns, notes = parquet_file.columns_of(path, options)
-        return ReadingPlan("parquet", columns, are_exported(columns), parquet=options), notes
+        format_options = parquet_file.ParquetLayout(options.key, options.value, options.is_text)
+        columns, notes = parquet_file.columns_of(path, format_options)
+        return ReadingPlan("parquet", columns, are_exported(columns), parquet=format_options), notes
     guesses = []
-    encoding = find_encoding(path, sample, wishes.encoding)
-    if encoding.name != "utf-8" and not wishes.encoding:
+    encoding = find_encoding(path, sample, options.encoding)
+    if encoding.name != "utf-8" and not options.encoding:
         guesses.append(f"text in {_shown(encoding.name)} (--encoding)")
     with open_text(path, encoding) as stream:
         sample = stream.read(SAMPLE_BYTES)
-    if name is None and (wishes.columns or wishes.header_line):
+    if name is None and (options.columns or options.header_line):
         name = "csv"
     elif name is None:
         name = "jsonl" if sample.lstrip()[:1] in (b"{", b"[") else "csv"
         guesses.append(f"the format {name} (--format)")
     if name == "csv":
-        plan = _plan_csv(path, encoding, wishes, guesses)
+        plan = _plan_csv(path, encoding, options, guesses)
     else:
         if encoding.has_old_breaks and b"\n" in first_bytes(path):
-            # In JSON, a carriage return before the first line feed may be white space in a value.
+            # The file has line feeds, so a carriage return before the first of them may just be
+            # whitespace inside a JSON value.
             encoding = msgspec.structs.replace(encoding, has_old_breaks=False)
             with open_text(path, encoding) as stream:
                 sample = stream.read(SAMPLE_BYTES)
-        layout = find_json_layout(path, sample, encoding, wishes.unwrap, guesses)
+        layout = find_json_layout(path, sample, encoding, options.unwrap, guesses)
         plan = ReadingPlan("jsonl", layout.columns, layout.is_exported, encoding, json=layout)
     return plan, guesses
 
@@ -129,26 +136,31 @@ def _shown(encoding: str) -> str:
     return {"cp1252": "Windows-1252"}.get(encoding, encoding.upper().removesuffix("-LE"))
 
 
-def _plan_csv(path: Path, encoding: Encoding, wishes: Wishes, guesses: list[str]) -> ReadingPlan:
-    options = CsvOptions(
-        wishes.key or "key",
-        wishes.delimiter,
-        wishes.quoting,
-        wishes.decimal,
-        wishes.is_text,
-        wishes.columns,
-        wishes.header_line,
+def _plan_csv(
+    path: Path, encoding: Encoding, options: ImportOptions, guesses: list[str]
+) -> ReadingPlan:
+    format_options = CsvOptions(
+        options.key or "key",
+        options.delimiter,
+        options.quoting,
+        options.decimal,
+        options.is_text,
+        options.columns,
+        options.header_line,
         delimiter_of(path),
     )
     with open_text(path, encoding) as stream:
-        layout = find_layout(stream, options, guesses)
+        layout = find_layout(stream, format_options, guesses)
     if not layout.is_exported:
-        layout = survey(partial(open_text, path, encoding, layout.begin), layout, options, guesses)
+        layout = survey(
+            partial(open_text, path, encoding, layout.begin), layout, format_options, guesses
+        )
     return ReadingPlan("csv", layout.columns, layout.is_exported, encoding, layout)
 
 
 def read_plan(path: Path, plan: ReadingPlan, end: int, line: int) -> Iterator[SourceRow]:
-    """Yield the rows of a file after the offset ``end``, which is in this ``line``."""
+    """Yield the rows of a file after the offset ``end``. ``line`` is the line number at that
+    offset."""
     if plan.format == "parquet":
         yield from parquet_file.read_rows(path, plan.parquet, end, is_exported=plan.is_exported)
         return
@@ -156,8 +168,8 @@ def read_plan(path: Path, plan: ReadingPlan, end: int, line: int) -> Iterator[So
         for row in _text_rows(path, plan, end, line):
             line = row.line
             yield row
-            del row  # It may be large.
-    except DamagedFile as error:  # Planning has read the file, so it has changed since then.
+            del row  # Free a large row before reading the next.
+    except DamagedFile as error:  # The file was readable during planning, so it has changed.
         yield SourceRow(None, line, b"", f"the rest of the file cannot be read: {error}")
 
 
@@ -178,13 +190,13 @@ def _bucket_of(row: SourceRow) -> str:
 
 
 class FileSource(NamedTuple):
-    """The rows of a file."""
+    """A file as a source of rows for an import."""
 
     path: Path
     plan: ReadingPlan
 
     def buckets(self) -> set[str]:
-        """Those of what `export` wrote."""
+        """Return the buckets that the rows name. Only a file that `export` wrote names any."""
         if not self.plan.is_exported:
             return set()
         if self.plan.format == "parquet":
@@ -197,5 +209,5 @@ class FileSource(NamedTuple):
         return buckets
 
     def rows(self, end: int, line: int) -> Iterator[SourceRow]:
-        """As `read_plan`."""
+        """See `read_plan`."""
         return read_plan(self.path, self.plan, end, line)

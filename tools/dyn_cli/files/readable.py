@@ -1,6 +1,6 @@
-"""Checks that a value is valid in a bucket's codec, without decoding a large value.
+"""Checks that a value is valid for a bucket's codec, without decoding large values.
 
-A decoded value can take a hundred times the memory of its bytes.
+Large values are not decoded because the result can take a hundred times as much memory.
 """
 
 from __future__ import annotations
@@ -16,12 +16,13 @@ from dynamo_py.config import CBOR_DEPTH_MAX, VALUE_BYTES_MAX
 from dynamo_py.errors import UNREADABLE, InvalidRequest
 
 DECODED_BYTES_MAX = 512 * 1024
-"""Maximum size of a value that is checked by decoding it. Larger ones get a syntax check."""
+"""Maximum size of a value that is validated by decoding it. Larger values only get a syntax
+check."""
 _BYTES, _TEXT, _ARRAY, _MAP, _TAG = range(2, 7)
 """The major types of CBOR (RFC 8949) whose head is followed by content."""
 _INDEFINITE, _BREAK = 31, 0xFF
 _REFERENCE_TAGS = (25, 29)
-"""The CBOR tags that repeat an earlier string or value."""
+"""The CBOR tags that refer back to an earlier string or value."""
 _REFERENCE_HEAD = re.compile(rb"(?:\xd8|\xd9\0|\xda\0{3}|\xdb\0{7})[\x19\x1d]")
 _check_json = msgspec.json.Decoder(Raw).decode
 
@@ -29,7 +30,8 @@ _check_json = msgspec.json.Decoder(Raw).decode
 def is_readable(data: bytes, codec: str) -> bool:
     """Return whether programs that use ``codec`` can read ``data``."""
     if len(data) > DECODED_BYTES_MAX and codec in ("json", "cbor"):
-        # A larger value is rejected for its size, which is the more useful reason.
+        # Let an oversized value pass. It is rejected later for its size, which is a more useful
+        # reason.
         return len(data) > VALUE_BYTES_MAX or (_is_json if codec == "json" else _is_cbor)(data)
     if codec == "cbor" and may_expand(data):
         return _is_cbor(data)
@@ -41,7 +43,8 @@ def is_readable(data: bytes, codec: str) -> bool:
 
 
 def may_expand(data: bytes) -> bool:
-    """Return whether CBOR may have references, which can take exponential time to follow."""
+    """Return whether CBOR ``data`` may contain back-references, which can take exponential time to
+    expand."""
     return bool(_REFERENCE_HEAD.search(data)) and not _is_cbor(data, _REFERENCE_TAGS)
 
 
@@ -71,16 +74,18 @@ def _is_json(data: bytes) -> bool:
 
 def _is_cbor(data: bytes, refused_tags: tuple[int, ...] = ()) -> bool:
     """Return whether ``data`` is exactly one CBOR item whose lengths and nesting are consistent."""
-    at, left = 0, [1]  # The items left in each open container; negative if a break ends it.
-    while left and at < len(data) and len(left) <= CBOR_DEPTH_MAX + 1:
+    # The number of items remaining in each open container. It is negative for a container of
+    # indefinite length, which a break code ends.
+    at, remaining = 0, [1]
+    while remaining and at < len(data) and len(remaining) <= CBOR_DEPTH_MAX + 1:
         head, at = data[at], at + 1
         major, info = head >> 5, head & 31
-        left[-1] -= 1
+        remaining[-1] -= 1
         if head == _BREAK:
-            if left.pop() >= -1:
+            if remaining.pop() >= -1:
                 return False
         elif info == _INDEFINITE and _BYTES <= major <= _MAP:
-            left.append(-1)
+            remaining.append(-1)
         elif info > 27:
             return False
         else:
@@ -94,7 +99,7 @@ def _is_cbor(data: bytes, refused_tags: tuple[int, ...] = ()) -> bool:
             elif major == _TAG and count in refused_tags:
                 return False
             elif _ARRAY <= major <= _TAG:
-                left.append(1 if major == _TAG else 2 * count if major == _MAP else count)
-        while left and not left[-1]:
-            left.pop()
-    return not left and at == len(data)
+                remaining.append(1 if major == _TAG else 2 * count if major == _MAP else count)
+        while remaining and not remaining[-1]:
+            remaining.pop()
+    return not remaining and at == len(data)

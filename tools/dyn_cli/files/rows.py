@@ -1,4 +1,4 @@
-"""What the readers of files and of other stores yield: one row after the other."""
+"""The row types that the readers of files and other databases yield to an import."""
 
 from __future__ import annotations
 
@@ -13,16 +13,17 @@ from dynamo_py.wire.keys import SEPARATOR, prefixed_key
 
 
 class Fields(NamedTuple):
-    """A row that has columns of its own."""
+    """A row with arbitrary columns, as opposed to a row in the form that `export` writes."""
 
     values: Mapping[str, Any]
-    """By column. A `msgspec.Raw` has JSON as it stands in the file."""
+    """The cells by column name. A `msgspec.Raw` cell holds JSON exactly as it appears in the
+    file."""
     document: bytes
-    """All of them, as a JSON object."""
+    """The whole row as a JSON object."""
 
 
 class ImportedKey(NamedTuple):
-    """A key and its values, oldest first."""
+    """A key that is ready to be stored, with its values, oldest first."""
 
     bucket: str
     key: bytes
@@ -30,21 +31,22 @@ class ImportedKey(NamedTuple):
 
     @property
     def routing_key(self) -> bytes:
-        """The key as nodes know it."""
+        """The bucket name and the key, joined into the byte string that nodes use."""
         return self.bucket.encode() + SEPARATOR + self.key
 
     @property
     def is_plain(self) -> bool:
-        """Whether there is one value, and nothing else to say of it."""
+        """Whether the key has a single value, without an expiry time or metadata fields."""
         return len(self.values) == 1 and not (self.values[0].expires_ms or self.values[0].fields)
 
     @property
     def size_bytes(self) -> int:
-        """The length of the key and of all values."""
+        """The total length of the key and its values."""
         return len(self.key) + sum(len(value.value) for value in self.values)
 
     def check(self) -> None:
-        """Raise `InvalidRequest` for what no node would take."""
+        """Raise `InvalidRequest` if nodes would reject the key, a value's size or an expiry
+        time."""
         prefixed_key(b"", self.key)
         for value in self.values:
             if len(value.value) > VALUE_BYTES_MAX:
@@ -56,15 +58,18 @@ class ImportedKey(NamedTuple):
 
 
 class SourceRow(NamedTuple):
-    """A row, and where it stands."""
+    """A row to import, with its position in the source."""
 
     end: int | str | None
-    """The place after it, at which a reader can go on; None: there is none."""
+    """The position just after the row, at which a later run can resume. None if reading cannot
+    resume there."""
     line: int
-    """The line in which it begins, or its number."""
+    """The number of the line on which the row starts, or the row's number if the source has no
+    lines."""
     text: bytes
-    """How it stands in the file."""
+    """The row's original text, for the file of rejected rows."""
     content: Saved | Fields | ImportedKey | str
-    """What it says, or why that cannot be read."""
+    """The parsed row, or a string with the reason why it cannot be parsed."""
     loss: str = ""
-    """Describes a part of the row that ``content`` lacks. The import then ends with status 1."""
+    """A description of any part of the row that is missing from ``content``. If it is set, the
+    import exits with status 1."""

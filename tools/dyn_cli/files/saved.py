@@ -1,14 +1,14 @@
-"""The form in which an exported file has a key: friendly to people, and nothing is lost.
+"""The representation of a key in an exported file, which is both human-readable and lossless.
 
-A value stands under the name of its kind:
+Each value is stored under a name that identifies its *kind*:
 
-    value      JSON, byte by byte as it is stored
-    cbor       what a bucket of CBOR holds, as JSON
-    text       a text that is no JSON
-    base64     other bytes
-    counter, set, map    as over HTTP (docs/HTTP.md)
+    value                JSON, byte for byte as it is stored
+    cbor                 a value from a CBOR bucket, converted to JSON
+    text                 text that is not JSON
+    base64               any other bytes
+    counter, set, map    a CRDT, in the same form as in the HTTP API (docs/HTTP.md)
 
-What has no such form without a loss is in ``base64``.
+A value is exported as ``base64`` whenever another kind would lose information.
 """
 
 from __future__ import annotations
@@ -47,33 +47,44 @@ from dynamo_py.wire.client.backups import SavedValue, saved_value
 from dynamo_py.wire.keys import SEPARATOR, bucket_prefix
 
 COLUMNS = ("bucket", "key", "type", "value", "more")
-"""Those of an exported table: ``type`` is the kind of the value, ``more`` has the rest as JSON."""
+"""The columns of an exported CSV or Parquet file. ``type`` is the kind of the value, and ``more``
+holds everything else, such as the expiry time and siblings, as JSON."""
 KINDS = ("value", "cbor", "text", "base64", *DATA_TYPES)
 EXPIRES_MS_MAX = 2**62
-"""The latest expiry time. Nodes can add any clock difference to it without an overflow.
+"""The latest allowed expiry time, chosen so that nodes can add any clock offset without overflow.
 
 Later times, which are more than 100 million years away, are clamped to it.
 """
 _JSON_DEPTH_MAX = 500
-"""Deeper JSON is exported as text, because an import's decoders have a recursion limit."""
+"""JSON that is nested more deeply than this is exported as text, because the decoders of an import
+have a recursion limit."""
 _LARGE_BYTES = 256 * 1024
-"""Smaller values are within the limits of an import in any form."""
+"""Values up to this size are within an import's limits in any representation, so they are not
+checked."""
 _MERGED_STATE_BYTES_MAX = 2 * STATE_BYTES_MAX
-"""Concurrent changes can make a set or a map larger than any single change may."""
+"""Maximum size of an imported CRDT state. Merging concurrent changes can make a set or map larger
+than a single change is allowed to."""
 _FORMULA = re.compile(r"[\t\r\n]|[\s\0-\x1f\ufeff]*+[-=+@\uff0d\uff1d\uff0b\uff20]")
-"""The start of a cell that a spreadsheet may compute, also after trimming or in full width."""
+"""Matches the start of a cell that a spreadsheet may evaluate as a formula, including after leading
+whitespace and with full-width characters."""
 _WHITESPACE = b" \t\r\n"
 _ACTOR = 1
-"""Makes the counters, sets and maps of files. Those of nodes are random, and not so low."""
+"""The actor ID under which imported counters, sets and maps are built. It does not collide with the
+actor IDs of nodes, which are random and higher."""
 
 
 def are_exported(columns: Collection[str]) -> bool:
-    """Whether a table has the columns that `export` writes. ``more`` may have been deleted."""
+    """Return whether these are the columns that `export` writes. The column ``more`` is
+    optional."""
     return {*COLUMNS[:4]} <= {*columns} <= {*COLUMNS}
 
 
 class Saved(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):
-    """A key with its values. Further values of the key are in ``siblings``, without a key."""
+    """A key and its values, as they appear in an exported file.
+
+    The first value is stored in the attribute for its kind. Any further values are in ``siblings``,
+    whose entries have no bucket or key.
+    """
 
     bucket: str = ""
     key: Data | int = ""
@@ -85,14 +96,14 @@ class Saved(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):
     set: list[str] | UnsetType = UNSET
     map: dict[str, Any] | UnsetType = UNSET
     expires_ms: int = 0
-    """When it expires, in milliseconds since 1970; 0: never."""
+    """The expiry time in milliseconds since 1970, or 0 if the value never expires."""
     fields: dict[str, Data] = {}
-    """Named fields, such as the content type."""
+    """Named metadata of the value, such as its content type."""
     siblings: list[Saved] = []
 
     @property
     def key_bytes(self) -> bytes:
-        """The key; a number as its digits."""
+        """The key as bytes. A numeric key is converted to its decimal digits."""
         return bytes_of(str(self.key) if isinstance(self.key, int) else self.key)
 
 
@@ -102,7 +113,10 @@ _decode = msgspec.json.Decoder(Saved).decode
 
 
 def from_line(line: bytes) -> Saved:
-    """The key in a line of JSON; raises one of `UNREADABLE_ROW`."""
+    """Decode one line of an exported JSON Lines file.
+
+    Raises one of the exceptions in `UNREADABLE_ROW` if the line is invalid.
+    """
     return _checked(_decode(line))
 
 
@@ -113,7 +127,7 @@ def _checked(saved: Saved) -> Saved:
 
 
 def to_line(saved: Saved) -> bytes:
-    """``saved`` as JSON, without a line break."""
+    """Encode ``saved`` as one line of JSON, without a trailing line break."""
     return _encode(saved)
 
 
@@ -121,9 +135,13 @@ def to_line(saved: Saved) -> bytes:
 
 
 def saved_key(routing_key: bytes, record: bytes, codec: str | None) -> Saved:
-    """Return the form of an encoded record that has a value, in a bucket with this codec."""
+    """Convert a node's encoded record, which must have at least one value, to its exported form.
+
+    ``codec`` is the codec of the key's bucket.
+    """
     bucket, _, key = routing_key.partition(SEPARATOR)
-    # Concurrent states of a counter, set or map cannot be merged from their exported form.
+    # Merge concurrent states of a counter, set or map now, because their exported form lacks the
+    # information needed to merge them.
     siblings = with_merged_states([saved_value(each) for each in decode_record(record).values(0)])
 
     def form(*, is_base64: bool) -> Saved:
@@ -138,7 +156,11 @@ def saved_key(routing_key: bytes, record: bytes, codec: str | None) -> Saved:
 
 
 def _fits_the_import_limits(saved: Saved) -> bool:
-    """Escapes make text up to six times as large, but base64 adds only a third."""
+    """Return whether an import can read ``saved`` back within its size and memory limits.
+
+    If it cannot, base64 may still fit: escaping can make text six times as large, whereas base64
+    adds only a third.
+    """
     line = to_line(saved)
     if len(line) + line.count(b'"') > ROW_BYTES_MAX - KEY_BYTES_MAX:  # CSV doubles each quote.
         return False
@@ -190,23 +212,30 @@ def _plain(data: bytes, codec: str | None) -> Saved:
 
 
 def _with_data_type(kind: str, data: bytes) -> Saved | None:
-    """A counter, a set or a map; None if it has what Riak's form has not, such as bytes."""
+    """Return the readable exported form of a counter, set or map.
+
+    Returns None if that form, which is Riak's, cannot represent the value exactly, for example
+    because it contains binary data.
+    """
     from dynamo_py.http.riak.operations import document_of
 
     state = decode_state(data)
     found = Saved(**{kind: document_of(state, kind, has_context=False)["value"]})
     try:
-        again = decode_state(_state_of(kind, getattr(found, kind)))
+        round_tripped = decode_state(_state_of(kind, getattr(found, kind)))
     except InvalidRequest:  # Merged replicas can exceed the limits of a single operation.
         return None
-    return found if value_of(kind, again) == value_of(kind, state) else None
+    return found if value_of(kind, round_tripped) == value_of(kind, state) else None
 
 
 # --- to the store ---------------------------------------------------------------------------------
 
 
 def values_of(saved: Saved, codec: str | None) -> list[SavedValue]:
-    """The values to store in a bucket with this codec; raises `InvalidRequest`."""
+    """Return the values of an exported key, encoded for a bucket with this ``codec``.
+
+    Raises `InvalidRequest` if a value is invalid.
+    """
     for each in (saved, *saved.siblings):
         _check_value(each, is_sibling=each is not saved)
     return [
@@ -220,7 +249,7 @@ def values_of(saved: Saved, codec: str | None) -> list[SavedValue]:
 
 
 def loss_of(saved: Saved) -> str:
-    """Describe the part of a valid key that `values_of` leaves out; empty if there is none."""
+    """Describe the data that `values_of` drops from this key, or return "" if it drops nothing."""
     for each in (saved, *saved.siblings):
         if each.map is not UNSET and _has_empty_field(each.map):
             return "empty sets and maps inside of a map are left out"
@@ -235,7 +264,8 @@ def _has_empty_field(fields: dict[str, Any]) -> bool:
 
 
 def _check_value(saved: Saved, *, is_sibling: bool) -> None:
-    """Reject a value that a node cannot take, or of which a part would be ignored."""
+    """Raise `InvalidRequest` if a node would reject the value, or if part of it would be
+    ignored."""
     if not 0 <= saved.expires_ms < 2**63:
         raise InvalidRequest("expires_ms: milliseconds since 1970, from 0 to 2^63 - 1")
     kinds = [kind for kind in KINDS if getattr(saved, kind) is not UNSET]
@@ -246,7 +276,10 @@ def _check_value(saved: Saved, *, is_sibling: bool) -> None:
 
 
 def kind_of(saved: Saved) -> str:
-    """The name under which the value stands; raises `InvalidRequest`."""
+    """Return the kind of the value: the name of the attribute that holds it, such as "text".
+
+    Raises `InvalidRequest` if there is no value.
+    """
     for kind in KINDS:
         if getattr(saved, kind) is not UNSET:
             return kind
@@ -287,13 +320,17 @@ def _check_state(data: bytes) -> None:
 
 
 def check_readable(data: bytes, codec: str | None) -> None:
-    """Raise `InvalidRequest` for what programs that use the bucket's codec could not read."""
+    """Raise `InvalidRequest` if programs that use the bucket's ``codec`` could not decode
+    ``data``."""
     if codec is not None and not is_readable(data, codec):
         raise InvalidRequest(f"the bucket holds {codec.upper()}, which this value is not")
 
 
-def made_by(change: Operation, kind: str) -> SavedValue:
-    """A new set or map that has what ``change`` adds; raises `InvalidRequest`."""
+def new_crdt_value(change: Operation, kind: str) -> SavedValue:
+    """Return the value that results from applying ``change`` to an empty CRDT of this ``kind``.
+
+    Raises `InvalidRequest` if the result is too large.
+    """
     state = encode_state(TypeState().changed(change, _ACTOR, 1))
     if len(state) > STATE_BYTES_MAX:
         raise InvalidRequest(f"a {kind} has at most {STATE_BYTES_MAX} bytes, not {len(state)}")
@@ -301,23 +338,27 @@ def made_by(change: Operation, kind: str) -> SavedValue:
 
 
 def _state_of(kind: str, value: Any) -> bytes:
-    """The state of a new counter, set or map; raises `InvalidRequest`."""
+    """Return the encoded state of a new counter, set or map that contains ``value``.
+
+    Raises `InvalidRequest` if the value is invalid or too large.
+    """
     from dynamo_py.http.protocol.exchange import HttpError
     from dynamo_py.http.riak.operations import change_in
 
     operation = _encode(_operation(kind, value))
-    # Building the state takes much memory, and each member needs several bytes of it.
+    # Building the state takes a lot of memory, so first reject a value with too many members to
+    # fit. Each member needs several bytes of state.
     if operation.count(b'","') + operation.count(b'":') > STATE_BYTES_MAX // 4:
         raise InvalidRequest(f"a {kind} has at most {STATE_BYTES_MAX} bytes")
     try:
         change = change_in(operation, kind)
     except HttpError as error:
         raise InvalidRequest(error.text) from None
-    return made_by(change, kind).value
+    return new_crdt_value(change, kind).value
 
 
 def _operation(kind: str, value: Any) -> Any:
-    """What makes this value of nothing, as a client of Riak would say it."""
+    """Return the Riak operation that builds this value from an empty counter, set or map."""
     match kind:
         case "set":
             return {"add_all": value}
@@ -341,23 +382,25 @@ def _operation(kind: str, value: Any) -> Any:
 
 
 class _More(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):
-    """The content of the column ``more``."""
+    """The content of the ``more`` column in an exported CSV or Parquet file."""
 
     key: Data | int | UnsetType = UNSET
-    """A key that is not text."""
+    """The key, if it is not text and so cannot be written to the ``key`` column."""
     expires_ms: int = 0
     fields: dict[str, Data] = {}
     siblings: list[Saved] = []
     escaped: list[Literal["bucket", "key", "value"]] = []
-    """The cells that have an apostrophe in front, so that a spreadsheet does not compute them.
+    """The cells that were prefixed with an apostrophe, so that a spreadsheet does not evaluate them
+    as formulas.
 
-    Without this list, such a cell could not be told from a value that starts with an apostrophe,
-    which release 0.3 exported as it is.
+    Without this list, an escaped cell would be indistinguishable from a value that really starts
+    with an apostrophe, which release 0.3 exported unchanged.
     """
 
 
 class _Outline(msgspec.Struct):
-    """The members of `_More` or of a sibling that can be large, still as JSON."""
+    """The potentially large members of `_More` or of a sibling, left undecoded so that their memory
+    use can be estimated."""
 
     value: Raw = Raw()
     bucket: Raw = Raw()
@@ -378,7 +421,7 @@ _decode_more = msgspec.json.Decoder(_More).decode
 
 
 def to_cells(saved: Saved, *, escapes_formulas: bool = False) -> tuple[str, str, str, str, str]:
-    """Return the cells of a table's row, in the order of `COLUMNS`."""
+    """Return the cells of the CSV or Parquet row for ``saved``, in the order of `COLUMNS`."""
     kind = kind_of(saved)
     value = getattr(saved, kind)
     match kind:
@@ -402,7 +445,7 @@ def to_cells(saved: Saved, *, escapes_formulas: bool = False) -> tuple[str, str,
         if _FORMULA.match(key):
             key = f"'{key}"
             more.escaped.append("key")
-        # The other kinds are JSON. It can start with a minus sign only if it is a plain number.
+        # The other kinds are JSON, which starts with a minus sign only if it is a harmless number.
         if kind in ("text", "base64") and _FORMULA.match(cell):
             cell = f"'{cell}"
             more.escaped.append("value")
@@ -411,9 +454,9 @@ def to_cells(saved: Saved, *, escapes_formulas: bool = False) -> tuple[str, str,
 
 
 def from_cells(row: Mapping[str, Any]) -> Saved:
-    """Return the key in a table's row, whose cells are `str` or UTF-8.
+    """Decode a row of an exported CSV or Parquet file. Its cells may be `str` or UTF-8 bytes.
 
-    Raises one of `UNREADABLE_ROW`.
+    Raises one of the exceptions in `UNREADABLE_ROW` if the row is invalid.
     """
     cells = {name: _bytes_in(name, row.get(name)) for name in COLUMNS}
     if any(len(cells[name]) > KEY_BYTES_MAX + 1 for name in ("bucket", "key", "type")):
@@ -454,13 +497,17 @@ def _more_in(cell: bytes) -> _More:
 
 
 def _check_memory(more: bytes) -> None:
-    """Reject a cell that takes too much memory when decoded. JSON values are never decoded."""
+    """Raise `InvalidRequest` if decoding a ``more`` cell would take too much memory.
+
+    Values of the JSON kind do not count, because they are never decoded.
+    """
     outline = _decode_outline(more)
     siblings, outline.siblings = outline.siblings, Raw()
     check_width(siblings)
     values = [outline, *_decode_outlines(siblings or b"[]")]
     parts = [part for each in values for part in astuple(each)[1:] if part]
-    # A repeated name hides its earlier values from the outline, but they are decoded too.
+    # If a name is repeated, the outline has only its last value, but the decoder would decode them
+    # all. So check the whole cell if much of it is missing from the outline.
     outlined_bytes = sum(map(len, parts)) + sum(len(each.value) for each in values)
     is_complete = len(more) - outlined_bytes <= _LARGE_BYTES
     check_decodable(b"{".join(parts) if is_complete else more)
@@ -485,4 +532,4 @@ def _value_in(kind: str, cell: bytes) -> Saved:
 
 
 UNREADABLE_ROW = (InvalidRequest, WrongState, msgspec.MsgspecError, *UNREADABLE)
-"""What a row that is none raises above."""
+"""The exceptions that the functions in this module raise for an invalid row."""

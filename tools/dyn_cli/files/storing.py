@@ -1,7 +1,8 @@
-"""Stores imported keys in bulk, in place of their present values. Repeating that is harmless.
+"""Stores imported keys in bulk, replacing their current values. This is safe to repeat.
 
-A plain value is overwritten. Any other key is written as in a restore, with its siblings, expiry
-times and fields. In both cases a value without an expiry time gets the ttl of its bucket.
+A key with a single value and no metadata is simply overwritten. Any other key is written the way a
+restore writes it, with its siblings, expiry times and metadata fields. In both cases, a value
+without an expiry time gets its bucket's TTL.
 """
 
 from __future__ import annotations
@@ -21,22 +22,25 @@ from dynamo_py.wire.client.backups import RESTORED, SavedKey
 from dynamo_py.wire.keys import bucket_prefix
 
 NEWEST = 2**63 - 1
-"""The timestamp of a row: it replaces all that was written, an earlier row with its key too."""
+"""The timestamp that is sent with an imported row. It is the highest possible, so the row replaces
+any existing value, including an earlier row with the same key."""
 _bucket = attrgetter("bucket")
 
 
 async def store_entries(
     store: Store, entries: Sequence[ImportedKey], now_ms: int, *, wait_s: float
 ) -> dict[bytes, int | DynamoError]:
-    """Store these keys; returns by routing key their outcomes as in `RestoredMany`, or refusals.
+    """Store the entries, and return the outcome for each routing key.
 
-    ``now_ms`` is the cluster's time. Raises after ``wait_s`` seconds without progress.
+    An outcome is either a code as in `RestoredMany`, or the error with which the key was rejected.
+    ``now_ms`` is the cluster's current time. Raises `DynamoError` after ``wait_s`` seconds without
+    progress.
     """
     requests = store.low_level.requests
     outcomes: dict[bytes, int | DynamoError] = {}
     plain = sorted((each for each in entries if each.is_plain), key=_bucket)
-    for bucket, its in groupby(plain, _bucket):
-        values = {each.key: each.values[0].value for each in its}
+    for bucket, bucket_entries in groupby(plain, _bucket):
+        values = {each.key: each.values[0].value for each in bucket_entries}
         send = partial(_overwrite, store.bucket(bucket, codec="raw"))
         prefix, found = (
             bucket_prefix(bucket),
@@ -63,7 +67,10 @@ def _saved_key(requests: Requests, entry: ImportedKey, now_ms: int) -> SavedKey:
 
 
 def expected_key(requests: Requests, entry: ImportedKey) -> ExpectedKey:
-    """Return the state in which `store_entries` leaves a key. The ledger gives it its number."""
+    """Return a fingerprint of the state that ``entry`` has in the cluster after `store_entries`.
+
+    The row number is left at 0 for the ledger to fill in.
+    """
     key = entry.routing_key
     default_ms = ANY_EXPIRY if requests.properties_of(entry.bucket).ttl_ms else 0
     values = [

@@ -1,8 +1,9 @@
-"""Reads a text file as a stream of UTF-8, whatever its compression, encoding and line breaks.
+"""Reads a text file as a UTF-8 stream, regardless of its compression, encoding and line breaks.
 
-`open_text` returns lines that end in ``b"\\n"``. An offset counts the bytes of that stream, so that
-another reader can resume there. Bytes that are invalid in the file's encoding are also invalid in
-the stream, so that readers reject their row instead of storing a replacement character.
+`open_text` returns a stream whose lines end in ``b"\\n"``. Offsets count bytes in this converted
+stream, and a later run can resume at such an offset. Bytes that are invalid in the file's encoding
+become invalid UTF-8 in the stream, so that readers reject the affected row instead of storing a
+replacement character.
 """
 
 from __future__ import annotations
@@ -25,14 +26,14 @@ from dyn_cli.framework.output import PROGRAM
 ROW_BYTES_MAX = 48 * 1024 * 1024 * limits_factor()
 """Maximum size of a row in UTF-8, including its line break.
 
-A key holds up to 20 MiB of siblings, which take 27 MiB as base64, or up to 40 MiB as JSON whose
-quotes are doubled in a CSV cell. A reader must not decode a row of this size into one `str`,
-because a single emoji makes that four times as large.
+A key holds up to 20 MiB of siblings. These take 27 MiB as base64, or up to 40 MiB as JSON in a CSV
+cell, where quotes are doubled. A reader must not decode a row of this size into one `str`, because
+a single emoji would make the string four times as large.
 """
 ROW_TOO_LARGE = f"the row is larger than the limit of {ROW_BYTES_MAX // 1024**2} MiB ({ADVICE})"
 """The reason for rejecting a row that exceeds `ROW_BYTES_MAX`."""
 EXCERPT_BYTES = 1024
-"""Length of the prefix that stands in for a row that is too large to keep."""
+"""Number of leading bytes that are kept for reporting if a row is too large to keep whole."""
 SAMPLE_BYTES = 256 * 1024
 """Number of bytes at the start of a file that are used to detect its format."""
 _CHUNK_BYTES = 1024 * 1024
@@ -61,42 +62,50 @@ _BREAK = re.compile(rb"\r(?!\n)|\n")
 _QUOTED = re.compile(rb'"[^"]*"')
 _BREAK_BETWEEN_OBJECTS = re.compile(rb"\}[ \t]*+\r\s*+\{")
 _TEXT_LINE = re.compile(rb"[^\0\n]{3,}\n[^\0]")
-"""A first line that can be neither UTF-16 nor UTF-32."""
+"""Matches a first line that rules out both UTF-16 and UTF-32."""
 _NON_ASCII_LINE = re.compile(r"[^\0-\x7f][^\r\n]*")
 _INVALID_LINE = re.compile(r"[\udc80-\udcff][^\r\n]*")
 _KEEP_INVALID = "dyn-cli-keep-invalid"
 """The name of the codec error handler `_keep_invalid`."""
 _SYMBOLS = "\u0192\u2020-\u2022\u02c6\u2030\u2039\u203a\u2122\xa1-\xb6\xb8-\xbf"
 _NOT_WESTERN = re.compile(rf"[\xc0-\xff]{{4}}|[^\W\d_][{_SYMBOLS}][^\W\d_]|\xa3[^\W\d_]")
-"""What texts in other code pages look like when they are read as Windows-1252: symbols in words."""
+"""Matches signs that text in another code page has been misread as Windows-1252, such as symbols in
+the middle of words."""
 _AFTER_WORD = rb"[\x85\x8b\x91-\x94\x96\x97\x99\x9b\xa0\xab\xae\xb0\xb2-\xb4\xb9\xbb]"
-"""In Windows-1252: quotes, dashes, the ellipsis, the no-break space, trademarks and exponents."""
+"""Matches Windows-1252 characters that often follow a word: quotes, dashes, the ellipsis, the
+no-break space, trademark signs and superscripts."""
 _ACCIDENTAL_UTF_8 = re.compile(
-    rb"\xdf[\x80-\xbf]"  # ß and any symbol, which would be a letter of N'Ko.
+    rb"\xdf[\x80-\xbf]"  # ß plus any symbol, which is an N'Ko letter in UTF-8.
     rb"|(?:(?<![a-z])[\xc8\xc9]|(?<=[A-Z\xc0-\xde])[\xc6-\xcd\xd1-\xde]|(?<=[\xc0-\xde])\xc3)%b"
-    rb"|(?<=[A-Z\xc0-\xde]{2})[\xc4\xc5][\x85\x94]"  # Ä and Å also start common letters of UTF-8.
+    rb"|(?<=[A-Z\xc0-\xde]{2})[\xc4\xc5][\x85\x94]"  # Ä and Å also start common UTF-8 letters.
     rb"|(?:\xe0|(?<=[A-Za-z\xc0-\xff])[\xe1\xe3-\xef])%b{2}" % (_AFTER_WORD, _AFTER_WORD)
 )
-"""The end of a word in Windows-1252 that is also a rare character in UTF-8, as in ``Spaß…``."""
+"""Matches Windows-1252 word endings whose bytes happen to form a valid but rare UTF-8 character, as
+in ``Spaß…``."""
 
 
 class Encoding(msgspec.Struct):
-    """How the bytes of a file become lines of text."""
+    """The character encoding and line break style of a text file."""
 
     name: str
-    """Of the codec, as Python calls it."""
+    """The name of the Python codec."""
     begin: int = 0
-    """How many bytes of a byte-order mark come first."""
+    """The length in bytes of the file's byte-order mark, or 0 if it has none."""
     has_old_breaks: bool = False
-    """Whether lines end in a carriage return alone."""
+    """Whether lines end in a bare carriage return, as in classic Mac OS."""
 
 
 class DamagedFile(Refused):
-    """The rest of a file cannot be decompressed or decoded. Any read may raise this."""
+    """The rest of a file cannot be decompressed or decoded. Any read from its stream may raise
+    this."""
 
 
 def first_bytes(path: Path) -> bytes:
-    """Return the start of a file, decompressed. Raises `Refused` or `OSError`."""
+    """Return the first `SAMPLE_BYTES` of a file, after decompression.
+
+    Raises `Refused` if the file is empty or of an unsupported type, and `OSError` if it cannot be
+    read.
+    """
     with _opened(path) as stream:
         sample = stream.read(SAMPLE_BYTES)
     if not sample:
@@ -108,7 +117,8 @@ def first_bytes(path: Path) -> bytes:
 
 
 def read_line(stream: BinaryIO, bytes_max: int = ROW_BYTES_MAX) -> tuple[bytes, int]:
-    """Return the next line with its line break, and its size; ``(b"", 0)`` at the end.
+    """Return the next line, including its line break, and its size. At the end of the stream,
+    return ``(b"", 0)``.
 
     If the size exceeds ``bytes_max``, the line is skipped in bounded memory, and only its first
     `EXCERPT_BYTES` are returned.
@@ -133,10 +143,12 @@ def read_line(stream: BinaryIO, bytes_max: int = ROW_BYTES_MAX) -> tuple[bytes, 
 
 
 def find_encoding(path: Path, sample: bytes, named: str | None = None) -> Encoding:
-    """Return the encoding of a file that starts with ``sample``; ``named`` is the user's choice.
+    """Return the encoding of a file that starts with ``sample``. ``named`` is the encoding that the
+    user specified, if any.
 
-    Reads the whole file, because a single letter may decide, and because damage to a compressed
-    file shows only at its end. Raises `Refused`.
+    This may read the whole file, because a single character can determine the encoding, and because
+    damage to a compressed file shows only at its end. Raises `Refused` if the encoding is unclear
+    or does not fit the file.
     """
     name, begin = _declared_encoding(path, sample, named)
     if name is None:
@@ -152,15 +164,16 @@ def find_encoding(path: Path, sample: bytes, named: str | None = None) -> Encodi
 
 
 def _has_old_breaks(text: bytes) -> bool:
-    if text.startswith(b'{"'):  # Inside a row of JSON, a carriage return is a part of the value.
+    if text.startswith(b'{"'):  # A carriage return inside a JSON row is not a line break.
         return bool(_BREAK_BETWEEN_OBJECTS.search(text.partition(b"\n")[0]))
-    # A line break inside a quoted cell may differ from those between the rows.
+    # Ignore quoted cells if possible, because their line breaks may differ from those between rows.
     first_break = _BREAK.search(_QUOTED.sub(b"_", text)) or _BREAK.search(text)
     return first_break is not None and first_break[0] == b"\r"
 
 
 def _declared_encoding(path: Path, sample: bytes, named: str | None) -> tuple[str | None, int]:
-    """Return the encoding that is evident without a scan, and the size of its byte-order mark."""
+    """Return the encoding and the length of the byte-order mark, based only on ``sample`` and the
+    user's choice. The encoding is None if the whole file must be scanned to determine it."""
     named = named and codecs.lookup(named).name.removesuffix("-sig")
     for bom, name in _BOMS:
         if sample.startswith(bom):
@@ -189,12 +202,13 @@ def _declared_encoding(path: Path, sample: bytes, named: str | None) -> tuple[st
 
 
 def _utf_8_or_code_page(path: Path) -> str:
-    """Return the encoding of a file without a byte-order mark. Raises `Refused` if it is unclear.
+    """Scan a file without a byte-order mark, and return either "utf-8" or "cp1252".
 
-    A file with any line of UTF-8 is never read in a code page, because that would garble the line.
+    Raises `Refused` if the encoding is unclear. A file that has any genuine non-ASCII UTF-8 is
+    never read as Windows-1252, because that would garble those characters.
     """
     decoder = codecs.getincrementaldecoder("utf-8")("surrogateescape")
-    lines = invalid_lines = letters = invalid_bytes = 0  # ASCII is not counted.
+    lines = invalid_lines = letters = invalid_bytes = 0  # These count only non-ASCII text.
     is_western = True
     for chunk in _chunks(path):
         text = decoder.decode(chunk, final=not chunk)
@@ -208,7 +222,8 @@ def _utf_8_or_code_page(path: Path) -> str:
             is_western = is_western and _is_western(chunk)
     valid_lines = lines - invalid_lines
     if invalid_bytes and is_western and (letters == invalid_bytes or not _has_real_utf_8(path)):
-        # Accidents are rare. If they dominate the file, they may be real letters after all.
+        # Windows-1252 text is rarely valid UTF-8 by accident. If such lines dominate the file, they
+        # may be real UTF-8 after all.
         if valid_lines <= 3 * invalid_lines:
             return "cp1252"
     elif valid_lines >= invalid_lines or letters >= 2 * invalid_bytes:
@@ -226,7 +241,8 @@ def _utf_8_or_code_page(path: Path) -> str:
 
 
 def _has_real_utf_8(path: Path) -> bool:
-    """Whether the file has a character of UTF-8 that is neither ASCII nor an accident."""
+    """Return whether the file has a non-ASCII UTF-8 character that cannot be explained as
+    Windows-1252 text that is valid UTF-8 by accident."""
     decoder = codecs.getincrementaldecoder("utf-8")("ignore")
     with _opened(path) as stream:
         while lines := stream.read(_CHUNK_BYTES) + stream.readline(_CHUNK_BYTES):
@@ -254,7 +270,7 @@ def _chunks(path: Path) -> Iterator[bytes]:
 
 
 def open_text(path: Path, encoding: Encoding, begin: int = 0) -> BinaryIO:
-    """Open the text of a file as UTF-8, at the offset ``begin``."""
+    """Open a file as a UTF-8 stream, positioned at the offset ``begin`` of that stream."""
     stream = _opened(path)
     try:
         _skip(stream, encoding.begin)
@@ -287,7 +303,7 @@ def _opened(path: Path) -> BinaryIO:
 
 
 class _Decompressed(io.RawIOBase):
-    """A gzip file whose errors are all `DamagedFile`."""
+    """Reads a gzip file, and raises `DamagedFile` for any decompression error."""
 
     def __init__(self, path: Path) -> None:
         self._file = gzip.GzipFile(path)
@@ -326,23 +342,23 @@ class _Recoded(io.RawIOBase):
             if encoding.has_old_breaks
             else decoder
         )
-        self._left = b""
+        self._pending = b""
 
     def readable(self) -> bool:
         return True
 
     def readinto(self, buffer: Any) -> int:
-        while not self._left:
+        while not self._pending:
             chunk = self._stream.read(SAMPLE_BYTES)
             try:
                 text = self._decoder.decode(chunk, not chunk)
             except UnicodeError as error:  # Some stateful codecs bypass the error handler.
                 raise DamagedFile(f"the file cannot be decoded (--encoding): {error}") from None
-            self._left = text.encode("utf-8", _KEEP_INVALID)
+            self._pending = text.encode("utf-8", _KEEP_INVALID)
             if not chunk:
                 break
-        count = min(len(buffer), len(self._left))
-        buffer[:count], self._left = self._left[:count], self._left[count:]
+        count = min(len(buffer), len(self._pending))
+        buffer[:count], self._pending = self._pending[:count], self._pending[count:]
         return count
 
     def close(self) -> None:

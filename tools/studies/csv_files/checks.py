@@ -15,7 +15,7 @@ import msgspec
 
 from dyn_cli.files.csv import export as csv_export
 from dyn_cli.files.csv.layout import CsvLayout
-from dyn_cli.files.plans import ReadingPlan, Wishes, delimiter_of, find_plan, read_plan
+from dyn_cli.files.plans import ImportOptions, ReadingPlan, delimiter_of, find_plan, read_plan
 from dyn_cli.files.rows import Fields, SourceRow
 from dyn_cli.files.saved import UNREADABLE_ROW, Saved, values_of
 from dyn_cli.files.stream import open_text
@@ -56,7 +56,7 @@ def _require(condition: object, message: str) -> None:
         raise Violation(message)
 
 
-def check_file(path: Path, wishes: Wishes, random: Random) -> Reading:
+def check_file(path: Path, wishes: ImportOptions, random: Random) -> Reading:
     """Read any small file, and check the properties that need no knowledge of its content.
 
     Raises `Refused` if the reader refuses the file.
@@ -195,6 +195,6 @@ def check_export(path: Path, keys: list[Saved], random: Random) -> None:
     for cells in csv.reader(io.StringIO(data.decode(), newline=""), delimiter=delimiter):
         for cell in cells:
             _require(not _FORMULA.match(cell) or _NEGATIVE.fullmatch(cell), f"formula: {cell!r}")
-    reading = check_file(path, Wishes(), random)
+    reading = check_file(path, ImportOptions(), random)
     _require(not reading.guesses, f"an export needs guesses: {reading.guesses}")
     _require([row.content for row in reading.rows] == keys, "an export imports differently")

@@ -6,7 +6,7 @@ from contextlib import suppress
 from pathlib import Path
 from random import Random
 
-from dyn_cli.files.plans import Wishes
+from dyn_cli.files.plans import ImportOptions
 from dyn_cli.framework.failures import Refused
 from studies.csv_files.checks import check_file, exported
 from studies.csv_files.tables import generate_keys, generate_table
@@ -58,4 +58,4 @@ def check_input(path: Path, data: bytes) -> None:
     }
     path.write_bytes(data[len(_OPTIONS) :])
     with suppress(Refused):
-        check_file(path, Wishes(**chosen), Random(len(data)))  # type: ignore[arg-type]
+        check_file(path, ImportOptions(**chosen), Random(len(data)))  # type: ignore[arg-type]

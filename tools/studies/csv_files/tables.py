@@ -9,7 +9,7 @@ from random import Random
 from msgspec import Raw
 
 from dyn_cli.files.csv.records import Quoting
-from dyn_cli.files.plans import Wishes
+from dyn_cli.files.plans import ImportOptions
 from dyn_cli.files.saved import Saved
 from dynamo_py.backup.format import data_of
 
@@ -63,9 +63,9 @@ class GeneratedTable:
     """The keys of the damaged rows. The key of a row occurs nowhere else in the file."""
     damage: str | None
     style: Style
-    needed: Wishes
+    needed: ImportOptions
     """The minimum options that any reader would need for this file."""
-    explicit: Wishes
+    explicit: ImportOptions
     """A complete set of options, so that the reader does not have to guess."""
     is_ordinary: bool = False
     """Whether reading with only the ``needed`` options must produce exactly these rows."""
@@ -104,7 +104,7 @@ def generate_table(random: Random) -> GeneratedTable:
         data = gzip.compress(data, mtime=0)[: -random.randint(1, 15)]
     elif random.random() < 0.1:
         data = gzip.compress(data, mtime=0)
-    needed = Wishes(key="id", columns=None if style.has_header else tuple(names))
+    needed = ImportOptions(key="id", columns=None if style.has_header else tuple(names))
     explicit = needed._replace(
         encoding=style.encoding,
         delimiter=style.delimiter,
@@ -140,7 +140,7 @@ def generate_ordinary_table(random: Random) -> GeneratedTable:
     header = [["", *names[1:]] if is_pivot else names + [""] * random.choice((0, 0, 30))]
     lines = [[_written(cell, style) for cell in row.values()] for row in rows]
     text = "".join(f"{delimiter.join(line)}\n" for line in above + header * has_header + lines)
-    needed = Wishes(key=names[0], columns=None if has_header else tuple(names))
+    needed = ImportOptions(key=names[0], columns=None if has_header else tuple(names))
     explicit = needed._replace(
         encoding=encoding,
         delimiter=delimiter,

@@ -15,7 +15,7 @@ import pytest
 from dyn_cli.files.csv import records as csv_records
 from dyn_cli.files.csv.numbers import NumberFinder
 from dyn_cli.files.csv.records import Dialect, RecordReader
-from dyn_cli.files.plans import Wishes, find_plan, read_plan
+from dyn_cli.files.plans import ImportOptions, find_plan, read_plan
 from dyn_cli.files.stream import ROW_TOO_LARGE
 from dyn_cli.framework.failures import Refused
 
@@ -36,7 +36,7 @@ def read(tmp_path: Path):
     def read_file(data: str | bytes, key: str = "id", name: str = "a.csv", **wishes: Any) -> Read:
         path = tmp_path / name
         path.write_bytes(data if isinstance(data, bytes) else data.encode())
-        plan, guesses = find_plan(path, Wishes(key=key, **wishes))
+        plan, guesses = find_plan(path, ImportOptions(key=key, **wishes))
         found = Read([], {}, ", ".join(guesses))
         for row in read_plan(path, plan, 0, 1):
             if isinstance(row.content, str):

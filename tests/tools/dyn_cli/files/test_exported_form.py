@@ -13,7 +13,7 @@ from msgspec import Raw
 
 from dyn_cli.files import readable
 from dyn_cli.files import saved as saved_module
-from dyn_cli.files.plans import Wishes, find_plan, read_plan
+from dyn_cli.files.plans import ImportOptions, find_plan, read_plan
 from dyn_cli.files.saved import UNREADABLE_ROW, Saved, from_cells, from_line, saved_key, values_of
 from dynamo_py.causality import Dot, Record, Sibling, encode_record, vector_of
 from dynamo_py.client.values.codecs import codec_named
@@ -47,7 +47,7 @@ def test_apostrophes_and_negative_numbers_are_exported_as_they_are() -> None:
 def test_an_export_is_recognized_whatever_its_values(text: str, tmp_path: Path) -> None:
     path, saved = tmp_path / "a.csv", Saved("b", "k", text=text)
     path.write_bytes(exported([saved]))
-    plan, guesses = find_plan(path, Wishes())
+    plan, guesses = find_plan(path, ImportOptions())
     (row,) = read_plan(path, plan, 0, 1)
     assert (values_of(row.content, None), guesses) == (values_of(saved, None), [])
 
@@ -55,14 +55,14 @@ def test_an_export_is_recognized_whatever_its_values(text: str, tmp_path: Path) 
 def test_an_export_with_commas_imports_under_the_name_of_a_tsv_file(tmp_path: Path) -> None:
     path, saved = tmp_path / "a.tsv", Saved("b", "k", text="a\tkey\tc")
     path.write_bytes(b"bucket,key,type,value,more\r\nb,k,text,a\tkey\tc,\r\n")  # From release 0.3.
-    (row,) = read_plan(path, find_plan(path, Wishes())[0], 0, 1)
+    (row,) = read_plan(path, find_plan(path, ImportOptions())[0], 0, 1)
     assert row.content == saved
 
 
 def test_a_value_of_a_truncated_export_cannot_inject_rows(tmp_path: Path) -> None:
     path = tmp_path / "a.csv"
     path.write_bytes(exported([Saved("b", "k", text="\nb,admin,text,yes,\n" * 5)])[:-10])
-    plan, _ = find_plan(path, Wishes())
+    plan, _ = find_plan(path, ImportOptions())
     (row,) = read_plan(path, plan, 0, 1)
     assert "never closed" in row.content
 

@@ -16,7 +16,7 @@ from dyn_cli.files import json_values
 from dyn_cli.files.columns import choose_columns, key_and_value
 from dyn_cli.files.json import reader as json_file
 from dyn_cli.files.json.reader import CUT_OFF, MORE_PAGES, Shape, Splitter
-from dyn_cli.files.plans import Wishes, find_plan, read_plan
+from dyn_cli.files.plans import ImportOptions, find_plan, read_plan
 from dyn_cli.files.saved import UNREADABLE_ROW, Saved, values_of
 from dyn_cli.files.stream import ROW_TOO_LARGE
 from dyn_cli.framework.failures import Refused
@@ -31,7 +31,7 @@ def imported(tmp_path):
     """Return the values that an import stores by key, and the reasons for rejected rows."""
 
     def run(data, *, codec=None, name="rows.json", **options):
-        path, wishes = tmp_path / name, Wishes(**options)
+        path, wishes = tmp_path / name, ImportOptions(**options)
         path.write_bytes(data if isinstance(data, bytes) else data.encode())
         plan, run.guesses = find_plan(path, wishes)
         columns = choose_columns(path, plan, wishes)

@@ -19,7 +19,7 @@ from dyn_cli.files.columns import Columns, choose_columns, key_and_value
 from dyn_cli.files.json.layout import WHOLE_ROW
 from dyn_cli.files.parquet import cells as parquet_cells
 from dyn_cli.files.parquet import file as parquet_file
-from dyn_cli.files.plans import FileSource, Wishes, find_plan
+from dyn_cli.files.plans import FileSource, ImportOptions, find_plan
 from dyn_cli.files.saved import Saved
 from dyn_cli.framework.failures import Refused
 
@@ -33,7 +33,7 @@ def path(tmp_path):
 
 
 def read(path, end=0, **wishes):
-    plan, notes = find_plan(path, Wishes(**wishes))
+    plan, notes = find_plan(path, ImportOptions(**wishes))
     return list(FileSource(path, plan).rows(end, 1)), " ".join(notes)
 
 
@@ -226,7 +226,7 @@ def test_paths_and_combined_keys_find_their_columns(path):
     pq.write_table(pa.table({"a": [b"x"], "s": [{"n": 1, "v": "y"}]}), path)
 
     def stored(key, value):
-        wishes = Wishes(key=key, value=value)
+        wishes = ImportOptions(key=key, value=value)
         plan, _ = find_plan(path, wishes)
         columns = choose_columns(path, plan, wishes)
         (row,) = FileSource(path, plan).rows(0, 1)

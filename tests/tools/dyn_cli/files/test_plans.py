@@ -8,7 +8,7 @@ import json
 import pytest
 
 from dyn_cli.files.columns import choose_columns
-from dyn_cli.files.plans import Wishes, find_plan, read_plan
+from dyn_cli.files.plans import ImportOptions, find_plan, read_plan
 from dyn_cli.files.rows import Fields
 from dyn_cli.framework.failures import Refused
 
@@ -22,7 +22,7 @@ CITIES = '[\n {"id": "Zürich",\n  "area": 87.9},\n {"id": "Łódź]", "area": 2
 def read(path, data, **wishes):
     """The rows of a file with these bytes; a row that cannot be read is its line and the reason."""
     path.write_bytes(data)
-    plan, _ = find_plan(path, Wishes(**wishes))
+    plan, _ = find_plan(path, ImportOptions(**wishes))
     return [
         json.loads(row.content.document)
         if isinstance(row.content, Fields)
@@ -74,20 +74,20 @@ def test_a_file_of_another_kind_is_named(data, why, tmp_path):
 def test_a_column_that_is_not_there_is_refused_with_the_nearest_one(tmp_path):
     path = tmp_path / "orders.csv"
     path.write_text(ORDERS)
-    plan, _ = find_plan(path, Wishes())
-    for wishes in (Wishes(key="customr"), Wishes(key="id", value="Customer")):
+    plan, _ = find_plan(path, ImportOptions())
+    for wishes in (ImportOptions(key="customr"), ImportOptions(key="id", value="Customer")):
         with pytest.raises(Refused, match="did you mean customer"):
             choose_columns(path, plan, wishes)
     with pytest.raises(Refused, match=r"--key: .* has id, customer, price.* --columns"):
-        choose_columns(path, plan, Wishes())
+        choose_columns(path, plan, ImportOptions())
 
 
 def test_one_object_that_has_all_rows_says_how_to_get_at_them(tmp_path):
     path = tmp_path / "all.json"
     path.write_text('{"people": [{"id": 1}, {"id": 2}]}')
-    plan, _ = find_plan(path, Wishes())
+    plan, _ = find_plan(path, ImportOptions())
     with pytest.raises(Refused, match=r"jq -c '.\[\"people\"\]\[\]'"):
-        choose_columns(path, plan, Wishes(key="id"))
+        choose_columns(path, plan, ImportOptions(key="id"))
 
 
 @pytest.mark.parametrize("between", ["\n", ",\n"])

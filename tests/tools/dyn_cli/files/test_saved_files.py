@@ -11,7 +11,7 @@ from itertools import pairwise
 
 import pytest
 
-from dyn_cli.files.plans import Wishes, find_plan, read_plan
+from dyn_cli.files.plans import ImportOptions, find_plan, read_plan
 
 TABLES = {
     "orders": [
@@ -146,7 +146,7 @@ SAVED_DOCUMENTS = {
 def read(path, data: bytes) -> list[object]:
     """The rows of a file, read again after each of them."""
     path.write_bytes(data)
-    plan, _ = find_plan(path, Wishes())
+    plan, _ = find_plan(path, ImportOptions())
     rows = list(read_plan(path, plan, 0, 1))
     for row, following in pairwise(rows):
         again = next(read_plan(path, plan, row.end, 1))
@@ -173,5 +173,5 @@ def test_objects_mean_the_same_however_they_were_saved(name, way, tmp_path):
 def test_a_column_that_is_text_for_one_cell_is_named_with_it(cell, tmp_path):
     path = tmp_path / "a.csv"
     path.write_text(table([["id", "zip", "price"], ["a", "01067", "1"], ["b", "10115", cell]]))
-    _, guesses = find_plan(path, Wishes())
+    _, guesses = find_plan(path, ImportOptions())
     assert guesses == [f"price as text, since line 3 has {cell}"]

@@ -1,4 +1,5 @@
-"""Writes exported keys as CSV (RFC 4180) or TSV in which no cell is a spreadsheet formula."""
+"""Writes exported keys as CSV (RFC 4180) or TSV, escaping any cell that a spreadsheet would
+evaluate as a formula."""
 
 from __future__ import annotations
 
@@ -8,16 +9,17 @@ from collections.abc import Sequence
 from dyn_cli.files.saved import COLUMNS, Saved, to_cells
 
 _NEEDS_QUOTES = re.compile(r'[",;\t\r\n]')
-"""Includes the other delimiters at which a spreadsheet may split a cell."""
+"""Matches the characters that require a cell to be quoted. All common delimiters are included,
+because a spreadsheet may split cells at any of them."""
 
 
 def header(delimiter: str) -> bytes:
-    """Return the first line of an exported file."""
+    """Return the header line of an exported file."""
     return _line(COLUMNS, delimiter)
 
 
 def row_of(saved: Saved, delimiter: str) -> bytes:
-    """Return a key as a row."""
+    """Encode an exported key as one CSV row, including its line break."""
     return _line(to_cells(saved, escapes_formulas=True), delimiter)
 
 

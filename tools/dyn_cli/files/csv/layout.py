@@ -1,4 +1,7 @@
-"""Finds the delimiter and the header of a CSV file from its first rows."""
+"""Detects the delimiter and the header of a CSV file from its first rows.
+
+A *title* is a line above the header, such as a report's name, that is not part of the table.
+"""
 
 from __future__ import annotations
 
@@ -19,20 +22,23 @@ from dyn_cli.framework.output import counted
 
 DELIMITERS = ",;\t|"
 HEADER_BYTES_MAX = 1024 * 1024
-"""Maximum size of the header together with the titles above it."""
+"""Maximum combined size of the header and any title lines above it."""
 NO_HEADER_ADVICE = "If the file has no header, name its columns with --columns A,B,C"
 _ROWS_COMPARED = 200
-"""Maximum number of rows that decide the delimiter and the header."""
+"""Maximum number of rows that are examined to detect the delimiter and the header."""
 _SEPARATOR = re.compile(rb'"?sep=([\t !#-~])"?[,;\t]*\r?\n', re.I)
-"""The first line by which Excel is told the delimiter."""
+"""Matches a first line such as ``sep=;``, which declares the delimiter for Excel."""
 _DATA = re.compile(rb"[-+]?\d[\d.,:/ T+-]*|\S+@\S+\.\w+|\\N|[0-9a-f-]{32,36}")
-"""Cells that are unlikely to be names: numbers, dates, email addresses, NULL and UUIDs."""
+"""Matches cells that are data rather than column names: numbers, dates, email addresses, NULL and
+UUIDs."""
 _LABELS_MAX = 20
-"""Maximum number of pairs of a label and a value that count as titles, after the first pair."""
+"""Maximum number of "label, value" rows above the header, not counting the first, that are still
+treated as titles rather than as another table."""
 _COMMENT = re.compile(rb"#(?!\d)")
-"""The start of a comment line. Before a digit it is data, such as the order ``#1001``."""
+"""Matches the start of a comment line. A ``#`` before a digit is data, such as the order number
+``#1001``."""
 _TITLE_BYTES_MAX = 100
-"""Maximum length of the excerpt that is shown of a skipped line."""
+"""Maximum number of bytes of a skipped title line that are shown to the user."""
 _NUMBER = re.compile(rb"[-+]?\d+(?:[.,]\d+)?")
 _DELIMITER_NAMES = {"\t": "tabs", ",": "commas"}
 
@@ -48,31 +54,36 @@ class CsvOptions(NamedTuple):
     columns: Sequence[str] | None
     header_line: int | None
     suffix_delimiter: str | None
-    """The delimiter that the file's name suggests."""
+    """The delimiter that the file's extension suggests."""
 
     def key_index(self, columns: Sequence[str]) -> int | None:
-        """Return the column of the key, or of the first part of a combined key."""
+        """Return the index of the key column, or None if ``columns`` does not contain it.
+
+        If the key combines several columns, this is the index of the first.
+        """
         names = (self.key, *self.key.split(","))
         return next((columns.index(name) for name in names if name in columns), None)
 
 
 class CsvLayout(msgspec.Struct):
-    """How the rows of a file are read."""
+    """Everything that is needed to read the rows of a CSV file: its syntax, columns and column
+    types."""
 
     dialect: Dialect
     columns: list[str]
     cells_min: int
-    """The columns after these have no name, and a row may omit them."""
+    """Minimum number of cells in a row. Any further columns are unnamed, so a row may omit them."""
     begin: int
     """The offset of the first row after the header."""
     line: int
-    """The line of that offset."""
+    """The line number at the offset ``begin``."""
     has_quoted_header: bool = False
     numbers: list[int] = []
-    """The columns that have a number or nothing in every row."""
+    """The indexes of the numeric columns, in which every cell is a number or empty."""
     decimal: str = "."
     skipped: list[tuple[int, str]] = []
-    """The number and an excerpt of each line above a guessed header, except for blank lines."""
+    """The line number and an excerpt of each non-blank line that is skipped above a detected
+    header."""
 
     @property
     def is_exported(self) -> bool:
@@ -81,9 +92,10 @@ class CsvLayout(msgspec.Struct):
 
 
 def find_layout(stream: BinaryIO, options: CsvOptions, guesses: list[str]) -> CsvLayout:
-    """Return the layout of the file in ``stream``, and add each guess to ``guesses``.
+    """Detect the layout of the CSV file in ``stream``, and append a description of each guess to
+    ``guesses``.
 
-    Raises `Refused` if the header is missing or unclear.
+    Raises `Refused` if the header is missing or ambiguous.
     """
     begin, line = 0, 1
     while line < (options.header_line or 1) and (size_bytes := read_line(stream, 0)[1]):
@@ -112,13 +124,14 @@ def find_layout(stream: BinaryIO, options: CsvOptions, guesses: list[str]) -> Cs
         if header.end == cut_at:
             raise Refused(f"the header is larger than {HEADER_BYTES_MAX} bytes. {NO_HEADER_ADVICE}")
         layout = _below_header(header, dialect)
-        # No rule can tell every short table from a list of titles, so the user gets to see them.
+        # No heuristic can always distinguish a short table from title lines, so show the skipped
+        # lines to the user.
         layout.skipped = [
             (row.line, row.text[:_TITLE_BYTES_MAX].rstrip().decode(errors="replace"))
             for row in rows
             if row.line < header.line
         ]
-    # Without a header, nothing confirms the choice between two delimiters that both fit.
+    # If two delimiters fit and there is no header to confirm the choice, report it as a guess.
     has_rival = options.columns and sum(bool(each[0]) for each in fitness.values()) > 1
     is_expected = dialect.delimiter in (",", layout.is_exported and options.suffix_delimiter)
     if options.delimiter is None and (has_rival or not is_expected):
@@ -141,13 +154,15 @@ def _first_rows(sample: bytes, dialect: Dialect, begin: int, line: int) -> list[
 
 
 def _fitness(rows: list[CsvRecord], delimiter: str, options: CsvOptions) -> tuple[int, ...]:
-    """Rank a delimiter by the rows that it yields."""
+    """Score a candidate delimiter by how well the ``rows`` that it produces form a table. A higher
+    score is better."""
     if options.columns is not None:
         widths = (len(row.cells) or row.text.count(delimiter.encode()) + 1 for row in rows)
         return (sum(width == len(options.columns) for width in widths),)
     width, count = _usual_width(rows)
     if header := _row_naming([row for row in rows if len(row.cells) > 1], options.key):
-        # A title can name the key too, between delimiters that the rows below it do not have.
+        # A title line may also contain the key's name between delimiters, so check that this
+        # delimiter also splits the row below.
         below = [row for row in rows if row.line > header.line]
         splits_rows = not below or any(row.fault or len(row.cells) > 1 for row in below[:1])
         return 2, splits_rows, -header.line, count if width > 1 else 0
@@ -159,23 +174,26 @@ def _fitness(rows: list[CsvRecord], delimiter: str, options: CsvOptions) -> tupl
 def _break_tie(
     tied: dict[Dialect, list[CsvRecord]], columns: Sequence[str], options: CsvOptions
 ) -> Dialect:
-    """Choose among delimiters that fit ``--columns`` equally well. Raises `Refused`."""
+    """Choose among delimiters that fit ``--columns`` equally well. Raises `Refused` if the choice
+    remains ambiguous."""
     misquoted = {each: _misquoted_rows(rows, each) for each, rows in tied.items()}
-    left = {each.delimiter: each for each in tied if misquoted[each] == min(misquoted.values())}
-    if len(left) == 1:
-        return left.popitem()[1]
+    candidates = {
+        each.delimiter: each for each in tied if misquoted[each] == min(misquoted.values())
+    }
+    if len(candidates) == 1:
+        return candidates.popitem()[1]
     key_at = options.key_index(columns) or 0
-    # A wrong delimiter usually leaves the right one inside the key.
+    # Splitting at the wrong delimiter usually leaves the correct delimiter inside the key cell.
     for delimiter in (options.suffix_delimiter, "\t", ";"):
-        if delimiter not in left:
+        if delimiter not in candidates:
             continue
-        rows = [row.cells for row in tied[left[delimiter]]]
+        rows = [row.cells for row in tied[candidates[delimiter]]]
         keys = b"".join(cells[key_at] for cells in rows if key_at < len(cells))
-        if any(other.encode() in keys for other in left if other != delimiter):
+        if any(other.encode() in keys for other in candidates if other != delimiter):
             continue
-        if delimiter != ";" or ({*left} == {",", ";"} and _has_only_decimal_commas(rows)):
-            return left[delimiter]
-    names = " or ".join(_DELIMITER_NAMES.get(each, each) for each in left)
+        if delimiter != ";" or ({*candidates} == {",", ";"} and _has_only_decimal_commas(rows)):
+            return candidates[delimiter]
+    names = " or ".join(_DELIMITER_NAMES.get(each, each) for each in candidates)
     raise Refused(f"the columns may be separated by {names}: choose one with --delimiter")
 
 
@@ -203,7 +221,11 @@ def _usual_width(rows: list[CsvRecord]) -> tuple[int, int]:
 
 
 def _find_header(rows: list[CsvRecord], key: str, guesses: list[str]) -> CsvRecord:
-    """Return the first row that names the column ``key``, or else the first that is no title."""
+    """Return the header row: the first row that contains the column name ``key`` or, if there is
+    none, the first row that is not a title.
+
+    Raises `Refused` if that row looks like data, or if the lines above it look like table rows.
+    """
     width, _ = _usual_width(rows)
     tabular = [row for row in rows if len(row.cells) >= min(width, 2)]
     header = _row_naming(tabular, key)
@@ -215,14 +237,14 @@ def _find_header(rows: list[CsvRecord], key: str, guesses: list[str]) -> CsvReco
         _unique(list(map(_name, header.cells)))
     )
     data = [cell for cell in header.cells if _DATA.fullmatch(cell.strip())]
-    if data and (not is_named or key in map(_name, data)) and _is_like_next(header, rows):
+    if data and (not is_named or key in map(_name, data)) and _looks_like_next_row(header, rows):
         raise Refused(
             f"line {header.line} looks like data and not like a header: it has {_name(data[0])}."
             f" {NO_HEADER_ADVICE}. If it is the header, add --header-line {header.line}"
         )
     above = [row for row in rows if row.line < header.line]
     for row in above:
-        if _is_row_above(row, header, rows):
+        if _is_data_row_above(row, header, rows):
             raise Refused(
                 f"line {header.line} has the column {key}, but line {row.line} above it looks like"
                 f" a row. To skip the lines above, add --header-line {header.line}."
@@ -237,13 +259,17 @@ def _find_header(rows: list[CsvRecord], key: str, guesses: list[str]) -> CsvReco
     if above:
         skipped = counted(len(above), "title")
         guesses.append(f"the header in line {header.line}, below {skipped} (--header-line)")
-    elif data and _is_like_next(header, rows):
+    elif data and _looks_like_next_row(header, rows):
         guesses.append(f"the header in line {header.line}, though it looks like data (--columns)")
     return header
 
 
 def _row_naming(rows: list[CsvRecord], key: str) -> CsvRecord | None:
-    """Return the first row that names ``key``, unless it is a title above the real header."""
+    """Return the first row that contains the column name ``key``, or None.
+
+    If that row is only a title, and the real header below it contains the name too, return the real
+    header.
+    """
     naming = [at for at, row in enumerate(rows) if _has_name(row, key)]
     if not naming:
         return None
@@ -252,7 +278,8 @@ def _row_naming(rows: list[CsvRecord], key: str) -> CsvRecord | None:
     for at in naming[1:]:
         row = rows[at]
         is_label = filled <= 2 and filled < len(_filled_columns(row))
-        # A row of data can contain the key's name too, so a header has to start a table visibly.
+        # A data row can contain the key's name too, so accept a later row as the header only if it
+        # clearly starts a table.
         follows_blank_line = rows[at - 1].end + len(row.text) < row.end
         has_data_below = any(map(_has_data, rows[at + 1 : at + 2]))
         starts_table = follows_blank_line or (at == naming[0] + 1 and has_data_below)
@@ -266,21 +293,24 @@ def _has_data(row: CsvRecord) -> bool:
 
 
 def _is_remark(row: CsvRecord) -> bool:
-    """Whether a row with several cells is a comment, a label with a colon, or a sentence."""
+    """Return whether a row with several cells is really a comment, a label ending in a colon, or a
+    sentence that contains delimiters."""
     has_phrase = any(b" " in cell.strip() for cell in row.cells) and not _has_data(row)
     is_sentence = has_phrase and all(cell.startswith(b" ") for cell in row.cells[1:])
     return bool(_COMMENT.match(row.text)) or row.cells[0].rstrip().endswith(b":") or is_sentence
 
 
 def _is_title(row: CsvRecord, width: int) -> bool:
-    """Whether a row is too short for a table of this width, or has only its first cell."""
+    """Return whether a row looks like a title: it has too few cells for a table of this ``width``,
+    or only its first cell is filled."""
     if row.fault or width < 2:
         return False
     return len(row.cells) <= width / 2 or not any(map(bytes.strip, row.cells[1:]))
 
 
-def _is_row_above(row: CsvRecord, header: CsvRecord, rows: list[CsvRecord]) -> bool:
-    """Whether ``row`` looks like a row of the table and not like a title or a group of names."""
+def _is_data_row_above(row: CsvRecord, header: CsvRecord, rows: list[CsvRecord]) -> bool:
+    """Return whether ``row``, which is above the presumed header, looks like a data row of the
+    table rather than a title or a row of group headings."""
     width = len(header.cells)
     if len(row.cells) < width or _is_title(row, width) or _COMMENT.match(row.text):
         return False
@@ -288,16 +318,18 @@ def _is_row_above(row: CsvRecord, header: CsvRecord, rows: list[CsvRecord]) -> b
     last = [each for each in rows if each.line < header.line][-1]
     has_blank_line = last.end + len(header.text) < header.end
     if has_blank_line and (not _has_data(rows[0]) or not _DATA.fullmatch(row.cells[0].strip())):
-        return False  # Labels with their values, unless `_table_among` finds more such rows.
+        # Treat it as a label with values. `_table_among` catches a whole table of such rows.
+        return False
     if width > 2 and row.cells[0].strip() and not _is_remark(row) and _has_data_like(row, below):
         return True
-    if _is_like_next(header, rows):  # Nothing but the key's name suggests that it is a header.
+    if _looks_like_next_row(header, rows):  # The header looks like data, except for the key's name.
         return not _names_groups(row) and 2 * sum(map(bool, row.cells)) > width
-    return _is_like_next(row, below) and all(row.cells)
+    return _looks_like_next_row(row, below) and all(row.cells)
 
 
 def _has_data_like(row: CsvRecord, below: list[CsvRecord]) -> bool:
-    """Whether ``row`` fills most columns, and has data in the same ones as the first row below."""
+    """Return whether ``row`` resembles the first row in ``below``: most of its cells are filled,
+    and it has numbers, dates and similar data in the same columns."""
     filled = _filled_columns(row)
     if not below or len(below[0].cells) != len(row.cells) or 2 * len(filled) <= len(row.cells):
         return False
@@ -317,16 +349,21 @@ def _filled_columns(row: CsvRecord) -> list[int]:
 
 
 def _names_groups(row: CsvRecord) -> bool:
-    """Whether ``row`` has only names, of which one spans columns: it is repeated or left out."""
+    """Return whether ``row`` looks like headings for groups of columns.
+
+    Such a row has only names, and a name that spans columns is repeated or followed by empty cells.
+    """
     cells = [cell.strip() for cell in row.cells]
     has_span = any(cell in (before, b"") for before, cell in pairwise(cells))
     return has_span and not any(map(_DATA.fullmatch, cells))
 
 
 def _table_among(rows: list[CsvRecord]) -> list[CsvRecord]:
-    """Return the first consecutive rows that look like a table with at least two rows of data.
+    """Return the first run of consecutive rows that looks like a table with at least two data rows,
+    or an empty list.
 
-    Many reports start with pairs of a label and a value, so two columns need more evidence.
+    Many reports start with "label, value" lines, so a run with only two columns needs more
+    evidence.
     """
     for width, table in _runs_of_rows(rows):
         body = table if _DATA.fullmatch(table[0].cells[0]) else table[1:]
@@ -342,14 +379,18 @@ def _table_among(rows: list[CsvRecord]) -> list[CsvRecord]:
 
 
 def _are_labelled_values(rows: list[CsvRecord]) -> bool:
-    """Whether each row has a label of its own and one value, as in ``Opening balance,12.50``."""
+    """Return whether each row has a distinct label and one value, as in ``Opening
+    balance,12.50``."""
     labels = {re.sub(rb"\d", b"", row.cells[0]).strip() for row in rows}
     are_phrases = len(labels) == len(rows) and 2 * sum(b" " in each for each in labels) >= len(rows)
     return are_phrases and all(len(_filled_columns(row)) == 2 for row in rows)
 
 
 def _runs_of_rows(rows: list[CsvRecord]) -> list[tuple[int, list[CsvRecord]]]:
-    """Group consecutive rows that fit the width of the group's first row. Titles are left out."""
+    """Group consecutive rows that have the same width, and return each group with its width.
+
+    Titles and remarks are skipped.
+    """
     runs: list[tuple[int, list[CsvRecord]]] = []
     width = 0
     for row in rows:
@@ -357,7 +398,8 @@ def _runs_of_rows(rows: list[CsvRecord]) -> list[tuple[int, list[CsvRecord]]]:
         if len(filled) < 2 or _is_remark(row):
             width = 0
             continue
-        # Spreadsheets also pad labels with empty cells, but those have no header above them.
+        # A row whose last cells are empty continues the group only if the group starts with a
+        # header, because spreadsheets also pad label lines with empty cells.
         has_empty_end = filled[-1] < width <= len(row.cells) and not _has_data(runs[-1][1][0])
         if filled[-1] + 1 != width and not has_empty_end:
             width = filled[-1] + 1
@@ -367,12 +409,13 @@ def _runs_of_rows(rows: list[CsvRecord]) -> list[tuple[int, list[CsvRecord]]]:
 
 
 def _is_data_of_one_kind(cells: list[bytes]) -> bool:
-    """Whether the cells are all numbers, or all other data such as dates."""
+    """Return whether the cells are all numbers, or all other non-text data such as dates."""
     return set(map(_kind_of, cells)) in ({"number"}, {"data"})
 
 
-def _is_like_next(header: CsvRecord, rows: list[CsvRecord]) -> bool:
-    """Whether ``header`` has data in each column in which the next row has data."""
+def _looks_like_next_row(header: CsvRecord, rows: list[CsvRecord]) -> bool:
+    """Return whether ``header`` looks like just another data row: it has data, such as a number or
+    a date, in every column in which the next row does."""
     following = next((row.cells for row in rows if row.line > header.line), [])
     return all(
         _DATA.fullmatch(above.strip())
@@ -386,9 +429,10 @@ def _name(cell: bytes) -> str:
 
 
 def _has_name(row: CsvRecord, name: str) -> bool:
-    """Whether ``row`` names the key column, or one of the columns of a combined key."""
+    """Return whether ``row`` contains the name of the key column or, for a key that combines
+    several columns, the name of any of them."""
     names = {name, *name.split(",")} - {""}
-    # A quote after a space is still a part of the cell here.
+    # If a space precedes a quoted name, the quotes have not been removed yet.
     return any(_name(cell) in names or _name(cell).strip('"') in names for cell in row.cells)
 
 
@@ -425,7 +469,7 @@ def _has_quoted_cell(text: bytes, dialect: Dialect) -> bool:
 
 
 def _unique(names: list[str]) -> list[str]:
-    """Give unnamed and duplicate columns a name with their number."""
+    """Make column names unique, by adding the column's number to empty and duplicate names."""
     taken, seen, unique = set(names), {""}, []
     for number, name in enumerate(names, 1):
         chosen = name
@@ -447,7 +491,8 @@ def _without_header(
     line: int,
     guesses: list[str],
 ) -> CsvLayout:
-    """Return the layout for ``--columns``, with which no row is a title."""
+    """Return the layout of a file whose column names come from ``--columns``. No rows are skipped
+    as titles."""
     width, _ = _usual_width(rows)
     has_fitting_row = any(
         row.fault or (len(row.cells) >= len(columns) and not any(row.cells[len(columns) :]))

@@ -1,7 +1,8 @@
 """Decides which columns of a CSV file hold numbers.
 
-A column holds numbers only if every cell is a number or empty. If a cell has two readings, such as
-``1.250``, the user is told the column, the cell and the option that decides.
+A column is numeric only if every cell is a number or empty. If a cell is ambiguous, such as
+``1.250`` (a fraction, or 1250), the user gets a message that names the column, the cell and the
+option that resolves the ambiguity.
 """
 
 from __future__ import annotations
@@ -13,10 +14,11 @@ from dataclasses import dataclass
 from unicodedata import normalize
 
 NOTES_MAX = 5
-"""Maximum number of columns that are described. Further columns are only named."""
+"""Maximum number of doubtful columns that are explained to the user. Further columns are only
+listed by name."""
 NAMES_MAX = 50
 _CELL_BYTES_MAX = 400
-"""A longer cell is never a number."""
+"""Maximum length of a cell that can be treated as a number."""
 _OTHER_MARK = {".": ",", ",": "."}
 
 
@@ -28,25 +30,30 @@ def _number(mark: str, *, has_groups: bool) -> re.Pattern[bytes]:
 
 
 _PLAIN = {mark: _number(mark, has_groups=False) for mark in ".,"}
-"""A number in JSON's syntax with this decimal mark, or an empty cell."""
+"""For each decimal separator, a pattern that matches an empty cell or a number in JSON syntax with
+that separator."""
 _GROUPED = {mark: _number(mark, has_groups=True) for mark in ".,"}
-"""The same, with the other mark between thousands."""
+"""Like `_PLAIN`, but the patterns also allow the other character as a thousands separator."""
 _THOUSANDS = re.compile(rb"-?[1-9]\d{0,2}[.,]\d{3}")
 _DOTTED = re.compile(rb"(?:\d{1,3}(?:\.\d{3}){2,})?")
-"""Millions with points between the thousands, but also a phone number. Or an empty cell."""
+"""Matches an empty cell, or digit groups such as ``1.234.567``, which could be either millions or a
+phone number."""
 _IP_ADDRESS = re.compile(rb"(?:%b(?:\.%b){3})?" % ((rb"(?:[01]?\d?\d|2[0-4]\d|25[0-5])",) * 2))
 _EXTREME = re.compile(rb"[eE]|\d{300}")
 _CODE = re.compile(rb"\d{2,}[eE]\d+")
-"""Scientific notation has one digit before the exponent, so this is more likely a part number."""
+"""Matches cells such as ``12E3``, which are more likely part numbers than numbers, because
+scientific notation has only one digit before the exponent."""
 _SHORT_CODE = re.compile(rb"\d[eE]\d+")
 _ALMOST_A_NUMBER = re.compile(
     r"[^\w\s]?\s?(?!0\d)(?:\d{1,3}(?:[., '\u2019]\d{3})+|\d+)(?:[.,]\d+)?\s?[^\w\s]?"
 )
-"""A number with thousands, a currency, a percent sign or an unusual minus sign."""
+"""Matches a number with thousands separators, a currency sign, a percent sign or an unusual minus
+sign."""
 
 
 def as_json(cell: bytes, decimal: str) -> bytes:
-    """Return the number in ``cell`` with a decimal point and without thousands separators."""
+    """Rewrite the number in ``cell`` in JSON syntax, with a decimal point and no thousands
+    separators."""
     if decimal == ".":
         return cell.replace(b",", b"")
     return cell.replace(b".", b"").replace(b",", b".")
@@ -54,23 +61,28 @@ def as_json(cell: bytes, decimal: str) -> bytes:
 
 @dataclass
 class _Column:
-    """The evidence about one column. Each `str` says where a cell is, as "line 2 has 1.250"."""
+    """The evidence so far about whether one column is numeric.
+
+    Each `str` attribute cites an example cell for messages, as in "line 2 has 1.250".
+    """
 
     marks: list[str]
-    """The decimal marks with which all cells so far are numbers."""
+    """The decimal separators with which all cells so far parse as numbers. Empty for a text
+    column."""
     has_fractions: bool = False
-    """Whether a cell has a mark that cannot be a thousands separator."""
+    """Whether some cell has a separator that must be a decimal separator, because it cannot
+    separate thousands."""
     thousands: str = ""
     code: str = ""
     first: str = ""
-    """The first cell that is not empty."""
+    """The line and content of the first non-empty cell."""
     is_dotted: bool = True
     has_only_addresses: bool = True
     why_text: str = ""
 
 
 class NumberFinder:
-    """Collects the evidence from all rows, block by block."""
+    """Determines which columns of a CSV file are numeric, by examining all rows in blocks."""
 
     def __init__(self, names: list[str], key: str, delimiter: str, decimal: str | None) -> None:
         self._names = names
@@ -78,12 +90,13 @@ class NumberFinder:
         self._decimal = decimal
         self._is_comma_separated = delimiter == ","
         self._patterns = _GROUPED if decimal else _PLAIN
-        # Between commas, a quoted 1,250 is far more often a thousand than a fraction.
+        # In a comma-separated file, a quoted "1,250" far more often means 1250 than 1.25.
         self._marks = [decimal] if decimal else ["."] if delimiter == "," else [".", ","]
         self._columns = [_Column(self._marks) for _ in names]
 
     def add(self, rows: Sequence[Sequence[bytes]], lines: Sequence[int]) -> None:
-        """Examine rows, which start in these lines and may omit their last columns."""
+        """Examine a block of rows. ``lines`` holds the line number of each row. A row may omit its
+        last columns."""
         start = 0
         while rows:
             stop = min(map(len, rows))
@@ -119,7 +132,7 @@ class NumberFinder:
             if len(cell) < 300 and (cell.isdigit() or not cell):
                 continue
             if is_key and as_json(cell, mark) != cell:
-                column.marks = []  # A key is stored as it is written.
+                column.marks = []  # Keep it as text, so the key is stored exactly as written.
                 return
             if _EXTREME.search(cell):
                 is_code = self._decimal is None and _CODE.fullmatch(cell)
@@ -138,7 +151,8 @@ class NumberFinder:
     def _surprising_text(
         self, cells: Sequence[bytes], marks: list[str], *, had_numbers: bool
     ) -> int | None:
-        """Return the first cell that is no number, unless the column is obviously text."""
+        """Return the index of the first cell that is not a number, so that the user can be told why
+        the column is text. Returns None if the column is obviously text."""
         are_numbers = max(
             (
                 [len(c) <= _CELL_BYTES_MAX and bool(self._patterns[m].fullmatch(c)) for c in cells]
@@ -149,12 +163,15 @@ class NumberFinder:
         first = are_numbers.index(False)
         text = normalize("NFKC", cells[first][:_CELL_BYTES_MAX].decode(errors="replace")).strip()
         if text.isdecimal() and text[0] == "0":
-            return None  # As in postal codes.
+            return None  # A leading zero marks text, such as a postal code.
         is_rare = 2 * are_numbers.count(False) <= sum(map(bool, cells))
         return first if had_numbers or is_rare or _ALMOST_A_NUMBER.fullmatch(text) else None
 
     def decide(self, guesses: list[str]) -> tuple[list[int], str]:
-        """Return the columns of numbers and their decimal mark; add each guess to ``guesses``."""
+        """Return the indexes of the numeric columns, and the decimal separator.
+
+        A description of each guess is appended to ``guesses``.
+        """
         proven = {each.marks[0] for each in self._columns if each.marks and each.has_fractions}
         decimal = self._decimal or ("," if "," in proven else ".")
         if decimal == "," and self._decimal is None:
@@ -188,6 +205,7 @@ class NumberFinder:
 
 
 def _fits_a_float(number: bytes) -> bool:
-    """Whether a program reads ``number`` neither as infinity nor wrongly as zero."""
+    """Return whether ``number`` can be parsed as a float without overflowing to infinity or
+    underflowing to zero."""
     value = float(number)
     return math.isfinite(value) and (value != 0 or not number.lower().split(b"e")[0].strip(b"-0."))

@@ -24,9 +24,9 @@ from dynamo_py.config import VALUE_BYTES_MAX
 from dynamo_py.errors import InvalidRequest
 
 NULL = b"\\N"
-"""A missing value in a file with backslash escapes."""
+"""The marker for a missing value in a file with backslash escapes."""
 _PIECE_BYTES = 256 * 1024
-"""Larger rows are converted in pieces of this size, to bound their memory."""
+"""Rows larger than this are converted in pieces of this size, to limit memory use."""
 _ESCAPE = re.compile(rb"\\(?:([0-7]{1,3})|x([0-9a-fA-F]{1,2})|(.))", re.S)
 _ESCAPED = {b"b": b"\b", b"f": b"\f", b"n": b"\n", b"r": b"\r", b"t": b"\t", b"v": b"\v"}
 _encode = msgspec.json.Encoder().encode
@@ -36,7 +36,10 @@ _members = msgspec.json.Decoder(dict[str, Raw]).decode
 def read_rows(
     stream: BinaryIO, layout: CsvLayout, begin: int, line: int, *, is_exported: bool
 ) -> Iterator[SourceRow]:
-    """Yield the rows of ``stream``, which is at the offset ``begin`` and in this ``line``."""
+    """Yield the rows of ``stream``, which must be positioned at the offset ``begin``.
+
+    ``line`` is the line number at that offset.
+    """
 
     def row_of(record: CsvRecord) -> SourceRow:
         content = record.fault or _content(record.cells, layout, is_exported=is_exported)
@@ -49,9 +52,10 @@ def read_rows(
 def complete_records(
     stream: BinaryIO, layout: CsvLayout, begin: int, line: int, *, is_exported: bool
 ) -> Iterator[CsvRecord]:
-    """Yield the records that are not blank.
+    """Yield the non-blank records, after checking their number of cells against the header.
 
-    Each has a fault, or one cell per column except for unnamed last columns that the row omits.
+    Each record either has ``fault`` set or has one cell per column, except that it may omit unnamed
+    columns at the end.
     """
     width = len(layout.columns)
     widths = range(layout.cells_min, width + 1)
@@ -62,7 +66,7 @@ def complete_records(
         if record.fault:
             return record
         if record.has(b"\0") and not keeps_nul and any(c.endswith(b"\0") for c in cells):
-            # Programs with fixed-width columns pad with NUL.
+            # Programs with fixed-width columns pad cells with NUL bytes.
             cells = [cell.rstrip(b"\0") for cell in cells]
             record = record._replace(cells=cells, was_padded=True)
         if not any(map(bytes.strip, cells)):
@@ -126,7 +130,10 @@ def _unescaped(cell: bytes) -> bytes:
 
 
 def _large_document(cells: list[bytes], typed: dict[int, Raw | None], names: list[str]) -> bytes:
-    """Return a row as JSON without decoding a whole cell. Frees each cell after its use."""
+    """Encode a large row as a JSON object, without ever decoding a whole cell to `str`.
+
+    To save memory, each item of ``cells`` is cleared once it has been written.
+    """
     document = io.BytesIO()
     for at, name in enumerate(names):
         cell, cells[at] = cells[at], b""

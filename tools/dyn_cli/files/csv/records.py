@@ -1,8 +1,9 @@
 """Splits a CSV stream into records and cells, in linear time and bounded memory.
 
-A quoted cell may contain line breaks, so a stray quote makes the following rows look like a part of
-one cell. If a record of several lines turns out to be broken, the reader therefore rejects only its
-first line and reads the others again, unless they look like the text of a cell and not like rows.
+A quoted cell may contain line breaks, so a stray quote makes the following rows look like part of
+one cell. If a multi-line record turns out to be malformed, the reader therefore rejects only its
+first line and parses the remaining lines again. It does not do so if those lines look like the text
+of a cell rather than like rows.
 
 Cells are bytes, because a `str` can take four times as much memory.
 """
@@ -23,20 +24,24 @@ Quoting = Literal["double", "none", "backslash"]
 CELLS_MAX = 65_536
 """Maximum number of cells in a record."""
 TEXT_BYTES_MAX = 1024 * 1024
-"""A larger record keeps only an excerpt of its text."""
+"""Maximum size of a record whose original text is kept in full. A larger record keeps an
+excerpt."""
 UNCLOSED_QUOTE = "a quote is opened and never closed (--quoting none reads quotes as text)"
 _TEXT_AFTER_QUOTE = "a closing quote is followed by text (--quoting none reads quotes as text)"
 _CARRIAGE_RETURN = "it has a carriage return outside quotes"
 _TOO_MANY_CELLS = f"it has more than {CELLS_MAX} cells"
 
 _CHUNK_BYTES = 64 * 1024
-"""Size of a read. Shorter lines cannot exceed `CELLS_MAX` or the field size limit of `csv`."""
+"""Number of bytes read at a time. A line shorter than this cannot exceed `CELLS_MAX` or the field
+size limit of the `csv` module."""
 _LOOKAHEAD_BYTES = 4
-"""The longest token: a delimiter in UTF-8."""
+"""The length of the longest token, which is a delimiter that takes four bytes in UTF-8."""
 _LINES_COMPARED = 50
-"""Number of lines that decide whether the text of a cell looks like rows."""
+"""Number of lines that are examined to decide whether a multi-line cell looks like separate
+rows."""
 _REREAD_BYTES_FREE = 1024 * 1024
-"""Recovery may scan this many bytes again, plus twice the input. This keeps the time linear."""
+"""Recovery from stray quotes may rescan this many bytes, plus twice the size of the input so far.
+The limit keeps the running time linear."""
 
 _IN_QUOTES = re.compile(rb'[^"]*+(?:""[^"]*+)*+')
 _IN_QUOTES_AND_LINE = re.compile(rb'[^"\n]*+(?:""[^"\n]*+)*+')
@@ -52,30 +57,33 @@ class Dialect(msgspec.Struct, frozen=True):
 
     delimiter: str
     quoting: Quoting = "double"
-    """``double``: as in RFC 4180. Otherwise a quote is an ordinary character.
+    """The quoting style. ``double`` follows RFC 4180. In the other styles, a quote is an ordinary
+    character.
 
-    With ``backslash``, an escaped delimiter or line feed is a part of its cell.
+    With ``backslash``, a delimiter or line feed that follows a backslash is part of the cell.
     """
     has_spaces: bool = False
     """Whether a space follows each delimiter."""
 
 
 class CsvRecord(NamedTuple):
-    """A row whose cells have no names or types yet."""
+    """A CSV row that has been split into raw cells, before column names and types are applied."""
 
     end: int
     line: int
     text: bytes
     cells: list[bytes]
     fault: str = ""
-    """Why the record cannot be split. It has no cells then."""
+    """The reason why the record cannot be split into cells, or "". If it is set, ``cells`` is
+    empty."""
     hides_rows: bool = False
-    """Whether the lines of one of its cells could also be rows of their own."""
+    """Whether a multi-line quoted cell looks like separate rows that stray quotes have
+    swallowed."""
     was_padded: bool = False
     """Whether NUL bytes were removed from the end of a cell."""
 
     def has(self, byte: bytes) -> bool:
-        """Whether the record contains ``byte``, also if ``text`` is only an excerpt."""
+        """Return whether the record contains ``byte``, even if ``text`` is only an excerpt."""
         is_excerpt = len(self.text) == EXCERPT_BYTES
         return byte in self.text or (is_excerpt and any(byte in cell for cell in self.cells))
 
@@ -85,7 +93,7 @@ class _BufferFull(Exception):
 
 
 class RecordReader:
-    """Iterates over the records of ``stream``, which is at ``offset`` and in ``line``."""
+    """Iterates over the CSV records in a stream."""
 
     def __init__(
         self,
@@ -97,9 +105,12 @@ class RecordReader:
         widths: range | None,
         is_exported: bool = False,
     ) -> None:
-        """``widths`` has the valid numbers of cells, if they are known.
+        """Read from ``stream``, whose current position has the given ``offset`` and ``line``
+        number.
 
-        The text of a cell in an export is never taken for rows, because it is arbitrary data.
+        ``widths`` is the range of valid cell counts, or None if it is unknown. If ``is_exported``
+        is true, a multi-line cell is never suspected of being separate rows, because exported
+        values are arbitrary data.
         """
         self._stream = stream
         self._dialect = dialect
@@ -111,14 +122,17 @@ class RecordReader:
         self._widths = widths
         self._is_exported = is_exported
         self._buffer = bytearray()
-        """Unconsumed input. It starts at ``_offset``, in ``_line``."""
+        """The input that has not been consumed yet. It starts at offset ``_offset``, on line
+        ``_line``."""
         self._offset, self._line = offset, line
         self._is_skipping = False
-        """Whether the current record is too large, and is discarded while it is scanned."""
+        """Whether the current record is too large, so that it is being discarded as it is
+        scanned."""
         self._reread_to = offset
-        """The start of the last line that a broken record has reached."""
+        """The offset of the last line that the scan of a malformed record has reached."""
         self._reread_bytes = 2 * offset
-        """Starts at the allowance for earlier input, which this reader has not earned."""
+        """The number of bytes rescanned during recovery. The initial value cancels the allowance
+        for the input before ``offset``, which this reader never scanned."""
 
     def __iter__(self) -> Iterator[CsvRecord]:
         buffer = self._buffer
@@ -137,7 +151,11 @@ class RecordReader:
                 yield self._read_record()
 
     def _split_line(self, text: bytes) -> list[bytes] | None:
-        """The fast path: return the cells of a short line, if it is a complete and valid record."""
+        """Return the cells of a short line if it is a complete and valid record, and None
+        otherwise.
+
+        This is the fast path. `_read_record` handles all other cases.
+        """
         text = text.rstrip(b"\r\n")
         if b"\r" in text:
             return None
@@ -191,17 +209,20 @@ class RecordReader:
         return CsvRecord(self._offset, line, text, cells, fault, hides_rows)
 
     def _hides_rows(self, start: int, stop: int, end: int) -> bool:
-        """Whether the lines that the cell in this span touches look like rows of their own."""
+        """Return whether the multi-line cell from ``start`` to ``stop`` looks like separate
+        rows."""
         buffer = self._buffer
         second_line = buffer.find(b"\n", start, stop) + 1
         if not second_line or not self._are_rows(second_line, buffer.find(b"\n", stop) + 1 or end):
             return False
-        # The cells after an ordinary cell of two lines can make its second line look complete.
+        # The second line of an ordinary two-line cell can look like a full row because of the cells
+        # that follow it. So require a third line, or a first line that looks like a row too.
         has_third_line = buffer.find(b"\n", second_line, stop) >= 0
         return has_third_line or self._are_rows(buffer.rfind(b"\n", 0, start) + 1, second_line)
 
     def _skip_record(self) -> CsvRecord:
-        """Consume a record that is too large, or its first line if that has a stray quote."""
+        """Discard a record that is too large. If a stray quote made it so large, discard only its
+        first line."""
         offset, line, text = self._offset, self._line, bytes(self._buffer[:EXCERPT_BYTES])
         self._count_reread(len(self._buffer))
         self._is_skipping = True
@@ -216,10 +237,10 @@ class RecordReader:
         return CsvRecord(self._offset, line, text[:size_bytes], [], fault)
 
     def _scan(self) -> tuple[int, list[tuple[int, int, bool]], str]:
-        """Return the end of the next record, the span of each cell, and any syntax error.
+        """Scan the next record, and return its end, the span of each cell, and any syntax error.
 
-        A span is a start, a stop and whether the cell is quoted. After a syntax error, the end is
-        the end of the line that has the error.
+        A span is a tuple ``(start, stop, is_quoted)``. After a syntax error, the returned end is
+        the end of the line that contains the error.
         """
         buffer, at = self._buffer, 0
         spans: list[tuple[int, int, bool]] = []
@@ -249,7 +270,8 @@ class RecordReader:
         return min(at + 1, len(buffer)), spans, fault
 
     def _closing_quote(self, at: int) -> int:
-        """Return the position of the closing quote, or the position at which the search ends."""
+        """Return the position of the closing quote or, if none is found, the position at which the
+        search gave up."""
         at = self._advance(_IN_QUOTES_AND_LINE, at)
         if not self._buffer.startswith(b"\n", at):
             return at
@@ -270,14 +292,15 @@ class RecordReader:
                 at = self._release(max(at, len(buffer) - _LOOKAHEAD_BYTES))
                 if not self._fill():
                     return len(buffer)
-            elif found.lastindex:  # A backslash protects the next byte.
+            elif found.lastindex:  # A backslash escapes the next byte.
                 at = self._look_ahead(found.start()) + 1
                 at += at < len(buffer) and not buffer.startswith(b"\r", at)
             else:
                 return found.start()
 
     def _are_rows(self, start: int, stop: int) -> bool:
-        """Whether at least half of the first lines in this span have enough cells for a row."""
+        """Return whether the text from ``start`` to ``stop`` looks like rows: at least half of its
+        first lines have enough cells."""
         if self._is_exported or self._widths is None:
             return not self._is_exported
         lines = islice(_FILLED_LINE.finditer(self._buffer, start, stop), _LINES_COMPARED)
@@ -303,7 +326,10 @@ class RecordReader:
                 return at
 
     def _look_ahead(self, at: int, count: int = _LOOKAHEAD_BYTES) -> int:
-        """Buffer ``count`` bytes after ``at``, if there are any, and return the new ``at``."""
+        """Make sure that ``count`` bytes after ``at`` are buffered, unless the input ends first.
+
+        Returns the new value of ``at``, which changes if the start of the buffer was dropped.
+        """
         while at + count > len(self._buffer):
             at = self._release(at)
             if not self._fill():
@@ -311,7 +337,8 @@ class RecordReader:
         return at
 
     def _release(self, at: int) -> int:
-        """Free the input before ``at`` if the record is being skipped; return the new ``at``."""
+        """If the record is being skipped, drop the input before ``at``. Return the new value of
+        ``at``."""
         if self._is_skipping:
             self._drop(at)
             return 0

@@ -1,7 +1,8 @@
-"""Reads a whole CSV file before the import, to decide its quoting and the types of its columns.
+"""Reads a whole CSV file before the import, to determine its quoting style and column types.
 
-Files with tabs or bars often have no quoting, so that a quote at the start of a cell is a part of
-the text. If such a file makes little sense with quoting, it is read a second time without.
+Files delimited by tabs or vertical bars often use no quoting, so a quote at the start of a cell is
+just text. If such a file does not parse well with quoting, it is read a second time without
+quoting.
 """
 
 from __future__ import annotations
@@ -21,19 +22,20 @@ from dyn_cli.framework.failures import Refused
 
 _BLOCK_ROWS = 512
 _BLOCK_BYTES = 256 * 1024
-"""Rows are examined in blocks of at most `_BLOCK_ROWS` rows, or about this many bytes."""
+"""Rows are examined in blocks of at most `_BLOCK_ROWS` rows or about this many bytes."""
 _ALWAYS_QUOTED = ",;"
-"""Delimiters that are so common in text that their files always use quoting."""
+"""Delimiters that are so common in text that files which use them are assumed to use quoting."""
 _ESCAPED_TEXT = rb"[^\\]*+(?:\\(?:[\\Nbfnrtv]|%b)[^\\]*+)*+"
-"""Text in which each backslash starts an escape that PostgreSQL writes, given the delimiter."""
+"""A pattern for text in which every backslash starts an escape that PostgreSQL writes. ``%b`` is a
+placeholder for the delimiter."""
 _KEYS_REMEMBERED = 10_000
-"""Maximum number of keys that are remembered to notice a repeated key."""
+"""Maximum number of keys that are remembered in order to detect duplicates."""
 _IDENTIFIER = re.compile(rb"[0-9@]")
 
 
 @dataclass
 class _Keys:
-    """Describes the keys that one kind of quoting yields."""
+    """Statistics about the keys that result from reading a file with one quoting style."""
 
     kinds: set[str] = field(default_factory=set)
     hashes: set[int] = field(default_factory=set)
@@ -50,38 +52,44 @@ class _Keys:
         elif len(self.hashes) < _KEYS_REMEMBERED:
             self.hashes.add(hash(key))
 
-    def extend_naturally(self, fewer: _Keys) -> bool:
-        """Whether the keys that ``fewer`` lacks are new, and of the same distinctive kind."""
+    def are_plausible_superset_of(self, fewer: _Keys) -> bool:
+        """Return whether the additional keys, compared with ``fewer``, look like real keys.
+
+        They do if they add no duplicates and are of the same kinds as the others. Plain words are
+        not distinctive enough to count.
+        """
         is_alike = self.kinds == fewer.kinds and "word" not in self.kinds
         return is_alike and self.repeated <= fewer.repeated
 
 
 @dataclass
 class _Survey:
-    """The result of reading all rows with one kind of quoting. A line of 0 means none."""
+    """Statistics from reading all rows with one quoting style. A line number of 0 means "no such
+    line"."""
 
     quoting: Quoting
     numbers: NumberFinder
     width: int
-    """The number of columns up to the last one that has a name or a value."""
+    """The number of columns, up to and including the last column that has a name or a value."""
     keys: _Keys = field(default_factory=_Keys)
     broken: int = 0
-    """The number of rows that cannot be split into the columns."""
+    """The number of rows that cannot be split into the expected columns."""
     quoted: int = 0
     """The number of rows with well-formed quoted cells."""
     doubled: int = 0
-    """The number of rows with a doubled quote in a quoted cell, which only a CSV writer makes."""
+    """The number of rows with a doubled quote inside a quoted cell, which only a real CSV writer
+    produces."""
     hiding: int = 0
-    """The number of rows with a quoted cell that looks like further rows."""
+    """The number of rows with a multi-line quoted cell that looks like separate rows."""
     stray: int = 0
     """The number of rows with a quote that a CSV writer would not have written."""
     hiding_line: int = 0
-    """The first row that counts as ``hiding``."""
+    """The line number of the first row that counts as ``hiding``."""
     backslash_line: int = 0
     has_null: bool = False
     has_escaped_delimiter: bool = False
     has_other_backslash: bool = False
-    """Whether a backslash starts no escape."""
+    """Whether the file has a backslash that does not start a PostgreSQL escape."""
     has_padding: bool = False
 
     @property
@@ -92,9 +100,10 @@ class _Survey:
 def survey(
     open_rows: Callable[[], BinaryIO], layout: CsvLayout, options: CsvOptions, guesses: list[str]
 ) -> CsvLayout:
-    """Complete ``layout``, and add each guess to ``guesses``.
+    """Read all rows, and return ``layout`` with the quoting style and numeric columns filled in.
 
-    ``open_rows`` opens the file at its first row.
+    ``open_rows`` opens the file at its first data row. A description of each guess is appended to
+    ``guesses``.
     """
 
     def read_with(quoting: Quoting) -> _Survey:
@@ -129,10 +138,12 @@ def _choose_quoting(
     options: CsvOptions,
     guesses: list[str],
 ) -> _Survey:
-    """Return the survey of the quoting that fits best."""
+    """Choose the quoting style that fits the file best, and return the statistics for that
+    style."""
     is_proven = quoted.doubled >= max(quoted.stray, 1)
     may_be_escaped = bool(quoted.backslash_line) and not quoted.has_other_backslash
-    # Without \N or a missing header, C:\new is as likely as a line break from PostgreSQL.
+    # Text such as C:\new could be a path or an escaped line break. Assume PostgreSQL output only if
+    # the file contains \N or has no header.
     looks_like_psql = quoted.has_null or options.columns
     if may_be_escaped and not is_proven and (looks_like_psql or quoted.has_escaped_delimiter):
         escaped = read_with("backslash")
@@ -146,12 +157,13 @@ def _choose_quoting(
         guesses.append(f"backslashes as text, as in line {quoted.backslash_line} (--quoting)")
     if not is_proven and quoted.stray + quoted.hiding >= max(quoted.quoted, 1):
         literal = read_with("none")
-        # A file without a stray quote is valid CSV, so only the keys can speak against its quoting.
+        # A file without stray quotes is valid quoted CSV, so only its keys can be evidence against
+        # quoting.
         if literal.rejected <= quoted.rejected:
             if quoted.stray:
                 guesses.append("quotes as text (--quoting)")
                 return literal
-            if quoted.hiding and literal.keys.extend_naturally(quoted.keys):
+            if quoted.hiding and literal.keys.are_plausible_superset_of(quoted.keys):
                 raise Refused(
                     f"line {quoted.hiding_line} starts either one quoted cell with several lines,"
                     " or rows between two stray quotes: add --quoting double or --quoting none"
@@ -203,7 +215,7 @@ def _read(stream: BinaryIO, layout: CsvLayout, options: CsvOptions) -> _Survey:
             if len(rows) >= _BLOCK_ROWS or record.end - block_start >= _BLOCK_BYTES:
                 numbers.add(rows, lines)
                 rows, lines, block_start = [], [], record.end
-        del record, cells  # They may be large.
+        del record, cells  # Free a large row before reading the next.
     numbers.add(rows, lines)
     return found
 

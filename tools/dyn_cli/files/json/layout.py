@@ -1,7 +1,8 @@
-"""Finds out how a JSON file holds its rows, and reads them accordingly.
+"""Detects how the rows of a JSON file are arranged, and reads them accordingly.
 
-The first rows of a file decide how it is read. They never decide which fields are kept: a later row
-that does not fit is rejected, and the reason names the option that stores it.
+The layout is inferred from the first rows of the file. This never causes fields of later rows to be
+dropped silently. A later row that does not fit the layout is rejected, with a message that names
+the option that would store it.
 """
 
 from __future__ import annotations
@@ -37,13 +38,15 @@ from dynamo_py.errors import InvalidRequest
 
 SAMPLED_ROWS_MAX = 1000
 SAMPLED_BYTES_MAX = 4 * 1024 * 1024
-"""Sampling ends after this much text, but not before the first valid object."""
+"""Maximum amount of text that is sampled. Sampling always includes the first valid object, however
+large it is."""
 COLUMNS_MAX = 10_000
-"""Maximum number of columns to which rows after the first one add their own."""
+"""Once this many column names have been collected, further sampled rows add no more."""
 WHOLE_ROW = "."
-"""The argument of ``--value`` that stores whole rows."""
+"""The argument to ``--value`` that stores each whole row as the value."""
 _KEPT_TEXT_BYTES_MAX = 4 * 1024 * 1024
-"""A larger row appears only as an excerpt in the file of rejected rows."""
+"""Maximum size of a row that is copied in full to the file of rejected rows. For a larger row, only
+an excerpt is written."""
 _SAMPLED_LINES_MAX = 20
 _ADVICE_DEPTH_MAX = 3
 _ADVICE_MEMBERS_MAX = 50
@@ -58,20 +61,23 @@ _decode_list = msgspec.json.Decoder(list[Raw]).decode
 
 
 class JsonLayout(msgspec.Struct):
-    """How a JSON file holds its rows."""
+    """The detected structure of a JSON file, and the options for reading its rows."""
 
     columns: list[str] = []
-    """The names in the sampled rows, in order of appearance."""
+    """The member names in the sampled rows, in order of appearance."""
     is_exported: bool = False
     shape: Shape = Shape()
     unwrap: str = "none"
-    """The product whose type annotations are removed."""
+    """The database whose type annotations are removed: "mongodb", "dynamodb" or "none"."""
     rejects_annotations: bool = False
-    """Whether ``unwrap`` is "none" only because the sampled rows have no annotations."""
+    """Whether to reject a later row that has MongoDB type annotations. This is set if ``unwrap`` is
+    "none" only because the sampled rows had no annotations."""
     drops_other_members: bool = False
-    """Whether ``--value value`` allows a row to have members that `export` does not write."""
+    """Whether to ignore members that `export` does not write, instead of rejecting the row. The
+    user enables this with ``--value value``."""
     advice: str = ""
-    """How to extract the rows if the file is one object that contains them."""
+    """Advice for the user on extracting the rows, if the file is a single object that contains
+    them."""
 
 
 _AS_WRITTEN = JsonLayout()
@@ -83,9 +89,11 @@ _AS_WRITTEN = JsonLayout()
 def read_json_rows(
     stream: BinaryIO, layout: JsonLayout, start: int, *, is_exported: bool
 ) -> Iterator[SourceRow]:
-    """Yield the rows after the offset ``start``. ``stream`` must be at its beginning.
+    """Yield the rows after the offset ``start``. ``stream`` must be positioned at the start of the
+    file.
 
-    The skipped part is read again, because it determines line numbers and the enclosing brackets.
+    The part before ``start`` is read again, because it determines the line numbers and which
+    brackets are open.
     """
     for element in _elements(stream, layout.shape, start):
         end, line, text, _ = element
@@ -93,7 +101,7 @@ def read_json_rows(
         if len(text) > _KEPT_TEXT_BYTES_MAX:
             text = text[:EXCERPT_BYTES]
         yield SourceRow(end, line, text, content)
-        del element, text, content  # They may be large.
+        del element, text, content  # Free a large row before reading the next.
 
 
 def _elements(stream: BinaryIO, shape: Shape, start: int = 0) -> Iterator[Element]:
@@ -131,13 +139,17 @@ def _has_annotations(document: bytes) -> bool:
 def _without_other_members(
     document: bytes, members: dict[str, Raw]
 ) -> tuple[bytes, dict[str, Raw]]:
-    """Return a row with only the members that `export` writes next to a ``value``."""
+    """Remove the members that `export` would not write in a row that has a ``value``."""
     kept = {name: each for name, each in members.items() if name in _NAMES_WITH_VALUE}
     return (document, members) if len(kept) == len(members) else (msgspec.json.encode(kept), kept)
 
 
 def _saved_in(document: bytes, members: Mapping[str, Raw]) -> Saved:
-    """Return an exported row; raises one of `UNREADABLE_ROW` if a part of it would be lost."""
+    """Decode a row in the form that `export` writes.
+
+    Raises one of the exceptions in `UNREADABLE_ROW` if the row is invalid or part of it would be
+    lost.
+    """
     if not _has_exported_names(members):
         column = ", --value value only that column" if members.keys() >= {"key", "value"} else ""
         raise InvalidRequest(
@@ -158,7 +170,7 @@ def _saved_in(document: bytes, members: Mapping[str, Raw]) -> Saved:
     check_decodable(b",".join(part for name, part in parts if name not in ("value", "siblings")))
     for name, part in parts:
         if name in ("cbor", "map", "fields", "key") and b"{" in (text := bytes(part)):
-            decoded(text)  # Rejects repeated names, of which `from_line` would keep the last.
+            decoded(text)  # Reject repeated names. `from_line` would keep only the last.
     return from_line(document)
 
 
@@ -173,10 +185,11 @@ def _has_exported_names(names: Mapping[str, Raw]) -> bool:
 def find_json_layout(
     path: Path, sample: bytes, encoding: Encoding, unwrap: str | None, guesses: list[str]
 ) -> JsonLayout:
-    """Return the layout of a file that begins with ``sample``; add any guess to ``guesses``.
+    """Detect the layout of a JSON file that starts with ``sample``, and append a description of
+    each guess to ``guesses``.
 
-    ``unwrap`` is None if type annotations are to be detected. Raises `Refused` if none of the
-    sampled rows is an object.
+    If ``unwrap`` is None, type annotations are detected automatically. Raises `Refused` if none of
+    the sampled rows is an object.
     """
     shape = Shape(has_lines=_has_lines(sample))
     elements: list[Element] = []
@@ -209,7 +222,8 @@ def find_json_layout(
 
 
 def _has_lines(sample: bytes) -> bool:
-    """Whether the file has several lines, and at least half of them look like objects."""
+    """Return whether the sample looks like JSON Lines: it has several lines, and at least half of
+    them look like complete objects."""
     lines = list(islice(filter(None, map(bytes.rstrip, sample.split(b"\n"))), _SAMPLED_LINES_MAX))
     if len(lines) < 2 or lines[0].endswith(b"["):
         return False
@@ -218,7 +232,8 @@ def _has_lines(sample: bytes) -> bool:
 
 
 def _sampled(path: Path, encoding: Encoding, shape: Shape) -> list[Element]:
-    """Return the first elements of a file. Those that are no objects have a ``fault``."""
+    """Return the first elements of a file. An element that is not a valid object has
+    ``fault`` set."""
     elements: list[Element] = []
     size_bytes = 0
     with open_text(path, encoding) as stream:
@@ -226,7 +241,8 @@ def _sampled(path: Path, encoding: Encoding, shape: Shape) -> list[Element]:
             if isinstance(fault := _content_of(element, _AS_WRITTEN), str):
                 element = element._replace(text=b"", fault=fault)
             if size_bytes > SAMPLED_BYTES_MAX:
-                # This one only shows that a large first object is not the whole file.
+                # Add a placeholder, so that a large first object is not mistaken for the whole
+                # file.
                 return [*elements, element._replace(text=b"", fault="not sampled")]
             size_bytes += len(element.text)
             elements.append(element)
@@ -247,7 +263,11 @@ def _first_fault(elements: list[Element], layout: JsonLayout) -> str:
 
 
 def _with_indent(shape: Shape, sample: bytes, elements: list[Element]) -> Shape:
-    """Add the indentation if nearly all elements, and no objects inside them, start with it."""
+    """Return ``shape`` with its ``indent`` set, if indentation identifies the start of an element.
+
+    This is the case if nearly all elements start at the same indentation, and no nested object
+    does.
+    """
     lines = sample.split(b"\n")
     numbers = [each.line for each in elements if each.line <= len(lines) and each.end is not None]
     if len(numbers) > 1:
@@ -266,7 +286,7 @@ def _detect_annotations(objects: list[Element], guesses: list[str]) -> str:
     if _are_dynamodb_items(objects):
         product = "dynamodb"
     elif any(_has_annotations(each.text) for each in objects):
-        # mongoexport writes `_id` in every document, even if it is told to select fields.
+        # mongoexport writes `_id` in every document, even if the user selects other fields.
         if 2 * sum("_id" in members_of(each.text) for each in objects) > len(objects):
             product = "mongodb"
         else:
@@ -277,7 +297,8 @@ def _detect_annotations(objects: list[Element], guesses: list[str]) -> str:
 
 
 def _are_dynamodb_items(objects: list[Element]) -> bool:
-    """Whether most objects have a type on every attribute, and an attribute that can be a key."""
+    """Return whether most objects look like DynamoDB items: every attribute has a type annotation,
+    and some attribute could serve as a key."""
     items = 0
     for element in objects:
         with suppress(InvalidRequest):
@@ -287,7 +308,7 @@ def _are_dynamodb_items(objects: list[Element]) -> bool:
 
 
 def _are_exported(objects: list[Element]) -> bool:
-    """Whether the first row and most others have the form that `export` writes."""
+    """Return whether the first row and most other rows have the form that `export` writes."""
     first = members_of(objects[0].text)
     if not _has_exported_names(first):
         return False
@@ -300,7 +321,8 @@ def _are_exported(objects: list[Element]) -> bool:
 
 
 def _advice(path: Path, document: bytes) -> str:
-    """Return the command that extracts the largest collection of objects in ``document``."""
+    """Return advice with a jq command that extracts the likely rows from ``document``, which are
+    its largest collection of objects. Returns "" if it has no such collection."""
     try:
         _, rows = max(_collections(members_of(document), ".", _ADVICE_DEPTH_MAX), default=(0, ""))
     except InvalidRequest:
@@ -312,7 +334,11 @@ def _advice(path: Path, document: bytes) -> str:
 
 
 def _collections(members: Mapping[str, Raw], at: str, depth: int) -> Iterator[tuple[Any, str]]:
-    """Yield a rank and a jq filter for each list of objects, and each object of objects."""
+    """Yield the collections that could hold the rows: lists of objects, and objects whose values
+    are all objects.
+
+    Each result is a rank (higher is more likely) and the jq filter that extracts the rows.
+    """
     starts = {name: bytes(memoryview(each)[:EXCERPT_BYTES]) for name, each in members.items()}
     if len(members) > 1 and all(each.startswith(b"{") for each in starts.values()):
         entries = "to_entries[]" if at == "." else f"{at} | to_entries[]"
@@ -322,7 +348,7 @@ def _collections(members: Mapping[str, Raw], at: str, depth: int) -> Iterator[tu
     for name, start in islice(starts.items(), _ADVICE_MEMBERS_MAX):
         inner = f"{at}[{json.dumps(name)}]"
         if start.startswith(b"[") and start[1:].lstrip().startswith(b"{"):
-            # A list inside another member more often describes the rows, as a schema does.
+            # Rank nested lists lower, because they more often hold metadata such as a schema.
             yield (2 if at == "." else 1, len(members[name])), f"{inner}[]"
         elif start.startswith(b"{") and depth > 1:
             yield from _collections(members_of(members[name]), inner, depth - 1)

@@ -1,17 +1,22 @@
-"""Splits a JSON file into elements: its lines, the items of its array, or consecutive objects.
+"""Splits a JSON file into *elements*, which become the rows of an import.
 
-The splitter only matches quotes and brackets; `json_values` validates each element afterwards.
-A misspelled value or a NaN therefore costs one element and needs no recovery.
+An element is a line of a JSON Lines file, an item of a top-level array, or one of several
+consecutive objects. The splitter only matches quotes and brackets, and `json_values` validates each
+element afterwards. A misspelled value or a NaN therefore invalidates only its own element, and
+needs no error recovery.
 
-If quotes or brackets do not match, the splitter looks for the start of the next element. It must
-not mistake an object inside the broken element for one, because that object would be stored:
+If quotes or brackets do not match, the splitter searches for the start of the next element. It must
+not mistake an object nested in the broken element for the next element, because that object would
+be stored as a row. It uses these rules:
 
-1. In JSON lines, the next element starts on the next line.
-2. If all elements start their lines at the same indentation, it is the next such line.
-3. Otherwise it is the next object that neither follows a name nor belongs to an inner list.
+1. In JSON Lines, the next element starts on the next line.
+2. If all elements start a line at the same indentation, the next element starts on the next line
+   with that indentation.
+3. Otherwise, the next element is the next object that is neither the value of a member nor an item
+   of a nested list.
 
-Memory is bounded by `ROW_BYTES_MAX`. Time is linear, because no byte is scanned more than
-`_DEPTH_PAST_NEXT_MAX` times.
+Memory use is bounded by `ROW_BYTES_MAX`. The running time is linear, because no byte is scanned
+more than `_DEPTH_PAST_NEXT_MAX` times.
 """
 
 from __future__ import annotations
@@ -29,32 +34,37 @@ from dynamo_py.errors import InvalidRequest
 
 CHUNK_BYTES = 256 * 1024
 _PEEK_BYTES = 4096
-"""Maximum length of the patterns that are matched between elements."""
+"""Number of bytes to look ahead when matching a pattern between elements."""
 _PAGE_HEAD_BYTES = 16 * 1024
 _INDENT_MAX = 32
 _DEPTH_MAX = 100_000
 _DEPTH_PAST_NEXT_MAX = 32
-"""Maximum depth of an element that contains a line that looks like the start of the next one."""
+"""Maximum nesting depth at which a scan continues past a line that looks like the start of the next
+element. At a greater depth, the current element is considered broken."""
 
 _LINE_STRING = rb'"[^"\\\n]*+(?:\\.[^"\\\n]*+)*+"'
 _TO_BRACKET = re.compile(
     rb'(?:[^"{}\[\]]*+%s(?=[ \t\r\n]*+[,:}\]])){0,1024}[^"{}\[\]]*+' % _LINE_STRING
 )
-"""Stops at a bracket, or at a string that is broken or not completely in the buffer."""
+"""Matches up to the next bracket, or up to a string that is broken or not completely buffered."""
 _IN_STRING = re.compile(rb'[^"\\\n]*+(?:\\.[^"\\\n]*+){0,1024}')
 _SWALLOWED_BRACKET = re.compile(rb"[}\]] ?, ?\Z")
-"""The end of a string that lacks its closing quote, and thus extends to the next name."""
+"""Matches the end of a string that lacks its closing quote, and has therefore swallowed a closing
+bracket and the text up to the next member name."""
 _BLANKS = re.compile(rb"[ \t\r\n]*+")
 _SEPARATORS = re.compile(rb"(?:[ \t\r\n,\x1e]++|\xef\xbb\xbf){0,1024}")
-"""Includes the record separator of RFC 7464, and the byte-order marks of concatenated files."""
+"""Matches the text between elements. Besides whitespace and commas, this includes the record
+separator of RFC 7464 and the byte-order marks of concatenated files."""
 _BEFORE_ELEMENT = rb"(?:\}[ \t]?)?(?:,[ \t]?)?"
 _IN_LINE = re.compile(rb"[^\n]*+")
 _ENDS_LINE = re.compile(rb"[ \t\r,]*+(?:\n|\Z)|[ \t]*+\{")
-"""Concatenated files may lack a line break between their objects."""
+"""Matches the end of a line or the start of another object, because concatenated files may lack a
+line break between their objects."""
 _SCALAR = re.compile(rb"(?:%s|[-+.\w]++)(?=[ \t\r]*+(?:[,\]\n]|\Z))" % _LINE_STRING)
 _OPENS_ROWS = re.compile(rb"\[\s*+(?:[{\[\]]|\Z)")
 _OBJECT = re.compile(rb'[{](?=\s*+"[^"\n]{0,256}+"\s*+:)')
-"""Cannot match inside a string, so it finds objects even after a missing quote."""
+"""Matches the start of an object. It cannot match inside a string, so it finds objects even after a
+missing quote."""
 _ENDS_ROWS = re.compile(rb"\]\s*+(?:[{\[]|\Z)")
 _PAGE_NAMES = "Count ScannedCount ConsumedCapacity LastEvaluatedKey NextToken ResponseMetadata"
 _ENDS_ITEMS = re.compile(
@@ -63,7 +73,7 @@ _ENDS_ITEMS = re.compile(
 _OPENS_ITEMS = re.compile(rb'"Items"\s*+:\s*+\[')
 _CLOSERS = {ord("{"): ord("}"), ord("["): ord("]")}
 _BEFORE_VALUE = {ord("}"): b":", ord("]"): b"[,"}
-"""The bytes that may precede a value, by the closing bracket of its container."""
+"""The bytes that may precede a value, keyed by the closing bracket of the enclosing container."""
 _QUOTE, _END = ord('"'), -1
 _validate = msgspec.json.Decoder(msgspec.Raw).decode
 
@@ -76,17 +86,22 @@ MORE_PAGES = (
 
 
 class Shape(msgspec.Struct, frozen=True):
-    """How the elements of a file are arranged."""
+    """The arrangement of the elements (rows) in a JSON file."""
 
     has_lines: bool = False
-    """Whether each line has one element."""
+    """Whether the file is JSON Lines, with one element per line."""
     indent: int | None = None
-    """The indentation of the lines that start an element, if no inner object has it too."""
+    """The indentation of the lines that start an element. None if there is no consistent
+    indentation, or if nested objects have it too."""
     has_pages: bool = False
     """Whether the elements are the ``Items`` of one or more responses from DynamoDB."""
 
     def next_start(self) -> re.Pattern[bytes] | None:
-        """Return a pattern that ends at the next element or at the end of the array, if any."""
+        """Return a pattern whose match ends at the start of the next element or at the end of the
+        array.
+
+        Returns None if this shape has no line structure that identifies those positions.
+        """
         if self.has_lines:
             return re.compile(rb"(?=\n)")
         if self.indent is None:
@@ -97,26 +112,28 @@ class Shape(msgspec.Struct, frozen=True):
 
 
 def indent_of(line: bytes) -> int | None:
-    """Return the indentation of a line if an element can start it."""
+    """Return the indentation of a line that starts with an object, or None for any other line."""
     found = re.match(rb"([ \t]{0,%d})%s\{" % (_INDENT_MAX, _BEFORE_ELEMENT), line)
     return len(found[1]) if found else None
 
 
 class Element(NamedTuple):
-    """The text of one row."""
+    """The unparsed text of one row of a JSON file, with its position."""
 
     end: int | None
-    """The offset after it; None for the report that the source is incomplete."""
+    """The offset just after the element. None if this element only reports that the file is
+    incomplete."""
     line: int
     text: bytes
     fault: str = ""
-    """Why the text cannot be a row. It may then be an excerpt."""
+    """The reason why the text is not a valid row, or "". If it is set, ``text`` may be an
+    excerpt."""
 
 
 def page_head(text: bytes) -> tuple[int, set[str]] | None:
-    """If ``text`` starts a response from DynamoDB, return where its items start.
+    """Parse the start of a DynamoDB response, or return None if ``text`` does not start with one.
 
-    The second result has the names of the members that precede the items and are not null.
+    Returns the offset at which the items start, and the names of the non-null members before them.
     """
     if opening := _OPENS_ITEMS.search(text, 0, _PAGE_HEAD_BYTES):
         names = _names_in(text[: opening.start()] + b'"":null}')
@@ -133,9 +150,9 @@ def _names_in(document: bytes) -> set[str] | None:
 
 
 class _Window:
-    """The buffered part of a stream. All positions are offsets in the stream.
+    """A sliding buffer over a stream. All positions are offsets in the stream, not in the buffer.
 
-    The window keeps the bytes from its mark onwards, until they exceed `ROW_BYTES_MAX`.
+    The buffer keeps all bytes from the last `mark` onwards, unless they exceed `ROW_BYTES_MAX`.
     """
 
     def __init__(self, stream: BinaryIO) -> None:
@@ -148,14 +165,14 @@ class _Window:
         self._is_at_end = False
         self._limit: int | None = None
         self._last_dropped = ord(" ")
-        """The last byte before ``data`` that is not blank."""
+        """The last non-whitespace byte that has been dropped from the front of ``data``."""
 
     @property
     def end(self) -> int:
         return self.base + len(self.data)
 
     def mark(self, at: int) -> int:
-        """Release the bytes before ``at``, and return its line number."""
+        """Allow the bytes before ``at`` to be dropped, and return the line number at ``at``."""
         if at > self._counted:
             self._line += self.data.count(b"\n", self._counted - self.base, at - self.base)
             self._counted = at
@@ -163,7 +180,8 @@ class _Window:
         return self._line
 
     def fill(self, at: int) -> bool:
-        """Read more for a scan that has reached ``at``; return False at the end of the stream."""
+        """Read another chunk for a scan that has reached ``at``. Return False at the end of the
+        stream."""
         if self._is_at_end or (self._limit is not None and self.end >= self._limit):
             return False
         keep = self._mark if at - self._mark <= ROW_BYTES_MAX + _PAGE_HEAD_BYTES else at
@@ -175,7 +193,8 @@ class _Window:
 
     @contextmanager
     def limited(self, end: int) -> Iterator[None]:
-        """Let the stream seem to end near ``end``, so that a look ahead releases nothing."""
+        """Pretend that the stream ends near ``end``, so that looking ahead cannot drop bytes that
+        are still needed."""
         self._limit = end
         try:
             yield
@@ -198,7 +217,7 @@ class _Window:
         return self.data[at - self.base]
 
     def byte_before(self, at: int) -> int:
-        """Return the last byte before ``at`` that is not blank."""
+        """Return the last non-whitespace byte before ``at``."""
         index = at - self.base
         if index and self.data[index - 1] not in b" \t\r\n":
             return self.data[index - 1]
@@ -210,7 +229,8 @@ class _Window:
         return self._last_dropped
 
     def match(self, pattern: re.Pattern[bytes], at: int) -> int | None:
-        """Return the end of a short match at ``at``."""
+        """Match ``pattern`` against up to `_PEEK_BYTES` at ``at``. Return the end of the match, or
+        None."""
         self._reach(at, _PEEK_BYTES)
         index = at - self.base
         found = pattern.match(self.data, index, index + _PEEK_BYTES)
@@ -221,7 +241,10 @@ class _Window:
             pass
 
     def skip(self, pattern: re.Pattern[bytes], at: int) -> int:
-        """Return the end of any number of matches of a pattern that also matches nothing."""
+        """Skip repeated matches of ``pattern`` from ``at``, and return the offset after them.
+
+        The pattern must also match the empty string.
+        """
         while True:
             self._reach(at, 4)
             found = pattern.match(self.data, at - self.base)
@@ -231,7 +254,10 @@ class _Window:
                 return at
 
     def search(self, pattern: re.Pattern[bytes], at: int) -> int | None:
-        """Return the end of the next short match, and release the bytes before it."""
+        """Return the end of the next match of ``pattern``, or None. The match must be short.
+
+        The bytes that were searched may be dropped from the buffer.
+        """
         while True:
             self._reach(at, 2 * _PEEK_BYTES)
             if found := pattern.search(self.data, at - self.base):
@@ -242,12 +268,13 @@ class _Window:
             self.mark(at)
 
     def text(self, start: int, end: int) -> bytes:
-        """Return the bytes from ``start``, which has not been released, up to ``end``."""
+        """Return the bytes from ``start`` to ``end``. ``start`` must still be in the buffer."""
         self._reach(start, end - start)
         return bytes(memoryview(self.data)[start - self.base : end - self.base])
 
     def take(self, start: int, end: int) -> bytes:
-        """Like `text`, but release the bytes, so that a large row is in memory only once."""
+        """Like `text`, but drop a large range from the buffer, so that the row is in memory only
+        once."""
         text = self.text(start, end)
         if end - start > CHUNK_BYTES:
             self.mark(end)
@@ -256,7 +283,7 @@ class _Window:
 
 
 class Splitter:
-    """Yields the elements of a stream, which must be at its start."""
+    """Splits a JSON stream into elements (rows). The stream must be positioned at its start."""
 
     def __init__(self, stream: BinaryIO, shape: Shape) -> None:
         self._window = _Window(stream)
@@ -264,7 +291,8 @@ class Splitter:
         self._next_start = shape.next_start()
 
     def lines(self, start: int) -> Iterator[Element]:
-        """Yield the elements of JSON lines from the offset ``start``, an earlier element's end."""
+        """Yield the elements of a JSON Lines file from the offset ``start``, which must be 0 or the
+        end of an earlier element."""
         window = self._window
         while window.end < start:
             window.mark(window.end)
@@ -289,7 +317,10 @@ class Splitter:
             at = end
 
     def _whole_line(self, at: int) -> bytes | None:
-        """Return the rest of the line if it is a valid object: that is quicker than a scan."""
+        """Return the rest of the line if it is short and a valid object, and None otherwise.
+
+        This fast path avoids scanning the line bracket by bracket.
+        """
         data, index = self._window.data, at - self._window.base
         end = data.find(b"\n", index, index + _PEEK_BYTES)
         if end < 0 or data[index] != ord("{"):
@@ -302,7 +333,8 @@ class Splitter:
         return text
 
     def elements(self) -> Iterator[Element]:
-        """Yield the elements of arrays, of pages, or of consecutive objects."""
+        """Yield the elements of a file that consists of arrays, DynamoDB response pages, or
+        consecutive objects."""
         window, has_pages = self._window, self._shape.has_pages
         at, open_lists, is_first, is_recovering = 0, 0, True, False
         page_names: set[str] = set()
@@ -333,7 +365,7 @@ class Splitter:
                 if is_closed:
                     open_lists = 0
                 yield element
-                del element  # It may be large.
+                del element  # Free a large row before reading the next.
             is_first = False
         if open_lists:
             yield Element(None, line, b"", CUT_OFF)
@@ -344,7 +376,10 @@ class Splitter:
         return page_head(self._window.text(at, at + _PAGE_HEAD_BYTES))
 
     def _page_tail(self, at: int, line: int) -> tuple[Element, set[str]]:
-        """Read the members of a page that follow its items; return them and their names."""
+        """Read the members of a DynamoDB response that follow its items.
+
+        Returns their text as an element, whose ``fault`` reports any problem, and their names.
+        """
         window = self._window
         excerpt = window.text(at, at + EXCERPT_BYTES)
         end, fault = self._scan(at, b"}")
@@ -383,9 +418,10 @@ class Splitter:
         return Element(end, line, self._window.take(start, end))
 
     def _scan(self, start: int, closers: bytes = b"") -> tuple[int, str]:
-        """Return the end of the list or object at ``start``, or the offset of a fault and why.
+        """Find the end of the list or object at ``start`` by matching its quotes and brackets.
 
-        ``closers`` are the closing brackets of any lists and objects that are already open.
+        Returns the end offset and "", or the offset of an error and its description. ``closers``
+        holds the closing brackets of any lists and objects that are already open.
         """
         window, stack = self._window, bytearray(closers)
         data, at, searched = window.data, start, start
@@ -396,7 +432,8 @@ class Splitter:
             at = window.base + index
             is_large = at - start > ROW_BYTES_MAX - 2 * CHUNK_BYTES
             if self._next_start and (is_large or len(stack) > _DEPTH_PAST_NEXT_MAX):
-                # Give up while the next element, if it has been passed, is still in the window.
+                # If the scan has run past the start of the next element, give up now, while that
+                # element is still in the buffer.
                 since = max(searched - 2 * _INDENT_MAX, start, window.base) - window.base
                 if self._next_start.search(data, since, index + 1):
                     return at, ROW_TOO_LARGE if is_large else _UNBALANCED
@@ -425,9 +462,10 @@ class Splitter:
                 at += 1
 
     def _string_end(self, at: int) -> tuple[int, bool]:
-        """Return the offset after the string that contains ``at``, or of a fault; and which it is.
+        """Find the end of the string that contains ``at``.
 
-        A quote ends the string only if punctuation follows. That skips unescaped inner quotes.
+        Returns the offset after the string and True, or the offset of an error and False. A quote
+        ends the string only if JSON punctuation follows it, so unescaped inner quotes are skipped.
         """
         window = self._window
         while True:
@@ -441,7 +479,7 @@ class Splitter:
             if quote < 0 or window.data.find(b"\n", quote, follower - window.base) >= 0:
                 return follower, False
             if window.byte_before(at) == ord("{"):
-                # The closing quote is missing, and this one belongs to the next object.
+                # The string's closing quote is missing, and this quote belongs to the next object.
                 return window.base + max(window.data.rfind(b"{", 0, quote), 0), False
             if _SWALLOWED_BRACKET.search(window.data, max(quote - 8, 0), quote):
                 return at, False
@@ -460,7 +498,8 @@ class Splitter:
         return None
 
     def _inner_list_end(self, start: int) -> int:
-        """Return the end of the inner list that has the object at ``start``, or else ``start``."""
+        """If the object at ``start`` is an item of a nested list, return the end of that list.
+        Otherwise, return ``start``."""
         window, at = self._window, start
         ends_rows = _ENDS_ITEMS if self._shape.has_pages else _ENDS_ROWS
         with window.limited(start + ROW_BYTES_MAX // 2):

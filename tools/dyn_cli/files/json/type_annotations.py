@@ -1,7 +1,8 @@
-"""Removes the type annotations with which MongoDB and DynamoDB write their data as JSON.
+"""Removes the type annotations, such as ``{"$oid": ...}`` or ``{"N": ...}``, from the JSON that
+MongoDB and DynamoDB export.
 
-No value changes. Numbers keep all their digits, because they are copied as text. An annotation
-stays if plain JSON cannot express its value, as for NaN or a regular expression.
+Values are never changed. Numbers keep all their digits, because they are copied as text. An
+annotation is kept if plain JSON cannot express its value, such as NaN or a regular expression.
 """
 
 from __future__ import annotations
@@ -25,7 +26,8 @@ _encode = msgspec.json.Encoder().encode
 
 
 def _number(text: str) -> Raw:
-    """Return a decimal number in JSON's syntax, which allows none of ``+1``, ``.5`` and ``07``."""
+    """Rewrite a decimal number in JSON syntax, which does not allow forms like ``+1``, ``.5`` or
+    ``07``."""
     if not (parts := _NUMBER.fullmatch(text)):
         raise ValueError(text)
     sign, whole, fraction, exponent = parts.groups("")
@@ -39,16 +41,18 @@ _ANNOTATION = re.compile(
     rb'(?:"[^"\\]*+(?:\\.[^"\\]*+)*+"|[^{}"]++|\{[^{}]*+\}){1,12}\}',
     re.S,
 )
-"""Cannot match inside a string, because the first quote would end that string."""
+"""Matches a MongoDB type annotation. It cannot match inside a string, because its first quote would
+end that string."""
 _ANNOTATION_BYTES_MAX = VALUE_BYTES_MAX
-"""A larger value cannot be stored in any form, so it is not decoded."""
+"""Maximum size of an annotation that is decoded. A larger value is too large to store anyway."""
 _OBJECT_ID = re.compile(r"[0-9a-fA-F]{24}")
 _EPOCH = datetime(1970, 1, 1)
 _GENERIC_BINARY, _UUID_BINARY = 0, 4
 
 
 def unwrap_mongodb(document: bytes) -> bytes:
-    """Return a valid document without its annotations. All other bytes stay as they are."""
+    """Remove MongoDB type annotations from a valid JSON document, leaving all other bytes
+    unchanged."""
     plain, start, view = bytearray(), 0, memoryview(document)
     for annotation in _ANNOTATION.finditer(document):
         if annotation.end() - annotation.start() > _ANNOTATION_BYTES_MAX:
@@ -67,7 +71,8 @@ def unwrap_mongodb(document: bytes) -> bytes:
 
 
 def _mongodb_value(annotation: dict[str, Any]) -> Raw | str:
-    """Return the annotated value; raises `ValueError` if the annotation has to stay."""
+    """Return the plain value inside a type annotation. Raises `ValueError` if the annotation must
+    be kept."""
     match annotation:
         case {"$binary": str(data), "$type": str(subtype)} if len(annotation) == 2:
             return _binary(data, subtype)
@@ -89,7 +94,8 @@ def _mongodb_value(annotation: dict[str, Any]) -> Raw | str:
 
 
 def _date(since_1970_ms: int) -> str:
-    """Return the time as mongoexport writes it, so that both of its modes give the same text."""
+    """Format a time as mongoexport does in relaxed mode, so that canonical and relaxed exports
+    produce the same text."""
     time = _EPOCH + timedelta(milliseconds=since_1970_ms)
     return time.isoformat(timespec="milliseconds").rstrip("0").rstrip(".") + "Z"
 
@@ -106,15 +112,17 @@ def _binary(data: str, subtype: str) -> str:
 
 DYNAMODB_TYPES = ("S", "N", "B", "BOOL", "NULL", "M", "L", "SS", "NS", "BS")
 ITEM = "Item"
-"""The only member of each line in an export to S3."""
+"""The member that wraps the item on each line of a DynamoDB export to S3."""
 ITEM_BYTES_MAX = 8 * 1024 * 1024
-"""An item has at most 400 KB in DynamoDB, which leaves ample room for annotations."""
+"""Maximum size of an annotated item. DynamoDB limits items to 400 KB, so this is ample even with
+annotations."""
 
 
 def unwrap_dynamodb(document: bytes) -> bytes:
-    """Return a valid document, an item with or without ``{"Item": …}``, as a plain object.
+    """Convert a DynamoDB item to a plain JSON object. The item may be wrapped in ``{"Item": …}``.
 
-    Raises `InvalidRequest` unless every attribute has a type.
+    ``document`` must be valid JSON. Raises `InvalidRequest` unless every attribute has a type
+    annotation.
     """
     if len(document) > ITEM_BYTES_MAX:
         raise InvalidRequest("it is too large for a DynamoDB item (see --unwrap)")
@@ -136,7 +144,8 @@ def _map(attributes: Any) -> dict[str, Any]:
 
 
 def _attribute(annotated: Any) -> Any:
-    """Return the annotated value; raises `ValueError` for any other object."""
+    """Return the plain value of a DynamoDB attribute such as ``{"N": "1"}``. Raises `ValueError`
+    for anything else."""
     if not isinstance(annotated, dict):
         raise ValueError("no type")
     ((name, value),) = annotated.items()

@@ -1,8 +1,10 @@
-"""Converts the columns of a Parquet file to values that JSON can hold.
+"""Converts the columns of a Parquet file to values that JSON can represent.
 
-pyarrow's own conversion is not used for whole rows, because its results depend on whether pandas
-is installed, it drops fields with duplicate names, and one odd cell fails a whole batch.
-This module imports pyarrow, which is optional, so import it only when a Parquet file is read.
+pyarrow's own conversion of whole rows is not used, because its results depend on whether pandas is
+installed, it drops fields with duplicate names, and one unusual cell fails a whole batch.
+
+This module imports pyarrow, which is an optional dependency, so import it only when reading a
+Parquet file.
 """
 
 from __future__ import annotations
@@ -23,28 +25,31 @@ try:
     import pyarrow
     from pyarrow import types
 except ModuleNotFoundError as error:
-    raise ImportError('Parquet needs pyarrow: pip install "dynamo-py[parquet]"') from error
+    raise ImportError("Parquet needs pyarrow: pip install pyarrow") from error
 
 _UNIT_NS = {"s": 10**9, "ms": 10**6, "us": 10**3, "ns": 1}
 _WRAP = 2**64
 _OBJECT_BYTES = 60
-"""Approximate memory of one Python object and its reference."""
+"""The approximate memory taken by one Python object and a reference to it."""
 COPIES = 3
-"""Number of copies that converting makes of a cell: as bytes, as text and as JSON."""
+"""Number of copies of a cell that exist during conversion: as bytes, as text and as JSON."""
 _INT96_FIXED_VERSION = 23
-"""Arrow's writer gave INT96 times before 1970 a negative time of day until this version."""
+"""The first major version of Arrow that writes INT96 timestamps before 1970 correctly. Earlier
+versions wrote them with a negative time of day."""
 _PLAIN_EXTENSIONS = ("arrow.json", "arrow.uuid")
-"""Extension types whose stored cells need no interpretation."""
+"""Arrow extension types whose stored values can be used without further conversion."""
 
 
 class Flaw:
-    """Takes the place of a cell, or of a part of it, that JSON cannot hold as it is.
+    """A placeholder for a cell, or part of a cell, that JSON cannot represent.
 
-    It is a plain class so that encoding it fails, which finds flaws without a search of each row.
+    It is deliberately not JSON-serializable. Encoding a row that contains a flaw therefore fails,
+    so rows without flaws never have to be searched for them.
     """
 
     def __init__(self, reason: str, substitute: str | bytes | None) -> None:
-        """``substitute`` is the value to store instead; None rejects the row."""
+        """``substitute`` is the value to store in place of the cell. If it is None, the row is
+        rejected."""
         self.reason = reason
         self.substitute = substitute
 
@@ -53,18 +58,24 @@ class Column(NamedTuple):
     """A top-level column of a file."""
 
     name: str
-    """Unique in the file."""
+    """The column's name, made unique within the file."""
     leaves: list[int]
-    """The indexes of the physical columns that hold it."""
+    """The indexes of the physical (leaf) columns in which this column's data is stored."""
     convert: Callable[[Any, Any], list[Any]]
-    """Converts an array. The second argument is the same array with INT96 in milliseconds."""
+    """Converts an Arrow array of this column to a list of cells. The second argument is the same
+    array, read with INT96 timestamps in milliseconds instead of nanoseconds."""
 
 
 class Schema:
-    """The columns of a file, and the facts about them that a user should be told."""
+    """The columns of a Parquet file, with their converters and any peculiarities to report to the
+    user."""
 
     def __init__(self, file: Any, *, is_text: bool) -> None:
-        """With ``is_text``, binary cells are UTF-8, and NaN may be stored as text."""
+        """Inspect the schema of an open pyarrow ``file``.
+
+        If ``is_text`` is true, binary cells are read as UTF-8, and NaN is stored as text without
+        being reported as a loss.
+        """
         self._is_text = is_text
         self._leaves = [file.schema.column(index) for index in range(len(file.schema))]
         self._leaf_count = 0
@@ -79,7 +90,8 @@ class Schema:
         self.timestamps: list[str] = []
         """The paths of the columns and fields whose cells are timestamps."""
         self.unknown_types: list[str] = []
-        """The paths and names of the extension types whose cells are read as they are stored."""
+        """The path and type name of each column with an unknown extension type. Its cells are
+        imported as their underlying storage values."""
         self.columns = self._fields(list(file.schema_arrow), "")
         self.names = [column.name for column in self.columns]
         """The column names, including the name of a pandas index."""
@@ -89,7 +101,8 @@ class Schema:
         except ValueError:
             self.index, self.has_unreadable_index = None, True
         self.index_name = self._add_index(file.metadata)
-        """None if there is no index, or if it cannot be a column."""
+        """The name of the column that is added for a pandas range index. None if the file has no
+        such index, or if the index is unnamed or does not match the number of rows."""
 
     def _add_index(self, metadata: Any) -> str | None:
         if self.index is None or self.index.name is None:
@@ -114,7 +127,8 @@ class Schema:
         return columns
 
     def _field(self, field: Any, path: str) -> Callable[[Any, Any], list[Any]]:
-        """Return the converter of a field, which may have an extension type."""
+        """Return the function that converts a field's arrays, taking any extension type into
+        account."""
         convert = self._converter(field.type, path)
         name, metadata = _extension_of(field)
         if not name or name in _PLAIN_EXTENSIONS:
@@ -141,7 +155,7 @@ class Schema:
             fields = self._fields(list(kind), f"{path}.")
             return lambda array, coarse: _structs(fields, array, coarse)
         if types.is_map(kind):
-            # A list of pairs keeps keys that are not text, and repeated keys.
+            # Convert a map to a list of pairs, which preserves non-string and duplicate keys.
             pair = [self._field(each, f"{path}[]") for each in (kind.key_field, kind.item_field)]
             return lambda array, coarse: _lists(lambda *both: _pairs(pair, *both), array, coarse)
         if kind.num_fields:
@@ -162,7 +176,8 @@ class Schema:
     def _scalar(
         self, kind: Any, logical_type: str, path: str
     ) -> tuple[Any, Callable[[Any], Any] | None]:
-        """Return the type to read cells as, and the function that converts each of them."""
+        """Return the Arrow type as which to read the cells, and the function that converts each
+        cell. The function is None if no conversion is needed."""
         if types.is_floating(kind):
             if kind.bit_width == 16:
                 return pyarrow.uint16(), lambda bits: self._number(_half(bits), path)
@@ -214,23 +229,23 @@ class Schema:
         return convert
 
     def _unwrapped_ns(self, wrapped_ns: int | None, coarse_ms: int) -> int | None:
-        """Combine two readings of an INT96 time.
+        """Return the exact nanoseconds of an INT96 timestamp, by combining two readings of it.
 
-        pyarrow's nanoseconds silently wrap around outside the years 1677 to 2262, and its
-        milliseconds lack the last digits. Together they give the exact time.
+        pyarrow's reading in nanoseconds silently wraps around outside the years 1677 to 2262, and
+        its reading in milliseconds lacks the last digits.
         """
         if wrapped_ns is None:
             return None
         wraps = (coarse_ms * _UNIT_NS["ms"] - wrapped_ns + _WRAP // 2) // _WRAP
         if self._has_negative_int96 and wraps == 1 and wrapped_ns < 0:
-            return wrapped_ns  # The milliseconds are the wrong reading here.
+            return wrapped_ns  # Here it is the reading in milliseconds that is wrong.
         return wrapped_ns + wraps * _WRAP
 
 
 def _extension_of(field: Any) -> tuple[str, bytes]:
-    """Return the name and the parameters of a field's extension type. Both are empty without one.
+    """Return the name and parameters of a field's extension type, or empty values if it has none.
 
-    pyarrow leaves them in the field's metadata unless a library has registered the type.
+    Unless a library has registered the type, pyarrow leaves both in the field's metadata.
     """
     kind, metadata = field.type, field.metadata or {}
     if isinstance(kind, pyarrow.ExtensionType):
@@ -250,7 +265,7 @@ def _has_negative_int96(created_by: str) -> bool:
 
 
 def _unique(names: list[str]) -> Iterator[str]:
-    """Yield the names, with ``_2``, ``_3`` and so on after each one that occurred before."""
+    """Yield the names, appending ``_2``, ``_3`` and so on to duplicates."""
     taken, counts = set(names), dict.fromkeys(names, 0)
     for name in names:
         counts[name] += 1
@@ -298,8 +313,10 @@ def _decoded(data: bytes, flaw: Callable[[], Flaw]) -> str | Flaw:
 
 
 def _look_up(convert: Callable[[Any, Any], list[Any]], array: Any) -> list[Any]:
-    """Convert each dictionary entry that is used once, so that repeated cells share memory."""
-    if not len(array.dictionary):  # Below a null struct, the indices are arbitrary and not null.
+    """Convert a dictionary-encoded array. Each entry that is in use is converted only once, so that
+    repeated cells share memory."""
+    # Inside a null struct, the indices are arbitrary rather than null.
+    if not len(array.dictionary):
         return [None] * len(array)
     used = array.indices.unique()
     entries = array.dictionary.take(used)
@@ -327,7 +344,7 @@ def _lists(convert: Callable[[Any, Any], list[Any]], array: Any, coarse: Any) ->
 
 
 def _spans(array: Any) -> list[tuple[int, int]]:
-    """Return where each list starts and stops in ``array.values``."""
+    """Return the start and stop index of each list's items in ``array.values``."""
     if types.is_fixed_size_list(array.type):
         size = array.type.list_size
         return [
@@ -352,7 +369,8 @@ def _with_nulls(array: Any, cells: Iterable[Any]) -> list[Any]:
 
 
 def _expanded_bytes(array: Any) -> int:
-    """Return the size of a dictionary array in which each cell has its own copy, as in JSON."""
+    """Return the size that a dictionary-encoded array would have if every cell were a separate
+    copy, as it is in JSON."""
     entries = array.dictionary
     if not len(entries):
         return 0

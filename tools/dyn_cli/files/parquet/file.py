@@ -27,25 +27,26 @@ if TYPE_CHECKING:
     from dyn_cli.files.parquet.cells import Column, Schema
 
 _BATCH_BYTES = 4 * 1024 * 1024
-"""Target size of a batch. A larger batch is converted row by row."""
+"""Target size of a batch of rows. A batch that turns out larger is converted one row at a time."""
 _PLAIN_ROW_BYTES_MAX = (VALUE_BYTES_MAX + 1024 * 1024) * limits_factor()
-"""Maximum size of a row that `export` did not write: one value, and a margin for its key."""
+"""Maximum size of a row in a file that `export` did not write: one value plus a margin for
+its key."""
 _BUFFER_BYTES = 64 * 1024
-"""Read buffer of each column. Without one, pyarrow loads a whole row group."""
+"""Size of the read buffer for each column. Without a buffer, pyarrow loads a whole row group."""
 _GROUP_BYTES = 16 * 1024 * 1024
-"""A row group is written as soon as it has this size."""
+"""Size at which an export ends the current row group and writes it."""
 _TEXT_BYTES_MAX = 64 * 1024
 """Maximum length of a row in the file of rejected rows."""
 _NAMES_MAX = 5
-"""Maximum number of columns that a note names."""
+"""Maximum number of column names in one message to the user."""
 _LISTED_ROWS_MAX = 1024 * 1024
-"""Maximum number of unreadable rows of a group that are rejected one by one."""
+"""Maximum number of unreadable rows in a row group that are reported individually."""
 _TOO_LARGE = f"the row is too large to be converted in memory ({ADVICE})"
 _encode = msgspec.json.Encoder().encode
 
 
 class ParquetLayout(msgspec.Struct):
-    """The options of the command that affect how a Parquet file is read."""
+    """The command-line options that affect how a Parquet file is read."""
 
     key: str | None = None
     value: str | None = None
@@ -58,11 +59,11 @@ def _pyarrow() -> Any:
         import pyarrow
         import pyarrow.parquet
     except ImportError:
-        raise Refused('Parquet needs pyarrow: pip install "dynamo-py[parquet]"') from None
+        raise Refused("Parquet needs pyarrow: pip install pyarrow") from None
     return pyarrow
 
 
-def _damage() -> tuple[type[Exception], ...]:
+def _damage_errors() -> tuple[type[Exception], ...]:
     """Return the exceptions that pyarrow raises for a damaged file."""
     return (
         _pyarrow().ArrowException,
@@ -95,14 +96,14 @@ def _schema(file: Any, layout: ParquetLayout) -> Schema:
 
 
 def columns_of(path: Path, layout: ParquetLayout) -> tuple[list[str], list[str]]:
-    """Return the column names, and notes about how they are read.
+    """Return the column names, and messages for the user about how the columns are interpreted.
 
     Raises `Refused` if the file's footer cannot be read.
     """
     try:
         with _open(path) as file:
             schema = _schema(file, layout)
-    except _damage() as error:
+    except _damage_errors() as error:
         raise Refused(f"{path} is no whole Parquet file: {str(error).strip()}") from None
     names, notes = schema.names, []
     if schema.renamed:
@@ -131,7 +132,7 @@ def _listed(names: list[str]) -> str:
 
 
 def buckets_of(path: Path) -> set[str]:
-    """Return the buckets of an exported table, skipping damaged rows."""
+    """Return the bucket names that occur in a file that `export` wrote, skipping damaged rows."""
     buckets = set()
     with ExitStack() as files:
         reader = _Reader(files, path, ParquetLayout(), {"bucket"})
@@ -144,7 +145,7 @@ def buckets_of(path: Path) -> set[str]:
 def read_rows(
     path: Path, layout: ParquetLayout, begin: int, *, is_exported: bool
 ) -> Iterator[SourceRow]:
-    """Yield the rows after the first ``begin``."""
+    """Yield the rows of a Parquet file, skipping the first ``begin`` rows."""
     key, wanted = layout.key or "key", None
     if not is_exported and layout.value not in (None, WHOLE_ROW):
         wanted = {key, *key.split(","), str(layout.value)}
@@ -158,20 +159,22 @@ def read_rows(
                 yield _exported_row(number, cells)
             else:
                 yield _row(number, cells, timestamp_key)
-            del cells  # It may be large.
+            del cells  # Free a large row before reading the next.
 
 
 class _Reader:
-    """Reads the cells of an open file, in batches of bounded size."""
+    """Reads the rows of a Parquet file in batches of bounded size."""
 
     def __init__(
         self, files: ExitStack, path: Path, layout: ParquetLayout, wanted: set[str] | None
     ) -> None:
-        """``wanted`` has the names or dotted paths of the columns to read; None reads all."""
+        """Open the file. ``wanted`` holds the names or dotted paths of the columns to read, or is
+        None to read all columns."""
         self._path, self._layout = path, layout
         self._file = files.enter_context(_open(path))
         self.schema = _schema(self._file, layout)
-        # An exported row has all siblings of a key. Any other row becomes one value.
+        # An exported row holds all siblings of a key, so it may be larger than any other row, which
+        # becomes a single value.
         is_export = are_exported(self.schema.names)
         self._row_bytes_max = ROW_BYTES_MAX if is_export else _PLAIN_ROW_BYTES_MAX
         self._columns: dict[int, Column] = {
@@ -182,20 +185,22 @@ class _Reader:
         # Columns are selected by index, because names may be duplicates or contain dots.
         self._leaves = [leaf for column in self._columns.values() for leaf in column.leaves]
         self._last_schema: tuple[list[int], Schema] = [], self.schema
-        """The leaves that were last read as dictionaries, and the schema that this gave."""
+        """A cache of the physical columns that were last read as dictionaries, and the resulting
+        schema."""
 
     def cells(self, begin: int) -> Iterator[tuple[int, dict[str, Any] | str]]:
-        """Yield the number of each row after ``begin``, with its cells or a reason to reject it."""
+        """Skip ``begin`` rows, and then yield each row's number together with either its cells or
+        the reason for rejecting it."""
         metadata, number, in_groups, damage = self._file.metadata, 0, 0, ""
         for index in range(metadata.num_row_groups):
             claimed = metadata.row_group(index).num_rows
             row_count, in_groups = max(0, claimed), in_groups + claimed
-            if metadata.num_rows > 0:  # Some writers leave it at 0.
+            if metadata.num_rows > 0:  # Some writers leave the file's total at 0.
                 row_count = min(row_count, metadata.num_rows)
             leaves: list[Leaf] = []
             try:
                 leaves = leaves_of(self._file, index)
-            except _damage() as error:
+            except _damage_errors() as error:
                 damage = f"row group {index + 1} cannot be read: {_detail(error)}"
             if (value_count := contradiction(claimed, leaves)) is not None:
                 row_count = min(row_count, max(leaf.value_count for leaf in leaves))
@@ -217,7 +222,8 @@ class _Reader:
     def _indexed(
         self, position: int, cells: dict[str, Any] | str
     ) -> tuple[int, dict[str, Any] | str]:
-        """Return the number of a row, and its cells together with its pandas index."""
+        """Return a row's number (counting from 1) and its cells, with the pandas index added as a
+        cell."""
         index, name = self.schema.index, self.schema.index_name
         if index is not None and name is not None and isinstance(cells, dict):
             cells = {name: index.at(position), **cells}
@@ -226,11 +232,13 @@ class _Reader:
     def _group_or_reasons(
         self, index: int, leaves: list[Leaf], row_count: int, skipped: int
     ) -> Iterator[dict[str, Any] | str]:
-        """Yield one item for each row of a group after the first ``skipped``.
+        """Yield the cells of each row in a row group, or the reason why the row cannot be read.
 
-        More than `_LISTED_ROWS_MAX` unreadable rows share an item, because the count may be false.
+        The first ``skipped`` rows are left out. If more than `_LISTED_ROWS_MAX` rows are
+        unreadable, they are reported as one item, because the group's row count may itself be
+        corrupt.
         """
-        left, reason = row_count - skipped, f"row group {index + 1} is damaged: it ends early"
+        remaining, reason = row_count - skipped, f"row group {index + 1} is damaged: it ends early"
         if not leaves:
             reason = f"row group {index + 1} is damaged: its columns cannot be found"
         elif row_count == 1 and self._is_huge(leaves):
@@ -238,24 +246,26 @@ class _Reader:
         else:
             try:
                 with ExitStack() as files:
-                    for cells in islice(self._group(files, index, leaves, skipped), left):
-                        left -= 1
+                    for cells in islice(self._group(files, index, leaves, skipped), remaining):
+                        remaining -= 1
                         yield cells
-            except _damage() as error:
+            except _damage_errors() as error:
                 reason = f"the rest of row group {index + 1} cannot be read: {_detail(error)}"
-        if left > _LISTED_ROWS_MAX:
-            left, reason = 1, f"{reason} (this stands for {left} rows)"
-        for _ in range(left):
+        if remaining > _LISTED_ROWS_MAX:
+            remaining, reason = 1, f"{reason} (this stands for {remaining} rows)"
+        for _ in range(remaining):
             yield reason
 
     def _is_huge(self, leaves: list[Leaf]) -> bool:
-        """Return whether the wanted columns of a group are far larger than any row may be."""
+        """Return whether the selected columns of a row group are far larger than the limit for one
+        row."""
         return sum(leaves[at].size_bytes for at in self._leaves) > 2 * self._row_bytes_max
 
     def _group(
         self, files: ExitStack, index: int, leaves: list[Leaf], skipped: int
     ) -> Iterator[dict[str, Any] | str]:
-        """Yield the rows of a group, joined from its parts."""
+        """Yield the rows of a row group. Its columns may be read in two sets with different batch
+        sizes, which are joined here."""
         dictionaries = dictionary_leaves(leaves, self._leaves)
 
         def opened(unit: str) -> Any:
@@ -265,7 +275,8 @@ class _Reader:
             self._last_schema = dictionaries, _schema(opened("ns"), self._layout)
         schema, parts = self._last_schema[1], []
         for part in parts_of(self._columns, leaves, schema.dictionary_leaves):
-            # Each part needs its own files, because the batch size is a setting of the file.
+            # Each set of columns opens the file separately, because pyarrow's batch size is a
+            # setting of the open file.
             readers = [opened(unit).reader for unit in ("ns", "ms")[: 1 + schema.has_int96]]
             columns = [schema.columns[at] for at in part.columns]
             parts.append(self._part(readers, index, columns, part.batch_rows_max, skipped))
@@ -310,7 +321,7 @@ class _Reader:
 
 
 def _converted(columns: list[Column], batch: Any, coarse: Any) -> list[dict[str, Any]]:
-    if not columns:  # Only the pandas index is wanted.
+    if not columns:  # Only the pandas index was selected.
         return [{} for _ in range(len(batch))]
     names = [column.name for column in columns]
     arrays = zip(columns, batch.columns, coarse.columns, strict=True)
@@ -336,7 +347,11 @@ def _exported_row(number: int, cells: dict[str, Any]) -> SourceRow:
 
 
 def _row(number: int, cells: dict[str, Any], timestamp_key: str) -> SourceRow:
-    """``timestamp_key`` is the name of the key column if it has timestamps."""
+    """Convert the cells of a Parquet row to a row for the import.
+
+    ``timestamp_key`` is the name of the key column if that column holds timestamps, and otherwise
+    empty.
+    """
     flaws: list[Any] = []
     try:
         document = _encode(cells)
@@ -348,14 +363,16 @@ def _row(number: int, cells: dict[str, Any], timestamp_key: str) -> SourceRow:
         if flaw.substitute is None:
             return SourceRow(number, number, text, flaw.reason)
     if timestamp_key and (moment := cells.get(timestamp_key)):
-        # Keys keep the form that earlier releases gave them, so that a new import replaces them.
+        # Format a timestamp key as earlier releases did, so that importing the file again replaces
+        # the same keys.
         cells[timestamp_key] = moment.replace("T", " ").replace("Z", "+00:00")
     loss = "; ".join(dict.fromkeys(flaw.reason for flaw in flaws))
     return SourceRow(number, number, text, Fields(cells, document), loss)
 
 
 def _without_flaws(cell: Any, flaws: list[Any]) -> Any:
-    """Return ``cell`` with each `Flaw` replaced by its substitute and appended to ``flaws``."""
+    """Return ``cell`` with each `Flaw` replaced by its substitute, and append the flaws to
+    ``flaws``."""
     from dyn_cli.files.parquet.cells import Flaw
 
     def replaced(part: Any) -> Any:
@@ -370,7 +387,7 @@ def _without_flaws(cell: Any, flaws: list[Any]) -> Any:
 
 
 def write_rows(path: Path, rows: Iterable[Saved]) -> None:
-    """Write keys to a new file, in the columns of an exported table."""
+    """Write exported keys to a new Parquet file, with the standard export columns."""
     pyarrow = _pyarrow()
     schema = pyarrow.schema([(name, pyarrow.string()) for name in COLUMNS])
     cells = map(to_cells, rows)

@@ -1,9 +1,11 @@
-"""Derives from a row group's metadata how many rows it has, and how to read it in bounded memory.
+"""Uses a Parquet row group's metadata to check its row count and to plan reading it in bounded
+memory.
 
-Parquet stores a repeated string once, so a tiny file can expand to gigabytes. If pyarrow reads a
-column as a dictionary, repeated cells stay shared and can be measured first. However, it then keeps
-every distinct cell of the group and copies all of them into each batch. Therefore only small
-columns are read that way, and in large batches, apart from the other columns.
+Parquet stores a repeated string only once, so a tiny file can expand to gigabytes. If pyarrow reads
+a column as a dictionary, repeated cells stay shared, and their expanded size can be measured before
+they are converted. However, pyarrow then keeps every distinct cell of the group, and copies all of
+them into each batch. Only small columns are therefore read as dictionaries, in large batches and
+separately from the other columns.
 """
 
 from __future__ import annotations
@@ -15,37 +17,41 @@ if TYPE_CHECKING:
     from dyn_cli.files.parquet.cells import Column
 
 _BATCH_ROWS_MAX = 32
-"""Maximum number of rows in a batch if their size is known only after they are read."""
+"""Maximum number of rows in a batch of columns whose size is unknown until they are read."""
 _DICTIONARY_BATCH_ROWS_MAX = 4096
-"""Maximum number of rows in a batch that has only indexes into dictionaries."""
+"""Maximum number of rows in a batch of columns that are all read as dictionaries."""
 _INDEXES_MAX = 2 * 1024 * 1024
-"""Maximum number of indexes in such a batch."""
+"""Maximum total number of dictionary indexes in a batch of dictionary columns."""
 _DICTIONARIES_BYTES_MAX = 64 * 1024 * 1024
-"""Maximum estimated memory of the columns that are read as dictionaries by choice."""
+"""Maximum estimated memory for all the columns that this module chooses to read as dictionaries."""
 
 
 class Leaf(NamedTuple):
-    """A physical column of one row group."""
+    """The metadata of one physical (leaf) column in one row group."""
 
     size_bytes: int
-    """Its size after decompression, in which a repeated cell counts once."""
+    """The column's size after decompression. A cell that is repeated through a dictionary counts
+    once."""
     value_count: int
-    """The number of its values, including nulls and empty lists."""
+    """The number of values in the column, including nulls and empty lists."""
     is_repeated: bool
-    """Whether it is inside a list or a map."""
+    """Whether the column is nested in a list or a map."""
     can_be_dictionary: bool
 
 
 class ColumnSet(NamedTuple):
-    """Columns that are read together."""
+    """A set of columns that are read together, with the same batch size."""
 
     columns: list[int]
-    """Their positions among the columns of the file."""
+    """The positions of these columns in the file."""
     batch_rows_max: int
 
 
 def leaves_of(file: Any, index: int) -> list[Leaf]:
-    """Return the leaves of a row group; raises as pyarrow does if their metadata is damaged."""
+    """Return the metadata of each physical column in a row group.
+
+    Raises the same exceptions as pyarrow if the metadata is damaged.
+    """
     group, leaves = file.metadata.row_group(index), []
     if group.num_columns != len(file.schema):
         raise ValueError("its columns are not those of the file")
@@ -66,7 +72,8 @@ def leaves_of(file: Any, index: int) -> list[Leaf]:
 
 
 def contradiction(row_count: int, leaves: list[Leaf]) -> int | None:
-    """Return the number of values in a leaf that cannot belong to ``row_count`` rows, if any."""
+    """Return the value count of the first physical column that is inconsistent with ``row_count``,
+    or None if all are consistent."""
     for leaf in leaves:
         if leaf.value_count < row_count or (leaf.value_count > row_count and not leaf.is_repeated):
             return leaf.value_count
@@ -74,11 +81,13 @@ def contradiction(row_count: int, leaves: list[Leaf]) -> int | None:
 
 
 def dictionary_leaves(leaves: list[Leaf], wanted: list[int]) -> list[int]:
-    """Return those of the ``wanted`` leaves that are small enough to be read as dictionaries."""
+    """Return the indexes in ``wanted`` of the physical columns that are small enough to read as
+    dictionaries."""
     chosen, left_bytes = [], _DICTIONARIES_BYTES_MAX
     for at in sorted(wanted, key=lambda at: leaves[at].size_bytes):
         leaf = leaves[at]
-        # The page, the dictionary and its copy, and a hash table of the distinct cells.
+        # Count three copies (the page, the dictionary and its copy) and a hash table of distinct
+        # cells.
         cost_bytes = 3 * leaf.size_bytes + 64 * min(leaf.value_count, leaf.size_bytes // 8)
         if leaf.can_be_dictionary and cost_bytes <= left_bytes:
             chosen.append(at)
@@ -89,17 +98,18 @@ def dictionary_leaves(leaves: list[Leaf], wanted: list[int]) -> list[int]:
 def parts_of(
     columns: dict[int, Column], leaves: list[Leaf], dictionaries: Collection[int]
 ) -> list[ColumnSet]:
-    """Separate the columns, given by position, that are safe to read in large batches."""
+    """Split the columns into at most two sets: the dictionary columns that are safe to read in
+    large batches, and all others. ``columns`` is keyed by position in the file."""
     safe, others = ColumnSet([], _DICTIONARY_BATCH_ROWS_MAX), ColumnSet([], _BATCH_ROWS_MAX)
-    left = _INDEXES_MAX
+    indexes_left = _INDEXES_MAX
     for position, column in columns.items():
         count = sum(
             leaves[at].value_count if leaves[at].is_repeated else safe.batch_rows_max
             for at in column.leaves
         )
-        if count <= left and all(at in dictionaries for at in column.leaves):
+        if count <= indexes_left and all(at in dictionaries for at in column.leaves):
             safe.columns.append(position)
-            left -= count
+            indexes_left -= count
         else:
             others.columns.append(position)
     return [part for part in (safe, others) if part.columns] or [others]

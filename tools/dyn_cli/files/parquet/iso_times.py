@@ -1,6 +1,6 @@
-"""Formats dates, times and durations as ISO 8601, with nanoseconds and for any year.
+"""Formats dates, times and durations as ISO 8601, with nanosecond precision and for any year.
 
-Python's `datetime` stops at microseconds and at the year 9999, while data files do not.
+Python's `datetime` is limited to microseconds and to years up to 9999, but Parquet files are not.
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ _OFFSET = re.compile(r"([+-])(\d\d):?(\d\d)")
 
 
 def zone_named(name: str) -> tzinfo:
-    """Return the zone for ``+01:00`` or ``Europe/Berlin``, and UTC if the name is unknown."""
+    """Return the time zone for a name such as ``+01:00`` or ``Europe/Berlin``, or UTC if the name
+    is unknown."""
     with suppress(ValueError, KeyError, OSError):
         if (match := _OFFSET.fullmatch(name)) is None:
             return ZoneInfo(name)
@@ -34,14 +35,14 @@ def year_text(year: int) -> str:
 
 
 def date_text(days: int) -> str:
-    """Format a number of days since 1970."""
+    """Format the date that is ``days`` days after 1 January 1970."""
     cycles, day_in_cycle = divmod(days + _EPOCH_DAY - 1, _CYCLE_DAYS)
     day = date.fromordinal(day_in_cycle + 1)
     return f"{year_text(day.year + cycles * _CYCLE_YEARS)}-{day.month:02}-{day.day:02}"
 
 
 def time_text(time_ns: int) -> str:
-    """Format a time since midnight, with 0, 6 or 9 decimal places."""
+    """Format nanoseconds since midnight as a time of day, with 0, 6 or 9 decimal places."""
     seconds, fraction_ns = divmod(time_ns, SECOND_NS)
     text = f"{seconds // 3600:02}:{seconds // 60 % 60:02}:{seconds % 60:02}"
     if fraction_ns % 1000:
@@ -50,7 +51,8 @@ def time_text(time_ns: int) -> str:
 
 
 def timestamp_text(time_ns: int, zone: tzinfo | None) -> str:
-    """Format a time since 1970. With a zone, the text ends in an offset or in ``Z``."""
+    """Format nanoseconds since 1970 as a date and time. If there is a ``zone``, the result ends in
+    its UTC offset or in ``Z``."""
     suffix = ""
     if zone is not None:
         offset_minutes = _offset_minutes(time_ns, zone)

@@ -1,6 +1,6 @@
-"""Interprets the parts of a pandas data frame that a Parquet file has only in its metadata.
+"""Interprets the parts of a pandas data frame that Parquet stores only as metadata.
 
-These are an index of evenly spaced integers, and the frequency of a column of periods.
+These are a range index (evenly spaced integers) and the frequency of a column of periods.
 """
 
 from __future__ import annotations
@@ -15,9 +15,10 @@ import msgspec
 from dyn_cli.files.parquet.iso_times import SECOND_NS, date_text, timestamp_text, year_text
 
 _FREQUENCY = re.compile(r"\d*([A-Za-z]+)(?:-([A-Z]{3}))?")
-"""A multiple, a unit and an anchor, as in ``2W-SUN``. A period's number counts single units."""
+"""Matches a pandas frequency: a multiple, a unit and an anchor, as in ``2W-SUN``. The multiple is
+ignored, because a stored period counts single units."""
 _OLD_UNITS = {"A": "Y", "H": "h", "T": "min", "S": "s", "L": "ms", "U": "us", "N": "ns"}
-"""The names of units before pandas 2.2."""
+"""Maps the unit names used before pandas 2.2 to the current names."""
 _UNIT_NS = {
     "h": 3600 * SECOND_NS,
     "min": 60 * SECOND_NS,
@@ -32,7 +33,7 @@ _FIRST_MONDAY = -3
 
 
 class RangeIndex(msgspec.Struct):
-    """An index that pandas does not write as a column."""
+    """A pandas range index, which pandas stores as metadata instead of as a column."""
 
     start: int
     stop: int
@@ -40,17 +41,21 @@ class RangeIndex(msgspec.Struct):
     name: Any = None
 
     def fits(self, row_count: int) -> bool:
-        """Whether it has one number per row. Programs that filter or append rows copy it as is."""
+        """Return whether the index has exactly one number for each row.
+
+        It may not, because programs that filter or append rows copy the metadata unchanged.
+        """
         return bool(self.step) and max(0, -((self.start - self.stop) // self.step)) == row_count
 
     def at(self, position: int) -> int:
-        """Return the number of a row; the first row has the position 0."""
+        """Return the index value of the row at ``position``, counting from 0."""
         return self.start + self.step * position
 
 
 class _Frame(msgspec.Struct):
     index_columns: list[RangeIndex | str] = []
-    """A string names an ordinary column."""
+    """The frame's indexes. A string is the name of an index that is stored as an ordinary
+    column."""
 
 
 class _Period(msgspec.Struct):
@@ -58,9 +63,10 @@ class _Period(msgspec.Struct):
 
 
 def range_index(metadata: bytes) -> RangeIndex | None:
-    """Return the index in a file's ``pandas`` metadata, unless it only counts the rows from 0.
+    """Return the range index described by a file's ``pandas`` metadata.
 
-    Raises `ValueError` if the metadata cannot be read.
+    Returns None if there is no range index, or only the default index that numbers the rows from 0.
+    Raises `ValueError` if the metadata cannot be parsed.
     """
     try:
         # pandas writes NaN and Infinity, which msgspec's decoder does not accept.
@@ -75,7 +81,8 @@ def range_index(metadata: bytes) -> RangeIndex | None:
 
 
 def period_format(metadata: bytes) -> Callable[[int], str] | None:
-    """Return the function that formats the cells of a ``pandas.period`` column, if there is one."""
+    """Return a function that formats the cells of a ``pandas.period`` column, or None if the
+    frequency in ``metadata`` is not supported."""
     try:
         frequency = _FREQUENCY.fullmatch(msgspec.json.decode(metadata, type=_Period).freq)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):

@@ -1,7 +1,8 @@
-"""A connection to one Redis or Valkey server that notices when the server restarts.
+"""A connection to one Redis or Valkey server that detects when the server has restarted.
 
-redis-py's client is not used, because it reconnects silently. After a restart, a SCAN cursor is
-still accepted but means something else, so keys would be skipped without any error.
+redis-py's client class is not used, because it reconnects silently. After a restart, the server
+still accepts an old SCAN cursor but interprets it differently, so keys would be skipped without any
+error.
 """
 
 from __future__ import annotations
@@ -20,28 +21,32 @@ _CODES = {
     "AskError": "ASK",
     "ClusterDownError": "CLUSTERDOWN",
 }
-"""The error codes that redis-py removes from messages, by the exception that it raises instead."""
+"""Maps a redis-py exception name to the error code that redis-py strips from its message."""
 
 Command = tuple[str | bytes | int, ...]
 
 
 class ErrorReply(NamedTuple):
-    """The server's error for one command."""
+    """An error that the server returned in reply to one command."""
 
     code: str
-    """The first word, such as ``NOPERM``."""
+    """The error code, which is the first word of the reply, such as ``NOPERM``."""
     text: str
 
 
 def connection_options(url: str) -> dict[str, Any]:
-    """Parse a URL; raises `Refused` with a message that does not contain it."""
+    """Parse a Redis URL into connection options for redis-py.
+
+    Raises `Refused` if the URL is invalid. The message omits the URL, which may contain a password.
+    """
     try:
         from redis.connection import parse_url
     except ImportError:
-        raise Refused('this needs redis-py: pip install "dynamo-py[redis]"') from None
+        raise Refused("this needs redis-py: pip install redis") from None
     try:
         parts = urlsplit(url)
-        # An unescaped character in a password would turn a part of it into the host or the port.
+        # An unescaped special character in a password would make part of the password be parsed as
+        # the host or port.
         if "@" in parts.path + parts.fragment + parts.query.partition("=")[0]:
             raise ValueError
         defaults = {"host": "localhost", "port": 6379, "db": int(parts.path.strip("/") or 0)}
@@ -60,7 +65,8 @@ class RedisLink:
     """Sends pipelines of commands to one server."""
 
     def __init__(self, options: dict[str, Any]) -> None:
-        """Connect; raises `Refused` if the server does not answer or rejects the credentials."""
+        """Connect to the server. Raises `Refused` if it does not respond or rejects the
+        credentials."""
         import redis
 
         self._redis = redis
@@ -72,10 +78,12 @@ class RedisLink:
         except (TypeError, ValueError, AttributeError, redis.RedisError):
             raise Refused("the URL of Redis has an unknown or invalid option after the ?") from None
         self.run_id: str = ""
-        """Changes whenever the server starts. Empty if the user may not run INFO."""
+        """The server's run ID, which changes whenever it starts. Empty if the user may not run
+        INFO."""
         try:
             self._info = self._read_info()
-        except (redis.RedisError, ValueError, OverflowError) as error:  # Such as an invalid host.
+        # For example, an invalid host name.
+        except (redis.RedisError, ValueError, OverflowError) as error:
             raise self._refusal(error) from None
         self.run_id = self._info.get("run_id", "")
 
@@ -87,20 +95,20 @@ class RedisLink:
         """Return whether the server runs in cluster mode."""
         if mode := self._info.get("redis_mode") or self._info.get("server_mode"):
             return mode == "cluster"
-        (hello,) = self.ask(("HELLO", 2))  # Every user may run it.
+        (hello,) = self.ask(("HELLO", 2))  # Unlike INFO, HELLO is open to every user.
         return isinstance(hello, list) and (b"mode", b"cluster") in zip(
             hello[::2], hello[1::2], strict=False
         )
 
     def ask(self, *commands: Command) -> list[Any]:
-        """Return the reply or the `ErrorReply` to each command.
+        """Send the commands as one pipeline, and return the reply or `ErrorReply` for each.
 
-        Raises `Refused` if the server does not answer, or if it may have restarted.
+        Raises `Refused` if the server does not respond, or if it may have restarted.
         """
         try:
             try:
                 return self._exchange(commands)
-            except self._redis.ConnectionError:  # Servers close connections that are idle.
+            except self._redis.ConnectionError:  # Servers close idle connections.
                 self.close()
                 run_id = self._read_info().get("run_id")
                 if not run_id or run_id != self.run_id:
@@ -134,6 +142,6 @@ class RedisLink:
         cause = error.__cause__ or error.__context__
         if isinstance(cause, OSError):
             return no_answer(self.address, cause)
-        # A server that does not know AUTH repeats its arguments.
+        # A server that does not know AUTH echoes its arguments, including the password.
         text = str(error).partition(", with args beginning with")[0]
         return Refused(f"{self.address}: {text.replace(self._password or chr(0), '…')}")

@@ -1,8 +1,9 @@
-"""Lists the keys of a Redis or Valkey database, or of every shard of a cluster.
+"""Lists the keys of a Redis or Valkey database, or of every shard of a Redis cluster.
 
-SCAN returns each key that stays on one server during the whole scan. That promise ends when the
-server restarts or when slots move between shards. So a run resumes only if neither has happened
-since the earlier run, and an import from a cluster ends by checking that no slot has moved.
+SCAN is guaranteed to return every key that stays on the server for the whole scan. That guarantee
+does not hold if the server restarts or if hash slots move between shards. An import therefore
+resumes only if neither has happened since the earlier run, and an import from a cluster ends by
+checking that no slot has moved.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ SLOTS = 16_384
 
 
 class _Node(NamedTuple):
-    """A line of CLUSTER NODES."""
+    """A node of a Redis cluster, parsed from one line of the reply to CLUSTER NODES."""
 
     id: str
     ip: str
@@ -30,7 +31,8 @@ class _Node(NamedTuple):
     port: int
     is_myself: bool
     slots: tuple[str, ...]
-    """Numbers and ranges. A slot that is migrating has a further entry in brackets."""
+    """The node's hash slots, as numbers and ranges. A migrating slot has an extra entry in
+    brackets."""
 
     @property
     def slot_count(self) -> int:
@@ -43,25 +45,29 @@ class _Node(NamedTuple):
 
 
 class _Shard(NamedTuple):
-    """A server to scan."""
+    """A Redis server whose keys are scanned."""
 
     link: RedisLink
     node: _Node | None
-    """The server's own line of CLUSTER NODES when the import started, if it has one."""
+    """The server's own entry in CLUSTER NODES at the start of the import, or None if
+    unavailable."""
 
 
 class RedisServer:
-    """The keys of one database."""
+    """A Redis database or cluster as a source of rows for an import."""
 
     def __init__(self, url: str) -> None:
-        """Raises `Refused` if the server does not answer or rejects the credentials."""
+        """Connect to the server at ``url`` and, in cluster mode, to every shard.
+
+        Raises `Refused` if the server does not respond or rejects the credentials.
+        """
         options = connection_options(url)
         self.name = f"redis-{options['host']}-{options['port']}-{options['db']}"
-        """Without the password, for messages and files."""
+        """A name for the source in messages and file names. It does not contain the password."""
         self._seed = RedisLink(options)
         self._shards: list[_Shard] = []
         self._gaps: list[SourceKey] = []
-        """The parts of a cluster that cannot be read."""
+        """Reports about the parts of a cluster that cannot be read."""
         try:
             if self._seed.is_in_cluster():
                 self._connect_to_shards(options)
@@ -70,11 +76,12 @@ class RedisServer:
         except Refused:
             self.close()
             raise
-        # Without a run id, a restart cannot be detected, so no later run may resume this one.
+        # Without a run ID, a restart cannot be detected, so use a random ID to prevent resuming.
         self.id = [
             (link.run_id or token_hex(8), node and node.slots) for link, node in self._shards
         ]
-        """Equal in two runs only if the cursors of the first are valid in the second."""
+        """Identifies the servers' state. Two runs have the same ID only if the first run's SCAN
+        cursors are still valid in the second."""
 
     def close(self) -> None:
         """Close all connections."""
@@ -82,16 +89,21 @@ class RedisServer:
             link.close()
 
     def buckets(self) -> set[str]:
-        """None: Redis has no buckets."""
+        """Return an empty set, because Redis has no buckets."""
         return set()
 
     def rows(self, end: int | str, line: int) -> Iterator[SourceRow]:
-        """Yield the keys after the position ``end``; 0 is the start."""
+        """Yield a row for each key after the position ``end``, which is 0 to start from the
+        beginning."""
         first, cursor = map(int, end.split(":")) if isinstance(end, str) else (0, 0)
         return rows_of(self._pages(first, cursor), line)
 
     def _pages(self, first: int, cursor: int) -> Iterator[Page]:
-        """A position is the index of a shard and a cursor. The final check has the next index."""
+        """Yield pages of keys, starting at ``cursor`` in the shard with index ``first``.
+
+        A position has the form ``SHARD_INDEX:CURSOR``. The index after the last shard stands for
+        the final page, which reports unreadable shards and moved slots.
+        """
         for index, (link, _) in enumerate(self._shards[first:], first):
             reader = ValueReader(link)
             while True:
@@ -119,7 +131,8 @@ class RedisServer:
             return
         slot_count = 0
         for node in sorted(each for each in nodes if each.slots):
-            # A certificate names the host, not its address.
+            # With TLS, prefer the host name, because certificates name the host and not its IP
+            # address.
             is_tls = "connection_class" in options
             host = (node.hostname if is_tls else "") or node.ip or options["host"]
             try:
@@ -136,11 +149,12 @@ class RedisServer:
             self._gaps.append(SourceKey(self._seed.address.encode(), reason))
 
     def _shard(self, node: _Node, options: dict[str, Any]) -> _Shard:
-        if node.is_myself:  # The URL works even if the address that it announces does not.
+        if node.is_myself:  # Reuse the URL: the announced address may be unreachable.
             return _Shard(self._seed, node)
         link = RedisLink(options)
         own = _own_node(link)
-        if own is None or own.id != node.id:  # Behind NAT, the address may be another server's.
+        # Behind NAT, the announced address may lead to a different server.
+        if own is None or own.id != node.id:
             link.close()
             raise Refused(f"{link.address} does not identify itself as node {node.id}")
         return _Shard(link, own)

@@ -1,13 +1,13 @@
-"""Reads the values of Redis keys, which clients may change meanwhile.
+"""Reads the values of Redis keys, allowing for other clients changing them concurrently.
 
-Each page of keys is read in steps, and each step is one pipeline:
+Each page of keys is read in these steps, each of which is one pipeline:
 
 1. Get the types.
-2. Get the sizes, so that a value that cannot be stored is never transferred.
+2. Get the sizes, so that a value that is too large to store is never transferred.
 3. Get the values and their TTLs, in batches of bounded size.
-4. Get the TTLs of the fields of hashes.
+4. Get the TTLs of hash fields.
 
-A key that has vanished is skipped. A key whose type has changed starts again at step 1.
+A key that has disappeared is skipped. A key whose type has changed is retried from step 1.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ import msgspec
 from dyn_cli.files.paging import SourceKey
 from dyn_cli.files.redis.link import Command, ErrorReply, RedisLink
 from dyn_cli.files.rows import ImportedKey
-from dyn_cli.files.saved import EXPIRES_MS_MAX, UNREADABLE_ROW, made_by
+from dyn_cli.files.saved import EXPIRES_MS_MAX, UNREADABLE_ROW, new_crdt_value
 from dyn_cli.framework.failures import Refused
 from dynamo_py.causality.data_types import WITHIN, Operation
 from dynamo_py.config import VALUE_BYTES_MAX
@@ -30,27 +30,28 @@ from dynamo_py.replica.data_types import STATE_BYTES_MAX
 from dynamo_py.wire.client.backups import SavedValue
 
 BATCH_BYTES = 8 * 1024 * 1024
-"""Maximum size of the values in one pipeline, unless it has only one."""
+"""Maximum total size of the values read in one pipeline. A single value may exceed it."""
 ATTEMPTS_MAX = 3
 """Maximum number of times to read a key whose type keeps changing."""
 _MEMBERS_MAX = STATE_BYTES_MAX // 7
-"""No set or hash with more members fits into `STATE_BYTES_MAX`."""
+"""Maximum number of members in a set or hash. With more, it cannot fit in `STATE_BYTES_MAX`."""
 _MEMBER_BYTES = 100
-"""Upper estimate of the memory that Redis or Python needs for a member, besides its content."""
+"""An upper estimate of the memory overhead of one member in Redis or Python, excluding its
+content."""
 _GONE, _NO_TTL = -2, -1
-"""Replies to PTTL and HPTTL."""
+"""The special replies of PTTL and HPTTL: the key or field does not exist, or it has no TTL."""
 _COMMANDS = {
     b"string": ("STRLEN", "GET"),
     b"set": ("SCARD", "SMEMBERS"),
     b"hash": ("HLEN", "HGETALL"),
 }
-"""The commands that return the length and the value, by type."""
+"""For each supported Redis type, the commands that return a value's length and the value itself."""
 _NAMES = {b"zset": "sorted set"}
 _NOT_TEXT = "the name of a field is not UTF-8"
 _SAME_TIME_MS = 1000
-"""TTLs that differ by less count as equal, because they are read at different moments."""
+"""TTLs that differ by less than this count as equal, because they are read at different moments."""
 _SERVER_ERRORS = {"CLUSTERDOWN", "MASTERDOWN", "BUSY"}
-"""Errors that concern the server, not one key."""
+"""Error codes that indicate a problem with the whole server rather than with one key."""
 _encode = msgspec.msgpack.Encoder().encode
 
 
@@ -60,17 +61,18 @@ class _Key(NamedTuple):
 
 
 class ValueReader:
-    """Reads keys from one server."""
+    """Reads the values and TTLs of keys from one Redis server."""
 
     def __init__(self, link: RedisLink) -> None:
         self._link = link
         self._has_field_ttls = True
-        """False once the server has turned out to be older than that feature."""
+        """False once the server has turned out to be too old to support TTLs on hash fields."""
         self._changed: list[bytes] = []
         """The keys whose type has changed during the current attempt."""
 
     def read(self, names: list[bytes]) -> Iterator[SourceKey]:
-        """Yield each key that still exists; raises `Refused` if the server fails."""
+        """Yield each of the keys in ``names`` that still exists, with its value or the reason why
+        it cannot be imported. Raises `Refused` if the server fails."""
         for _ in range(ATTEMPTS_MAX):
             keys, self._changed = [], []
             kinds = self._link.ask(*(("TYPE", name) for name in names))
@@ -115,13 +117,14 @@ class ValueReader:
         yield from self._values(batch)
 
     def _sizes(self, keys: list[_Key]) -> Iterator[int | None]:
-        """Yield the memory that each value needs, or None if it is too large to store.
+        """Yield the estimated memory for each key's value, or None if it is too large to store.
 
-        A value whose size is unknown gets a batch of its own. Reading it shows any real error.
+        If a size cannot be determined, this yields `BATCH_BYTES`, so that the value is read in a
+        batch by itself. That read then reveals any real error.
         """
         lengths = self._link.ask(*((_COMMANDS[key.kind][0], key.name) for key in keys))
         counts = [length if isinstance(length, int) else 0 for length in lengths]
-        # By default Redis estimates from five members, and so misses a single huge one.
+        # Measure all members. By default, Redis samples only five and can miss one huge member.
         measured = [
             ("MEMORY", "USAGE", key.name, "SAMPLES", 0)
             for key, count in zip(keys, counts, strict=True)
@@ -156,7 +159,7 @@ class ValueReader:
             elif value not in (None, []) and ttl_ms != _GONE:
                 ttl_ms, loss = _ttl_ms(ttl_ms, field_ttls.get(key.name) or [])
                 expires_ms = 0 if ttl_ms == _NO_TTL else min(now_ms + ttl_ms, EXPIRES_MS_MAX)
-                yield _found(key, value, expires_ms, loss)
+                yield _to_source_key(key, value, expires_ms, loss)
 
     def _field_ttls(self, hashes: dict[bytes, Any]) -> dict[bytes, list[int] | ErrorReply]:
         if not self._has_field_ttls:
@@ -174,25 +177,28 @@ class ValueReader:
 
 
 def _ttl_ms(key_ttl_ms: int, field_ttls_ms: list[int] | ErrorReply) -> tuple[int, str]:
-    """Return the TTL to give a key, and the loss if its fields expire at other times."""
+    """Return the TTL for an imported key, and a description of what is lost if the fields of a hash
+    expire at different times than the key."""
     if isinstance(field_ttls_ms, ErrorReply):
         return key_ttl_ms, f"HPTTL failed ({field_ttls_ms.code}), so fields may have lost a TTL"
-    # A field that is gone has just been deleted or has just expired.
+    # A field that is reported as gone was just deleted or just expired, so use a TTL of 0.
     expiring = [max(0, each) for each in field_ttls_ms if each != _NO_TTL]
-    if expiring and len(expiring) == len(field_ttls_ms):  # Redis deletes a hash without fields.
+    # Redis deletes a hash when its last field expires.
+    if expiring and len(expiring) == len(field_ttls_ms):
         key_ttl_ms = max(expiring) if key_ttl_ms == _NO_TTL else min(key_ttl_ms, max(expiring))
     if expiring and (key_ttl_ms == _NO_TTL or min(expiring) < key_ttl_ms - _SAME_TIME_MS):
         return key_ttl_ms, "fields of the hash have a TTL, but the fields of a map do not expire"
     return key_ttl_ms, ""
 
 
-def _found(key: _Key, value: Any, expires_ms: int, loss: str) -> SourceKey:
-    """Convert a string to bytes, a set to a set, and a hash to a map of registers."""
+def _to_source_key(key: _Key, value: Any, expires_ms: int, loss: str) -> SourceKey:
+    """Convert a Redis value for storing: a string to bytes, a set to a CRDT set, and a hash to a
+    CRDT map of registers."""
     try:
         if key.kind == b"string":
             saved = SavedValue(value, 0, {})
         elif key.kind == b"set":
-            saved = made_by(Operation(added={"": tuple(map(_member, sorted(value)))}), "set")
+            saved = new_crdt_value(Operation(added={"": tuple(map(_member, sorted(value)))}), "set")
         else:
             names = [name.decode(errors="backslashreplace") for name in value[::2]]
             if any(not name or WITHIN in name for name in names):
@@ -202,7 +208,7 @@ def _found(key: _Key, value: Any, expires_ms: int, loss: str) -> SourceKey:
                     raise InvalidRequest(_NOT_TEXT)
                 loss = "; ".join(filter(None, (loss, f"{_NOT_TEXT}, so it is stored with escapes")))
             registers = dict(zip(names, map(_member, value[1::2]), strict=True))
-            saved = made_by(Operation(values=registers), "map")
+            saved = new_crdt_value(Operation(values=registers), "map")
     except UNREADABLE_ROW as error:
         return SourceKey(key.name, str(error))
     return SourceKey(
@@ -211,7 +217,8 @@ def _found(key: _Key, value: Any, expires_ms: int, loss: str) -> SourceKey:
 
 
 def _member(data: bytes) -> bytes:
-    """Encode UTF-8 as text, so that Python programs read it as `str`."""
+    """Encode a set member or hash value with MessagePack. Valid UTF-8 is encoded as text, so that
+    Python programs read it as `str`."""
     try:
         return _encode(data.decode())
     except UnicodeDecodeError:

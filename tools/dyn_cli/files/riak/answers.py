@@ -1,8 +1,9 @@
 """Parses Riak's HTTP responses: their framing, multipart siblings and streamed key listings.
 
-The standard library does not fit. `http.client` fails on more than 100 headers and drops those
-that follow an unusual name, and `email` takes apart values that look like mail. The functions
-here open no connections, take linear time and raise `BadAnswer` for anything malformed.
+The standard library is unsuitable for this. `http.client` fails on more than 100 headers and drops
+any headers after an unusual name, and `email` parses values that look like mail messages instead of
+leaving them intact. The functions here open no connections, run in linear time, and raise
+`BadAnswer` for any malformed input.
 """
 
 from __future__ import annotations
@@ -21,11 +22,11 @@ from dynamo_py.replica.index.index import header_texts
 from dynamo_py.wire.client.backups import SavedValue
 
 HEAD_BYTES_MAX = 1024 * 1024
-"""Maximum size of the headers of a response, or of all of its siblings."""
+"""Maximum size of a response's headers, and of the headers of all its siblings combined."""
 TOKEN_BYTES_MAX = 6 * KEY_BYTES_MAX + 2
-"""Maximum length of a key in a listing: JSON may escape each byte as six."""
+"""Maximum length of a key in a JSON listing, where escaping may turn each byte into six."""
 COUNTER = "application/riak_counter"
-"""The content type of a counter outside of bucket types, as Riak 1.4 had them."""
+"""The content type of a Riak 1.4-style counter, which is stored without a bucket type."""
 _PIECE_BYTES = 64 * 1024
 _STATUS = re.compile(rb"HTTP/1\.[01] (\d{3}) ?([^\r\n]*)\r\n")
 _CHUNK = re.compile(rb"([0-9a-fA-F]{1,15})(?:;[^\r\n]*)?\r\n")
@@ -35,17 +36,17 @@ _CONTROL = re.compile(r"[\x00-\x08\x0a-\x1f\x7f]")
 _TOKEN = re.compile(rb'[ \t\r\n]*+("(?:[^"\\]++|\\.)*+"|[^"])', re.DOTALL)
 _METADATA, _INDEX = "x-riak-meta-", "x-riak-index-"
 _STORED = ("content-type", "content-encoding", "link")
-_OF_RIAK = {"etag", "last-modified", "x-riak-vclock", "x-riak-deleted"}
-_OF_TRANSPORT = re.compile(
+_RIAK_HEADERS = {"etag", "last-modified", "x-riak-vclock", "x-riak-deleted"}
+_TRANSPORT_HEADERS = re.compile(
     r"accept-ranges|access-control-.*|alt-svc|connection|content-length|date"
     r"|content-security-policy|keep-alive|referrer-policy|server|set-cookie|vary|via"
     r"|strict-transport-security|transfer-encoding|x-(cache|content-type-options|envoy-.*"
     r"|frame-options|request-id|xss-protection)"
 )
-"""Headers that a server or a proxy adds to a response.
+"""Matches the names of headers that a server or proxy adds to a response, which are not imported.
 
-Riak sends metadata from Protocol Buffers clients without a prefix, so plausible names of metadata,
-such as ``expires``, are not listed.
+Riak returns metadata that was written by Protocol Buffers clients as headers without a prefix.
+Names that could plausibly be such metadata, like ``expires``, are therefore not listed here.
 """
 _LISTING = {
     ("start", b"{"): "name",
@@ -57,15 +58,17 @@ _LISTING = {
     ("next", b","): "key",
     ("end", b"}"): "start",
 }
-"""The grammar of a streamed listing: the next state by state and token, except for the keys."""
+"""The state machine that parses a streamed key listing. It maps a state and a token to the next
+state. Tokens that are keys are handled separately."""
 _decode_key = msgspec.json.Decoder(str).decode
 
 Headers = list[tuple[str, str]]
-"""Names in lower case and values in Latin-1, in order. A line without a colon has no name."""
+"""HTTP headers in their original order, with lower-case names and values decoded as Latin-1. A line
+without a colon has an empty name."""
 
 
 class BadAnswer(Exception):
-    """A response is malformed, is cut off, or reports an error."""
+    """A response from Riak is malformed or truncated, or it reports an error."""
 
 
 class TooLarge(BadAnswer):
@@ -73,7 +76,7 @@ class TooLarge(BadAnswer):
 
 
 class Head(NamedTuple):
-    """The start of a response."""
+    """The status line and headers of an HTTP response."""
 
     status: int
     reason: str
@@ -85,12 +88,13 @@ class Head(NamedTuple):
 
     @property
     def is_framed(self) -> bool:
-        """Whether the end of the body can be told from a broken connection."""
+        """Whether the body has a length or chunked encoding, so that a complete body can be
+        distinguished from a broken connection."""
         return bool(self.get("transfer-encoding") or self.get("content-length"))
 
 
 class RiakSibling(NamedTuple):
-    """One value of an object."""
+    """One value (sibling) of a Riak object, with its headers."""
 
     headers: Headers
     body: bytes
@@ -100,7 +104,8 @@ class RiakSibling(NamedTuple):
 
 
 def read_head(stream: BinaryIO) -> Head:
-    """Read a status line and headers; raises `ConnectionError` if nothing arrives."""
+    """Read a response's status line and headers. Raises `ConnectionError` if the connection closes
+    before any data arrives."""
     line = stream.readline(_PIECE_BYTES)
     if not line:
         raise ConnectionError("it closed the connection")
@@ -167,10 +172,11 @@ def read_body(stream: BinaryIO, head: Head, bytes_max: int) -> bytes:
 
 
 def listed_keys(pieces: Iterable[bytes], *, is_framed: bool) -> Iterator[str]:
-    """Yield the keys of a listing, which is a sequence of objects such as ``{"keys":["a"]}``.
+    """Yield the keys in a streamed listing, which is a sequence of objects like ``{"keys":["a"]}``.
 
-    Riak reports a timeout as a last object ``{"error":…}``, although the status is 200. A complete
-    listing ends with an empty object, which is required here unless the body ``is_framed``.
+    Riak reports a timeout with a final ``{"error":…}`` object, even though the status is 200. A
+    complete listing ends with an object that has no keys. If ``is_framed`` is false, that object is
+    required, because nothing else shows that the body is complete.
     """
     state, has_ended = "start", False
     tokens = _tokens(pieces)
@@ -196,12 +202,14 @@ def listed_keys(pieces: Iterable[bytes], *, is_framed: bool) -> Iterator[str]:
 
 
 def _tokens(pieces: Iterable[bytes]) -> Iterator[bytes]:
-    """Yield JSON strings whole, and any other character except white space by itself."""
+    """Split JSON into tokens: each string as a whole, and every other non-whitespace character by
+    itself."""
     pending, scanned_bytes = bytearray(), 0
     stream = iter(pieces)
     has_more = True
     while has_more:
-        # Waiting until the buffer has doubled keeps the time linear if a string comes in crumbs.
+        # Rescan only after the buffer has doubled, which keeps the time linear even if a long
+        # string arrives in tiny pieces.
         while has_more and len(pending) <= 2 * scanned_bytes:
             piece = next(stream, None)
             has_more = piece is not None
@@ -222,9 +230,12 @@ def _tokens(pieces: Iterable[bytes]) -> Iterator[bytes]:
 
 
 def siblings_in(head: Head, body: bytes) -> list[RiakSibling]:
-    """Return the values in a response with the status 200 or 300, including tombstones."""
+    """Return the siblings in a response with status 200 (one value) or 300 (several), including
+    tombstones."""
     if head.status != 300:
-        own = [(name, text) for name, text in head.headers if not _OF_TRANSPORT.fullmatch(name)]
+        own = [
+            (name, text) for name, text in head.headers if not _TRANSPORT_HEADERS.fullmatch(name)
+        ]
         return [RiakSibling(own, body)]
     if (boundary := _BOUNDARY.search(head.get("content-type"))) is None:
         raise BadAnswer("its siblings did not come as multipart/mixed")
@@ -253,8 +264,10 @@ def siblings_in(head: Head, body: bytes) -> list[RiakSibling]:
 
 
 def values_in(head: Head, body: bytes) -> tuple[list[SavedValue], str]:
-    """Return the values of an object without its tombstones, and a description of any loss."""
-    # In a sibling, Riak writes one line per index term. Our own nodes join them, as in a 200.
+    """Return the values of a Riak object, excluding tombstones, and a description of any metadata
+    that could not be preserved."""
+    # In a multipart sibling, Riak writes one header line per index term. dynamo-py's own nodes join
+    # the terms on one line, as in a response with status 200.
     has_line_per_term = head.status == 300 and "boundary=sibling-" not in head.get("content-type")
     values, losses = [], []
     for sibling in siblings_in(head, body):
@@ -266,7 +279,8 @@ def values_in(head: Head, body: bytes) -> tuple[list[SavedValue], str]:
 
 
 def _fields(headers: Headers, *, has_line_per_term: bool) -> tuple[dict[str, bytes], list[str]]:
-    """Return the fields to store with a value, and the reasons why others are missing."""
+    """Convert a sibling's headers to metadata fields. Return the fields, and a message for each
+    header that could not be preserved."""
     lines: dict[str, list[str]] = {}
     losses = []
     for name, text in headers:
@@ -274,7 +288,7 @@ def _fields(headers: Headers, *, has_line_per_term: bool) -> tuple[dict[str, byt
             losses.append("metadata that is not a valid HTTP header is left out")
         elif name in _STORED or name.startswith((_METADATA, _INDEX)):
             lines.setdefault(name, []).append(text)
-        elif name not in _OF_RIAK:  # Metadata that was written over Protocol Buffers has no prefix.
+        elif name not in _RIAK_HEADERS:  # Metadata written over Protocol Buffers has no prefix.
             lines.setdefault(_METADATA + name, []).append(text)
     found: dict[str, bytes] = {}
     for name, texts in lines.items():

@@ -1,4 +1,4 @@
-"""Sends GET requests to Riak, from several threads, over reused connections."""
+"""Sends GET requests to Riak over a pool of connections that several threads can share."""
 
 from __future__ import annotations
 
@@ -22,9 +22,10 @@ from dyn_cli.framework.failures import Refused, no_answer
 
 REQUEST_S = 60.0
 LISTING_S = 3600.0
-"""Maximum silence during a listing. To list one bucket, Riak scans the keys of all buckets."""
-_OF_SERVER = (401, 403, 426, 502, 503, 504)
-"""Statuses that concern the user or the server rather than one key."""
+"""How long to wait for data during a key listing. It is long because Riak scans the keys of all
+buckets in order to list one bucket."""
+_FATAL_STATUSES = (401, 403, 426, 502, 503, 504)
+"""HTTP statuses that indicate a problem with the user or the server rather than with one key."""
 
 
 class _Connection:
@@ -43,16 +44,16 @@ class _Connection:
 
 
 class RiakLink:
-    """The connections to one server."""
+    """A pool of HTTP connections to one Riak server."""
 
     def __init__(self, url: SplitResult) -> None:
-        """Raises `ValueError` if the host or the port is invalid."""
+        """Prepare to connect to ``url``. Raises `ValueError` if its host or port is invalid."""
         self.host, self.port = url.hostname or "127.0.0.1", url.port or 8098
         host = f"[{self.host}]" if ":" in self.host else self.host.encode("idna").decode()
         self.address = f"{host}:{self.port}"
         self._lines = (
             f"Host: {self.address}\r\nAccept: multipart/mixed, */*;q=0.5\r\n"
-            # Without this, a Riak with http_url_encoding=compat does not decode the key.
+            # Without this header, Riak does not decode the key if http_url_encoding=compat is set.
             "X-Riak-URL-Encoding: on\r\n"
         )
         if url.username is not None:
@@ -66,11 +67,16 @@ class RiakLink:
             self._idle.pop().close()
 
     def get(self, path: str, bytes_max: int, timeout_s: float = REQUEST_S) -> tuple[Head, bytes]:
-        """Return a response; raises `BadAnswer`, or `Refused` if the server does not answer."""
+        """Send a GET request, and return the response's head and body.
+
+        Raises `BadAnswer` if the response is malformed or larger than ``bytes_max``, and `Refused`
+        if the server does not respond.
+        """
         head, body = self._get(self._request(path, "identity"), bytes_max, timeout_s)
         if head.status == 406:
-            # Riak offers an object that was stored compressed only in that encoding. Accepting
-            # any encoding from the start would let a server compress other objects.
+            # Riak serves an object that was stored compressed only in that encoding. The first
+            # request does not accept every encoding, because the server could then compress other
+            # objects too.
             return self._get(self._request(path, "*"), bytes_max, timeout_s)
         return head, body
 
@@ -85,7 +91,7 @@ class RiakLink:
                 body = read_body(connection.stream, head, bytes_max)
             except (OSError, BadAnswer) as error:
                 connection.close()
-                # The server may have closed an idle connection, so only a new one is conclusive.
+                # The server may have closed an idle connection, so retry unless this one was new.
                 if isinstance(error, TooLarge) or (is_new and isinstance(error, BadAnswer)):
                     raise
                 if is_new:
@@ -95,7 +101,7 @@ class RiakLink:
                 return head, body
 
     def keys(self, path: str) -> Iterator[str]:
-        """Yield the keys of a streamed listing; raises as `get` and as `body_of`."""
+        """Yield the keys of a streamed listing. See `get` and `body_of` for the exceptions."""
         with closing(self._connect()) as connection:
             try:
                 head = connection.ask(self._request(path, "identity"), LISTING_S)
@@ -107,9 +113,10 @@ class RiakLink:
                 raise no_answer(self.address, error) from None
 
     def body_of(self, head: Head, body: bytes) -> bytes:
-        """Return the body of a response with the status 200.
+        """Return ``body`` if the response has status 200, and raise an error otherwise.
 
-        Raises `Refused` if further requests would fail too, and `BadAnswer` for other errors.
+        The error is `Refused` if the status means that further requests would fail too, and
+        `BadAnswer` in all other cases.
         """
         if head.status == 200:
             return body
@@ -117,7 +124,7 @@ class RiakLink:
         if b"bad_utf8_character_code" in body:
             text = "Riak cannot send data that is not UTF-8 as JSON"
         error = f"{head.status} {head.reason}: {text}"
-        if head.status in _OF_SERVER:
+        if head.status in _FATAL_STATUSES:
             raise Refused(f"{self.address}: {error}")
         raise BadAnswer(error)
 

@@ -1,7 +1,8 @@
-"""Keeps Riak's streamed key listings in a temporary file.
+"""Saves Riak's streamed key listings in a temporary file.
 
-A listing has a time limit and no order. Saving it lets the import receive it at full speed, and
-reading it back in sorted order lets a later run resume after any key.
+Riak streams a listing in no particular order, and aborts it after a time limit. Saving the listing
+lets the import receive it at full speed. Reading it back in sorted order lets a later run resume
+after any key.
 """
 
 from __future__ import annotations
@@ -17,26 +18,31 @@ PAGE_KEYS = 100
 
 
 class SavedListings:
-    """The listings of some buckets. Its methods raise `Refused` if the disk is full."""
+    """The key listings of Riak buckets, kept in a temporary SQLite database.
+
+    The methods raise `Refused` if the disk is full.
+    """
 
     def __init__(self) -> None:
-        # A database without a name is a temporary file, which vanishes even after a kill.
+        # SQLite keeps an unnamed database in a temporary file that disappears even if the process
+        # is killed.
         self._database = sqlite3.connect("", check_same_thread=False)
         self._database.execute("CREATE TABLE keys (bucket INTEGER, key BLOB)")
         self._database.execute("CREATE INDEX by_bucket ON keys (bucket)")
         self._numbers: dict[str, int] = {}
         self.errors: dict[str, str] = {}
-        """The reason why a listing is incomplete, by bucket."""
+        """For each bucket whose listing is incomplete, the reason why."""
 
     def close(self) -> None:
-        """Delete the file."""
+        """Close the database, which deletes its temporary file."""
         self._database.close()
 
     def __contains__(self, bucket: str) -> bool:
         return bucket in self._numbers
 
     def save(self, bucket: str, keys: Iterable[str]) -> None:
-        """Save a listing. If it raises `BadAnswer`, keep its keys so far and record the error."""
+        """Save a bucket's listing. If iterating over ``keys`` raises `BadAnswer`, keep the keys
+        received so far and record the error in `errors`."""
         number = self._numbers.setdefault(bucket, len(self._numbers))
         rows = ((number, key.encode()) for key in keys)
         with _as_refusal():
@@ -46,7 +52,8 @@ class SavedListings:
                 self.errors[bucket] = str(error)
 
     def pages(self, bucket: str, after: str) -> Iterator[list[str]]:
-        """Yield the distinct keys that sort after ``after``, or all of them if it is empty."""
+        """Yield sorted pages of the bucket's distinct keys, starting after the key ``after``. If
+        ``after`` is empty, yield all keys."""
         is_later = ">" if after else ">="
         query = f"SELECT key FROM keys WHERE bucket = ? AND key {is_later} ? GROUP BY 1 ORDER BY 1"
         with _as_refusal():

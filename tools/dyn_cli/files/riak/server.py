@@ -1,7 +1,8 @@
 """Reads the keys of Riak KV over its HTTP API.
 
-The keys of a bucket come page by page from the index ``$bucket``. Bitcask, the default backend,
-has no indexes, so its keys come from one streamed listing, which can take many minutes.
+A bucket's keys are fetched page by page from the built-in secondary index ``$bucket``. Bitcask,
+Riak's default backend, has no secondary indexes. In that case the keys come from a single streamed
+listing, which can take many minutes.
 """
 
 from __future__ import annotations
@@ -36,16 +37,17 @@ PAGE_KEYS = 1000
 THREADS = 4
 """Number of keys that are read concurrently."""
 CONCURRENT_BYTES_MAX = 2 * 1024 * 1024
-"""A larger object is requested again, alone, so that only one is in memory at a time."""
+"""Maximum size of an object that is read concurrently with others. A larger object is requested
+again by itself, so that only one large object is in memory at a time."""
 ANSWER_BYTES_MAX = SIBLINGS_BYTES_MAX + HEAD_BYTES_MAX
 _DATA_TYPE_BYTES_MAX = 2 * STATE_BYTES_MAX
-"""Maximum size of a set or a map as JSON. Decoding takes many times that in memory."""
+"""Maximum size of a Riak set or map as JSON. Decoding it takes many times as much memory."""
 LISTING_TIMEOUT_MS = 24 * 3600 * 1000
-"""Replaces Riak's time limit for a whole listing, which is 8 minutes by default."""
+"""The timeout that is sent to Riak for a whole listing, instead of its default of 8 minutes."""
 _ANY_REPLICA = {"r": 1, "notfound_ok": "false", "basic_quorum": "false"}
-"""Makes Riak report a key as missing only if no replica has it."""
+"""Query parameters that make Riak report a key as missing only if no replica has it."""
 _ESCAPED_BYTE = re.compile(rb"\\x([89a-f][0-9a-f])")
-"""Our own nodes list a key that is not UTF-8 with such escapes."""
+"""Matches the escapes that dynamo-py's own nodes use when they list a key that is not UTF-8."""
 _UNFRAMED = "it may be cut off, because the answer has neither Content-Length nor chunks"
 _INDEX, _LISTING, _DONE = "index", "listing", "done"
 
@@ -53,24 +55,28 @@ T = TypeVar("T")
 
 
 class _Bucket(NamedTuple):
-    """A bucket of Riak."""
+    """A Riak bucket, identified by its bucket type and name."""
 
     type: str
     name: str
 
     @property
     def native(self) -> str:
-        """Its name here."""
+        """The name of the corresponding bucket in dynamo-py."""
         return bucket_of(self.name, self.type)
 
     def path(self, resource: str, key: bytes = b"") -> str:
-        """Return the path of a resource of the bucket, or of one key in that resource."""
-        # Proxies resolve the segments "." and "..".
+        """Return the URL path of one of the bucket's resources, such as "keys", or of a key
+        in it."""
+        # Escape dots, because proxies resolve the path segments "." and "..".
         below = f"/{quote(key, safe='').replace('.', '%2E')}" if key else ""
         return f"{path_of(self.name, bucket_type=self.type)}/{resource}{below}"
 
     def position(self, stage: str, after: str = "") -> str:
-        """``after`` is a continuation of the index, or the last key read from the listing."""
+        """Encode a position in this bucket at which an import can resume.
+
+        ``after`` is the continuation token of an index query, or the last key read from a listing.
+        """
         return json.dumps([*self, stage, after])
 
 
@@ -92,16 +98,19 @@ class _DataType(msgspec.Struct):
 
 
 class RiakServer:
-    """The keys of all buckets, or of one."""
+    """A Riak server as a source of rows for an import, covering one bucket or all buckets."""
 
     def __init__(self, url: str, bucket: str | None) -> None:
-        """``url`` is ``riak://HOST:PORT``, optionally followed by ``/BUCKET`` or ``/TYPE/BUCKET``.
+        """Prepare to read from ``url``, which is ``riak://HOST:PORT``, optionally followed by
+        ``/BUCKET`` or ``/TYPE/BUCKET``.
 
-        If the URL names no bucket, ``bucket`` selects the one of that name, or the only one.
+        If the URL names no bucket but ``bucket`` is set, only the Riak bucket with that name is
+        read. If Riak has just one bucket, that bucket is read whatever its name.
         """
         try:
             parts = urlsplit(url)
-            # An unescaped character in a password would turn a part of it into the port.
+            # An unescaped special character in a password would make part of the password be parsed
+            # as the port.
             if "@" in parts.path + parts.query + parts.fragment:
                 raise ValueError
             self._link = RiakLink(parts)
@@ -111,11 +120,12 @@ class RiakServer:
                 " password, and %40 for @ in a bucket"
             ) from None
         self.name = f"riak-{self._link.host}-{self._link.port}"
-        """Without the password, for messages and files."""
+        """A name for the source in messages and file names. It does not contain the password."""
         self._named = [unquote(each) for each in parts.path.split("/") if each]
         self._bucket = bucket
         self.id = ["sorted listings", *self._named]
-        """Equal in two runs if the positions of the first are valid in the second."""
+        """Identifies what is read. If two runs have the same ID, the second can resume from
+        positions that the first has saved."""
         self._data_types: dict[str, str] = {DEFAULT_TYPE: "", **DATA_TYPES}
 
     def close(self) -> None:
@@ -123,26 +133,28 @@ class RiakServer:
         self._link.close()
 
     def buckets(self) -> set[str]:
-        """Return the names that the buckets get here."""
+        """Return the names that the selected Riak buckets will have in dynamo-py."""
         return {bucket.native for bucket in self._buckets}
 
     def rows(self, end: int | str, line: int) -> Iterator[SourceRow]:
-        """Yield the keys after the position ``end``; 0 is the start.
+        """Yield a row for each key after the position ``end``, which is 0 to start from the
+        beginning.
 
-        Raises `Refused` if the server does not answer.
+        Raises `Refused` if the server does not respond.
         """
         *first, stage, after = json.loads(end) if isinstance(end, str) else ("", "", _DONE, "")
-        left = [(bucket, _INDEX, "") for bucket in self._buckets if list(bucket) > first]
+        remaining = [(bucket, _INDEX, "") for bucket in self._buckets if list(bucket) > first]
         if stage != _DONE:
-            left.insert(0, (_Bucket(*first), stage, after))
+            remaining.insert(0, (_Bucket(*first), stage, after))
         with ThreadPoolExecutor(THREADS) as threads, closing(SavedListings()) as saved:
-            # Listings come first, because writes in flight would time out during a later one.
-            for bucket, stage, _ in left:
+            # Fetch all listings first, because the import's in-flight writes would time out while
+            # it waited for a listing later.
+            for bucket, stage, _ in remaining:
                 if stage == _LISTING or not self._has_index(bucket):
                     self._list(bucket, saved)
             pages = (
                 (self._read(threads, bucket, keys) if isinstance(keys, list) else [keys], position)
-                for bucket, stage, after in left
+                for bucket, stage, after in remaining
                 for keys, position in self._pages(bucket, saved, stage, after)
             )
             yield from rows_of(pages, line)
@@ -216,7 +228,11 @@ class RiakServer:
     def _pages(
         self, bucket: _Bucket, saved: SavedListings, stage: str, after: str
     ) -> Iterator[tuple[list[str] | SourceKey, str]]:
-        """Yield lists of keys, or a report of missing keys, each with the position after it."""
+        """Yield pages of key names, each with the position after it.
+
+        If the bucket's listing is incomplete, a `SourceKey` that reports this takes the place of a
+        page.
+        """
         listing = bucket.path("keys")
         if listing not in saved:
             try:
@@ -227,7 +243,8 @@ class RiakServer:
                 return
         after = after if stage == _LISTING else ""
         if listing in saved.errors:
-            # This row comes first, so that a run that resumes after any of the keys includes it.
+            # Report this before the keys, so that it has already been counted if a run resumes
+            # after any of them.
             reason = f"the list of the bucket's keys is incomplete: {saved.errors[listing]}"
             yield SourceKey(bucket.native.encode(), reason), bucket.position(_LISTING, after)
         for keys in saved.pages(listing, after):
@@ -249,18 +266,21 @@ class RiakServer:
     def _read(
         self, threads: ThreadPoolExecutor, bucket: _Bucket, keys: list[str]
     ) -> Iterator[SourceKey]:
-        """Yield each of the keys that still exists."""
+        """Read the values of ``keys`` concurrently, and yield each key that still exists."""
         for start in range(0, len(keys), THREADS):
-            some = [key.encode() for key in keys[start : start + THREADS]]
-            read = partial(self._found, bucket, bytes_max=CONCURRENT_BYTES_MAX)
-            for key, future in [(key, threads.submit(read, key)) for key in some]:
+            batch = [key.encode() for key in keys[start : start + THREADS]]
+            read = partial(self._read_key, bucket, bytes_max=CONCURRENT_BYTES_MAX)
+            for key, future in [(key, threads.submit(read, key)) for key in batch]:
                 try:
                     yield from future.result()
                 except TooLarge:
-                    yield from self._found(bucket, key, bytes_max=ANSWER_BYTES_MAX)
+                    yield from self._read_key(bucket, key, bytes_max=ANSWER_BYTES_MAX)
 
-    def _found(self, bucket: _Bucket, key: bytes, *, bytes_max: int) -> list[SourceKey]:
-        """Return the key, or nothing if it is gone; raises `TooLarge` if a retry may help."""
+    def _read_key(self, bucket: _Bucket, key: bytes, *, bytes_max: int) -> list[SourceKey]:
+        """Read one key, and return it in a list. The list is empty if the key no longer exists.
+
+        Raises `TooLarge` if the response exceeds ``bytes_max`` but might fit the overall limit.
+        """
         kind = self._data_types[bucket.type]
         if not key:
             return [SourceKey(key, "an empty key cannot be read over HTTP")]
@@ -276,12 +296,13 @@ class RiakServer:
         if values:
             return [SourceKey(key, ImportedKey(bucket.native, key, values), loss)]
         unescaped = _ESCAPED_BYTE.sub(lambda match: bytes([int(match[1], 16)]), key)
-        return [] if unescaped == key else self._found(bucket, unescaped, bytes_max=bytes_max)
+        return [] if unescaped == key else self._read_key(bucket, unescaped, bytes_max=bytes_max)
 
     def _fetch(self, path: str, query: dict[str, Any], bytes_max: int) -> tuple[Head, bytes]:
         answer = self._link.get(f"{path}?{urlencode(query)}".rstrip("?"), bytes_max)
         if answer[0].status == 404 and not answer[0].get("x-riak-deleted"):
-            # The key was listed, but a quorum of replicas may lack it, as during a handoff.
+            # The key was listed, so ask again: a quorum of replicas may lack it, for example during
+            # a handoff.
             return self._link.get(f"{path}?{urlencode(query | _ANY_REPLICA)}", bytes_max)
         return answer
 
@@ -312,7 +333,8 @@ class RiakServer:
         values = [
             each for each in found if each.fields.get(fields.CONTENT_TYPE) != COUNTER.encode()
         ]
-        is_whole = head.is_framed or head.status == 300  # Siblings end with a boundary.
+        # A multipart body ends with a boundary, which shows that it is complete.
+        is_whole = head.is_framed or head.status == 300
         if len(values) < len(found):  # Riak merges all counter siblings into one number.
             answer = self._link.get(bucket.path("counters", key), bytes_max)
             values += values_of(Saved(counter=self._decoded(answer, int)), None)

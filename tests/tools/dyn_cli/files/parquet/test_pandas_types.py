@@ -9,7 +9,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from dyn_cli.files.columns import choose_columns, key_and_value
-from dyn_cli.files.plans import Wishes, find_plan, read_plan
+from dyn_cli.files.plans import ImportOptions, find_plan, read_plan
 
 
 @pytest.fixture
@@ -19,7 +19,7 @@ def path(tmp_path):
 
 def read(path, end=0):
     """Return the rows, with None for a rejected one, and the notes."""
-    plan, notes = find_plan(path, Wishes())
+    plan, notes = find_plan(path, ImportOptions())
     contents = (row.content for row in read_plan(path, plan, end, 1))
     rows = [None if isinstance(each, str) else json.loads(each.document) for each in contents]
     return rows, " ".join(notes)
@@ -55,7 +55,7 @@ def test_a_damaged_row_group_does_not_shift_the_index(path):
 @pytest.mark.parametrize("value", ["v", "id"])
 def test_the_index_can_be_the_key_and_the_value(path, value):
     write_frame(path)
-    wishes = Wishes(key="id", value=value)
+    wishes = ImportOptions(key="id", value=value)
     plan, _ = find_plan(path, wishes)
     columns = choose_columns(path, plan, wishes)
     stored = [key_and_value(row.content, columns, None) for row in read_plan(path, plan, 0, 1)]
