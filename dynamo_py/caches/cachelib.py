@@ -39,7 +39,7 @@ class DynamoPyCache(BaseCache):
     def __init__(
         self,
         nodes: Nodes = "127.0.0.1:7700",
-        *flask_caching_args: Any,
+        *of_flask_caching: Any,
         bucket: str = "cache",
         default_timeout: int | timedelta = 300,
         ignore_delete_many_errors: bool = True,
@@ -50,9 +50,9 @@ class DynamoPyCache(BaseCache):
 
         ``tls`` and ``credential`` are passed to `dynamo_py.sync.connect`.
         """
-        if flask_caching_args:
+        if of_flask_caching:
             # Flask-Caching before 2.5 passes its app, its config, CACHE_ARGS and CACHE_OPTIONS.
-            _, args, options = flask_caching_args
+            _, args, options = of_flask_caching
             self.__init__(*args, **options)  # type: ignore[misc]
             return
         super().__init__(default_timeout)  # type: ignore[arg-type, unused-ignore]

@@ -299,7 +299,7 @@ def context_text(result: Fetched | Stored) -> str:
 
 
 @command("scan")
-@click.argument("prefix_argument", metavar="[PREFIX]", default="")
+@click.argument("start_of_keys", metavar="[PREFIX]", default="")
 @bucket_option
 @click.option("--prefix", default="", help="List only keys with this prefix (the same as PREFIX).")
 @click.option("--start", metavar="KEY", help="List only keys greater than or equal to KEY.")
@@ -313,7 +313,7 @@ def context_text(result: Fetched | Stored) -> str:
 def scan(
     settings: Settings,
     bucket: str,
-    prefix_argument: str,
+    start_of_keys: str,
     prefix: str,
     start: str | None,
     stop: str | None,
@@ -333,12 +333,12 @@ def scan(
       dyn-cli scan a --bucket users
       dyn-cli scan ann/ --bucket sorted/orders --reverse --limit 20 --values
     """
-    if prefix_argument and prefix:
+    if start_of_keys and prefix:
         raise click.UsageError("write PREFIX or --prefix, not both")
 
     def scanned(store: Store) -> Scanned:
         return store.bucket(bucket, codec="raw").scan(
-            os.fsencode(prefix_argument or prefix),
+            os.fsencode(start_of_keys or prefix),
             start=None if start is None else os.fsencode(start),
             stop=None if stop is None else os.fsencode(stop),
             timeout=settings.timeout_s,
