@@ -1,10 +1,12 @@
-"""The history of a run: what clients wrote and read, and what each key holds in the end.
+"""The history of a run: the clients' writes and reads, and the final values of each key.
 
-In a register workload each put has a value of its own, which is also the name of the write. So a
-value that is found names the write that it comes from. Deletes have names too, which are no values.
+In a register workload, each put writes a unique value, which also serves as the name of the write.
+Any value that a read returns therefore identifies the write that stored it. Deletes have names too,
+but no values.
 
-A history must contain every write that was sent; those without an answer have the outcome unknown.
-No name is used twice. Times are virtual seconds, the same for all clients.
+A history must contain every write that was sent. A write that got no reply has the outcome
+`Outcome.UNKNOWN`. Names are never reused. Times are in virtual seconds, on one clock for all
+clients.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ from enum import Enum
 
 
 class Outcome(Enum):
-    """What a client knows of its write."""
+    """The result of a write, as far as its client knows."""
 
     ACKNOWLEDGED = "acknowledged"
     UNKNOWN = "unknown"
@@ -25,48 +27,53 @@ class Outcome(Enum):
 
 @dataclass(frozen=True, slots=True)
 class RecordedWrite:
-    """One put or delete of one client, from its first attempt to its last."""
+    """One put or delete by a client, including all of its retries."""
 
     key: str
     write: str
-    """The name of the write, and the value of a put."""
+    """The unique name of the write. For a put, this is also the value."""
     is_delete: bool
     saw: frozenset[str]
-    """The writes that its context was given for: by a get that found their values, or by the reply
-    to the client's own write. Empty without a context. What those writes saw is covered too.
+    """The names of the writes that this write's context was issued for.
+
+    These are the writes whose values a get returned, or the client's own previous write if the
+    context came from its reply. The context also covers, transitively, all writes that they saw.
+    The set is empty for a write without a context.
     """
     client: str
     began_s: float
     ended_s: float
     outcome: Outcome
     degraded: bool
-    """Whether fewer primaries acknowledged it than later reads rely on."""
+    """Whether too few primaries acknowledged the write to guarantee that later reads see it."""
     is_forced: bool = False
-    """Whether it takes the place of whatever is there. Only in strong buckets: in others a write
-    replaces what it saw, and nothing else."""
+    """Whether the write unconditionally replaces the key's value. This applies only to strong
+    buckets. In other buckets, a write replaces only the values that its context covers."""
     found: frozenset[str] | None = None
-    """What was there instead of what it saw, if a strong bucket has refused it for that."""
+    """The key's actual value, if a strong bucket rejected the write because its context did not
+    match that value."""
 
 
 @dataclass(frozen=True, slots=True)
 class RecordedRead:
-    """One get that was answered."""
+    """One get that received a reply."""
 
     key: str
     client: str
     found: frozenset[str]
-    """The values: usually one, several siblings, or none for a missing or deleted key."""
+    """The returned values: usually one, several if there are siblings, and none if the key is
+    missing or deleted."""
     began_s: float
     ended_s: float
     degraded: bool
-    """Whether the answer says that it may lack acknowledged writes."""
+    """Whether the reply warned that it may be missing acknowledged writes."""
 
 
 @dataclass(slots=True)
 class History:
-    """All writes and reads of a run, in any order, and the values of each key in the end.
+    """All writes and reads of a run, in any order, and the final values of each key.
 
-    A key that is missing in ``final`` has no value.
+    A key that is missing from ``final`` has no value.
     """
 
     writes: list[RecordedWrite] = field(default_factory=list)

@@ -1,9 +1,10 @@
-"""Checkers: pure functions that find broken promises in what clients did and saw.
+"""Checkers: pure functions that search the clients' history for violations of the store's
+guarantees.
 
-Those of `registers` know each write by its value. Workloads whose values do not name their writes
-have rules of their own: `counters`, and `dynamo_py.testing.workloads.elements`. `linearizability`
-and `locks` are for strong buckets. `cluster` checks the nodes themselves, and
-`dynamo_py.testing.monitors` what is on their disks meanwhile.
+The checkers in `registers` identify each write by its unique value. Workloads whose values do not
+identify their writes have separate rules, in `counters` and `dynamo_py.testing.workloads.elements`.
+`linearizability` and `locks` check strong buckets. `cluster` checks the final state of the nodes
+themselves. `dynamo_py.testing.monitors` checks their disks during the run.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
-"""A cluster that has recovered: equal replicas, no hints left, and one owner for each token.
+"""Checks that a cluster has recovered from its faults: replicas are equal, no hints are left, and
+each token has one owner.
 
-`dynamo_py.testing.final_state` collects what the checkers here look at.
+`dynamo_py.testing.final_state` collects the input for these checkers.
 """
 
 from __future__ import annotations
@@ -12,14 +13,17 @@ from typing import NamedTuple
 
 @dataclass(frozen=True, slots=True)
 class Replicas:
-    """What the primaries of one partition hold: encoded records by node and key."""
+    """The encoded records that the primaries of one partition hold, by node name and key."""
 
     partition: int
     held: Mapping[str, Mapping[bytes, bytes]]
 
 
 def check_replicas_are_equal(replicas: Iterable[Replicas]) -> list[str]:
-    """Finds keys that the primaries of a partition do not hold alike. O(records)."""
+    """Return a violation for each key that differs between the primaries of its partition.
+
+    The cost is O(records).
+    """
     violations = []
     for of_partition in replicas:
         keys = sorted({key for rows in of_partition.held.values() for key in rows})
@@ -33,19 +37,25 @@ def check_replicas_are_equal(replicas: Iterable[Replicas]) -> list[str]:
 
 
 def check_no_hints_are_left(hints: Mapping[str, int]) -> list[str]:
-    """Finds nodes that still hold hints, by the number of hints of each node."""
+    """Return a violation for each node that still holds hints.
+
+    ``hints`` maps each node's name to its number of hints.
+    """
     return [f"{node} keeps {count} hints" for node, count in sorted(hints.items()) if count]
 
 
 def check_all_is_decided(proposals: Mapping[str, int]) -> list[str]:
-    """Finds nodes that still hold proposals of strong keys, by the number of each node."""
+    """Return a violation for each node that still holds Paxos proposals for strong keys.
+
+    ``proposals`` maps each node's name to its number of proposals.
+    """
     return [f"{node} keeps {count} proposals" for node, count in sorted(proposals.items()) if count]
 
 
 def check_zones(zones: Mapping[int, Sequence[str]]) -> list[str]:
-    """Finds partitions that do not use as many zones as they could.
+    """Return a violation for each partition whose replicas span fewer zones than they could.
 
-    ``zones`` has the zone of each primary, by partition.
+    ``zones`` maps each partition to the zones of its primaries.
     """
     count = len({zone for each in zones.values() for zone in each})
     return [
@@ -56,20 +66,20 @@ def check_zones(zones: Mapping[int, Sequence[str]]) -> list[str]:
 
 
 class NodeOwnership(NamedTuple):
-    """What one node reports of the ring."""
+    """One node's view of token ownership on the ring."""
 
     owners: Sequence[str]
-    """The name of each token's owner, empty if the node does not know the owner."""
+    """The name of each token's owner, or an empty string if the node does not know the owner."""
     is_settled: bool
-    """Whether it has no token that it should give away."""
+    """Whether the node has no tokens left to hand over to other nodes."""
     to_clean: int
-    """The partitions that it still holds without being a primary."""
+    """The number of partitions that the node still stores although it is not a primary for them."""
 
 
 def check_ownership(reports: Mapping[str, NodeOwnership], members: Iterable[str]) -> list[str]:
-    """Finds tokens without a valid owner, and unfinished transfers.
+    """Return violations for tokens without exactly one valid owner, and for unfinished transfers.
 
-    ``reports`` are by node; ``members`` are the nodes that may own tokens.
+    ``reports`` maps each node's name to its view. ``members`` names the nodes that may own tokens.
     """
     allowed = set(members)
     found = []

@@ -1,7 +1,9 @@
-"""Counters contain every acknowledged increment, and none that nobody tried.
+"""Checks that counters include every acknowledged increment, and only increments that a client
+attempted.
 
-A client that gets no answer does not know whether its increment counted. A counter in a strong
-bucket is also linearizable: each increment returns a number of its own, in the order of time.
+A client that gets no reply does not know whether its increment was applied. A counter in a strong
+bucket must also be linearizable: each increment returns a unique number, and the numbers agree with
+the real-time order of the increments.
 """
 
 from __future__ import annotations
@@ -21,9 +23,10 @@ def check_counters(
     acknowledged: Mapping[str, int],
     attempted: Mapping[str, int],
 ) -> list[str]:
-    """Finds counters that are too small or too large in the end. Those that are missing are 0.
+    """Return a violation for each counter whose final value is too small or too large.
 
-    ``acknowledged`` is the least that each must have, ``attempted`` the most.
+    ``acknowledged`` holds the minimum value of each counter, and ``attempted`` the maximum. A
+    missing counter counts as 0.
     """
     found = []
     for name in sorted({*final, *attempted}):
@@ -37,13 +40,13 @@ def check_counters(
 
 @dataclass(frozen=True, slots=True)
 class Counted:
-    """What a client did with a strong counter: it added 1, or looked."""
+    """One operation on a strong counter: either an addition of 1 or a read."""
 
     client: str
     began_s: float
     ended_s: float
     number: int | None
-    """What the counter had afterwards; None if the outcome of an addition is unknown."""
+    """The counter's value after the operation, or None if an addition's outcome is unknown."""
     is_read: bool = False
 
     def __str__(self) -> str:
@@ -52,18 +55,21 @@ class Counted:
 
 
 def check_numbers(counter: str, operations: Iterable[Counted]) -> list[str]:
-    """Finds histories that are not linearizable, in O(n log n) however many operations overlap.
+    """Return the linearizability violations in the history of one counter.
 
-    Every addition adds 1, so the numbers fix the order of all answered operations, and no search is
-    needed. That order must agree with real time, and each number that no client got must come from
-    a different addition of unknown outcome. Leave out additions that were not applied.
+    Every addition adds 1, so the returned numbers determine the order of all operations that got a
+    reply. No search is needed, and the cost is O(n log n) however many operations overlap. The
+    order must agree with real time, and each number that no client received must come from a
+    different addition with an unknown outcome.
+
+    ``operations`` must not include additions that are known not to have been applied.
     """
     operations = sorted(operations, key=lambda each: each.ended_s)
     began_s = sorted(each.began_s for each in operations if not each.is_read)
     answered = [(each.number, each) for each in operations if each.number is not None]
     found = []
     latest: Counted | None = None
-    """Of those with smaller numbers, the one that began last."""
+    """The operation that started last, among those with smaller numbers."""
     taken: dict[int, Counted] = {}
     for number, each in sorted(answered, key=lambda pair: (pair[0], pair[1].is_read)):
         if not each.is_read and taken.setdefault(number, each) is not each:
@@ -78,11 +84,12 @@ def check_numbers(counter: str, operations: Iterable[Counted]) -> list[str]:
 
 
 def _unexplained_numbers(operations: Sequence[Counted]) -> Iterator[str]:
-    """Matches the numbers that no client got with the additions of unknown outcome.
+    """Yield a violation if a skipped number cannot come from an addition with an unknown outcome.
 
-    An addition can have made a number if it began before any operation that saw the number ended,
-    and if the number is within its `_highest_number`. So each addition fits an interval of numbers,
-    and it is optimal to give each number to the addition whose interval ends first.
+    A number is skipped if no addition returned it. An addition can have produced the number if it
+    started before the end of every operation that saw the number, and if the number does not exceed
+    its `_highest_number`. Each addition therefore fits an interval of numbers, and it is optimal to
+    assign each number to the addition whose interval ends first.
     """
     answered = sorted(
         ((each.number, each) for each in operations if each.number is not None),
@@ -95,7 +102,8 @@ def _unexplained_numbers(operations: Sequence[Counted]) -> Iterator[str]:
             reads[each.client].append(each)
     unknown = (each for each in operations if each.number is None)
     waiting = deque(sorted(unknown, key=lambda each: each.began_s))
-    # For each answered operation, the earliest end among it and those with higher numbers.
+    # For each operation that got a reply: the earliest end time of that operation and of all
+    # operations with higher numbers.
     seen_by_s = list(accumulate((each.ended_s for _, each in reversed(answered)), min))[::-1]
     limits: list[float] = []
     explained = 0
@@ -119,10 +127,10 @@ def _unexplained_numbers(operations: Sequence[Counted]) -> Iterator[str]:
 
 
 def _highest_number(addition: Counted, reads: Iterable[Counted]) -> float:
-    """The highest number that an addition of unknown outcome can have made.
+    """Return the highest number that an addition with an unknown outcome can have produced.
 
-    If a later read by the same client does not include the addition, it is never applied.
-    ``reads`` are that client's, sorted by number.
+    If a later read by the same client does not include the addition, it is never applied. ``reads``
+    are that client's reads, sorted by number.
     """
     later = (each.number or 0 for each in reads if each.began_s >= addition.ended_s)
     return next(later, math.inf)

@@ -1,9 +1,9 @@
-"""The history of one key, and which writes supersede which.
+"""The history of a single key, and the relation "supersedes" between its writes.
 
-The context of a write covers the writes that it was given for (`RecordedWrite.saw`), and everything
-that those writes had covered. So a write that has taken effect supersedes all writes that can be
-reached from it over ``saw``, whether those between were acknowledged or not. Only a write that was
-not applied supersedes nothing.
+A write's context covers the writes that it was issued for (`RecordedWrite.saw`), and all writes
+that those writes covered. A write that has taken effect therefore supersedes every write that is
+reachable from it through ``saw``, whether or not the intermediate writes were acknowledged. The
+only exception is a write that was not applied, which supersedes nothing.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ class KeyHistory:
 
     key: str
     writes: dict[str, RecordedWrite]
-    """By name."""
+    """The key's writes, by name."""
     reads: list[RecordedRead]
     final: frozenset[str]
-    """The values that the key has in the end."""
+    """The key's values at the end of the run."""
 
     def superseded_by(self, names: Iterable[str]) -> dict[str, str]:
-        """Returns each write that ``names`` supersede, with the first of them that does.
+        """Map each write that is superseded by a write in ``names`` to the first such name.
 
-        O(writes + what they saw).
+        The cost is O(writes + total size of their ``saw`` sets).
         """
         superseded: dict[str, str] = {}
         for name in names:
@@ -41,7 +41,7 @@ class KeyHistory:
         return superseded
 
     def acknowledged(self, *, are_deletes: bool) -> list[RecordedWrite]:
-        """The acknowledged deletes, or puts, in the order of the history."""
+        """Return the acknowledged deletes or the acknowledged puts, in the order of the history."""
         return [
             write
             for write in self.writes.values()
@@ -49,7 +49,7 @@ class KeyHistory:
         ]
 
     def deletes(self) -> list[RecordedWrite]:
-        """All deletes, whatever their outcome."""
+        """Return all deletes, regardless of their outcome."""
         return [write for write in self.writes.values() if write.is_delete]
 
     def _supersedes_directly(self, name: str) -> frozenset[str]:
@@ -60,7 +60,7 @@ class KeyHistory:
 
 
 def by_key(history: History) -> list[KeyHistory]:
-    """The history of each key, sorted by key.
+    """Split ``history`` into one history per key, sorted by key.
 
     Raises `ValueError` if two writes of a key have the same name.
     """
@@ -85,19 +85,20 @@ def _keys(history: History) -> set[str]:
 
 
 def described(read: RecordedRead) -> str:
-    """A read, as violations name it."""
+    """Describe a read for use in a violation message."""
     return f"the read of {read.client} from {read.began_s:.3f} to {read.ended_s:.3f} s"
 
 
 def described_end(write: RecordedWrite) -> str:
-    """The end of a write, as violations describe it."""
+    """Describe the outcome of a write for use in a violation message."""
     if write.outcome is Outcome.ACKNOWLEDGED:
         return f"acknowledged at {write.ended_s:.3f} s"
     return "not applied" if write.outcome is Outcome.NOT_APPLIED else "its outcome unknown"
 
 
 def why_impossible(history: KeyHistory, name: str, *, by_s: float) -> str | None:
-    """Why the value ``name`` cannot be found at ``by_s``; None if it can."""
+    """Return the reason why the key cannot have the value ``name`` at the time ``by_s``, or None if
+    it can."""
     write = history.writes.get(name)
     if write is None:
         return "which nobody wrote"

@@ -1,13 +1,16 @@
-"""Strong keys are linearizable: all that clients saw of a key fits one order of its changes.
+"""Checks that strong keys are linearizable: one sequential order of a key's writes must explain
+everything that the clients observed.
 
-Each operation takes effect at one moment between its beginning and its end. A value names its
-write, and a write names what it replaced, so at any time few states are possible, mostly one. The
-checker goes through the history in time and keeps these. At the end of an operation only those are
-left in which it has happened; if there is none, the history is wrong (Lowe 2017, "Testing for
+Each operation takes effect at a single moment between its start and its end. A value identifies its
+write, and a write records the value that it replaced. So only a few states are possible at any
+time, and usually just one. The checker walks through the history in time order and tracks the
+possible states. When an operation ends, it keeps only the states in which that operation has taken
+effect. If no state remains, the history is not linearizable (Lowe 2017, "Testing for
 linearizability").
 
-A write of unknown outcome happens once or never. It may do so after its end, but not after a read
-that began later and does not show it: what a read has settled stays as it is.
+A write with an unknown outcome takes effect once or never. It may take effect after its call has
+ended. But if a read starts after that call and does not show the write, the write must never take
+effect.
 """
 
 from __future__ import annotations
@@ -28,14 +31,16 @@ from dynamo_py.testing.checkers.key_history import (
 from dynamo_py.testing.history import History, Outcome, RecordedWrite
 
 Names = frozenset[str]
-"""What a key has: one value, or none. Several are siblings, which a strong key never has."""
+"""The values of a key: one or none. Several values would be siblings, which a strong key
+never has."""
 NOTHING: Names = frozenset()
 
 
 def check_linearizable(history: History) -> list[str]:
-    """Finds keys whose history fits no order of changes, and the first operation that shows it.
+    """Return violations for the keys whose history is not linearizable.
 
-    What a key has in the end counts if the history has it. O(operations), as long as few of them
+    A violation names the first operation that no order of writes can explain. A key's final value
+    is checked too, if the history includes it. The cost is O(operations) as long as few operations
     overlap.
     """
     return sorted(
@@ -47,23 +52,25 @@ def check_linearizable(history: History) -> list[str]:
 
 @dataclass(eq=False, slots=True)
 class _Operation:
-    """A read, or a write that may have happened."""
+    """A read, or a write that may have taken effect."""
 
     text: str
     needs: Names | None
-    """What must be there when it takes effect; None: anything."""
+    """The value that the key must have when the operation takes effect. None matches any value."""
     leaves: Names | None
-    """What is there afterwards; None: what was there before."""
+    """The key's value after the operation, or None if the operation does not change it."""
     began_s: float
     ended_s: float
     is_certain: bool = True
-    """Whether it has happened."""
+    """Whether the operation is known to have taken effect."""
     settles: frozenset[_Operation] = frozenset()
-    """What never happens after it: writes of unknown outcome that had ended when it began."""
+    """For a read, the writes with an unknown outcome that ended before it started. They cannot take
+    effect after the read."""
 
 
 class _State(NamedTuple):
-    """A state that the key may have, and which of the open operations are over."""
+    """A possible value of the key, and the open operations that can no longer take effect in this
+    state."""
 
     value: Names
     over: frozenset[_Operation] = frozenset()
@@ -75,7 +82,8 @@ class _State(NamedTuple):
 
 @dataclass(slots=True)
 class _Walk:
-    """The states that are possible now, and the operations that may take effect now."""
+    """The current position of the search: the key's possible states, and the open operations, which
+    may take effect now."""
 
     states: set[_State] = field(default_factory=lambda: {_State(NOTHING)})
     open: dict[_Operation, None] = field(default_factory=dict)
@@ -87,7 +95,10 @@ class _Walk:
         self.open[operation] = None
 
     def end(self, operation: _Operation) -> set[Names]:
-        """Leaves the states in which ``operation`` has happened; returns all values until then."""
+        """Keep only the states in which ``operation`` has taken effect.
+
+        Returns every value that the key could have had up to that point.
+        """
         seen, pending = set(self.states), list(self.states)
         self.states = set()
         while pending:
@@ -107,13 +118,15 @@ class _Walk:
             for each in self.open
             if each not in state.over and (each.needs is None or each.needs == state.value)
         ]
-        # No value comes back, so what reads it may as well do so now. Only "nothing" comes back.
+        # Values are unique and never recur, so a read of the current value can be applied
+        # immediately, without trying other orders. Only the empty state can recur.
         reads = (each for each in possible if each.leaves is None and each.needs)
         first = next(reads, None)
         return possible if first is None else [first]
 
     def _forget(self, operation: _Operation) -> None:
-        """Drops ``operation``, and writes of unknown outcome that are over in every state."""
+        """Close ``operation``, and any write with an unknown outcome that is over in every
+        state."""
         over = [each for each in self.open if all(each in state.over for state in self.states)]
         for each in over:
             if each is operation or not each.is_certain:
@@ -141,7 +154,10 @@ def _violations(history: KeyHistory, *, is_ended: bool) -> Iterator[str]:
 
 
 def _in_time(operations: Iterable[_Operation]) -> Iterator[tuple[_Operation, bool]]:
-    """Each operation when it begins, and when it has ended. What ends first comes first."""
+    """Yield the start and the end of each operation in time order, as (operation, has_ended).
+
+    If an end and a start have the same time, the end comes first.
+    """
     running: list[tuple[float, int, _Operation]] = []
     for number, operation in enumerate(sorted(operations, key=lambda each: each.began_s)):
         while running and running[0][0] <= operation.began_s:
@@ -163,8 +179,9 @@ def _operations(history: KeyHistory) -> Iterator[_Operation]:
         if write.found is not None:
             text = f"{_described(write)}, was refused for"
             yield _shown(text, write.found, write.began_s, write.ended_s)
-        # An earlier attempt of what was refused may have happened, and been replaced since. What
-        # nobody has seen may as well never have happened.
+        # Even if a write was rejected, an earlier attempt may have taken effect and then been
+        # overwritten. A put with an unknown outcome whose value no client saw can be treated as
+        # never applied.
         if write.outcome is Outcome.ACKNOWLEDGED or (
             write.outcome is Outcome.UNKNOWN and (write.is_delete or write.write in shown)
         ):
@@ -183,7 +200,10 @@ def _shown(text: str, found: Names, began_s: float, ended_s: float) -> _Operatio
 
 
 def _replaced(history: KeyHistory, write: RecordedWrite) -> Names:
-    """What must be there for ``write``. The context of a delete stands for nothing."""
+    """Return the value that ``write`` expects to replace.
+
+    A context that came from a delete expects no value.
+    """
     deletes = (name for name in write.saw if name in history.writes)
     return write.saw - {name for name in deletes if history.writes[name].is_delete}
 

@@ -1,4 +1,5 @@
-"""A lock has one holder at a time, its tokens rise, and a lease tells the truth."""
+"""Checks that a lock has one holder at a time, that its fencing tokens increase, and that leases
+report their state correctly."""
 
 from __future__ import annotations
 
@@ -7,24 +8,26 @@ from dataclasses import dataclass
 from itertools import pairwise
 
 TOKEN_STEP_MAX = 1_000_000
-"""A larger step between consecutive tokens comes from a new ballot, not from counting writes."""
+"""Maximum difference between consecutive fencing tokens that writes alone can explain. A larger
+difference comes from a new Paxos ballot."""
 JUMPS_MAX = 2
-"""A coordinator needs a first ballot, and may need another to include a distant replica."""
+"""Maximum number of fencing token jumps without a fault. A coordinator needs a first ballot, and
+may need another to include a distant replica."""
 
 
 @dataclass(frozen=True, slots=True)
 class Held:
-    """A lease, for the time in which its holder could be sure of it."""
+    """One lease, and the period during which its holder could rely on it."""
 
     client: str
     token: int
     since_s: float
     until_s: float
-    """When the holder began to release it, or what it had left was over."""
+    """The time when the holder started to release the lease, or when the lease ran out."""
     renewed_s: float | None = None
-    """When a renewal last returned without an error."""
+    """The time of the last successful renewal."""
     left_after_release_s: float = 0.0
-    """The lease's ``left`` once it was released and all its renewals had ended."""
+    """The value of `Lease.left` after the lease was released and all its renewals had ended."""
 
     def __str__(self) -> str:
         return (
@@ -33,10 +36,13 @@ class Held:
 
 
 def check_locks(lock: str, leases: Iterable[Held]) -> list[str]:
-    """Finds leases that began while another one held, and tokens that did not rise. O(n log n)."""
+    """Return violations for overlapping leases and for fencing tokens that did not increase.
+
+    The cost is O(n log n).
+    """
     found = []
     last: Held | None = None
-    """Of those that began before, the one that held longest."""
+    """The lease that ended last, among those that started earlier."""
     highest: Held | None = None
     for each in sorted(leases, key=lambda each: (each.since_s, each.token)):
         if last is not None and each.since_s < last.until_s:
@@ -49,7 +55,11 @@ def check_locks(lock: str, leases: Iterable[Held]) -> list[str]:
 
 
 def check_leases(lock: str, leases: Sequence[Held]) -> list[str]:
-    """Finds renewals that succeeded after a takeover, and released leases with time left. O(n²)."""
+    """Return violations for renewals that succeeded after another client took over the lock, and
+    for released leases that still report time left.
+
+    The cost is O(n²).
+    """
     found = []
     for each in leases:
         if each.left_after_release_s:
@@ -64,7 +74,11 @@ def check_leases(lock: str, leases: Sequence[Held]) -> list[str]:
 
 
 def check_tokens_are_steady(lock: str, tokens: Sequence[int]) -> list[str]:
-    """Finds ballots that keep rising, by the consecutive ``tokens`` of a period without faults."""
+    """Return a violation if the fencing tokens jump too often, which means that the coordinator
+    keeps starting new Paxos ballots.
+
+    ``tokens`` are the lock's consecutive fencing tokens from a period without faults.
+    """
     jumps = sum(later - earlier > TOKEN_STEP_MAX for earlier, later in pairwise(tokens))
     if jumps <= JUMPS_MAX:
         return []

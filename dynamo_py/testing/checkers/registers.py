@@ -1,17 +1,19 @@
-"""The promises of the store for registers: each checker finds the writes and reads that break one.
+"""Checkers for registers, which are keys that clients get, put and delete. Each checker verifies
+one guarantee of the store.
 
-In a register workload a value names its write (`dynamo_py.testing.history`). The checkers know only
-what clients did and saw, and what each key holds in the end. Each returns a sorted list of readable
-lines, one for each violation.
+In a register workload, each value identifies its write (`dynamo_py.testing.history`). The checkers
+know only the clients' operations with their results, and the final values of each key. Each checker
+returns a sorted list of readable lines, one per violation.
 
-To add one, write a generator of violations in one key's history, below `promise`.
+To add a checker, write a generator that yields the violations in one key's history, and decorate it
+with `promise`.
 
-Some hold whatever fails (`ALWAYS`). The others hold while fewer disks are destroyed than have a
-write, and once the cluster has healed and repaired itself; those about reads only where neither the
-write nor the read was degraded.
+Some guarantees hold under any faults (`ALWAYS`). The others require that at least one disk that
+stored each write survives, and that the cluster has healed and repaired itself. The guarantees
+about reads apply only if neither the write nor the read was degraded.
 
-They are for buckets that keep siblings, and for values that do not expire: last write wins and
-expiry hide values from clients, and so from the checkers.
+The checkers require a bucket that keeps siblings, and values that do not expire. Last-write-wins
+and expiry hide values from clients, and therefore from the checkers.
 """
 
 from __future__ import annotations
@@ -32,13 +34,17 @@ from dynamo_py.testing.history import History, Outcome, RecordedRead, RecordedWr
 Checker = Callable[[History], list[str]]
 
 ALWAYS: list[Checker] = []
-"""The promises that hold whatever fails."""
+"""The checkers whose guarantees hold under any faults."""
 WITHIN_BOUNDS: list[Checker] = []
-"""All promises."""
+"""All checkers. Their guarantees hold under bounded faults, which the store must survive."""
 
 
 def promise(*, always: bool = False) -> Callable[[Callable[[KeyHistory], Iterator[str]]], Checker]:
-    """Adds a checker, which returns the sorted violations of all keys."""
+    """Return a decorator that turns a per-key generator of violations into a registered checker.
+
+    The checker returns the sorted violations of all keys. It is added to `WITHIN_BOUNDS`, and also
+    to `ALWAYS` if ``always`` is true.
+    """
 
     def declare(violations: Callable[[KeyHistory], Iterator[str]]) -> Checker:
         @wraps(violations)
@@ -53,12 +59,15 @@ def promise(*, always: bool = False) -> Callable[[Callable[[KeyHistory], Iterato
     return declare
 
 
-# --- whatever fails -----------------------------------------------------------------------------
+# --- under any faults -----------------------------------------------------------------------------
 
 
 @promise(always=True)
 def check_no_phantoms(history: KeyHistory) -> Iterator[str]:
-    """Finds values that nobody wrote, or not yet. O(writes + values found)."""
+    """Find values that appeared although no client had written them yet.
+
+    The cost is O(writes + values found).
+    """
     for read in history.reads:
         for name in read.found:
             if reason := why_impossible(history, name, by_s=read.ended_s):
@@ -70,9 +79,9 @@ def check_no_phantoms(history: KeyHistory) -> Iterator[str]:
 
 @promise(always=True)
 def check_siblings_are_concurrent(history: KeyHistory) -> Iterator[str]:
-    """Finds values beside one that superseded them, by a read or in the end.
+    """Find siblings of which one supersedes the other, in a read or in the final state.
 
-    O(writes + what they saw) for each read that found siblings.
+    The cost is O(writes + their ``saw`` sets) for each read that returned siblings.
     """
     found = [(f"{described(read)} found", read.found) for read in history.reads]
     found.append(("in the end there is", history.final))
@@ -84,15 +93,18 @@ def check_siblings_are_concurrent(history: KeyHistory) -> Iterator[str]:
                 yield f"{history.key}: {who} {name} beside {newer}, which superseded it"
 
 
-# --- within bounds: the final state -------------------------------------------------------------
+# --- under bounded faults: the final state --------------------------------------------------------
 
 
 @promise()
 def check_nothing_lost(history: KeyHistory) -> Iterator[str]:
-    """Finds acknowledged values that are lost. O(writes + what they saw).
+    """Find acknowledged puts that were lost.
 
-    A put is kept if its value is there in the end, or if a write that saw it is kept: one that was
-    acknowledged, or that may have happened. A delete leaves no value, so it counts as kept.
+    A put has survived if its value is in the final state, or if a surviving write superseded it.
+    That write may have been acknowledged, or have an unknown outcome. A delete leaves no value to
+    look for, so it counts as surviving.
+
+    The cost is O(writes + their ``saw`` sets).
     """
     deletes = [write.write for write in history.deletes()]
     kept = {*history.final, *history.superseded_by([*history.final, *deletes])}
@@ -106,10 +118,12 @@ def check_nothing_lost(history: KeyHistory) -> Iterator[str]:
 
 @promise()
 def check_superseded_stays_superseded(history: KeyHistory) -> Iterator[str]:
-    """Finds superseded values that are there in the end. O(writes + what they saw).
+    """Find values that are in the final state although a put that took effect superseded them.
 
-    A put has taken effect if it was acknowledged, or if its value is there in the end. What deletes
-    covered is left to `check_deletes_stay_deleted`.
+    A put has taken effect if it was acknowledged, or if its value is in the final state.
+    `check_deletes_stay_deleted` checks the values that deletes superseded.
+
+    The cost is O(writes + their ``saw`` sets).
     """
     took_effect = [put.write for put in history.acknowledged(are_deletes=False)]
     took_effect += sorted(history.final)
@@ -124,9 +138,9 @@ def check_superseded_stays_superseded(history: KeyHistory) -> Iterator[str]:
 
 @promise()
 def check_deletes_stay_deleted(history: KeyHistory) -> Iterator[str]:
-    """Finds values that an acknowledged delete had seen, and that are there in the end.
+    """Find values that are in the final state although an acknowledged delete covered them.
 
-    That is what happens if tombstones are collected too early. O(writes + what they saw).
+    This happens if tombstones are collected too early. The cost is O(writes + their ``saw`` sets).
     """
     deletes = history.acknowledged(are_deletes=True)
     superseded = history.superseded_by(delete.write for delete in deletes)
@@ -138,17 +152,17 @@ def check_deletes_stay_deleted(history: KeyHistory) -> Iterator[str]:
         )
 
 
-# --- within bounds: reads -----------------------------------------------------------------------
+# --- under bounded faults: reads ------------------------------------------------------------------
 
 
 @promise()
 def check_reads_see_acknowledged_writes(history: KeyHistory) -> Iterator[str]:
-    """Finds reads that missed a put which was acknowledged before they began.
+    """Find reads that missed a put that was acknowledged before they started.
 
-    A read has seen a put if it found its value, or one that superseded it. It may also find
-    nothing, if a delete that saw the put may have taken effect before the read ended.
+    A read has seen a put if it returned the put's value, or a value that superseded it. The value
+    may also be missing if a delete that covered it may have taken effect before the read ended.
 
-    O(writes of the key + what they saw) for each read.
+    The cost is O(the key's writes + their ``saw`` sets) for each read.
     """
     puts = [put for put in history.acknowledged(are_deletes=False) if not put.degraded]
     deleted_s = _possibly_deleted_s(history)
@@ -162,7 +176,7 @@ def check_reads_see_acknowledged_writes(history: KeyHistory) -> Iterator[str]:
 
 
 def _possibly_deleted_s(history: KeyHistory) -> dict[str, float]:
-    """By write, when the first delete that saw it began."""
+    """Map each write that a delete covered to the start time of the earliest such delete."""
     deletes = sorted(history.deletes(), key=lambda delete: delete.began_s)
     superseded = history.superseded_by(delete.write for delete in deletes)
     return {name: history.writes[delete].began_s for name, delete in superseded.items()}
@@ -175,17 +189,18 @@ def _described_put(put: RecordedWrite, read: RecordedRead) -> str:
 
 @promise()
 def check_reads_show_nothing_superseded(history: KeyHistory) -> Iterator[str]:
-    """Finds values that a read found although a write acknowledged before had superseded them.
+    """Find reads that returned a value although an earlier acknowledged write had superseded it.
 
-    This is how a read that missed a delete shows. O(writes + what they saw + values found), and
-    sorting.
+    This also detects reads that missed a delete. The cost is O(writes + their ``saw`` sets + values
+    found), plus sorting.
     """
     acknowledged = [
         write
         for write in history.writes.values()
         if write.outcome is Outcome.ACKNOWLEDGED and not write.degraded
     ]
-    # So that `superseded_by` names the first acknowledged write that superseded a value.
+    # Sort by end time, so that `superseded_by` names the first acknowledged write that superseded
+    # each value.
     acknowledged.sort(key=lambda write: (write.ended_s, write.write))
     superseded = history.superseded_by(write.write for write in acknowledged)
     for read in history.reads:

@@ -1,6 +1,6 @@
-"""Monitors: they watch the nodes of a running simulation, and find broken promises as they happen.
+"""Monitors watch the nodes of a running simulation, and detect violations as they happen.
 
-The checkers see a broken promise only when a client, or the final state, has met it. A monitor sees
-it at the moment when a client could have met it. Monitors run no tasks and draw nothing, so a
-simulation takes the same course with them as without.
+A checker detects a violation only if it affects a client's result or the final state. A monitor
+detects it as soon as a client could have been affected. Monitors run no tasks and draw no random
+numbers, so they do not change the course of a simulation.
 """

@@ -1,13 +1,16 @@
-"""Acknowledged values are on enough disks, and no read quorum could miss them, at every moment.
+"""Checks continuously that acknowledged values are on enough disks, and that no read quorum could
+miss them.
 
-Whenever the disk of a host changes, the monitor reads what each disk holds of each key, and checks
-every value that is expected (`dynamo_py.testing.workloads.expected_values`):
+Whenever a host's disk changes, the monitor reads the keys on that disk. It then checks three rules
+for every acknowledged value that no client has started to replace
+(`dynamo_py.testing.workloads.expected_values`):
 
-* it is on as many disks as it was promised to be, as a copy or as a hint, less the disks that were
-  destroyed: so it survives while fewer are;
-* unless its put was degraded, fewer than R of the primaries that may vote lack it: so every read
-  with R votes finds it;
-* a primary whose disk has lost it does not vote until it has it again.
+- The value is on the promised number of disks, as a replica or as a hint, minus the number of
+  destroyed disks. So it survives as long as fewer than the promised number are destroyed.
+- Unless its put was degraded, fewer than R in-sync primaries are missing the value. So every read
+  that R in-sync primaries answer returns it.
+- A primary whose disk has lost the value does not count towards read quorums until it has the value
+  again.
 """
 
 from __future__ import annotations
@@ -26,14 +29,14 @@ from dynamo_py.testing.workloads.history_workload import HistoryWorkload, write_
 from dynamo_py.wire.keys import routing_key
 
 Held = frozenset[str]
-"""The writes whose values a disk holds of one key."""
+"""The names of the writes whose values one disk holds for one key."""
 NOTHING: Held = frozenset()
 
 
 def check_on_enough_disks(
     expected: Iterable[str], disks: Mapping[str, Held], *, required: int
 ) -> list[tuple[str, str]]:
-    """Finds writes on fewer than ``required`` of the ``disks``, each with what is wrong."""
+    """Return (write, problem) for each expected write that is on fewer than ``required`` disks."""
     found = []
     for write in expected:
         holders = sorted(name for name, held in disks.items() if write in held)
@@ -46,7 +49,11 @@ def check_on_enough_disks(
 def check_every_quorum_finds(
     expected: Iterable[str], voters: Mapping[str, Held], *, answers: int
 ) -> list[tuple[str, str]]:
-    """Finds writes that ``answers`` or more of the ``voters`` lack, each with what is wrong."""
+    """Return (write, problem) for each expected write that a read quorum could miss.
+
+    ``voters`` maps each in-sync primary to the writes that it holds. A quorum can miss a write if
+    at least ``answers`` of these primaries do not have it.
+    """
     found = []
     for write in expected:
         lacking = sorted(name for name, held in voters.items() if write not in held)
@@ -58,7 +65,11 @@ def check_every_quorum_finds(
 def check_voters_have_lost_nothing(
     expected: Iterable[str], voters: Mapping[str, Held], had: Mapping[str, Held]
 ) -> list[tuple[str, str]]:
-    """Finds writes that a voter's disk ``had``, and has lost, each with what is wrong."""
+    """Return (write, problem) for each expected write that an in-sync primary has lost.
+
+    ``voters`` maps each in-sync primary to the writes that it holds now. ``had`` maps the primaries
+    to check to all writes that their disks have ever held.
+    """
     return [
         (write, f"is lost on {name}, which votes all the same")
         for write in expected
@@ -68,7 +79,7 @@ def check_voters_have_lost_nothing(
 
 
 class _Key:
-    """One key of a workload, and where its rows are."""
+    """One key of a workload, with the storage addresses of its record and its hint."""
 
     def __init__(self, workload: HistoryWorkload, key: str, partitions: int) -> None:
         self.workload = workload
@@ -81,7 +92,7 @@ class _Key:
 
 
 class DurabilityMonitor:
-    """Watches the disks of a simulation."""
+    """Checks the durability of acknowledged values whenever a simulated disk changes."""
 
     def __init__(
         self,
@@ -91,17 +102,18 @@ class DurabilityMonitor:
         partitions: int,
         quorum: int,
     ) -> None:
-        """``quorum`` is R and DW of every request: the default."""
+        """``quorum`` is the default R and DW, which every request is assumed to use."""
         self._sim = sim
         self._quorum = quorum
         self._cluster_id = next(iter(sim.nodes.values())).view.cluster_id
         self._keys = [_Key(w, key, partitions) for w in workloads for key in w.keys]
         self._numbers = {(each.workload.name, each.key): n for n, each in enumerate(self._keys)}
-        # By host and number of the key: its record and hint as last read, and the decoded writes.
+        # Indexed by host name and key number: the record and the hint as last read, and the writes
+        # that were decoded from them.
         self._rows: dict[tuple[str, int], tuple[bytes | None, bytes | None]] = {}
         self._held: dict[tuple[str, int], Held | None] = {}
         self._had: dict[tuple[str, int], Held] = {}
-        """All writes that each disk has held of each key."""
+        """All writes that each disk has ever held for each key."""
         self._found: list[str] = []
         self._reported: set[tuple[str, str]] = set()
         for host in sim.hosts:
@@ -109,17 +121,18 @@ class DurabilityMonitor:
         sim.on_disk_change.append(self._on_disk_change)
 
     def check(self) -> list[str]:
-        """Returns the violations since the last call. Each write is reported once."""
+        """Return the violations found since the last call. Each write is reported only once."""
         self._check_all()
         found, self._found = self._found, []
         return found
 
     def partition_of(self, workload: HistoryWorkload, key: str) -> int:
-        """The partition of a key."""
+        """Return the partition of a workload's key."""
         return self._keys[self._numbers[workload.name, key]].partition
 
     def on_disk(self, host: str, workload: HistoryWorkload, key: str) -> Held | None:
-        """The writes whose values a host's disk holds; None if they cannot be read."""
+        """Return the writes whose values a host's disk holds for a key, or None if they are
+        corrupt."""
         return self._held.get((host, self._numbers[workload.name, key]), NOTHING)
 
     def _on_disk_change(self, host: Host) -> None:
@@ -127,7 +140,7 @@ class DurabilityMonitor:
         self._check_all()
 
     def _read_disk(self, host: Host) -> None:
-        """Decodes the rows that have changed on a host's disk."""
+        """Decode the rows that have changed on a host's disk."""
         rows = host.rows.synced
         for number, key in enumerate(self._keys):
             place = host.name, number
@@ -155,9 +168,10 @@ class DurabilityMonitor:
                     self._check_quorums(number, key, not_degraded, members)
 
     def _members(self) -> list[Node]:
-        """The running nodes that are members of the cluster which the simulation began with.
+        """Return the running nodes that belong to the simulation's original cluster.
 
-        One that lost its disk may have founded a second cluster, where it votes alone.
+        A node that lost its disk may have founded a second cluster, in which it forms a quorum
+        alone.
         """
         nodes = self._sim.nodes.values()
         return [node for node in nodes if node.view.cluster_id == self._cluster_id]
@@ -175,14 +189,18 @@ class DurabilityMonitor:
             self._report(key, check_voters_have_lost_nothing(expected, voters, had))
 
     def _voters(self, number: int, key: _Key, members: Iterable[Node]) -> Iterable[dict[str, Held]]:
-        """The ``members`` that may vote on a key, grouped by the placement that they know."""
+        """Return the key's in-sync primaries among ``members``, with the writes that each holds.
+
+        There is one group for each placement of the partition that these nodes believe to be
+        current.
+        """
         by_placement: dict[int, dict[str, Held]] = {}
         for node in members:
             view = node.view
             if not view.is_primary(key.partition, view.me):
                 continue
             held = self._held.get((node.config.name, number), NOTHING)
-            # A node that cannot read its row does not vote.
+            # A node that cannot read its row does not count towards the quorum.
             if held is not None and node.voting_copies.is_voting(key.partition):
                 placement_digest = view.placement.digest(key.partition)
                 by_placement.setdefault(placement_digest, {})[node.config.name] = held
@@ -196,7 +214,7 @@ class DurabilityMonitor:
 
 
 def _decoded(record: bytes | None, hint: bytes | None) -> Held | None:
-    """The writes whose values a copy and a hint contain; None if one of them is corrupt."""
+    """Return the writes whose values are in a record or a hint, or None if either is corrupt."""
     if isinstance(record, Corrupt) or isinstance(hint, Corrupt):
         return None
     records = [] if record is None else [record]

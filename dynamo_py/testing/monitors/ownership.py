@@ -1,9 +1,12 @@
-"""Nodes know only those entries of the ownership table that their authors have on disk.
+"""Checks that each entry of the ownership table is on its author's disk before other nodes learn of
+it.
 
-An entry that its author loses in a crash may be made again, with another owner. So the author must
-have it on disk before anybody else: that is the owner by the entry before. An entry of a new term
-takes over the tokens of a dead node, and any member may be its author: of such entries only
-that some disk has them, or had them, can be checked.
+If an author loses an entry in a crash, it may create the same version again with a different owner.
+So the author must store the entry before any other node does. Normally, the author is the token's
+owner according to the previous entry.
+
+An entry that starts a new term takes over a token of a dead node, and any member may be its author.
+For such entries, the monitor can check only that some disk has stored them at some time.
 """
 
 from __future__ import annotations
@@ -22,15 +25,15 @@ _ROW = (Space.META, 0, KEY)
 
 
 class OwnershipMonitor:
-    """Records which entries have been on disk, and in which order the disks got them."""
+    """Records which ownership entries have been stored, and checks which disk stored each first."""
 
     def __init__(self, sim: Simulation) -> None:
         self._sim = sim
         self._rows: dict[str, bytes] = {}
         self._stored: set[TableEntry] = set()
-        """All entries that have been on a disk."""
+        """All entries that have ever been on any disk."""
         self._owners: dict[tuple[int, int, int], set[bytes]] = {}
-        """Their owners, by token, term and version."""
+        """The owners in the stored entries, by token, term and version."""
         self._found: list[str] = []
         for host in sim.hosts:
             self._read_disk(host)
@@ -38,7 +41,8 @@ class OwnershipMonitor:
         sim.on_disk_change.append(self._read_disk)
 
     def check(self) -> list[str]:
-        """Returns the violations since the last call, and entries that no disk has had."""
+        """Return the violations found since the last call, including entries that a node knows
+        although no disk has ever stored them."""
         found, self._found = self._found, []
         return found + [
             f"{node.config.name} knows that {node.view.name_of(entry.owner)} owns token"

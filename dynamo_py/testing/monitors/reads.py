@@ -1,11 +1,12 @@
-"""A read shows what the nodes that answered it hold, and says if too few of them may vote.
+"""Checks that each read returns the values held by the nodes that answered it, and is flagged as
+degraded if too few of those nodes were in sync.
 
-This holds for degraded reads too: on one side of a split, for example, nobody promises that a read
-finds everything, but it must show what the nodes that it reached hold.
+The first rule applies to degraded reads too. On one side of a network split, for example, a read is
+not guaranteed to find every value, but it must return the values on the nodes that it reached.
 
-What a node held while it answered is known only if its store was idle from before the read began
-until after it ended, and if no copy of its directory ran that may have answered in its place. Other
-nodes are ignored.
+The monitor knows a node's values at the time of its reply only under two conditions. The node's
+store must have been idle throughout the read, and no copy of its data directory may have been
+running, because the copy could have answered instead. Other nodes are ignored.
 """
 
 from __future__ import annotations
@@ -23,19 +24,21 @@ from dynamo_py.testing.workloads.history_workload import HistoryWorkload, OnAnsw
 
 
 class Replied(NamedTuple):
-    """A node that answered a read, and did not change meanwhile."""
+    """The state of a node that answered a read, and whose data did not change during the read."""
 
     held: Collection[str]
-    """The writes whose values it held, as a copy or as a hint."""
+    """The writes whose values the node held, as a replica or as a hint."""
     may_vote: bool
 
 
 def check_read_shows_what_is_held(
     read: RecordedRead, expected: Collection[str], replied: Mapping[str, Replied]
 ) -> list[str]:
-    """Finds values that a node held when it answered, and that the read does not show.
+    """Return a violation for each expected value that the read missed although a replying node held
+    it.
 
-    ``expected`` are the writes that nobody had tried to supersede by the end of the read.
+    ``expected`` are the acknowledged puts that no client had tried to supersede by the end of the
+    read.
     """
     lines = []
     for write in expected:
@@ -49,9 +52,11 @@ def check_read_shows_what_is_held(
 def check_degraded_is_reported(
     read: RecordedRead, names: Sequence[str], replied: Mapping[str, Replied], *, answers: int
 ) -> list[str]:
-    """Finds a read that had fewer than ``answers`` votes and does not say that it is degraded.
+    """Return a violation if fewer than ``answers`` in-sync replicas answered a read, but the read
+    is not flagged as degraded.
 
-    ``names`` are all nodes that answered. Those that are not in ``replied`` may have voted.
+    ``names`` are all nodes that answered. A node that is not in ``replied`` is assumed to have been
+    in sync.
     """
     non_voting = sorted(name for name in names if name in replied and not replied[name].may_vote)
     if read.degraded or len(names) - len(non_voting) >= answers:
@@ -64,7 +69,8 @@ def check_degraded_is_reported(
 
 
 class _Idle(NamedTuple):
-    """The state of a node whose store is idle. Equal to a later one if nothing has changed."""
+    """A snapshot of a node whose store is idle. Two snapshots are equal if the node did not change
+    between them."""
 
     node: Node
     commits: int
@@ -73,7 +79,7 @@ class _Idle(NamedTuple):
 
 
 class ReadMonitor:
-    """Checks the reads of workloads."""
+    """Compares each get of the given workloads with the data on the nodes that answered it."""
 
     def __init__(
         self,
@@ -83,7 +89,8 @@ class ReadMonitor:
         *,
         quorum: int,
     ) -> None:
-        """``disks`` knows what each node holds; ``quorum`` is R of every read: the default."""
+        """``disks`` provides the values that each node holds. ``quorum`` is the default R, which
+        every read is assumed to use."""
         self._sim = sim
         self._disks = disks
         self._quorum = quorum
@@ -92,7 +99,7 @@ class ReadMonitor:
             workload.on_get = partial(self._begin, workload)
 
     def check(self) -> list[str]:
-        """Returns the violations since the last call."""
+        """Return the violations found since the last call."""
         found, self._found = self._found, []
         return found
 

@@ -1,4 +1,5 @@
-"""What a full disk still has room for is kept for deletes: no value is written there."""
+"""Checks that a nearly full disk keeps its remaining space, the reserve, for deletes. No value may
+be written to the reserve."""
 
 from __future__ import annotations
 
@@ -8,13 +9,13 @@ from dynamo_py.testing.simulation import Simulation
 
 
 class ReserveMonitor:
-    """Looks at what is written into the reserves of full disks."""
+    """Inspects the changes that nodes write to the reserved space of nearly full disks."""
 
     def __init__(self, sim: Simulation) -> None:
         self._sim = sim
 
     def check(self) -> list[str]:
-        """Returns the violations since the last call."""
+        """Return the violations found since the last call."""
         found = []
         for host in self._sim.hosts:
             batches, host.disk.in_reserve = host.disk.in_reserve, []
@@ -24,9 +25,11 @@ class ReserveMonitor:
 
 
 def _is_value(change: RowChange) -> bool:
-    """Whether a change stores a value or a hint: nodes need small rows of their own to go on.
+    """Return whether a change stores a value or a hint.
 
-    A value with a time to live counts as deleted once that has passed by the node's clock.
+    Metadata does not count, because a node needs to write these small rows to keep running. Values
+    with a TTL do not count either, because a node treats them as deleted once they have expired
+    according to its own clock.
     """
     if change.value is None or change.space is Space.META:
         return False

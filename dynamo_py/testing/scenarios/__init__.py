@@ -1,9 +1,9 @@
 """Scenarios: sequences of events that independent random faults almost never produce.
 
-A standard run plays at most one scenario, on its new cluster and before its random faults. The
-outline of a scenario is fixed, and the seed draws its nodes, keys and timing. The scenario leaves
-all nodes running. Its keys are checked at the end of the run, so they must survive the random
-faults too.
+A standard run plays at most one scenario, on the new cluster and before the random faults. The
+outline of a scenario is fixed, and the seed determines its nodes, keys and timing. A scenario
+leaves all nodes running. Its keys are checked at the end of the run, so they must survive the
+random faults too.
 """
 
 from __future__ import annotations
@@ -23,11 +23,13 @@ class Scenario:
 
     play: Callable[[Testbed], Awaitable[None]]
     cost_s: float
-    """The seconds of random faults that it replaces, so that the run's CPU time stays the same."""
+    """The scenario replaces this many seconds of random faults, so that the run's CPU time stays
+    the same."""
     nodes: tuple[int, ...] = ()
-    """The initial size of the cluster is drawn from these. If empty, the run decides."""
+    """The possible initial cluster sizes, of which the seed picks one. If this is empty, the run's
+    own size is used."""
     needs_distance: bool = False
-    """Whether it mostly runs with permanent latencies."""
+    """Whether the scenario should usually run with permanent latencies between the nodes."""
 
 
 SCENARIOS = {

@@ -1,4 +1,4 @@
-"""Scenarios in which a fault meets a request at the worst moment."""
+"""Scenarios in which a fault hits a client's request at the worst possible moment."""
 
 from __future__ import annotations
 
@@ -28,16 +28,16 @@ IDLE_S = (60.0, 75.0)
 IDLE_CLIENTS = 16
 SHORT_TIMEOUT_S = 0.5
 LATE_S = 2.0
-"""How long a resumed node gets to execute the requests that waited for it."""
+"""Time for a resumed node to execute the requests that queued up while it was paused."""
 HOLDERS = 4
 CONTEST_S = 10.0
 
 
 async def crowd(testbed: Testbed) -> None:
-    """Dozens of clients write one key in bursts, while its replicas stall and crash.
+    """Make dozens of clients write one key in bursts, while its replicas stall and crash.
 
-    Their retries then arrive after many other writes to the key. The first bursts add to a strong
-    counter, and the last one reads, overwrites and deletes a key of an ordinary bucket.
+    The clients' retries then arrive after many other writes to the key. The first bursts increment
+    a strong counter. The last burst reads, overwrites and deletes a key in an ordinary bucket.
     """
     counters = testbed.add(StrongCounters(f"{STRONG}crowd", keys_count=1))
     registers = testbed.add(Registers("crowd", keys_count=1))
@@ -58,7 +58,8 @@ async def _burst(
     key: str,
     write: Callable[[Client], Awaitable[None]],
 ) -> None:
-    """All clients write ``key`` concurrently while its replicas fail; then the cluster recovers."""
+    """Make all clients write ``key`` concurrently while its replicas fail, then wait for the
+    cluster to recover."""
     await write(clients[0])
     await trio.sleep(testbed.random.uniform(0, QUIET_S_MAX))
     replicas = await testbed.replicas_of(bucket, key)
@@ -71,7 +72,8 @@ async def _burst(
 
 
 async def _stall_and_crash(testbed: Testbed, replicas: Sequence[Host]) -> None:
-    """Stalls either the coordinator or the other replicas. The coordinator usually crashes."""
+    """Briefly pause either the coordinator or the other replicas, and usually crash the coordinator
+    meanwhile."""
     coordinator, *others = replicas
     stalled = [coordinator] if testbed.random.random() < 0.25 else others
     testbed.note(f"stall: {' '.join(host.name for host in stalled)}")
@@ -87,10 +89,11 @@ async def _stall_and_crash(testbed: Testbed, replicas: Sequence[Host]) -> None:
 
 
 async def idle(testbed: Testbed) -> None:
-    """Clients are idle for a minute or more, and then write while a node is paused.
+    """Leave the clients idle for a minute or more, then make them write while a node is paused.
 
-    Their contexts are older than the collection of tombstones, and the node receives requests that
-    the clients have long given up. Each client has keys of its own.
+    The clients' contexts then date from before the tombstones were collected. When the node
+    resumes, it receives requests that the clients abandoned long before. Each client uses its own
+    keys.
     """
     registers = testbed.add(StrongRegisters(f"{STRONG}idle", keys_count=IDLE_CLIENTS))
     counters = testbed.add(StrongCounters(f"{STRONG}idle counters", keys_count=IDLE_CLIENTS))
@@ -113,7 +116,7 @@ async def idle(testbed: Testbed) -> None:
 
 
 class _IdleUser:
-    """One client of `idle`, with its register and its counter."""
+    """One client of the `idle` scenario, with its own register and counter."""
 
     def __init__(
         self, client: Client, number: int, registers: StrongRegisters, counters: StrongCounters
@@ -124,20 +127,20 @@ class _IdleUser:
         self._seen: Seen | None = None
 
     async def prepare(self) -> None:
-        """Leaves a value or a tombstone in the register, and remembers its context."""
+        """Leave a value or a tombstone in the register, and remember its context."""
         await self._registers.put(self._client, self._register, context=None)
         await self._maybe_delete()
         self._seen = await self._registers.get(self._client, self._register)
 
     async def write(self) -> None:
-        """Writes to both keys, and reads them to learn the outcomes."""
+        """Write both keys, and read them to learn the outcomes."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._write_register)
             await self._counters.add(self._impatient_or_not(), self._counter)
             await self._counters.read(self._client, self._counter)
 
     async def read(self) -> None:
-        """Reads both keys."""
+        """Read both keys."""
         await self._registers.get(self._client, self._register)
         await self._counters.read(self._client, self._counter)
 
@@ -148,7 +151,8 @@ class _IdleUser:
         else:
             context = client.random.choice((None, self._seen))
             await self._registers.put(client, self._register, context=context)
-        # After a delete, a refused put that expected no value would succeed if it ran again.
+        # After a delete, a rejected put that expected no value would succeed if it were executed
+        # again.
         await self._maybe_delete()
 
     async def _maybe_delete(self) -> None:
@@ -163,7 +167,8 @@ class _IdleUser:
 
 
 async def leases(testbed: Testbed) -> None:
-    """Clients compete for a lock, while replies to renewals are lost and releases race them."""
+    """Make clients compete for a lock, while replies to renewals are lost and releases race with
+    renewals."""
     habits = Habits(held_s_max=0.3, renewals_share=0.6, abandoned_share=0.1, raced_share=0.7)
     locks = testbed.add(Locks("contested", habits))
     coordinator = (await testbed.replicas_of(LOCKS, locks.name))[0]

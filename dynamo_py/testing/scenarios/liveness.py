@@ -1,4 +1,5 @@
-"""Scenarios that check progress: throughput recovers after a fault, and ballots come to rest."""
+"""Scenarios that check progress: throughput must recover after a fault, and Paxos ballots must stop
+increasing if there is no fault."""
 
 from __future__ import annotations
 
@@ -23,21 +24,22 @@ THINK_S = 0.5
 """The pause between two steps of a client."""
 WARM_UP_S = 2.0
 WINDOW_S = 3.0
-"""Throughput is measured over this time."""
+"""Length of the window over which throughput is measured."""
 FAULT_S = (2.0, 6.0)
 GRACE_S = 3.0
-"""Measuring starts this long after the end of the fault."""
+"""Delay between the end of the fault and the first measurement."""
 WINDOWS_MAX = 4
 """Throughput must have recovered in one of this many consecutive windows."""
 RECOVERED_SHARE = 0.7
-"""The share of the throughput before the fault that counts as recovered. A window holds few steps
-of each client, so its count varies by about a quarter."""
+"""Throughput counts as recovered at this fraction of its level before the fault. Each client takes
+only a few steps per window, so the count varies by about a quarter."""
 CALM_S = 8.0
 CALM_LOCKS = 3
 
 
 async def recovery(testbed: Testbed) -> None:
-    """A hot key's coordinator fails under steady load, and throughput must recover afterwards."""
+    """Pause or crash a hot key's coordinator under steady load, and check that throughput recovers
+    afterwards."""
     counters = testbed.add(StrongCounters(f"{STRONG}recovery", keys_count=1))
     registers = testbed.add(Registers("recovery", keys_count=ORDINARY_CLIENTS))
     (hot,) = counters.keys
@@ -76,14 +78,15 @@ async def _repeat(client: Client, step: Callable[[], Awaitable[None]]) -> None:
 
 
 async def _throughput(workloads: Sequence[Workload]) -> dict[Workload, int]:
-    """Waits for `WINDOW_S`, and returns how many operations of each workload succeeded."""
+    """Wait for `WINDOW_S`, and return the number of successful operations of each workload in that
+    time."""
     before = {each: each.statistics.acknowledged for each in workloads}
     await trio.sleep(WINDOW_S)
     return {each: each.statistics.acknowledged - count for each, count in before.items()}
 
 
 async def _fail(testbed: Testbed, host: Host) -> None:
-    """Pauses or crashes ``host`` for some seconds."""
+    """Pause or crash ``host``, and bring it back after a few seconds."""
     is_pause = testbed.random.random() < 0.75
     text = f"{'pause' if is_pause else 'crash'}: {host.name}"
     testbed.note(f"recovery: {text}")
@@ -98,7 +101,8 @@ async def _fail(testbed: Testbed, host: Host) -> None:
 
 
 async def calm(testbed: Testbed) -> None:
-    """Locks are taken again and again without a fault, so their tokens must rise slowly."""
+    """Acquire locks repeatedly without any fault, and check that their fencing tokens do not keep
+    jumping."""
     locks = [testbed.add(Locks(f"calm-{number}", BRIEFLY)) for number in range(CALM_LOCKS)]
     testbed.note(f"calm: no fault for {CALM_S:g} s")
     end_s = testbed.sim.now + CALM_S

@@ -1,4 +1,4 @@
-"""Scenarios in which strong keys and locks outlive the nodes that decided them."""
+"""Scenarios in which strong keys and locks must survive changes of the cluster's membership."""
 
 from __future__ import annotations
 
@@ -24,17 +24,18 @@ GROWN = 4
 """The number of nodes at the end of `grow`."""
 SPLIT_SHARE = 0.75
 NOTICED_S = 5.0
-"""After this time each side of a split considers the other one down."""
+"""Time until each side of a network split considers the other side down."""
 GROWTH_S = 35.0
-"""How long both sides of a split have to integrate their new nodes."""
+"""Time for both sides of a network split to integrate their new nodes."""
 SYNCED_S = 3.0
-"""After this time an idle node has synced all its changes."""
+"""Time until an idle node has synced all its changes to disk."""
 COLLECTED_S = 8.0
-"""How long after its expiry a tombstone is usually collected."""
+"""Typical delay between the expiry of a tombstone and its collection."""
 
 
 async def grow(testbed: Testbed) -> None:
-    """A cluster with fewer nodes than replicas grows, usually on both sides of a split."""
+    """Grow a cluster that has fewer nodes than replicas, usually on both sides of a network
+    split."""
     ordinary = testbed.add(Registers("growing", keys_count=KEYS))
     registers = testbed.add(StrongRegisters(f"{STRONG}growing", keys_count=KEYS))
     counters = testbed.add(StrongCounters(f"{STRONG}growing counters", keys_count=KEYS))
@@ -66,9 +67,9 @@ async def grow(testbed: Testbed) -> None:
 
 
 async def move(testbed: Testbed) -> None:
-    """A cluster that serves only locks moves to new machines, after its tombstones are collected.
+    """Move a cluster that serves only locks to new machines, after its tombstones are collected.
 
-    No record is left then, but fencing tokens must keep rising.
+    No record of the locks is left by then, but their fencing tokens must keep increasing.
     """
     locks = [testbed.add(Locks(f"moved-{number}", BRIEFLY)) for number in range(KEYS)]
     for _ in range(2):
@@ -80,7 +81,7 @@ async def move(testbed: Testbed) -> None:
 
 
 async def downgrade(testbed: Testbed) -> None:
-    """All nodes go back to an earlier release, move to new machines, and are upgraded again."""
+    """Downgrade all nodes to an earlier release, move them to new machines, and upgrade again."""
     registers = testbed.add(StrongRegisters(f"{STRONG}downgraded", keys_count=KEYS))
 
     async def change(client: Client, key: str) -> None:
@@ -95,10 +96,10 @@ async def downgrade(testbed: Testbed) -> None:
     for _ in range(testbed.random.randint(1, 2)):
         await testbed.restart(testbed.hosts)  # Each restart raises the ballots.
         await change_each()
-    # Older releases ignore proposals, so each write must have reached the records first.
+    # Older releases ignore Paxos proposals, so each write must be stored as a record first.
     await trio.sleep(SYNCED_S)
     await testbed.wait_for("all proposals", lambda: not any(proposals_of(testbed.sim).values()))
-    # The oldest release that can read the records is the most likely one: it knows the least.
+    # Prefer the oldest release that can read the records, because it supports the fewest features.
     level = testbed.random.choice((LEVEL_WITH_FIELDS, *range(LEVEL_WITH_FIELDS, LEVEL)))
     await _install(testbed, level, f"downgrade: all nodes run release {RELEASES[level]}")
     await replace_all_nodes(testbed)
@@ -120,7 +121,7 @@ async def _install(testbed: Testbed, level: int, text: str) -> None:
 
 
 async def replace_all_nodes(testbed: Testbed) -> None:
-    """Has as many nodes join as there are, of the same release, and all old nodes leave."""
+    """Replace every node with a new node of the same release, in one staged membership change."""
     sim, old = testbed.sim, testbed.hosts
     new = [sim.host(sim.add(is_staged=True)) for _ in old]
     for host in new:

@@ -25,36 +25,37 @@ POLL_S = 0.25
 
 
 class Stalled(Exception):
-    """The cluster did not finish a step of a scenario, although no fault was in force."""
+    """The cluster did not finish a step of a scenario, although no fault was active."""
 
 
 @dataclass(slots=True)
 class Testbed:
-    """A healthy cluster on which one scenario plays."""
+    """A healthy simulated cluster, with the helpers that a scenario uses to drive it."""
 
     sim: Simulation
     random: random.Random
     note: Callable[[str], None]
     """Adds a line to the timeline of the run."""
     workloads: list[Workload] = field(default_factory=list)
-    """The run checks these at its end, together with its own workloads."""
+    """The scenario's workloads. The run checks them at its end, together with its own."""
     violations: list[str] = field(default_factory=list)
     _names: Iterator[str] = field(default_factory=lambda: (f"s{k}" for k in itertools.count(1)))
-    """No name is used twice, because a client's write ids follow from its name."""
+    """Yields client names. A name is never reused, because a client's write IDs are derived from
+    it."""
 
     @property
     def hosts(self) -> list[Host]:
-        """The hosts that are not retired."""
+        """The hosts whose nodes have not left the cluster for good."""
         return [host for host in self.sim.hosts if not host.is_retired]
 
     def add(self, workload: W) -> W:
-        """Adds ``workload`` to the checked `workloads`, and returns it."""
+        """Add ``workload`` to the workloads that the run checks at its end, and return it."""
         self.workloads.append(workload)
         return workload
 
     @asynccontextmanager
     async def clients(self, count: int) -> AsyncIterator[list[Client]]:
-        """Connects ``count`` clients, each on a host of its own."""
+        """Connect ``count`` clients, each on a separate host."""
         async with AsyncExitStack() as stack:
             clients = []
             for name in itertools.islice(self._names, count):
@@ -64,13 +65,13 @@ class Testbed:
             yield clients
 
     async def replicas_of(self, bucket: str, key: str) -> list[Host]:
-        """The hosts of a key's primaries, with the coordinator first."""
+        """Return the hosts of a key's primaries, with the coordinator first."""
         explained = await self.sim.store.admin.explain(bucket, key)
         hosts = [host for host in self.hosts if host.name in explained.primaries]
         return sorted(hosts, key=lambda host: host.name != explained.coordinator)
 
     async def wait_for(self, what: str, condition: Callable[[], bool]) -> None:
-        """Waits until ``condition`` holds. Raises `Stalled` after `PATIENCE_S`."""
+        """Wait until ``condition`` returns true. Raise `Stalled` after `STALL_TIMEOUT_S`."""
         end_s = self.sim.now + PATIENCE_S
         while not condition():
             if self.sim.now > end_s:
@@ -78,11 +79,11 @@ class Testbed:
             await trio.sleep(POLL_S)
 
     async def converge(self) -> None:
-        """Waits until the cluster has converged. Raises `Stalled`."""
+        """Wait until the cluster has converged. Raise `Stalled` if that takes too long."""
         await self.wait_for("the cluster to converge", self.sim.is_converged)
 
     async def restart(self, hosts: Iterable[Host]) -> None:
-        """Restarts ``hosts`` at the same moment, and waits for convergence."""
+        """Crash and restart ``hosts`` simultaneously, and wait until the cluster has converged."""
         for host in hosts:
             host.crash()
             host.start()
@@ -90,5 +91,5 @@ class Testbed:
 
 
 async def concurrently(items: Sequence[T], action: Callable[[T], Awaitable[None]]) -> None:
-    """Calls ``action`` with all ``items`` concurrently."""
+    """Call ``action`` for each of ``items`` concurrently."""
     await for_each(items, action, at_once=len(items))

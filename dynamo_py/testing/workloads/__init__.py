@@ -1,6 +1,6 @@
-"""Workloads: what simulated clients do, and which broken promises they find in the end.
+"""Workloads: the operations that simulated clients perform, and the checks of their results.
 
-They use only the store's client.
+Workloads access the store only through its client.
 """
 
 from __future__ import annotations
@@ -37,17 +37,18 @@ __all__ = [
 
 
 class Weighted(NamedTuple):
-    """A workload, and its share of the steps relative to the other weights."""
+    """A workload and its weight. Clients choose each step's workload in proportion to the
+    weights."""
 
     weight: int
     workload: Workload
 
 
 def standard_mix(*, data_types: bool = False) -> list[Weighted]:
-    """The workloads of the standard run; about half of the operations are on registers.
+    """Return the workloads of the standard run. About half of the operations are on registers.
 
-    The keys are few, so that many operations on each of them race. With ``data_types`` there are
-    values that release 0.1 cannot read, and strong buckets, which it does not know.
+    There are few keys, so that many operations race on each key. ``data_types`` adds workloads that
+    release 0.1 does not support: values that it cannot read, and strong buckets.
     """
     newer = [
         Weighted(10, DataTypes()),
@@ -68,7 +69,7 @@ def standard_mix(*, data_types: bool = False) -> list[Weighted]:
 
 
 def strong_mix() -> list[Weighted]:
-    """Strong buckets and a lock alone."""
+    """Return a mix that uses only strong buckets and a lock."""
     return [
         Weighted(75, StrongRegisters()),
         Weighted(22, StrongCounters()),
@@ -77,7 +78,7 @@ def strong_mix() -> list[Weighted]:
 
 
 def listed_mix() -> list[Weighted]:
-    """Groups in order, and values that are found by a field, alone."""
+    """Return a mix that concentrates on ordered scans and secondary index queries."""
     return [
         Weighted(8, SortedRegisters()),
         Weighted(8, IndexedRegisters()),
@@ -87,7 +88,7 @@ def listed_mix() -> list[Weighted]:
 
 
 def bulk_mix() -> list[Weighted]:
-    """What backups, restorations and imports do, alone."""
+    """Return a mix that concentrates on the requests of backups, restores and imports."""
     return [
         Weighted(10, BackedUp()),
         Weighted(4, BackedUp("strong/backed up", keys_count=4)),
@@ -99,10 +100,10 @@ def bulk_mix() -> list[Weighted]:
 
 
 MIXES = {"strong": strong_mix, "listed": listed_mix, "bulk": bulk_mix}
-"""What clients may do in place of the standard mix."""
+"""The alternatives to the standard mix, by their names on the command line."""
 
 
 def choose_workload(mix: list[Weighted], random: random.Random) -> Workload:
-    """Draws the workload of a client's next step."""
+    """Choose the workload for a client's next step at random, in proportion to the weights."""
     weights = [each.weight for each in mix]
     return random.choices(mix, weights)[0].workload

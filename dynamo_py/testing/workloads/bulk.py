@@ -1,4 +1,5 @@
-"""What backups, restorations and imports do: many keys at once, and pages of whole records."""
+"""Workloads that send the requests of backups, restores and imports: writes of many keys in one
+call, and paged reads of whole records."""
 
 from __future__ import annotations
 
@@ -28,14 +29,15 @@ from dynamo_py.wire.keys import bucket_prefix, routing_key, split_routing_key
 
 BACKUPS_SHARE = 0.4
 KEYS_MAX = 6
-"""Keys of one step."""
+"""Maximum number of keys that one step writes."""
 SIBLINGS_MAX = 3
 GROUPS = 4
-"""Each client has so many sets of keys that it replaces."""
+"""Number of key groups that each client owns in the `ReplacedKeys` workload."""
 
 
 class BackedUp(Listed):
-    """Registers whose partitions are read as by a backup: that is a read like any other."""
+    """A register workload that also reads whole partitions, as a backup does. These reads are
+    checked like gets."""
 
     def __init__(self, name: str = "backed up", *, keys_count: int = 8) -> None:
         super().__init__(name, keys_count=keys_count)
@@ -66,7 +68,8 @@ class BackedUp(Listed):
 
 @dataclass(slots=True)
 class _NewKey:
-    """What was sent for a key, what became of that, and what the key has in the end."""
+    """The values that were written to a key, the outcome of that write, and the key's final
+    values."""
 
     values: list[bytes]
     outcome: Outcome = Outcome.UNKNOWN
@@ -74,9 +77,11 @@ class _NewKey:
 
 
 class NewKeys(Workload):
-    """Keys that are written once, many at a time: restored with siblings, or overwritten in bulk.
+    """A workload that writes each key once, in batches, by a restore with siblings or a bulk
+    overwrite.
 
-    However often that is sent, and to whichever nodes, a key has all its values once, or none.
+    However often a request is retried, and on whichever nodes, a key must end up either with each
+    of its values exactly once, or with no value.
     """
 
     def __init__(self, name: str = "new keys") -> None:
@@ -85,7 +90,7 @@ class NewKeys(Workload):
         self._numbers = count()
 
     async def step(self, client: Client) -> None:
-        """Writes some keys."""
+        """Write a batch of new keys."""
         is_restored = client.random.random() < 0.5
         siblings_max = SIBLINGS_MAX if is_restored and not self.name.startswith(STRONG) else 1
         new: dict[str, _NewKey] = {}
@@ -117,12 +122,13 @@ class NewKeys(Workload):
             each.outcome = outcome_of(errors[key]) if key in errors else Outcome.ACKNOWLEDGED
 
     async def read_final(self, read: FinalReader) -> None:
-        """Reads the values of each key."""
+        """Read the final values of each key."""
         for key, each in self._keys.items():
             each.final = await _final_values(read, self.name, key)
 
     def violations(self, checkers: Iterable[Checker], *, is_lossless: bool) -> list[str]:
-        """The keys with values that are lost, doubled, or there although they were refused."""
+        """Return violations for values that were lost, duplicated, or stored despite being
+        rejected."""
         found = []
         for key, each in self._keys.items():
             may_be_there = each.outcome is not Outcome.NOT_APPLIED
@@ -137,20 +143,24 @@ class NewKeys(Workload):
 
 @dataclass(slots=True)
 class _Replaced:
-    """What is known of a key that one client writes and drops, one call after the other."""
+    """The expected and final state of a key that a single client writes and drops, one call at a
+    time."""
 
     wanted: list[bytes] = field(default_factory=list)
-    """The values of the last call, if that has stored them."""
+    """The values that the last call wrote, if it succeeded."""
     readable: set[bytes] = field(default_factory=set)
-    """Values that were stored so that every later read finds them, or what has replaced them."""
+    """Values whose writes were not degraded, so that every later read must return either the value
+    or its replacement."""
     dropped: set[bytes] = field(default_factory=set)
     final: list[bytes] = field(default_factory=list)
 
 
 class ReplacedKeys(Workload):
-    """Each client's own keys: overwritten in bulk, dropped, and restored in place of what there is.
+    """A workload in which each client overwrites its own keys in bulk, drops them, and restores
+    over their current values.
 
-    What the last call has stored is there, once. What was dropped stays away.
+    The values that the last call stored must be present exactly once. Dropped values must not
+    reappear.
     """
 
     def __init__(self, name: str = "replaced") -> None:
@@ -159,7 +169,7 @@ class ReplacedKeys(Workload):
         self._numbers = count()
 
     async def step(self, client: Client) -> None:
-        """Makes one call for some keys of ``client``."""
+        """Overwrite, restore or drop one group of the client's keys."""
         prefix = f"{client.name}-{client.random.randrange(GROUPS)}/"
         keys = {f"{prefix}{number}": _Replaced() for number in range(KEYS_MAX)}
         keys = {key: self._keys.setdefault(key, new) for key, new in keys.items()}
@@ -197,12 +207,12 @@ class ReplacedKeys(Workload):
             each.dropped |= each.readable
 
     async def read_final(self, read: FinalReader) -> None:
-        """Reads the values of each key."""
+        """Read the final values of each key."""
         for key, each in self._keys.items():
             each.final = await _final_values(read, self.name, key)
 
     def violations(self, checkers: Iterable[Checker], *, is_lossless: bool) -> list[str]:
-        """The keys with values that are lost, doubled, or back after they were dropped."""
+        """Return violations for values that were lost, duplicated, or reappeared after a drop."""
         found = []
         for key, each in self._keys.items():
             has = f"{self.name}: {key} has {each.final}"

@@ -1,9 +1,10 @@
-"""Shopping carts (`dynamo_py.carts`): customers add and remove items from several devices at once.
+"""A workload of shopping carts (`dynamo_py.carts`), in which customers add and remove items from
+several devices concurrently.
 
-A removal takes out the additions of an item that the device has seen; one that is made at the same
-time stays. So the acknowledged actions determine which additions are in the cart in the end.
+Removing an item removes only the additions that the device has seen, so a concurrent addition
+survives. The acknowledged actions therefore determine which additions the final cart contains.
 
-After a number of additions a customer gets a new cart (`Elements`).
+After a fixed number of additions, a customer gets a new cart (see `Elements`).
 """
 
 from __future__ import annotations
@@ -29,17 +30,20 @@ ITEMS = ("apples", "bread", "cheese", "dates", "eggs", "figs")
 
 
 def element_of(tag: Tag, item: str, quantity: int) -> str:
-    """An addition as text, with its quantity: so a changed quantity is found as another element."""
+    """Return a string that identifies an addition to a cart.
+
+    It includes the quantity, so that a wrong quantity is detected as a different element.
+    """
     return f"{tag.device}-{tag.counter} {quantity} {item}"
 
 
 def cart_in(value: Any) -> Cart:
-    """The cart in a decoded value; an empty one without any."""
+    """Return the cart in a decoded JSON value, or an empty cart if the value is None."""
     return Cart() if value is None else decode_cart(json.dumps(value).encode())
 
 
 class Carts(MergeableWorkload):
-    """Additions, removals, and gets."""
+    """A workload that adds items to shopping carts, removes items, and reads the carts."""
 
     def __init__(self, name: str = "carts", *, customers_count: int = 3) -> None:
         super().__init__(name, resolve_carts)
@@ -49,7 +53,10 @@ class Carts(MergeableWorkload):
         self._final: dict[str, Any] = {}
 
     async def step(self, client: Client) -> None:
-        """Adds an item to a customer's cart, removes one, or looks. The client is a device."""
+        """Add an item to a customer's cart, remove an item, or read the cart.
+
+        The client acts as one of the customer's devices.
+        """
         customer = self._choose(client.random)
         draw = client.random.random()
         if draw < ADD_SHARE:
@@ -82,7 +89,8 @@ class Carts(MergeableWorkload):
             taken.update(
                 {each.tag: element_of(*each) for each in cart.additions if each.item == item}
             )
-            # `update` may call this several times. The last call removes what any of them has seen.
+            # `update` may call this function several times. The last call removes the additions
+            # that any of the calls has seen.
             return json.loads(encode_cart(cart.merge(Cart((), TagSet.of(*taken)))))
 
         def settle(outcome: Outcome) -> None:
@@ -91,11 +99,11 @@ class Carts(MergeableWorkload):
         await self.update(client, key, remove, settle=settle)
 
     async def read_final(self, read: FinalReader) -> None:
-        """Reads the contents of each cart."""
+        """Read the final contents of each cart."""
         self._final = await self.final_values(read, self._elements.keys)
 
     def violations(self, checkers: Iterable[Checker], *, is_lossless: bool) -> list[str]:
-        """Additions that are lost, that are back, or that nobody has made."""
+        """Return violations for additions that were lost, reappeared, or were never made."""
         final = {
             key: [element_of(*each) for each in cart_in(value).additions]
             for key, value in self._final.items()

@@ -1,12 +1,13 @@
-"""Counters that only grow: a cell for each client, merged by the larger number in each cell.
+"""A workload of grow-only counters (the G-counter of Shapiro et al. 2011). A counter has one cell
+per client, and a merge takes the maximum of each cell.
 
-A client's cell holds the number of increments that this client has tried. So an update that was not
-answered and takes effect later changes nothing that a later update has not counted. In the end a
-cell must be between the client's last acknowledged number and the number that it has tried. This is
-the G-counter of Shapiro et al. 2011.
+A client's cell holds the number of increments that this client has attempted. So if an update gets
+no reply and takes effect late, it adds nothing that a later update has not already counted. The
+final value of a cell must be between the client's last acknowledged number and its last attempted
+number.
 
-Each client also has keys that no other one writes. It overwrites all of them at once
-(`Bucket.overwrite_many`) with its next number, so the same rule holds for them.
+Each client also has keys that no other client writes. It overwrites all of them with its next
+number in one call (`Bucket.overwrite_many`), so the same rule holds for them.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ Cells = dict[str, int]
 
 
 def larger_cells(values: Sequence[Cells]) -> Cells:
-    """The resolver: takes the largest number of each cell."""
+    """Merge sibling counters by taking the maximum of each cell."""
     merged: Cells = {}
     for cells in values:
         for client, number in cells.items():
@@ -38,21 +39,22 @@ def larger_cells(values: Sequence[Cells]) -> Cells:
 
 
 class MergedCounters(MergeableWorkload):
-    """Increments, bulk writes, and gets."""
+    """A workload of increments, bulk writes and gets on counters that the clients merge
+    themselves."""
 
     def __init__(self, name: str = "counters", *, keys_count: int = 2) -> None:
         super().__init__(name, larger_cells)
         self.keys = numbered("counter", keys_count)
         self._choose = uniform(self.keys)
         self._own: set[str] = set()
-        """The keys that one client writes alone."""
+        """The keys that only a single client writes."""
         self._attempted: dict[str, int] = {}
-        """By key and client, the last number."""
+        """The last attempted number, by key and client."""
         self._acknowledged: dict[str, int] = {}
         self._final: dict[str, Cells] = {}
 
     async def step(self, client: Client) -> None:
-        """Does one increment, bulk write or get."""
+        """Perform one increment, bulk write or get."""
         key = self._choose(client.random)
         draw = client.random.random()
         if draw < INCREMENTS_SHARE:
@@ -67,7 +69,8 @@ class MergedCounters(MergeableWorkload):
         number = self._attempted[cell] = self._attempted.get(cell, 0) + 1
 
         def increment(cells: Cells | None) -> Cells:
-            # Not one more than was read: `update` may call this several times.
+            # Write a fixed number instead of adding 1 to the value that was read, because `update`
+            # may call this function several times.
             return larger_cells([cells or {}, {client.name: number}])
 
         def settle(outcome: Outcome) -> None:
@@ -85,11 +88,12 @@ class MergedCounters(MergeableWorkload):
             self._acknowledged[cells[key]] = number
 
     async def read_final(self, read: FinalReader) -> None:
-        """Reads the cells of each counter."""
+        """Read the final cells of each counter."""
         self._final = await self.final_values(read, sorted({*self.keys, *self._own}))
 
     def violations(self, checkers: Iterable[Checker], *, is_lossless: bool) -> list[str]:
-        """Cells with less than was acknowledged, or more than was tried."""
+        """Return violations for cells that are below their acknowledged number or above their
+        attempted number."""
         final = {
             f"{key}: {client}": number
             for key, cells in self._final.items()

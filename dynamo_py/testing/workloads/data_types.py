@@ -1,9 +1,10 @@
-"""The store's own counters, sets and maps: `Bucket.counter`, `Bucket.set_of` and `Bucket.map`.
+"""A workload for the store's built-in CRDTs: `Bucket.counter`, `Bucket.set_of` and `Bucket.map`.
 
-In the end a counter must have all that was acknowledged, and no more than that and what may have
-happened. A set must have each member that was added, unless somebody tried to remove it. Nothing is
-read and put back, so this shows whether each change counts once. A map has a counter and a set that
-are changed together.
+A counter's final value must include all acknowledged amounts, and may additionally include only
+amounts with an unknown outcome. A set must contain each member that was added, unless a client
+tried to remove it. The clients send only operations and never write back a value that they read, so
+the final values show whether each operation was applied exactly once. Each map contains a counter
+and a set, which are changed together.
 """
 
 from __future__ import annotations
@@ -28,21 +29,21 @@ AMOUNT, MEMBERS = "amount", "members"
 
 
 class DataTypes(Workload):
-    """Changes of two counters, a set and a map."""
+    """A workload that changes two counters, a set and a map."""
 
     def __init__(self, name: str = "data types") -> None:
         super().__init__(name)
         self._attempted: Counter[str] = Counter()
-        """By key, the sum of all amounts that may have been added."""
+        """For each key, the sum of all amounts that may have been added."""
         self._acknowledged: Counter[str] = Counter()
         self._members = Elements((SET, MAP))
         self._added: defaultdict[str, list[str]] = defaultdict(list)
-        """By key, the members that were added to a set."""
+        """For each set's key, the members that clients have tried to add."""
         self._amounts: dict[str, int] = {}
         self._sets: dict[str, frozenset[str]] = {}
 
     async def step(self, client: Client) -> None:
-        """Changes a counter, the set or the map."""
+        """Change a counter, the set or the map."""
         change = client.random.choice((self._change_counter, self._change_set, self._change_map))
         await change(client, client.store.bucket(self.name))
 
@@ -92,13 +93,16 @@ class DataTypes(Workload):
         self._acknowledged[key] += amount * (outcome is Outcome.ACKNOWLEDGED)
 
     def _note_removed(self, key: str, member: str, outcome: Outcome) -> None:
-        """A removal may miss a member that the node which makes it has not got yet."""
+        """Record the removal of a set member, treating an acknowledged outcome as unknown.
+
+        The removal has no effect if the node that executes it has not yet received the member.
+        """
         if outcome is Outcome.ACKNOWLEDGED:
             outcome = Outcome.UNKNOWN
         self._members.note_removed(key, [member], outcome)
 
     async def read_final(self, read: FinalReader) -> None:
-        """Reads each counter, set and map."""
+        """Read the final value of each counter, set and map."""
         for key in COUNTERS:
             self._amounts[key] = (await read(self.name, key)).one(0)
         for key in self._members.keys:
@@ -109,7 +113,8 @@ class DataTypes(Workload):
             self._sets[key] = value
 
     def violations(self, checkers: Iterable[Checker], *, is_lossless: bool) -> list[str]:
-        """Counters with less than was acknowledged, or more than was tried; wrong sets."""
+        """Return violations for counters that are below their acknowledged sum or above their
+        attempted sum, and for sets with wrong members."""
         wrong = check_counters(
             self._amounts,
             acknowledged=self._acknowledged if is_lossless else {},

@@ -1,8 +1,9 @@
-"""Records which unique elements were added to which key, and removed from it, with what outcome.
+"""Tracks the unique elements that clients add to and remove from keys, and the outcome of each
+change.
 
-An element is there until it is removed, and never comes back, since no name is used again.
-A value grows with each element, also after its removal. So each key is used for a limited number of
-elements, and then replaced by one with the next number.
+An element must be present until it is removed. It must never reappear, because names are not
+reused. A key's value grows with each element, even if the element is removed later. So each key
+receives a limited number of elements, and is then replaced by the next key in a numbered series.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from collections.abc import Iterable, Mapping
 from dynamo_py.testing.history import Outcome
 
 ELEMENTS_MAX = 150
-"""The number of elements that are added to one key."""
+"""Maximum number of elements that are added to one key."""
 
 _SUREST_FIRST = (Outcome.ACKNOWLEDGED, Outcome.UNKNOWN, Outcome.NOT_APPLIED)
 
@@ -21,13 +22,13 @@ class Elements:
     """The outcomes of additions and removals, by key and element."""
 
     def __init__(self, places: Iterable[str]) -> None:
-        """``places`` are the prefixes of the keys. One key of each is in use at a time."""
+        """Each of ``prefixes`` names a series of keys, of which one key is in use at a time."""
         self._used = dict.fromkeys(places, 0)
         self._added: dict[tuple[str, str], Outcome] = {}
         self._removed: dict[tuple[str, str], Outcome] = {}
 
     def key(self, place: str) -> str:
-        """The key of ``place`` that is in use."""
+        """Return the current key of the series ``prefix``."""
         return _key(place, self._used[place] // ELEMENTS_MAX)
 
     @property
@@ -40,27 +41,32 @@ class Elements:
         ]
 
     def use(self, place: str) -> tuple[str, int]:
-        """Returns the key for one more element of ``place``, and the element's number."""
+        """Reserve the next element of the series ``prefix``, and return its key and its number."""
         key, number = self.key(place), self._used[place]
         self._used[place] += 1
         return key, number
 
     def note_added(self, key: str, element: str, outcome: Outcome) -> None:
-        """Records how the only attempt to add ``element`` ended."""
+        """Record the outcome of adding ``element``. Each element may be added only once."""
         assert (key, element) not in self._added, "an element is added once"
         self._added[key, element] = outcome
 
     def note_removed(self, key: str, elements: Iterable[str], outcome: Outcome) -> None:
-        """Records how an attempt to remove these ended. Of several the surest outcome counts."""
+        """Record the outcome of an attempt to remove ``elements``.
+
+        If there are several attempts for an element, "acknowledged" takes precedence over
+        "unknown", and "unknown" over "not applied".
+        """
         for element in elements:
             before = self._removed.get((key, element), outcome)
             self._removed[key, element] = min(before, outcome, key=_SUREST_FIRST.index)
 
     def violations(self, final: Mapping[str, Iterable[str]], *, is_lossless: bool) -> list[str]:
-        """Finds elements that are lost, are back, or were never added. O(elements).
+        """Return violations for elements that were lost, reappeared, or were never added.
 
-        ``final`` has the elements of each key in the end; a key that is missing there is empty.
-        Unless ``is_lossless``, acknowledged changes may have no effect.
+        ``final`` holds the final elements of each key, and a missing key counts as empty. If
+        ``is_lossless`` is false, acknowledged changes are allowed to have no effect. The cost is
+        O(elements).
         """
         there = {(key, element) for key in self.keys for element in final.get(key, ())}
         found = [

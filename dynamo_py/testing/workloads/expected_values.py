@@ -1,7 +1,8 @@
-"""The values that must be there now: acknowledged puts that nobody has tried to supersede.
+"""Tracks the values that the store must currently hold: acknowledged puts that no client has tried
+to supersede.
 
-A write may take effect from its beginning on. So the writes that its context covers are no longer
-expected once it has begun, whether it is ever acknowledged or not.
+A write may take effect at any time after it starts. So the values that its context covers stop
+being expected as soon as it starts, whether or not it is ever acknowledged.
 """
 
 from __future__ import annotations
@@ -14,19 +15,23 @@ from dataclasses import dataclass, field
 class _Key:
     covered: set[str] = field(default_factory=set)
     expected: dict[str, bool] = field(default_factory=dict)
-    """Whether each of the expected puts was degraded."""
+    """Maps each expected put to whether it was degraded."""
 
 
 class ExpectedValues:
-    """The expected puts of each key. Needs to know when each write begins and ends."""
+    """Tracks the acknowledged puts of each key that no client has tried to supersede.
+
+    The workload must report the start of each write and the acknowledgement of each put.
+    """
 
     def __init__(self) -> None:
         self._keys: dict[str, _Key] = {}
 
     def write_begins(self, key: str, saw: Collection[str]) -> None:
-        """A put or delete is about to be sent, whose context was given for ``saw``.
+        """Record that a client is about to send a put or delete whose context covers ``saw``.
 
-        What those writes had covered is covered already, since they had begun before. O(saw).
+        The writes that ``saw`` covers indirectly need no update, because they were recorded when
+        the writes in ``saw`` started. The cost is O(len(saw)).
         """
         found = self._keys.setdefault(key, _Key())
         found.covered.update(saw)
@@ -34,12 +39,16 @@ class ExpectedValues:
             found.expected.pop(covered, None)
 
     def put_acknowledged(self, key: str, put: str, *, degraded: bool) -> None:
-        """A put that has begun was acknowledged. Deletes leave no value to expect."""
+        """Record that a put was acknowledged. Its start must have been recorded before.
+
+        Deletes need no such call, because they leave no value to expect.
+        """
         found = self._keys[key]
         if put not in found.covered:
             found.expected[put] = degraded
 
     def of(self, key: str) -> Mapping[str, bool]:
-        """The expected puts of ``key``, and whether each was degraded."""
+        """Return the puts whose values ``key`` must hold, each mapped to whether it was
+        degraded."""
         found = self._keys.get(key)
         return {} if found is None else found.expected

@@ -1,10 +1,10 @@
-"""The base of register workloads: gets, puts and deletes that are recorded in a `History`.
+"""The base class of register workloads, which record their gets, puts and deletes in a `History`.
 
-Each put has a unique id, and its value begins with that id, so a get shows which writes it finds. A
-context is kept together with the writes that it was given for, since the checkers must know what
-each write was entitled to supersede.
+Each put has a unique ID, and its value starts with that ID, so the result of a get identifies the
+writes that it found. Each context is stored together with the writes that it was issued for,
+because the checkers must know which values each write was allowed to supersede.
 
-A call that is cancelled leaves a write with an unknown outcome in the history.
+A cancelled write is recorded with an unknown outcome.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ from dynamo_py.testing.workloads.expected_values import ExpectedValues
 from dynamo_py.testing.workloads.workload import Client, FinalReader, Workload, outcome_of
 
 TTL_S = 1800.0
-"""Some values have this long to live. No run lasts that long, so none of them may expire, also
-while clocks are wrong by an hour or a day."""
+"""The TTL of some of the values. No run lasts this long, so none of them may expire, even while
+clocks are wrong by an hour or a day."""
 TTL_SHARE = 0.2
 PADDED_SHARE = 0.05
 """The share of values that are padded."""
@@ -34,30 +34,33 @@ FILLER = b"x"
 
 
 OnAnswer: TypeAlias = Callable[[RecordedRead, Sequence[str]], None]
-"""Called with a read that was answered, and the names of the nodes that answered it."""
+"""A callback that receives a completed read and the names of the nodes that answered it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Seen:
-    """A context that a client got with a reply."""
+    """A context that a client received in a reply, and the writes that it covers."""
 
     context: Context
     writes: frozenset[str]
-    """The writes that it was given for: those that a get found, or the client's own write."""
+    """The writes that the context was issued for: either the writes that a get returned, or the
+    client's own write."""
     siblings_count: int
     """The number of siblings. After a write it includes tombstones, after a get it does not."""
 
     @property
     def is_empty(self) -> bool:
-        """Whether it comes from a get that found no value: the key is missing or deleted."""
+        """Whether the context comes from a get that found the key missing or deleted."""
         return not self.writes
 
 
 class HistoryWorkload(Workload):
-    """Recorded operations on registers. Subclasses add `step`."""
+    """A workload that records its gets, puts and deletes in a history. Subclasses implement
+    `step`."""
 
     codec: str | None = None
-    """How the client reads and writes values, which are bytes here; None: as the bucket says."""
+    """The codec that the client uses, or None for the bucket's own codec. The workload's values are
+    always bytes."""
 
     def __init__(self, name: str, keys: tuple[str, ...]) -> None:
         """``name`` is also the name of the bucket."""
@@ -66,13 +69,13 @@ class HistoryWorkload(Workload):
         self.history = History()
         self.expected = ExpectedValues()
         self.on_get: Callable[[str], OnAnswer] = lambda key: _ignore
-        """Called with the key when a get begins. What it returns is called with the answer."""
+        """Called with the key when a get starts. Returns a callback that receives the result."""
         self._numbers = count()
 
     # --- operations -----------------------------------------------------------------------------
 
     async def get(self, client: Client, key: str) -> Seen | None:
-        """Gets a key. Returns None if there is no answer."""
+        """Get a key and record the read. Return None if the get fails."""
         began_s = client.now()
         on_answer = self.on_get(key)
         try:
@@ -98,12 +101,12 @@ class HistoryWorkload(Workload):
         return Seen(found.context, writes, len(found.siblings))
 
     async def put(self, client: Client, key: str, *, context: Seen | None) -> Seen | None:
-        """Puts a new value. Returns None unless the put is acknowledged."""
+        """Put a new, unique value. Return None unless the put is acknowledged."""
         value = self._new_value(client)
         return await self._write(client, key, value, context)
 
     async def delete(self, client: Client, key: str, *, context: Seen) -> Seen | None:
-        """Deletes what ``context`` covers. Returns None unless the delete is acknowledged."""
+        """Delete the values that ``context`` covers. Return None unless that is acknowledged."""
         return await self._write(client, key, None, context)
 
     async def _write(
@@ -115,9 +118,9 @@ class HistoryWorkload(Workload):
         *,
         is_forced: bool = False,
     ) -> Seen | None:
-        """Puts ``value``, which names its write, or deletes the key if it is None.
+        """Put ``value``, or delete the key if it is None, and record the write.
 
-        With ``is_forced`` it takes the place of whatever is there, without a context.
+        With ``is_forced``, the write has no context and replaces any current value.
         """
         bucket = client.store.bucket(self.name, codec=self.codec)
         covered = None if context is None else context.context
@@ -125,7 +128,7 @@ class HistoryWorkload(Workload):
         write = self._new_id(client) if value is None else write_of(value)
         began_s = client.now()
         self.expected.write_begins(key, saw)
-        outcome, degraded = Outcome.UNKNOWN, True  # Unless a reply or an error comes.
+        outcome, degraded = Outcome.UNKNOWN, True  # Kept if the call is cancelled.
         found: frozenset[str] | None = None
         try:
             if value is None:
@@ -138,7 +141,7 @@ class HistoryWorkload(Workload):
                     stored = await bucket.put(
                         key, value, context=covered, ttl=ttl, timeout=client.timeout_s
                     )
-            # A delete that no node acknowledged had nothing to delete.
+            # If no node acknowledged a delete, there was nothing to delete.
             outcome = Outcome.ACKNOWLEDGED if stored.acked else Outcome.NOT_APPLIED
             degraded = stored.degraded
         except DynamoError as error:
@@ -174,20 +177,24 @@ class HistoryWorkload(Workload):
         padding_bytes = client.random.randint(1, PADDING_BYTES_MAX) if is_padded else 0
         return value_of(self._new_id(client), padding_bytes=padding_bytes)
 
-    # --- the end --------------------------------------------------------------------------------
+    # --- final checks -----------------------------------------------------------------------------
 
     async def read_final(self, read: FinalReader) -> None:
-        """Reads the values of each key."""
+        """Read the final values of each key."""
         for key in self.keys:
             self.history.final[key] = writes_shown(await read(self.name, key))
 
     def violations(self, checkers: Iterable[Checker], *, is_lossless: bool) -> list[str]:
-        """What ``checkers`` find. ``is_lossless`` has no effect: the caller chooses them by it."""
+        """Return the violations that ``checkers`` find in the history.
+
+        ``is_lossless`` is ignored, because the caller has already used it to choose the checkers.
+        """
         return sorted(f"{self.name}: {line}" for check in checkers for line in check(self.history))
 
 
 def value_of(write: str, *, padding_bytes: int = 0) -> bytes:
-    """The value of ``write``: its id, and padding with the number of its bytes before it."""
+    """Return the value that ``write`` stores: its ID, optionally followed by length-prefixed
+    padding."""
     if not padding_bytes:
         return write.encode()
     head = END_OF_ID + b"%d" % padding_bytes + END_OF_ID
@@ -195,8 +202,11 @@ def value_of(write: str, *, padding_bytes: int = 0) -> bytes:
 
 
 def write_of(value: bytes) -> str:
-    """The id of the write that put ``value``. A value that was changed gives no existing id."""
-    if value.startswith(b"{"):  # With a field that is indexed.
+    """Return the ID of the write that stored ``value``.
+
+    If the value is damaged, the result matches no existing ID.
+    """
+    if value.startswith(b"{"):  # A JSON value with an indexed field.
         return str(json.loads(value)["write"])
     name, is_padded, padding = value.partition(END_OF_ID)
     write = name.decode(errors="replace")
@@ -208,15 +218,18 @@ def write_of(value: bytes) -> str:
 
 
 def found_instead(error: DynamoError) -> frozenset[str] | None:
-    """What a strong key has, according to the error of a refused write; None if it says nothing."""
+    """Return the current value of a strong key, as reported by the error of a rejected write.
+
+    Returns None if the error does not report a value.
+    """
     found = error.found if isinstance(error, ConditionFailed) else None
     return None if found is None else writes_shown(found)
 
 
 def _ignore(read: RecordedRead, replied: Sequence[str]) -> None:
-    """The default for `HistoryWorkload.on_get`."""
+    """Do nothing. This is the callback that `HistoryWorkload.on_get` returns by default."""
 
 
 def writes_shown(found: Fetched) -> frozenset[str]:
-    """The writes whose values a get found."""
+    """Return the IDs of the writes whose values a get returned."""
     return frozenset(write_of(value) for value in found.values)

@@ -1,8 +1,9 @@
-"""Registers that are read by pages: those of a group in order, and by a field that is indexed.
+"""Register workloads that also read their keys with ordered scans and secondary index queries.
 
-What a page shows of a key, or that it does not show it, is a read like any other. So what holds for
-gets holds for pages: nothing acknowledged is missing, and nothing deleted comes back. In a
-strong bucket all of it fits one order of the changes.
+A page of results is recorded as a read of each key that it covers, including the keys that are
+absent from it. So pages must meet the same guarantees as gets: no acknowledged value is missing,
+and no deleted value reappears. In a strong bucket, pages must be linearizable together with the
+other operations.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ KINDS = 3
 
 
 class Listed(Registers):
-    """Registers whose pages are checked."""
+    """The base class of register workloads that also record pages of results as reads."""
 
     def __init__(self, name: str, *, keys_count: int) -> None:
         super().__init__(name, keys_count=keys_count)
@@ -42,10 +43,10 @@ class Listed(Registers):
         *,
         degraded: bool,
     ) -> None:
-        """Take in what one page shows."""
+        """Record a page of results as one read of each key in ``found`` and ``absent``."""
         self.statistics.count(Outcome.ACKNOWLEDGED, degraded=degraded)
         if degraded and self.name.startswith(STRONG):
-            return  # It promises nothing.
+            return  # A degraded page of a strong bucket has no guarantees.
         writes = dict.fromkeys(absent, frozenset[str]())
         for key, each in found.items():
             writes[key] = writes_shown(each)
@@ -56,7 +57,8 @@ class Listed(Registers):
         ]
 
     def violations(self, checkers: Iterable[Checker], *, is_lossless: bool) -> list[str]:
-        """Also pages that are short or out of order, or have a key twice."""
+        """Return the violations in the history, and pages that were too short, were out of order or
+        contained a key twice."""
         wrong = [f"{self.name}: {line}" for line in self._wrong]
         if is_lossless and self.name.startswith(STRONG):
             checkers = [check_linearizable]
@@ -64,7 +66,7 @@ class Listed(Registers):
 
 
 class SortedRegisters(Listed):
-    """The keys of one group, read in both directions."""
+    """A register workload that scans one group of a sorted bucket, forwards and backwards."""
 
     def __init__(self, name: str = "sorted/registers", *, keys_count: int = 8) -> None:
         super().__init__(name, keys_count=keys_count)
@@ -99,7 +101,7 @@ class SortedRegisters(Listed):
 
 
 class IndexedRegisters(Listed):
-    """Values with a field, by which all of them are found."""
+    """A register workload whose values have an indexed field, and are queried by that field."""
 
     codec = "raw"
 
@@ -110,7 +112,7 @@ class IndexedRegisters(Listed):
         self._put_until_s: dict[str, float] = {}
 
     async def put(self, client: Client, key: str, *, context: Seen | None) -> Seen | None:
-        """As `Registers.put`; notes until when the key was written."""
+        """Put a new value like `Registers.put`, and record when the put ended."""
         self._putting[key] += 1
         try:
             return await super().put(client, key, context=context)
@@ -119,7 +121,7 @@ class IndexedRegisters(Listed):
             self._put_until_s[key] = client.now()
 
     async def step(self, client: Client) -> None:
-        """Takes one action; at first, has the field indexed."""
+        """Perform one action. The first step also creates the secondary index."""
         if not self._is_indexed:
             try:
                 await client.store.admin.set_bucket(
@@ -151,7 +153,8 @@ class IndexedRegisters(Listed):
         for name, each in found.items():
             if asked and kind not in [json.loads(value)["kind"] for value in each.values]:
                 self._wrong.append(f"{client.name} found {name} by {kind}, which it does not have")
-        # Between two pages a put may move its key past the cursor.
+        # A put between two pages may move its key past the cursor, so a key counts as absent only
+        # if no put overlapped with the query.
         at_rest = {
             each
             for each in self.keys

@@ -1,4 +1,4 @@
-"""A lock that clients take, renew, hold for too long and leave behind."""
+"""A workload in which clients acquire a lock, renew it, hold it for too long, and abandon it."""
 
 from __future__ import annotations
 
@@ -24,12 +24,14 @@ from dynamo_py.testing.workloads.workload import (
 TTL_S = 1.0
 WAIT_S = 3.0
 HELD_S_MAX = 1.2
-"""Longer than `TTL_S`, so some leases end before they are released."""
+"""Maximum time that a client holds the lock before it renews or releases it. This exceeds `TTL_S`,
+so some leases expire before they are released."""
 
 
 @dataclass(frozen=True, slots=True)
 class Habits:
-    """How holders treat their leases. Shares are between 0 and 1."""
+    """Parameters for how clients treat their leases. Each share is a probability between 0
+    and 1."""
 
     held_s_max: float = HELD_S_MAX
     renewals_share: float = 0.4
@@ -40,11 +42,11 @@ class Habits:
 
 
 BRIEFLY = Habits(held_s_max=0.0, renewals_share=0.0, abandoned_share=0.0, raced_share=0.0)
-"""Takes the lock and releases it immediately."""
+"""Clients acquire the lock and release it immediately."""
 
 
 class Locks(Workload):
-    """One lock, for which all clients wait."""
+    """A workload in which all clients compete for one lock."""
 
     def __init__(self, name: str = "locks", habits: Habits | None = None) -> None:
         super().__init__(name)
@@ -55,7 +57,7 @@ class Locks(Workload):
         self._habits = habits or Habits()
 
     async def step(self, client: Client) -> None:
-        """Waits for the lock, and holds it for a while."""
+        """Wait for the lock, hold it for a while, and then release or abandon it."""
         async with AsyncExitStack() as stack:
             lock = client.store.lock(self.name, ttl=TTL_S, wait=WAIT_S)
             try:
@@ -89,15 +91,16 @@ class Locks(Workload):
         return Held(client.name, lease.token, since_s, min(until_s, client.now()), renewed_s)
 
     async def _renew(self, lease: Lease) -> bool:
-        """Renews the lease, and returns whether that succeeded."""
+        """Renew the lease, and return whether that succeeded."""
         outcomes: list[Outcome] = []
         await self.settle(lease.renew(timeout=TIMEOUT_S), outcomes.append)
         return outcomes == [Outcome.ACKNOWLEDGED]
 
     async def read_final(self, read: FinalReader) -> None:
-        """Nothing: who holds the lock in the end does not matter."""
+        """Do nothing, because the final holder of the lock does not matter."""
 
     def violations(self, checkers: Iterable[Checker], *, is_lossless: bool) -> list[str]:
-        """Overlapping holders, tokens that did not rise, and leases that misled their holders."""
+        """Return violations for overlapping holders, fencing tokens that did not increase, and
+        leases that reported a wrong state."""
         checks = (check_locks, check_leases) if is_lossless else ()
         return [line for check in checks for line in check(self.name, self.leases)]

@@ -1,4 +1,4 @@
-"""The base of workloads that update JSON values which a resolver can merge.
+"""The base class of workloads that update JSON values whose siblings a resolver can merge.
 
 The final value itself shows which updates it contains, so these workloads need no history.
 """
@@ -21,20 +21,23 @@ from dynamo_py.testing.workloads.workload import (
 )
 
 UPDATE_OPERATIONS = 2
-"""An update takes a get and a put. Further rounds, after a conflict, are not counted."""
+"""Number of operations that an update counts as: one get and one put. Retries after a conflict are
+not counted."""
 
 
 class MergeableWorkload(Workload):
-    """Updates of mergeable values. Subclasses add `step` and `violations`."""
+    """A workload that updates mergeable JSON values. Subclasses implement `step` and
+    `violations`."""
 
     def __init__(self, name: str, resolve: Resolver) -> None:
-        """``name`` is also the name of the bucket; ``resolve`` merges values, oldest first."""
+        """``name`` is also the name of the bucket. ``resolve`` merges a list of siblings, which is
+        ordered oldest first."""
         super().__init__(name)
         self._resolve = resolve
         self._damaged: list[str] = []
 
     async def get(self, client: Client, key: str) -> None:
-        """Reads a value, as users do between updates. The value is not checked."""
+        """Read a value, as users do between updates. The value is not checked."""
         try:
             found = await client.store.bucket(self.name, codec="json").get(key, timeout=TIMEOUT_S)
         except DynamoError:
@@ -50,16 +53,16 @@ class MergeableWorkload(Workload):
         *,
         settle: Callable[[Outcome], None],
     ) -> None:
-        """Puts ``change(value)``, or ``change(None)`` where there is no value.
+        """Replace the key's value with ``change(value)``, or ``change(None)`` if it has no value.
 
-        Calls ``settle`` with the outcome, also if this is cancelled.
+        Calls ``on_outcome`` with the outcome, even if the update is cancelled.
         """
         bucket = client.store.bucket(self.name, codec="json")
         update = bucket.update(key, change, self._resolve, timeout=TIMEOUT_S)
         await self.settle(update, settle, operations=UPDATE_OPERATIONS)
 
     async def overwrite_many(self, client: Client, values: Mapping[str, Any]) -> set[str]:
-        """Overwrites keys at once; returns those whose write was acknowledged."""
+        """Overwrite several keys in one call, and return the keys whose write was acknowledged."""
         bucket = client.store.bucket(self.name, codec="json")
         outcome, failed = Outcome.UNKNOWN, set(values)
         try:
@@ -72,7 +75,10 @@ class MergeableWorkload(Workload):
         return set(values) - failed
 
     async def final_values(self, read: FinalReader, keys: Iterable[str]) -> dict[str, Any]:
-        """The merged value of each key that has one. Values that are not JSON are violations."""
+        """Return the final, merged value of each key that has a value.
+
+        A value that is not valid JSON is recorded as a violation.
+        """
         final: dict[str, Any] = {}
         for key in keys:
             found = await read(self.name, key)
@@ -86,5 +92,6 @@ class MergeableWorkload(Workload):
         return final
 
     def with_name(self, lines: Iterable[str]) -> list[str]:
-        """These violations and those of `final_values`, with the name of the workload, sorted."""
+        """Return the violations in ``lines`` and those recorded by `final_values`, sorted and
+        prefixed with the workload's name."""
         return sorted(f"{self.name}: {line}" for line in (*self._damaged, *lines))

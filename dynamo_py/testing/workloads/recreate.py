@@ -1,14 +1,14 @@
-"""Keys that are deleted and created again, over and over.
+"""A workload that deletes and recreates the same keys repeatedly.
 
-Each key has one client that writes it, its owner, while the others read. So it is known what a read
-may find: after a delete the old value must never come back, and a value that is put after a delete
-must never be taken for deleted.
+Only one client, the key's owner, writes each key, while the other clients read it. This makes the
+valid results of a read known: a deleted value must never reappear, and a value that is put after a
+delete must never be treated as deleted.
 
-An owner repeats four steps: put, get, delete, get. It puts without a context, or with that of the
-get that found nothing; both are valid. Some deleted keys are left alone for a while, so that the
-nodes collect their tombstones: neither promise may break by that.
+An owner repeats four steps: put, get, delete, get. The put has either no context or the context of
+the get that found no value, and both are valid. Some deleted keys are not written for a while, so
+that the nodes collect their tombstones. Both guarantees must still hold afterwards.
 
-A client becomes the owner of a key with its first step, while there are keys without an owner.
+On its first step, a client becomes the owner of a key, if any key has no owner yet.
 """
 
 from __future__ import annotations
@@ -18,28 +18,30 @@ from dynamo_py.testing.workloads.keys import numbered, uniform
 from dynamo_py.testing.workloads.workload import Client
 
 OWNER_READS_SHARE = 0.25
-"""How often an owner reads any key instead of taking the next step with its own."""
+"""The probability that an owner reads a random key instead of taking the next step on its own
+key."""
 LEFT_ALONE_SHARE = 0.5
-"""The share of deleted keys that are left alone for a while."""
+"""The share of deletes after which the key is not written for a while."""
 
 
 class Recreate(HistoryWorkload):
-    """Cycles of creation and deletion."""
+    """A workload in which each key's owner creates and deletes it in a cycle."""
 
     def __init__(
         self, name: str = "recreate", *, keys_count: int = 3, left_alone_s_max: float = 0.0
     ) -> None:
-        """A deleted key is left alone for up to ``left_alone_s_max`` virtual seconds."""
+        """After some deletes, the key is not written for up to ``left_alone_s_max`` virtual
+        seconds."""
         super().__init__(name, numbered("recreate", keys_count))
         self._choose = uniform(self.keys)
         self._left_alone_s_max = left_alone_s_max
         self._owned: dict[str, str] = {}
         self._found: dict[str, Seen] = {}
-        """By key, the owner's last get, if it has not written since."""
+        """For each key, the result of the owner's last get, unless the owner has written since."""
         self._left_alone_until_s: dict[str, float] = {}
 
     async def step(self, client: Client) -> None:
-        """Takes the owner's next step with its key; other clients get any key."""
+        """Take the next step on the key that the client owns, or read a random key."""
         key = self._own_key(client)
         if key is None or self._only_reads(client, key):
             await self.get(client, self._choose(client.random))

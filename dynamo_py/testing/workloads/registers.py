@@ -1,7 +1,8 @@
-"""Registers that are read, overwritten, deleted and created again, with old and new contexts.
+"""A workload that reads, overwrites, deletes and recreates keys, using both fresh and stale
+contexts.
 
-A client remembers its last few contexts of a key. An old one is as valid as a new one: it
-supersedes less, and what it does not cover becomes a sibling.
+A client remembers its last few contexts for each key. A stale context is still valid. It supersedes
+fewer values, and the values that it does not cover remain as siblings.
 """
 
 from __future__ import annotations
@@ -14,11 +15,11 @@ from dynamo_py.testing.workloads.keys import KeyChooser, numbered, zipf
 from dynamo_py.testing.workloads.workload import Client
 
 REMEMBERED_MAX = 3
-"""The number of contexts that a client remembers for a key."""
+"""Maximum number of contexts that a client remembers for each key."""
 
 
 class Registers(HistoryWorkload):
-    """Gets, puts and deletes on a few keys, some of which are hot."""
+    """A workload of gets, puts and deletes on a few keys, some of which are hot."""
 
     def __init__(
         self,
@@ -39,7 +40,7 @@ class Registers(HistoryWorkload):
         }
 
     async def step(self, client: Client) -> None:
-        """Takes one action on one key."""
+        """Perform one random action on one random key."""
         key = self._choose(client.random)
         actions, weights = list(self._actions), list(self._actions.values())
         await client.random.choices(actions, weights)[0](client, key)
@@ -48,7 +49,7 @@ class Registers(HistoryWorkload):
         self._remember(client, key, await self.get(client, key))
 
     async def _overwrite(self, client: Client, key: str) -> None:
-        """Gets the key, then puts one value in place of all that it found."""
+        """Get the key, then replace all returned values with one new value."""
         found = await self.get(client, key)
         if found is not None:
             self._remember(client, key, await self.put(client, key, context=found))
@@ -63,7 +64,10 @@ class Registers(HistoryWorkload):
             self._remember(client, key, await self.delete(client, key, context=context))
 
     async def _delete_or_create(self, client: Client, key: str) -> None:
-        """Deletes a key that has a value; puts one without, with or without the get's context."""
+        """Get the key, then delete it if it has a value, and otherwise create it.
+
+        Half of the puts use the get's context, and the others use no context.
+        """
         found = await self.get(client, key)
         if found is None:
             return
@@ -80,6 +84,6 @@ class Registers(HistoryWorkload):
             self._remembered.setdefault(place, deque(maxlen=REMEMBERED_MAX)).append(seen)
 
     def _recall(self, client: Client, key: str) -> Seen | None:
-        """Draws one of the contexts that the client remembers; None if there is none."""
+        """Return a random context that the client remembers for ``key``, or None if it has none."""
         remembered = self._remembered.get((client.name, key))
         return None if remembered is None else client.random.choice(remembered)

@@ -1,4 +1,4 @@
-"""Sets that only grow: lists of unique elements, merged by the client's ``union`` resolver."""
+"""A workload of grow-only sets, stored as lists and merged by the client's ``union`` resolver."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ ADDITIONS_SHARE = 0.75
 
 
 class Sets(MergeableWorkload):
-    """Additions, and gets. `dynamo_py.testing.workloads.carts` also removes."""
+    """A workload that adds unique elements to sets and reads the sets.
+
+    `dynamo_py.testing.workloads.carts` covers removals.
+    """
 
     def __init__(self, name: str = "sets", *, keys_count: int = 2) -> None:
         super().__init__(name, union)
@@ -26,7 +29,7 @@ class Sets(MergeableWorkload):
         self._final: dict[str, list[str]] = {}
 
     async def step(self, client: Client) -> None:
-        """Does one addition or get."""
+        """Perform one addition or get."""
         place = self._choose(client.random)
         if client.random.random() >= ADDITIONS_SHARE:
             await self.get(client, self._elements.key(place))
@@ -44,9 +47,9 @@ class Sets(MergeableWorkload):
         await self.update(client, key, add, settle=settle)
 
     async def read_final(self, read: FinalReader) -> None:
-        """Reads the elements of each set."""
+        """Read the final elements of each set."""
         self._final = await self.final_values(read, self._elements.keys)
 
     def violations(self, checkers: Iterable[Checker], *, is_lossless: bool) -> list[str]:
-        """Elements that are lost, or that nobody has added."""
+        """Return violations for elements that were lost or were never added."""
         return self.with_name(self._elements.violations(self._final, is_lossless=is_lossless))

@@ -1,6 +1,7 @@
-"""Strong buckets: exact changes of a few keys, and numbers that nobody else gets.
+"""Workloads for strong buckets: compare-and-set on a few keys, and counters that return unique
+numbers.
 
-What clients see must fit one order of the changes (`dynamo_py.testing.checkers.linearizability`).
+The clients' history must be linearizable (`dynamo_py.testing.checkers.linearizability`).
 """
 
 from __future__ import annotations
@@ -22,23 +23,25 @@ from dynamo_py.wire.client.buckets import STRONG
 
 READS_SHARE = 0.25
 ACTIONS_MAX = 6
-"""What a client does with a key at a time, so that several are often at the same one."""
+"""Maximum number of consecutive actions in one step. Longer steps make it likely that several
+clients use the same key concurrently."""
 
 
 class StrongRegisters(Registers):
-    """Gets, puts, deletes and updates, with old and new contexts and without."""
+    """A workload of gets, puts, deletes and updates in a strong bucket, with fresh, stale or no
+    contexts."""
 
     def __init__(self, name: str = f"{STRONG}registers", *, keys_count: int = 3) -> None:
         super().__init__(name, keys_count=keys_count)
         self._actions |= {self.overwrite: 8, self._delete_any: 4, self._update: 20}
 
     async def step(self, client: Client) -> None:
-        """Takes a few actions, one after the other."""
+        """Perform a few actions in sequence."""
         for _ in range(client.random.randint(1, ACTIONS_MAX)):
             await super().step(client)
 
     async def overwrite(self, client: Client, key: str) -> None:
-        """Puts a new value, whatever the key holds."""
+        """Put a new value unconditionally."""
         value = self._new_value(client)
         self._remember(client, key, await self._write(client, key, value, None, is_forced=True))
 
@@ -46,7 +49,10 @@ class StrongRegisters(Registers):
         self._remember(client, key, await self._write(client, key, None, None, is_forced=True))
 
     async def _update(self, client: Client, key: str) -> None:
-        """Makes a value from the one that is there. Only the last of several attempts may count."""
+        """Replace the key's value with a read-modify-write, and record each attempt as a write.
+
+        Only the last attempt may take effect, so earlier attempts are recorded as not applied.
+        """
         attempts: list[tuple[str, frozenset[str]]] = []
 
         def change(value: bytes | None) -> bytes:
@@ -70,14 +76,19 @@ class StrongRegisters(Registers):
                 )
 
     def violations(self, checkers: Iterable[Checker], *, is_lossless: bool) -> list[str]:
-        """What fits no order of the changes; ``checkers`` are for runs that may lose any disk."""
+        """Return the linearizability violations.
+
+        If the run may lose any number of disks (``is_lossless`` is false), use ``checkers``
+        instead.
+        """
         return super().violations(
             [check_linearizable] if is_lossless else checkers, is_lossless=is_lossless
         )
 
 
 class StrongCounters(Workload):
-    """Additions of 1, each of which gets a number of its own."""
+    """A workload that increments and reads strong counters. Each increment must return a unique
+    number."""
 
     def __init__(self, name: str = f"{STRONG}counters", *, keys_count: int = 2) -> None:
         super().__init__(name)
@@ -86,16 +97,16 @@ class StrongCounters(Workload):
         self._final: dict[str, int] = {}
 
     async def step(self, client: Client) -> None:
-        """Adds 1 to a counter, or reads it."""
+        """Add 1 to a random counter, or read it."""
         key = client.random.choice(self.keys)
         await self._call(client, key, is_read=client.random.random() < READS_SHARE)
 
     async def add(self, client: Client, key: str) -> None:
-        """Adds 1 to a counter."""
+        """Add 1 to a counter."""
         await self._call(client, key, is_read=False)
 
     async def read(self, client: Client, key: str) -> None:
-        """Reads a counter."""
+        """Read a counter."""
         await self._call(client, key, is_read=True)
 
     async def _call(self, client: Client, key: str, *, is_read: bool) -> None:
@@ -115,12 +126,13 @@ class StrongCounters(Workload):
                 self._history[key].append(Counted(client.name, *times, number, is_read))
 
     async def read_final(self, read: FinalReader) -> None:
-        """Reads each counter."""
+        """Read the final value of each counter."""
         for key in self.keys:
             self._final[key] = (await read(self.name, key)).one(0)
 
     def violations(self, checkers: Iterable[Checker], *, is_lossless: bool) -> list[str]:
-        """Counters whose history is not linearizable, and additions that are lost."""
+        """Return violations for counters whose history is not linearizable, and for lost
+        additions."""
         if not is_lossless:
             return []
         additions = {

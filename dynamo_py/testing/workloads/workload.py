@@ -1,6 +1,7 @@
-"""The interface of workloads: steps that clients take, and the violations that they find.
+"""The interface of workloads, which define the steps that clients take and check the results.
 
-All clients share a workload. Each takes one step at a time; steps of different clients overlap.
+All clients share one workload object. Each client takes one step at a time, but the steps of
+different clients overlap.
 """
 
 from __future__ import annotations
@@ -20,19 +21,21 @@ TIMEOUT_S = 5.0
 """The timeout of each call, in virtual seconds."""
 
 FinalReader = Callable[[str, str], Awaitable[Fetched]]
-"""Returns what the whole cluster holds of a bucket's key in the end, with values as bytes."""
+"""A function that takes a bucket and a key, and returns the key's final values from the whole
+cluster, as bytes."""
 
 
 @dataclass(frozen=True, slots=True)
 class Client:
-    """A client of the store. ``now`` returns virtual time in seconds, the same for all clients."""
+    """A simulated client. ``now`` returns the virtual time in seconds, which is the same for all
+    clients."""
 
     name: str
     store: Store
     random: random.Random
     now: Callable[[], float]
     timeout_s: float = TIMEOUT_S
-    """The timeout of its calls on registers and strong counters."""
+    """The timeout of this client's calls on registers and strong counters."""
 
 
 @dataclass(slots=True)
@@ -41,19 +44,20 @@ class Statistics:
 
     acknowledged: int = 0
     unknown: int = 0
-    """Writes that may have happened, or may still happen."""
+    """Writes that may have taken effect, or may still do so."""
     not_applied: int = 0
-    """Writes that were refused, and gets without an answer."""
+    """Writes that were rejected, and gets that failed."""
     degraded: int = 0
-    """Acknowledged operations that promise less (`Stored.degraded`, `Fetched.degraded`)."""
+    """Acknowledged operations with weaker guarantees (`Stored.degraded`, `Fetched.degraded`)."""
 
     @property
     def operations(self) -> int:
-        """The number of all operations."""
+        """The total number of operations."""
         return self.acknowledged + self.unknown + self.not_applied
 
     def count(self, outcome: Outcome, *, operations: int = 1, degraded: bool = False) -> None:
-        """Adds ``operations`` with this outcome. ``degraded`` counts only if acknowledged."""
+        """Count ``operations`` with this outcome. ``degraded`` is ignored unless they were
+        acknowledged."""
         name = outcome.name.lower()
         setattr(self, name, getattr(self, name) + operations)
         if degraded and outcome is Outcome.ACKNOWLEDGED:
@@ -61,7 +65,7 @@ class Statistics:
 
 
 class Workload:
-    """Operations of one kind, on keys of its own."""
+    """A family of client operations on a separate set of keys, and the checks of their results."""
 
     def __init__(self, name: str) -> None:
         """``name`` is also the name of the bucket."""
@@ -70,19 +74,20 @@ class Workload:
         self.is_strong = name.startswith(STRONG)
 
     async def step(self, client: Client) -> None:
-        """Does one get, put or update of ``client``. Raises no `DynamoError`."""
+        """Make ``client`` perform one get, put or update. This never raises `DynamoError`."""
         raise NotImplementedError
 
     async def read_final(self, read: FinalReader) -> None:
-        """Reads the final state of each key. Call it once, when all clients have finished."""
+        """Read the final state of each key. Call this once, after all clients have finished."""
         raise NotImplementedError
 
     def violations(self, checkers: Iterable[Checker], *, is_lossless: bool) -> list[str]:
-        """The broken promises, as sorted lines. Call it after `read_final`.
+        """Return the violations of the store's guarantees, as sorted lines.
 
-        Register workloads use ``checkers``, which must be those that hold for the run. Counters,
-        sets and carts have rules of their own; without ``is_lossless`` these allow acknowledged
-        writes to be lost and removed elements to be back.
+        Call this after `read_final`. Register workloads apply ``checkers``, so pass only the
+        checkers whose guarantees hold under the run's faults. Counters, sets and carts have their
+        own rules. If ``is_lossless`` is false, these rules allow acknowledged writes to be lost and
+        removed elements to reappear.
         """
         raise NotImplementedError
 
@@ -93,7 +98,10 @@ class Workload:
         *,
         operations: int = 1,
     ) -> None:
-        """Waits for a write, counts it, and calls ``note`` with its outcome, also if cancelled."""
+        """Await the write ``change``, count it, and call ``on_outcome`` with its outcome.
+
+        The outcome is also counted and reported if the write is cancelled.
+        """
         outcome, degraded = Outcome.UNKNOWN, True
         try:
             degraded = getattr(await change, "degraded", False)
@@ -101,12 +109,12 @@ class Workload:
         except DynamoError as error:
             outcome = outcome_of(error)
         finally:
-            # An update that was not applied may have ended with its get.
+            # An update that was not applied may have failed at its get, before any put.
             made = 1 if outcome is Outcome.NOT_APPLIED else operations
             self.statistics.count(outcome, operations=made, degraded=degraded)
             note(outcome)
 
 
 def outcome_of(error: DynamoError) -> Outcome:
-    """The outcome of a write that failed with ``error``."""
+    """Return the outcome of a write that failed with ``error``."""
     return Outcome.UNKNOWN if error.outcome == "unknown" else Outcome.NOT_APPLIED
