@@ -30,8 +30,12 @@ def check_replicas_are_equal(replicas: Iterable[Replicas]) -> list[str]:
         for key in keys:
             values = {node: rows.get(key) for node, rows in of_partition.held.items()}
             if len(set(values.values())) > 1:
-                lacking = [node for node, value in values.items() if value is None]
-                how = f"missing on {' '.join(lacking)}" if lacking else "not the same everywhere"
+                missing_on = [node for node, value in values.items() if value is None]
+                how = (
+                    f"missing on {' '.join(missing_on)}"
+                    if missing_on
+                    else "not the same everywhere"
+                )
                 violations.append(f"partition {of_partition.partition}: {key!r} is {how}")
     return violations
 

@@ -55,9 +55,9 @@ class _Operation:
     """A read, or a write that may have taken effect."""
 
     text: str
-    needs: Names | None
+    expects: Names | None
     """The value that the key must have when the operation takes effect. None matches any value."""
-    leaves: Names | None
+    result: Names | None
     """The key's value after the operation, or None if the operation does not change it."""
     began_s: float
     ended_s: float
@@ -76,7 +76,7 @@ class _State(NamedTuple):
     over: frozenset[_Operation] = frozenset()
 
     def after(self, operation: _Operation) -> _State:
-        value = self.value if operation.leaves is None else operation.leaves
+        value = self.value if operation.result is None else operation.result
         return _State(value, self.over | operation.settles | {operation})
 
 
@@ -89,7 +89,7 @@ class _Walk:
     open: dict[_Operation, None] = field(default_factory=dict)
 
     def begin(self, operation: _Operation) -> None:
-        if operation.leaves is None:
+        if operation.result is None:
             given_up = (each for each in self.open if each.ended_s <= operation.began_s)
             operation.settles = frozenset(given_up)
         self.open[operation] = None
@@ -109,22 +109,22 @@ class _Walk:
             further = {state.after(each) for each in self._possible(state)} - seen
             seen |= further
             pending += further
-        self._forget(operation)
+        self._close(operation)
         return {state.value for state in seen}
 
     def _possible(self, state: _State) -> Iterable[_Operation]:
         possible = [
             each
             for each in self.open
-            if each not in state.over and (each.needs is None or each.needs == state.value)
+            if each not in state.over and (each.expects is None or each.expects == state.value)
         ]
         # Values are unique and never recur, so a read of the current value can be applied
         # immediately, without trying other orders. Only the empty state can recur.
-        reads = (each for each in possible if each.leaves is None and each.needs)
+        reads = (each for each in possible if each.result is None and each.expects)
         first = next(reads, None)
         return possible if first is None else [first]
 
-    def _forget(self, operation: _Operation) -> None:
+    def _close(self, operation: _Operation) -> None:
         """Close ``operation``, and any write with an unknown outcome that is over in every
         state."""
         over = [each for each in self.open if all(each in state.over for state in self.states)]
@@ -141,9 +141,9 @@ def _violations(history: KeyHistory, *, is_ended: bool) -> Iterator[str]:
             yield f"{history.key}: {_described(write)} was refused, and what it asked for was there"
     operations = [*_operations(history)]
     if is_ended:
-        operations.append(_shown("in the end there is", history.final, math.inf, math.inf))
+        operations.append(_observation("in the end there is", history.final, math.inf, math.inf))
     walk = _Walk()
-    for operation, has_ended in _in_time(operations):
+    for operation, has_ended in _events_in_time_order(operations):
         if not has_ended:
             walk.begin(operation)
         elif operation.is_certain:
@@ -153,7 +153,7 @@ def _violations(history: KeyHistory, *, is_ended: bool) -> Iterator[str]:
                 return
 
 
-def _in_time(operations: Iterable[_Operation]) -> Iterator[tuple[_Operation, bool]]:
+def _events_in_time_order(operations: Iterable[_Operation]) -> Iterator[tuple[_Operation, bool]]:
     """Yield the start and the end of each operation in time order, as (operation, has_ended).
 
     If an end and a start have the same time, the end comes first.
@@ -172,13 +172,13 @@ def _operations(history: KeyHistory) -> Iterator[_Operation]:
     shown = {name for read in history.reads for name in read.found} | history.final
     for read in history.reads:
         text = f"{described(read)} found"
-        yield _shown(text, read.found, read.began_s, read.ended_s)
+        yield _observation(text, read.found, read.began_s, read.ended_s)
     for write in history.writes.values():
         shown |= write.saw | (write.found or NOTHING)
     for write in history.writes.values():
         if write.found is not None:
             text = f"{_described(write)}, was refused for"
-            yield _shown(text, write.found, write.began_s, write.ended_s)
+            yield _observation(text, write.found, write.began_s, write.ended_s)
         # Even if a write was rejected, an earlier attempt may have taken effect and then been
         # overwritten. A put with an unknown outcome whose value no client saw can be treated as
         # never applied.
@@ -187,15 +187,15 @@ def _operations(history: KeyHistory) -> Iterator[_Operation]:
         ):
             yield _Operation(
                 _described(write),
-                needs=None if write.is_forced else _replaced(history, write),
-                leaves=NOTHING if write.is_delete else frozenset({write.write}),
+                expects=None if write.is_forced else _replaced(history, write),
+                result=NOTHING if write.is_delete else frozenset({write.write}),
                 began_s=write.began_s,
                 ended_s=write.ended_s,
                 is_certain=write.outcome is Outcome.ACKNOWLEDGED,
             )
 
 
-def _shown(text: str, found: Names, began_s: float, ended_s: float) -> _Operation:
+def _observation(text: str, found: Names, began_s: float, ended_s: float) -> _Operation:
     return _Operation(f"{text} {_named(found)}", found, None, began_s, ended_s)
 
 
@@ -214,8 +214,8 @@ def _described(write: RecordedWrite) -> str:
 
 
 def _reason(history: KeyHistory, operation: _Operation, possible: set[Names]) -> str:
-    if operation.leaves is None:
-        for name in sorted(operation.needs or ()):
+    if operation.result is None:
+        for name in sorted(operation.expects or ()):
             if reason := why_impossible(history, name, by_s=operation.ended_s):
                 return f", {reason}"
     return f", and there can have been only {' or '.join(sorted(map(_named, possible)))}"

@@ -56,9 +56,9 @@ def check_every_quorum_finds(
     """
     found = []
     for write in expected:
-        lacking = sorted(name for name, held in voters.items() if write not in held)
-        if len(lacking) >= answers:
-            found.append((write, f"would be missed by a read of {' '.join(lacking)}"))
+        missing_on = sorted(name for name, held in voters.items() if write not in held)
+        if len(missing_on) >= answers:
+            found.append((write, f"would be missed by a read of {' '.join(missing_on)}"))
     return found
 
 
@@ -143,13 +143,13 @@ class DurabilityMonitor:
         """Decode the rows that have changed on a host's disk."""
         rows = host.rows.synced
         for number, key in enumerate(self._keys):
-            place = host.name, number
+            host_and_key = host.name, number
             record, hint = rows.get(key.record), rows.get(key.hint)
-            before = self._rows.get(place, (None, None))
+            before = self._rows.get(host_and_key, (None, None))
             if record is not before[0] or hint is not before[1]:
-                self._rows[place] = record, hint
-                self._held[place] = held = _decoded(record, hint)
-                self._had[place] = self._had.get(place, NOTHING) | (held or NOTHING)
+                self._rows[host_and_key] = record, hint
+                self._held[host_and_key] = held = _decoded(record, hint)
+                self._had[host_and_key] = self._had.get(host_and_key, NOTHING) | (held or NOTHING)
 
     def _check_all(self) -> None:
         hosts, members = self._sim.hosts, self._members()

@@ -73,5 +73,5 @@ class OwnershipMonitor:
                     f" by version {entry.version}, before {' or '.join(authors)} has"
                 )
             self._stored.add(entry)
-            place = (entry.token, entry.term, entry.version)
-            self._owners.setdefault(place, set()).add(entry.owner)
+            token_version = (entry.token, entry.term, entry.version)
+            self._owners.setdefault(token_version, set()).add(entry.owner)

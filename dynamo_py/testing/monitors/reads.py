@@ -28,7 +28,7 @@ class Replied(NamedTuple):
 
     held: Collection[str]
     """The writes whose values the node held, as a replica or as a hint."""
-    may_vote: bool
+    is_in_sync: bool
 
 
 def check_read_shows_what_is_held(
@@ -58,12 +58,14 @@ def check_degraded_is_reported(
     ``names`` are all nodes that answered. A node that is not in ``replied`` is assumed to have been
     in sync.
     """
-    non_voting = sorted(name for name in names if name in replied and not replied[name].may_vote)
-    if read.degraded or len(names) - len(non_voting) >= answers:
+    out_of_sync = sorted(name for name in names if name in replied and not replied[name].is_in_sync)
+    if read.degraded or len(names) - len(out_of_sync) >= answers:
         return []
     who = " ".join(sorted(names))
     why = (
-        f"{' '.join(non_voting)} of {who} might not vote" if non_voting else f"only {who} answered"
+        f"{' '.join(out_of_sync)} of {who} might not vote"
+        if out_of_sync
+        else f"only {who} answered"
     )
     return [f"{read.key}: {described(read)} is not called degraded, and {why}"]
 
@@ -75,7 +77,7 @@ class _Idle(NamedTuple):
     node: Node
     commits: int
     failures: int
-    may_vote: bool
+    is_in_sync: bool
 
 
 class ReadMonitor:
@@ -96,15 +98,15 @@ class ReadMonitor:
         self._quorum = quorum
         self._found: list[str] = []
         for workload in workloads:
-            workload.on_get = partial(self._begin, workload)
+            workload.on_get = partial(self._on_get, workload)
 
     def check(self) -> list[str]:
         """Return the violations found since the last call."""
         found, self._found = self._found, []
         return found
 
-    def _begin(self, workload: HistoryWorkload, key: str) -> OnAnswer:
-        return partial(self._end, workload, self._idle_nodes(workload, key))
+    def _on_get(self, workload: HistoryWorkload, key: str) -> OnAnswer:
+        return partial(self._on_answer, workload, self._idle_nodes(workload, key))
 
     def _idle_nodes(self, workload: HistoryWorkload, key: str) -> dict[str, _Idle]:
         partition = self._disks.partition_of(workload, key)
@@ -113,11 +115,11 @@ class ReadMonitor:
         for node in self._sim.nodes.values():
             done = node.committer.statistics()
             if not done.pending_changes and node.config.name not in copied:
-                may_vote = node.voting_copies.is_voting(partition)
-                idle[node.config.name] = _Idle(node, done.commits, done.failures, may_vote)
+                is_in_sync = node.voting_copies.is_voting(partition)
+                idle[node.config.name] = _Idle(node, done.commits, done.failures, is_in_sync)
         return idle
 
-    def _end(
+    def _on_answer(
         self,
         workload: HistoryWorkload,
         before: Mapping[str, _Idle],
@@ -129,7 +131,7 @@ class ReadMonitor:
         for name in names:
             held = self._disks.on_disk(name, workload, read.key)
             if held is not None and name in now and now[name] == before.get(name):
-                replied[name] = Replied(held, now[name].may_vote)
+                replied[name] = Replied(held, now[name].is_in_sync)
         lines = check_read_shows_what_is_held(read, workload.expected.of(read.key), replied)
         lines += check_degraded_is_reported(read, names, replied, answers=self._quorum)
         self._found += [f"{workload.name}: {line}" for line in lines]

@@ -136,7 +136,7 @@ class _IdleUser:
         """Write both keys, and read them to learn the outcomes."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._write_register)
-            await self._counters.add(self._impatient_or_not(), self._counter)
+            await self._counters.add(self._client_with_random_timeout(), self._counter)
             await self._counters.read(self._client, self._counter)
 
     async def read(self) -> None:
@@ -145,7 +145,7 @@ class _IdleUser:
         await self._counters.read(self._client, self._counter)
 
     async def _write_register(self) -> None:
-        client = self._impatient_or_not()
+        client = self._client_with_random_timeout()
         if client.random.random() < 0.25:
             await self._registers.overwrite(client, self._register)
         else:
@@ -160,7 +160,7 @@ class _IdleUser:
         if seen is not None and not seen.is_empty and self._client.random.random() < 0.5:
             await self._registers.delete(self._client, self._register, context=seen)
 
-    def _impatient_or_not(self) -> Client:
+    def _client_with_random_timeout(self) -> Client:
         if self._client.random.random() < 0.5:
             return replace(self._client, timeout_s=SHORT_TIMEOUT_S)
         return self._client

@@ -23,7 +23,7 @@ KEYS = 6
 GROWN = 4
 """The number of nodes at the end of `grow`."""
 SPLIT_SHARE = 0.75
-NOTICED_S = 5.0
+DETECTION_S = 5.0
 """Time until each side of a network split considers the other side down."""
 GROWTH_S = 35.0
 """Time for both sides of a network split to integrate their new nodes."""
@@ -40,7 +40,7 @@ async def grow(testbed: Testbed) -> None:
     registers = testbed.add(StrongRegisters(f"{STRONG}growing", keys_count=KEYS))
     counters = testbed.add(StrongCounters(f"{STRONG}growing counters", keys_count=KEYS))
     is_split = len(testbed.hosts) > 1 and testbed.random.random() < SPLIT_SHARE
-    end_s = testbed.sim.now + (NOTICED_S + GROWTH_S if is_split else NOTICED_S)
+    end_s = testbed.sim.now + (DETECTION_S + GROWTH_S if is_split else DETECTION_S)
 
     async def use(client: Client) -> None:
         while testbed.sim.now < end_s:
@@ -59,7 +59,7 @@ async def grow(testbed: Testbed) -> None:
                 pair for one in left for two in right for pair in ((one, two), (two, one))
             )
         nursery.start_soon(concurrently, clients, use)
-        await trio.sleep(NOTICED_S if is_split else testbed.random.uniform(0, 1))
+        await trio.sleep(DETECTION_S if is_split else testbed.random.uniform(0, 1))
         while len(testbed.hosts) < GROWN:
             testbed.note(f"grow: n{testbed.sim.add()} joins")
     testbed.sim.heal()

@@ -45,8 +45,8 @@ GOODPUT_SHARE_MIN = 0.5
 async def overload(testbed: Testbed) -> None:
     """Send slow nodes several times the load that they can serve, and check their goodput."""
     registers = testbed.add(Registers("overload", keys_count=KEYS))
-    async with testbed.clients(CLIENTS) as patient:
-        clients = [replace(client, timeout_s=TIMEOUT_S) for client in patient]
+    async with testbed.clients(CLIENTS) as connected:
+        clients = [replace(client, timeout_s=TIMEOUT_S) for client in connected]
         with small_bounds(BOUNDS), _slow_nodes(testbed):
             capacity = await _measure_capacity(registers, clients)
             load = capacity * testbed.random.uniform(*EXCESS)

@@ -19,7 +19,7 @@ from dynamo_py.testing.workloads import Client, Workload
 T = TypeVar("T")
 W = TypeVar("W", bound=Workload)
 
-PATIENCE_S = 120.0
+STALL_TIMEOUT_S = 120.0
 """Maximum time that a scenario waits for the cluster to finish a step."""
 POLL_S = 0.25
 
@@ -72,10 +72,10 @@ class Testbed:
 
     async def wait_for(self, what: str, condition: Callable[[], bool]) -> None:
         """Wait until ``condition`` returns true. Raise `Stalled` after `STALL_TIMEOUT_S`."""
-        end_s = self.sim.now + PATIENCE_S
+        end_s = self.sim.now + STALL_TIMEOUT_S
         while not condition():
             if self.sim.now > end_s:
-                raise Stalled(f"waited {PATIENCE_S:g} s without success for {what}")
+                raise Stalled(f"waited {STALL_TIMEOUT_S:g} s without success for {what}")
             await trio.sleep(POLL_S)
 
     async def converge(self) -> None:

@@ -42,9 +42,9 @@ class BackedUp(Listed):
     def __init__(self, name: str = "backed up", *, keys_count: int = 8) -> None:
         super().__init__(name, keys_count=keys_count)
 
-    async def _look(self, client: Client, key: str) -> None:
+    async def _read(self, client: Client, key: str) -> None:
         if client.random.random() > BACKUPS_SHARE:
-            await super()._look(client, key)
+            await super()._read(client, key)
             return
         requests = client.store.low_level.requests
         partitions = {k: requests.partition_of(routing_key(self.name, k)) for k in self.keys}
@@ -63,7 +63,7 @@ class BackedUp(Listed):
             self.statistics.count(Outcome.NOT_APPLIED)
             return
         absent = {k for k in self.keys if partitions[k] == partitions[key]} - found.keys()
-        self._note_page(client, found, absent, began_s, degraded=pages.is_degraded)
+        self._record_page(client, found, absent, began_s, degraded=pages.is_degraded)
 
 
 @dataclass(slots=True)

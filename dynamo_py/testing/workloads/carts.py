@@ -75,10 +75,10 @@ class Carts(MergeableWorkload):
         def add(value: Any) -> Any:
             return json.loads(encode_cart(cart_in(value).add(tag, item, quantity)))
 
-        def settle(outcome: Outcome) -> None:
-            self._elements.note_added(key, element_of(tag, item, quantity), outcome)
+        def on_outcome(outcome: Outcome) -> None:
+            self._elements.record_added(key, element_of(tag, item, quantity), outcome)
 
-        await self.update(client, key, add, settle=settle)
+        await self.update(client, key, add, on_outcome=on_outcome)
 
     async def _remove(self, client: Client, key: str) -> None:
         item = client.random.choice(ITEMS)
@@ -93,10 +93,10 @@ class Carts(MergeableWorkload):
             # that any of the calls has seen.
             return json.loads(encode_cart(cart.merge(Cart((), TagSet.of(*taken)))))
 
-        def settle(outcome: Outcome) -> None:
-            self._elements.note_removed(key, taken.values(), outcome)
+        def on_outcome(outcome: Outcome) -> None:
+            self._elements.record_removed(key, taken.values(), outcome)
 
-        await self.update(client, key, remove, settle=settle)
+        await self.update(client, key, remove, on_outcome=on_outcome)
 
     async def read_final(self, read: FinalReader) -> None:
         """Read the final contents of each cart."""

@@ -73,11 +73,11 @@ class MergedCounters(MergeableWorkload):
             # may call this function several times.
             return larger_cells([cells or {}, {client.name: number}])
 
-        def settle(outcome: Outcome) -> None:
+        def on_outcome(outcome: Outcome) -> None:
             if outcome is Outcome.ACKNOWLEDGED:
                 self._acknowledged[cell] = max(number, self._acknowledged.get(cell, 0))
 
-        await self.update(client, key, increment, settle=settle)
+        await self.update(client, key, increment, on_outcome=on_outcome)
 
     async def _overwrite_own(self, client: Client) -> None:
         cells = {key: f"{key}: {client.name}" for key in numbered(f"own-{client.name}", OWN_KEYS)}

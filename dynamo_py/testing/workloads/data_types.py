@@ -52,7 +52,7 @@ class DataTypes(Workload):
         amount = client.random.randint(1, AMOUNT_MAX)
         await self.settle(
             bucket.counter(key).add(amount, timeout=TIMEOUT_S),
-            lambda outcome: self._note_amount(key, amount, outcome),
+            lambda outcome: self._record_amount(key, amount, outcome),
         )
 
     async def _change_set(self, client: Client, bucket: Bucket) -> None:
@@ -61,7 +61,7 @@ class DataTypes(Workload):
             removed = client.random.choice(self._added[key])
             await self.settle(
                 bucket.set_of(key).remove(removed, timeout=TIMEOUT_S),
-                lambda outcome: self._note_removed(key, removed, outcome),
+                lambda outcome: self._record_removed(key, removed, outcome),
             )
             return
         key, number = self._members.use(SET)
@@ -69,7 +69,7 @@ class DataTypes(Workload):
         self._added[key].append(member)
         await self.settle(
             bucket.set_of(key).add(member, timeout=TIMEOUT_S),
-            lambda outcome: self._members.note_added(key, member, outcome),
+            lambda outcome: self._members.record_added(key, member, outcome),
         )
 
     async def _change_map(self, client: Client, bucket: Bucket) -> None:
@@ -82,24 +82,24 @@ class DataTypes(Workload):
                 fields.counter(AMOUNT).add(amount)
                 fields.set_of(MEMBERS).add(member)
 
-        def note(outcome: Outcome) -> None:
-            self._note_amount(key, amount, outcome)
-            self._members.note_added(key, member, outcome)
+        def on_outcome(outcome: Outcome) -> None:
+            self._record_amount(key, amount, outcome)
+            self._members.record_added(key, member, outcome)
 
-        await self.settle(change(), note)
+        await self.settle(change(), on_outcome)
 
-    def _note_amount(self, key: str, amount: int, outcome: Outcome) -> None:
+    def _record_amount(self, key: str, amount: int, outcome: Outcome) -> None:
         self._attempted[key] += amount * (outcome is not Outcome.NOT_APPLIED)
         self._acknowledged[key] += amount * (outcome is Outcome.ACKNOWLEDGED)
 
-    def _note_removed(self, key: str, member: str, outcome: Outcome) -> None:
+    def _record_removed(self, key: str, member: str, outcome: Outcome) -> None:
         """Record the removal of a set member, treating an acknowledged outcome as unknown.
 
         The removal has no effect if the node that executes it has not yet received the member.
         """
         if outcome is Outcome.ACKNOWLEDGED:
             outcome = Outcome.UNKNOWN
-        self._members.note_removed(key, [member], outcome)
+        self._members.record_removed(key, [member], outcome)
 
     async def read_final(self, read: FinalReader) -> None:
         """Read the final value of each counter, set and map."""

@@ -15,43 +15,43 @@ from dynamo_py.testing.history import Outcome
 ELEMENTS_MAX = 150
 """Maximum number of elements that are added to one key."""
 
-_SUREST_FIRST = (Outcome.ACKNOWLEDGED, Outcome.UNKNOWN, Outcome.NOT_APPLIED)
+_OUTCOME_PRECEDENCE = (Outcome.ACKNOWLEDGED, Outcome.UNKNOWN, Outcome.NOT_APPLIED)
 
 
 class Elements:
     """The outcomes of additions and removals, by key and element."""
 
-    def __init__(self, places: Iterable[str]) -> None:
+    def __init__(self, prefixes: Iterable[str]) -> None:
         """Each of ``prefixes`` names a series of keys, of which one key is in use at a time."""
-        self._used = dict.fromkeys(places, 0)
+        self._used = dict.fromkeys(prefixes, 0)
         self._added: dict[tuple[str, str], Outcome] = {}
         self._removed: dict[tuple[str, str], Outcome] = {}
 
-    def key(self, place: str) -> str:
+    def key(self, prefix: str) -> str:
         """Return the current key of the series ``prefix``."""
-        return _key(place, self._used[place] // ELEMENTS_MAX)
+        return _key(prefix, self._used[prefix] // ELEMENTS_MAX)
 
     @property
     def keys(self) -> list[str]:
         """All keys that are or were in use."""
         return [
-            _key(place, number)
-            for place, used in self._used.items()
+            _key(prefix, number)
+            for prefix, used in self._used.items()
             for number in range(used // ELEMENTS_MAX + 1)
         ]
 
-    def use(self, place: str) -> tuple[str, int]:
+    def use(self, prefix: str) -> tuple[str, int]:
         """Reserve the next element of the series ``prefix``, and return its key and its number."""
-        key, number = self.key(place), self._used[place]
-        self._used[place] += 1
+        key, number = self.key(prefix), self._used[prefix]
+        self._used[prefix] += 1
         return key, number
 
-    def note_added(self, key: str, element: str, outcome: Outcome) -> None:
+    def record_added(self, key: str, element: str, outcome: Outcome) -> None:
         """Record the outcome of adding ``element``. Each element may be added only once."""
         assert (key, element) not in self._added, "an element is added once"
         self._added[key, element] = outcome
 
-    def note_removed(self, key: str, elements: Iterable[str], outcome: Outcome) -> None:
+    def record_removed(self, key: str, elements: Iterable[str], outcome: Outcome) -> None:
         """Record the outcome of an attempt to remove ``elements``.
 
         If there are several attempts for an element, "acknowledged" takes precedence over
@@ -59,7 +59,7 @@ class Elements:
         """
         for element in elements:
             before = self._removed.get((key, element), outcome)
-            self._removed[key, element] = min(before, outcome, key=_SUREST_FIRST.index)
+            self._removed[key, element] = min(before, outcome, key=_OUTCOME_PRECEDENCE.index)
 
     def violations(self, final: Mapping[str, Iterable[str]], *, is_lossless: bool) -> list[str]:
         """Return violations for elements that were lost, reappeared, or were never added.
@@ -68,15 +68,15 @@ class Elements:
         ``is_lossless`` is false, acknowledged changes are allowed to have no effect. The cost is
         O(elements).
         """
-        there = {(key, element) for key in self.keys for element in final.get(key, ())}
+        present = {(key, element) for key in self.keys for element in final.get(key, ())}
         found = [
             f"{key}: {element} is there in the end, and nobody added it"
-            for key, element in there - self._added.keys()
+            for key, element in present - self._added.keys()
         ]
-        for place, added in self._added.items():
-            removed = self._removed.get(place, Outcome.NOT_APPLIED)
+        for entry, added in self._added.items():
+            removed = self._removed.get(entry, Outcome.NOT_APPLIED)
             reason = ""
-            if place not in there:
+            if entry not in present:
                 if is_lossless and (added, removed) == (Outcome.ACKNOWLEDGED, Outcome.NOT_APPLIED):
                     reason = "was added, acknowledged so, and is lost"
             elif added is Outcome.NOT_APPLIED:
@@ -84,9 +84,9 @@ class Elements:
             elif removed is Outcome.ACKNOWLEDGED and is_lossless:
                 reason = "was removed, acknowledged so, and is back"
             if reason:
-                found.append(f"{place[0]}: {place[1]} {reason}")
+                found.append(f"{entry[0]}: {entry[1]} {reason}")
         return sorted(found)
 
 
-def _key(place: str, number: int) -> str:
-    return f"{place}/{number}"
+def _key(prefix: str, number: int) -> str:
+    return f"{prefix}/{number}"

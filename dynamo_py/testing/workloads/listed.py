@@ -34,7 +34,7 @@ class Listed(Registers):
         super().__init__(name, keys_count=keys_count)
         self._wrong: list[str] = []
 
-    def _note_page(
+    def _record_page(
         self,
         client: Client,
         found: dict[str, Fetched],
@@ -73,9 +73,9 @@ class SortedRegisters(Listed):
         self.keys = tuple(f"group/{key}" for key in self.keys)
         self._choose = lambda random: random.choice(self.keys)
 
-    async def _look(self, client: Client, key: str) -> None:
+    async def _read(self, client: Client, key: str) -> None:
         if client.random.random() > PAGES_SHARE:
-            await super()._look(client, key)
+            await super()._read(client, key)
             return
         reverse, limit = client.random.random() < 0.5, client.random.randint(1, LIMIT_MAX)
         page = client.store.bucket(self.name).scan(
@@ -97,7 +97,7 @@ class SortedRegisters(Listed):
             passed = tuple(k for k in self.keys if (k >= last if reverse else k <= last))
         found = dict(zip(keys, shown, strict=True))
         absent = set(passed) - found.keys()
-        self._note_page(client, found, absent, began_s, degraded=page.degraded)
+        self._record_page(client, found, absent, began_s, degraded=page.degraded)
 
 
 class IndexedRegisters(Listed):
@@ -136,9 +136,9 @@ class IndexedRegisters(Listed):
         value = {"write": self._new_id(client), "kind": client.random.randrange(KINDS)}
         return json.dumps(value).encode()
 
-    async def _look(self, client: Client, key: str) -> None:
+    async def _read(self, client: Client, key: str) -> None:
         if client.random.random() > PAGES_SHARE:
-            await super()._look(client, key)
+            await super()._read(client, key)
             return
         kind = client.random.choice([None, *range(KINDS)])
         asked = () if kind is None else (kind,)
@@ -161,4 +161,4 @@ class IndexedRegisters(Listed):
             if not self._putting[each] and self._put_until_s.get(each, began_s) <= began_s
         }
         absent = () if asked else at_rest - found.keys()
-        self._note_page(client, found, absent, began_s, degraded=page.degraded)
+        self._record_page(client, found, absent, began_s, degraded=page.degraded)

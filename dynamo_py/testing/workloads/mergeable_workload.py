@@ -51,7 +51,7 @@ class MergeableWorkload(Workload):
         key: str,
         change: Callable[[Any], Any],
         *,
-        settle: Callable[[Outcome], None],
+        on_outcome: Callable[[Outcome], None],
     ) -> None:
         """Replace the key's value with ``change(value)``, or ``change(None)`` if it has no value.
 
@@ -59,7 +59,7 @@ class MergeableWorkload(Workload):
         """
         bucket = client.store.bucket(self.name, codec="json")
         update = bucket.update(key, change, self._resolve, timeout=TIMEOUT_S)
-        await self.settle(update, settle, operations=UPDATE_OPERATIONS)
+        await self.settle(update, on_outcome, operations=UPDATE_OPERATIONS)
 
     async def overwrite_many(self, client: Client, values: Mapping[str, Any]) -> set[str]:
         """Overwrite several keys in one call, and return the keys whose write was acknowledged."""

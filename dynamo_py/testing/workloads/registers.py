@@ -32,7 +32,7 @@ class Registers(HistoryWorkload):
         self._choose = chooser(self.keys)
         self._remembered: dict[tuple[str, str], deque[Seen]] = {}
         self._actions: dict[Callable[[Client, str], Awaitable[None]], int] = {
-            self._look: 40,
+            self._read: 40,
             self._overwrite: 28,
             self._put_remembered: 10,
             self._delete_remembered: 4,
@@ -45,7 +45,7 @@ class Registers(HistoryWorkload):
         actions, weights = list(self._actions), list(self._actions.values())
         await client.random.choices(actions, weights)[0](client, key)
 
-    async def _look(self, client: Client, key: str) -> None:
+    async def _read(self, client: Client, key: str) -> None:
         self._remember(client, key, await self.get(client, key))
 
     async def _overwrite(self, client: Client, key: str) -> None:
@@ -80,8 +80,8 @@ class Registers(HistoryWorkload):
 
     def _remember(self, client: Client, key: str, seen: Seen | None) -> None:
         if seen is not None:
-            place = (client.name, key)
-            self._remembered.setdefault(place, deque(maxlen=REMEMBERED_MAX)).append(seen)
+            client_and_key = (client.name, key)
+            self._remembered.setdefault(client_and_key, deque(maxlen=REMEMBERED_MAX)).append(seen)
 
     def _recall(self, client: Client, key: str) -> Seen | None:
         """Return a random context that the client remembers for ``key``, or None if it has none."""

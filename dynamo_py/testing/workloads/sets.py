@@ -23,28 +23,28 @@ class Sets(MergeableWorkload):
 
     def __init__(self, name: str = "sets", *, keys_count: int = 2) -> None:
         super().__init__(name, union)
-        places = numbered("set", keys_count)
-        self._choose = uniform(places)
-        self._elements = Elements(places)
+        prefixes = numbered("set", keys_count)
+        self._choose = uniform(prefixes)
+        self._elements = Elements(prefixes)
         self._final: dict[str, list[str]] = {}
 
     async def step(self, client: Client) -> None:
         """Perform one addition or get."""
-        place = self._choose(client.random)
+        prefix = self._choose(client.random)
         if client.random.random() >= ADDITIONS_SHARE:
-            await self.get(client, self._elements.key(place))
+            await self.get(client, self._elements.key(prefix))
             return
-        key, number = self._elements.use(place)
+        key, number = self._elements.use(prefix)
         element = f"{client.name}-{number}"
 
         def add(elements: list[str] | None) -> list[str]:
             merged: list[str] = union([elements or [], [element]])
             return merged
 
-        def settle(outcome: Outcome) -> None:
-            self._elements.note_added(key, element, outcome)
+        def on_outcome(outcome: Outcome) -> None:
+            self._elements.record_added(key, element, outcome)
 
-        await self.update(client, key, add, settle=settle)
+        await self.update(client, key, add, on_outcome=on_outcome)
 
     async def read_final(self, read: FinalReader) -> None:
         """Read the final elements of each set."""

@@ -94,7 +94,7 @@ class Workload:
     async def settle(
         self,
         change: Awaitable[object],
-        note: Callable[[Outcome], None],
+        on_outcome: Callable[[Outcome], None],
         *,
         operations: int = 1,
     ) -> None:
@@ -112,7 +112,7 @@ class Workload:
             # An update that was not applied may have failed at its get, before any put.
             made = 1 if outcome is Outcome.NOT_APPLIED else operations
             self.statistics.count(outcome, operations=made, degraded=degraded)
-            note(outcome)
+            on_outcome(outcome)
 
 
 def outcome_of(error: DynamoError) -> Outcome:

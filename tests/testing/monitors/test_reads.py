@@ -31,9 +31,9 @@ def read(*found: str, degraded: bool = False) -> RecordedRead:
     return RecordedRead("k", "c9", frozenset(found), 1.0, 1.5, degraded)
 
 
-def node(held: str = "", *, may_vote: bool = True) -> Replied:
+def node(held: str = "", *, is_in_sync: bool = True) -> Replied:
     """A node that holds some writes, each of them one letter."""
-    return Replied(frozenset(held), may_vote)
+    return Replied(frozenset(held), is_in_sync)
 
 
 @pytest.mark.parametrize("degraded", [False, True])
@@ -46,7 +46,7 @@ def test_a_read_must_show_the_expected_values_that_the_nodes_held(degraded):
 
 
 def test_a_read_with_too_few_votes_must_be_degraded():
-    nodes = {"n1": node(), "n3": node(may_vote=False)}
+    nodes = {"n1": node(), "n3": node(is_in_sync=False)}
     assert check_degraded_is_reported(read(), ["n3", "n1"], nodes, answers=2) == [
         "k: the read of c9 from 1.000 to 1.500 s is not called degraded,"
         " and n3 of n1 n3 might not vote"

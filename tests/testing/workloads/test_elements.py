@@ -45,16 +45,16 @@ def test_a_full_key_is_replaced_by_the_next_one(elements):
 def test_outcomes_decide_whether_an_element_may_be_there(
     elements, added, removed, is_there, is_wrong, is_wrong_if_lossy
 ):
-    elements.note_added(KEY, "e", added)
+    elements.record_added(KEY, "e", added)
     for outcome in removed:
-        elements.note_removed(KEY, ["e"], outcome)
+        elements.record_removed(KEY, ["e"], outcome)
     final = {KEY: ["e"] if is_there else []}
     assert bool(elements.violations(final, is_lossless=True)) is is_wrong
     assert bool(elements.violations(final, is_lossless=False)) is is_wrong_if_lossy
 
 
 def test_a_key_that_is_missing_in_the_end_is_empty(elements):
-    elements.note_added(KEY, "e", ACKNOWLEDGED)
+    elements.record_added(KEY, "e", ACKNOWLEDGED)
     assert len(elements.violations({}, is_lossless=True)) == 1
 
 
