@@ -1,1 +1,1 @@
-"""The network layer: links that carry many requests over one connection, and what they run on."""
+"""The network layer: links, which multiplex requests over a connection, and TCP and TLS."""

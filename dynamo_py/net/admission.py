@@ -28,17 +28,18 @@ WAIT_SHARE = 1 / 3
 """Maximum expected wait for a request, as a share of its timeout. It is below the half that later
 checks allow, because rejecting a request before decoding it is cheapest."""
 SHORT_WAIT_S = 0.02
-"""An expected wait up to this long comes from an ordinary burst, and rejects nothing."""
+"""No request is rejected for an expected wait up to this long, which an ordinary burst can
+cause."""
 PILED_UP_BYTES = 32 * 1024
-"""A read this large means that this process is behind. Requests that a slow network has delayed
-arrive in smaller pieces, and are served."""
+"""A socket read of at least this size means that this process has a backlog. Requests that a slow
+network has delayed arrive in smaller reads, and are still served."""
 OPERATORS_SHARE = 2
 """Admin requests may exceed the limit of requests in flight by this factor, so that an operator can
 still reach an overloaded node."""
 UPLOADS_WAITING_MAX = 1024
 """Maximum number of clients that wait for permission to send a large value."""
 ANY_TIMEOUT_MS = 1 << 32
-"""Longer than any timeout that a frame can carry."""
+"""A value above any timeout that a frame can carry. A `Cutoff` with it applies to any timeout."""
 
 STARTING = "this node is starting: ask another one"
 MORE_THAN_SERVED = Overloaded("this node has more than it can serve in time: try again")
@@ -47,7 +48,8 @@ HELD_UP = Overloaded(
 )
 
 RequestKind: TypeAlias = Literal["keys", "admin", "own"]
-"""A client's request about keys, any other request of a client, or a request of this process."""
+"""The kind of a request: "keys" is a client's request about keys, "admin" is any other request from
+a client, and "own" is a request from this process itself."""
 
 
 class Cutoff(NamedTuple):
@@ -59,7 +61,11 @@ class Cutoff(NamedTuple):
 
 @dataclass(slots=True)
 class Admission:
-    """The checks that depend on a node's state. Each text is a reason to reject, or empty."""
+    """The admission checks that depend on a node's state.
+
+    ``stopping``, ``drained`` and ``shortage`` (of memory) each hold the error message with which
+    requests are rejected while the node is in that state. Otherwise they are empty.
+    """
 
     requests_max: int
     """Maximum number of requests in flight."""
@@ -70,7 +76,8 @@ class Admission:
     def before_decoding(
         self, in_flight: int, is_running: bool, queue_wait_s: float, socket_wait_ms: int
     ) -> Cutoff | None:
-        """Decide about all requests in the bytes that were just read from a connection."""
+        """Return which requests to reject among the bytes that were just read, or None to reject
+        none."""
         if in_flight >= self.requests_max:
             error = self.on_arrival("own", in_flight, is_running)
             return None if error is None else Cutoff(ANY_TIMEOUT_MS, error)
@@ -80,7 +87,10 @@ class Admission:
         return None
 
     def on_arrival(self, kind: RequestKind, in_flight: int, is_running: bool) -> DynamoError | None:
-        """Decide about one request. ``is_running`` is False until the node can execute requests."""
+        """Return the error with which to reject a new request, or None to admit the request.
+
+        ``is_running`` is False until the node can execute requests.
+        """
         if self.stopping or not is_running:
             return Overloaded(self.why_closed(is_running))
         in_flight_max = self.requests_max * (OPERATORS_SHARE if kind == "admin" else 1)
@@ -96,21 +106,28 @@ class Admission:
         return None
 
     def why_closed(self, is_running: bool) -> str:
-        """Return why clients' requests about keys are rejected at any load, or an empty string."""
+        """Return why the node rejects clients' requests about keys regardless of its load.
+
+        Return an empty string if the node accepts them.
+        """
         return self.stopping or self.drained or self.shortage or ("" if is_running else STARTING)
 
 
 def after_socket_wait(
     waited_ms: int, timeout_ms: int, *, size_bytes: int, read_bytes: int
 ) -> Overloaded | None:
-    """Decide about a delayed request of ``size_bytes`` that came in a read of ``read_bytes``."""
-    is_small = size_bytes < LARGE_VALUE_BYTES  # A large value has its share of the upload quota.
+    """Return an error if a request has spent over half of its timeout in a backlog on the socket.
+
+    ``size_bytes`` is the size of the request, and ``read_bytes`` is the size of the socket read
+    that contained it. Requests with large values are never rejected here.
+    """
+    is_small = size_bytes < LARGE_VALUE_BYTES  # The upload quota has admitted a large value.
     is_backlog = read_bytes >= PILED_UP_BYTES
     return HELD_UP if 2 * waited_ms > timeout_ms and is_small and is_backlog else None
 
 
 def before_upload_wait(waiting: int) -> Overloaded | None:
-    """Decide whether a client may queue behind ``waiting`` others to send a large value."""
+    """Return an error if too many clients are already ``waiting`` to send large values."""
     if waiting < UPLOADS_WAITING_MAX:
         return None
     return Overloaded(
@@ -120,9 +137,10 @@ def before_upload_wait(waiting: int) -> Overloaded | None:
 
 
 def after_queue_wait(waited_s: float, left_s: float, is_local: bool) -> Overloaded | None:
-    """Decide about a request whose batch starts now, with ``left_s`` of its timeout left.
+    """Return an error if a request has waited for its batch for over half of its timeout.
 
-    Its reply might come too late, and another node may be faster. A local caller (this process or
-    its HTTP interface) does not try another node, so its request is admitted.
+    ``left_s`` is the remaining part of the timeout. The reply might come too late, and another node
+    may be faster. A local caller (this process or its HTTP interface) does not try another node, so
+    its request is always admitted.
     """
     return MORE_THAN_SERVED if waited_s > left_s and not is_local else None

@@ -1,1 +1,1 @@
-"""Links: connections that carry many requests, with their handshake, dialing and listening."""
+"""Links (connections that carry concurrent requests), and how they are opened and accepted."""

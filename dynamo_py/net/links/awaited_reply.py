@@ -9,7 +9,7 @@ from dynamo_py.wire.messages import Message
 
 
 class AwaitedReply:
-    """Turns a callback into something to wait for: pass it as ``on_reply``, then call `wait`."""
+    """A reply callback that a task can wait for. Pass it as ``on_reply``, and then call `wait`."""
 
     __slots__ = ("_reply", "_waiting")
 
@@ -18,7 +18,7 @@ class AwaitedReply:
         self._waiting: Task | None = None
 
     def __call__(self, reply: Message | DynamoError) -> None:
-        """Take the reply and wake the waiting task."""
+        """Store the reply and wake the waiting task."""
         assert self._reply is None, "a request is answered once"
         self._reply = reply
         if self._waiting is not None:
@@ -26,7 +26,8 @@ class AwaitedReply:
             reschedule(task)
 
     async def wait(self) -> Message:
-        """Wait for the reply and return it, or raise it if it is an error. For one task."""
+        """Wait for the reply and return it, or raise it if it is an error. Only one task may
+        wait."""
         if self._reply is None:
             assert self._waiting is None, "one task waits"
             self._waiting = current_task()
@@ -38,7 +39,8 @@ class AwaitedReply:
         try:
             raise reply
         finally:
-            # Its traceback leads to this frame: a cycle, which would keep what the callers hold.
+            # The error's traceback refers to this frame. That cycle would keep callers' objects
+            # alive.
             del reply
 
     def _abort(self, raise_cancel: object) -> Abort:

@@ -1,10 +1,13 @@
-"""When to dial an address, which place of it, how long to wait, and when to give up. No I/O.
+"""The rules for dialing: when to connect, to which endpoint, and when to give up. No I/O.
 
-All outgoing connections follow these rules: those of nodes, and of the clients for trio, asyncio
-and threads. Whoever does the waiting tells what has happened, and asks what comes next. Clock and
-random generator are passed in.
+An *address* is a ``host:port``. Its *endpoints* are the IP addresses that the host resolves to,
+each with the port.
 
-An address, a `Dialer`, is in one of three states:
+All outgoing connections follow these rules, in nodes and in the trio, asyncio and sync clients. The
+code that does the I/O reports each event, and asks what to do next. It also passes in the clock and
+the random generator.
+
+A `Dialer` tracks one address, which is in one of three states:
 
                 start_attempt           made
          pausing ──────────▶ dialing ──────────▶ linked
@@ -12,19 +15,20 @@ An address, a `Dialer`, is in one of three states:
           │   └──── failed ─────┘                   │
           └───────────────── lost ──────────────────┘
 
-    pausing   for `pause_s`. Each failure doubles the pause, a link resets it. Random parts keep
-              nodes from dialing in step.
-    dialing   The first attempt `is_new`: nothing speaks against the node so far. A node that has
-              only too many TLS handshakes to do leaves it new, for as long as a handshake may take.
+    pausing   Lasts for `pause_s`. Each failure doubles the backoff, and a successful connection
+              resets it. Jitter keeps nodes from dialing in lockstep.
+    dialing   During the first attempt, `is_new` is True, because the node is not known to be down.
+              If the node is only too busy for another TLS handshake, `is_new` stays True for up to
+              `HANDSHAKE_S`.
     linked    `reason` is None.
 
-An attempt, a `HappyEyeballs`, dials the places for which the address stands: one after the other,
-and the next one while the earlier ones may still answer. The first that finishes its handshake is
-used, and tried first the next time. The attempt fails once all have.
+`HappyEyeballs` tracks one attempt. It dials the endpoints in order, and starts the next endpoint
+while earlier ones are still pending. The first endpoint to complete its handshake is used, and is
+tried first in the next attempt. The attempt fails when all endpoints have failed.
 
-What takes too long is given up: finding the addresses of a name after `LOOK_UP_S`, opening a
-connection after `CONNECT_S`, the handshake after `HANDSHAKE_S`. A link that falls silent is judged
-by `LinkCore.sweep`, and by a second connection to its node (`dynamo_py.net.links.outgoing_links`).
+Each step has a timeout: `LOOK_UP_S` for name resolution, `CONNECT_S` for opening a connection, and
+`HANDSHAKE_S` for the handshake. If an established link falls silent, `LinkCore.sweep` checks it,
+and `dynamo_py.net.links.outgoing_links` compares it with a second connection to the same node.
 """
 
 from __future__ import annotations
@@ -39,35 +43,44 @@ from dynamo_py.net.tcp.sockets import HandshakeRefused, numeric_address
 from dynamo_py.wire.handshake import HANDSHAKE_S
 
 BACKOFF_FIRST_S = 0.05
-"""The pause before dialing again after a link was lost. Each failed attempt doubles it, up to
-`BACKOFF_MAX_S`; at random it is shortened by up to half. It counts from the beginning of the last
-attempt: after a link that has lasted, or an attempt that has waited in vain, there is none."""
+"""The backoff before redialing after a link is lost.
+
+Each failed attempt doubles the backoff, up to `BACKOFF_MAX_S`, and jitter shortens it by up to
+half. It is measured from the start of the previous attempt, so there is no pause after a long-lived
+link or after an attempt that timed out.
+"""
 BACKOFF_MAX_S = 1.0
 REFUSED_MAX_S = 4.0
-"""The longest pause after a `HandshakeRefused`. Each further one makes it four times as long. It
-counts from the refusal: who came back at once would keep the node busy."""
+"""Maximum backoff after a node was too busy for a TLS handshake (`HandshakeRefused`).
+
+Each such rejection quadruples the backoff. It is measured from the rejection, because clients that
+retried immediately would keep the node busy.
+"""
 IN_VAIN_S = 0.3
-"""An attempt that has taken longer has probably lost its first packet, which the system repeats
-after 1 s only. Another one begins when the address seems to be reachable again."""
+"""An attempt that started longer ago than this has probably lost its first packet, which the
+operating system retransmits only after 1 s. It is replaced by a new attempt when the address
+appears to be reachable again."""
 NEXT_PLACE_S = 0.5
-"""Where an address stands for several places, the next one is dialed as well once the others have
-not answered for this long. RFC 8305 recommends 0.25 s for a TCP connection alone; here the
-handshake is part of the answer, and a busy node should not get more of them."""
+"""How long to wait for the pending endpoints of an address before also dialing the next endpoint.
+
+RFC 8305 recommends 0.25 s for a TCP connection alone. Here the wait includes the handshake, and a
+busy node should not be sent additional handshakes.
+"""
 
 T = TypeVar("T")
 P = TypeVar("P", bound=str)
 
 
 class Dialer:
-    """One address: whether there is a link to it, and when to dial it next."""
+    """The connection state of one address: whether it has a link, and when to dial it next."""
 
     def __init__(self, monotonic: Callable[[], float], random: Random) -> None:
         self._monotonic = monotonic
         self._random = random
         self.reason: str | None = "not connected yet"
-        """Why there is no link; None while there is one."""
+        """The reason why there is no link, or None while a link is open."""
         self.refusal: DynamoError | None = None
-        """The error with which the node there has refused the last handshake, if it did."""
+        """The error with which the node rejected the last handshake, or None if it did not."""
         self.is_new = True
         """Whether the first attempt has not ended yet."""
         self.is_dialing = False
@@ -77,28 +90,29 @@ class Dialer:
         self._backoff_s = BACKOFF_FIRST_S
         self._dial_at = -math.inf
         self._answers_at = ""
-        """The place that has answered last."""
+        """The numeric address of the endpoint that most recently completed a handshake."""
 
-    # --- what has happened -----------------------------------------------------------------------
+    # --- events -----------------------------------------------------------------------------------
 
     def start_attempt(self) -> None:
-        """An attempt begins: the places of the address are looked up, then dialed."""
+        """Record the start of an attempt, which resolves the address and then dials its
+        endpoints."""
         self._began_s = self._monotonic()
         self.is_dialing = self._is_looking_up = True
 
     def found(self, places: Iterable[P]) -> list[P]:
-        """The address stands for ``places``; returns them in the order in which to dial them."""
+        """Record that the address resolved to ``endpoints``, and return them in dialing order."""
         self._began_s, self._is_looking_up = self._monotonic(), False
         return sorted(places, key=lambda place: numeric_address(place) != self._answers_at)
 
     def made(self, place: str) -> None:
-        """There is a link, to ``place``."""
+        """Record that a link to ``endpoint`` has been established."""
         self.reason = self.refusal = None
         self.is_new = self.is_dialing = False
         self._answers_at, self._backoff_s = numeric_address(place), BACKOFF_FIRST_S
 
     def failed(self, error: DynamoError) -> None:
-        """The attempt has failed."""
+        """Record that the attempt has failed, and increase the backoff."""
         now = self._monotonic()
         if isinstance(error, HandshakeRefused):
             self.is_new = self.is_new and now < self._new_until_s
@@ -110,12 +124,12 @@ class Dialer:
         self.refusal = None if isinstance(error, NodeUnavailable) else error
 
     def lost(self, reason: str) -> None:
-        """The link has ended."""
+        """Record that the link has been lost."""
         self.reason = reason
         self._pause(self._began_s, BACKOFF_FIRST_S)
 
     def give_up(self, reason: str) -> None:
-        """Never dial."""
+        """Mark the address so that it is never dialed again."""
         self.reason, self.is_new, self._dial_at = reason, False, math.inf
 
     def _pause(self, since_s: float, backoff_s: float) -> None:
@@ -123,7 +137,7 @@ class Dialer:
         self._backoff_s = backoff_s
         self._dial_at = since_s + backoff_s * self._random.uniform(0.5, 1.0)
 
-    # --- what to do ------------------------------------------------------------------------------
+    # --- decisions --------------------------------------------------------------------------------
 
     @property
     def pause_s(self) -> float:
@@ -132,19 +146,20 @@ class Dialer:
 
     @property
     def is_given_up(self) -> bool:
-        """Whether it is never dialed."""
+        """Whether the address will never be dialed again."""
         return self._dial_at == math.inf
 
     @property
     def is_overdue(self) -> bool:
-        """Whether another attempt may do better than the last, since that dialed long ago."""
-        if self.reason is None or self._is_looking_up:  # A slow name server is not asked twice.
+        """Whether there is no link, and the last attempt is so old that a new attempt may do
+        better."""
+        if self.reason is None or self._is_looking_up:  # Do not ask a slow name server twice.
             return False
         return self._monotonic() - self._began_s > IN_VAIN_S
 
 
 class HappyEyeballs(Generic[T]):
-    """Which of several places to try next, while the earlier ones may still answer (RFC 8305)."""
+    """Decides which endpoint to try next while earlier endpoints are still pending (RFC 8305)."""
 
     def __init__(self, places: Iterable[T], monotonic: Callable[[], float]) -> None:
         self._monotonic = monotonic
@@ -154,9 +169,11 @@ class HappyEyeballs(Generic[T]):
         self._next_at = -math.inf
 
     def next(self) -> T | None:
-        """The place to try now, None if there is none: then wait for an event, or for `wait_s`.
+        """Return the endpoint to try now, or None to wait until one finishes or `wait_s` has
+        passed.
 
-        Once all have failed this raises the first error that a node has sent, or the first one.
+        If all endpoints have failed, raise the first error that came from a node. If no node
+        answered, raise the first connection error.
         """
         if self._places and self._monotonic() >= self._next_at:
             self._running += 1
@@ -167,12 +184,13 @@ class HappyEyeballs(Generic[T]):
         return None
 
     def failed(self, error: DynamoError) -> None:
-        """A place has failed: the next one has its turn."""
+        """Record that an endpoint has failed, so that the next endpoint can be tried
+        immediately."""
         self._running -= 1
         self._errors.append(error)
         self._next_at = -math.inf
 
     @property
     def wait_s(self) -> float:
-        """How long to wait for those that are being tried, before `next` has another one."""
+        """How long to wait for the pending endpoints before `next` returns another endpoint."""
         return max(0.0, self._next_at - self._monotonic()) if self._places else math.inf

@@ -1,9 +1,9 @@
-"""The handshake over a connection: `dynamo_py.wire.handshake` decides, this reads and waits.
+"""Sends and receives the handshake of a link. `dynamo_py.wire.handshake` checks its content.
 
 The connecting side may send one frame of at most `HANDSHAKE_BYTES_MAX`, within `HANDSHAKE_S`.
 
-`Handshake` is that side without I/O, for all who connect. `shake_hands` and `answer_handshake` are
-both sides in trio.
+`Handshake` implements the connecting side without I/O, for nodes and all clients. In trio,
+`shake_hands` runs the connecting side, and `answer_handshake` runs the accepting side.
 """
 
 from __future__ import annotations
@@ -34,31 +34,32 @@ if TYPE_CHECKING:
     from dynamo_py.net.tls.core import TlsSession
 
 LogIn = Callable[[Connection, Hello], Awaitable[Login | None]]
-"""Finds whose connection it is; None for nobody in particular."""
+"""Authenticates a connection. Returns the user's login, or None for an anonymous connection."""
 
 
 class Incoming(NamedTuple):
-    """How the other side's further frames are decoded and their delay measured."""
+    """The result of a handshake: the state needed to decode later frames and measure their
+    delay."""
 
     decoder: FrameDecoder
     transit_delay: TransitDelay
     level: int = 0
-    """The highest level that both sides know (`dynamo_py.wire.levels`)."""
+    """The highest protocol level that both sides support (see `dynamo_py.wire.levels`)."""
     node: bytes = b""
-    """The id of the node that has answered the handshake."""
+    """The id of the node that answered the handshake."""
 
 
 def hello_frame(hello: Hello, now_s: float) -> bytes:
-    """The bytes with which the connecting side begins, sent at ``now_s``."""
+    """Return the first frame that the connecting side sends, with ``now_s`` as its send time."""
     number, body = encode_body(hello)
     return encode_frame(number, body, sent_ms=moment_ms(now_s))
 
 
 class Handshake:
-    """The connecting side's handshake, without I/O.
+    """The connecting side of a handshake, without I/O.
 
-    Send what `first_bytes` returns. Then give `receive` what arrives, and send what it returns,
-    until `is_over`. `incoming` says how to go on.
+    Send the result of `first_bytes`. Then, until `is_over` is True, pass received bytes to
+    `receive` and send the bytes that it returns. Finally, read the result from `incoming`.
     """
 
     def __init__(
@@ -71,10 +72,11 @@ class Handshake:
         expected_node: bytes | None = None,
         on_welcome: Callable[[Welcome], None],
     ) -> None:
-        """``session`` is for TLS, where the connection has none below.
+        """Pass a ``session`` to use TLS over a connection that is not encrypted itself.
 
-        ``expected_node`` is the id of the node that is to answer, if it is known. ``on_welcome`` is
-        called with the answer before that is checked, and may raise the reason to refuse it.
+        ``expected_node`` is the id of the node that must answer, if it is known. ``on_welcome`` is
+        called with the node's reply before the reply is checked, and may raise an error to reject
+        it.
         """
         self._hello = hello
         self.remote = remote
@@ -87,11 +89,12 @@ class Handshake:
         self._result: Incoming | DynamoError | None = None
 
     def first_bytes(self) -> bytes:
-        """What to send first."""
+        """Return the bytes that start the handshake."""
         return self._hello_frame() if self.session is None else self._advance(self.session, b"")
 
     def receive(self, data: bytes) -> bytes:
-        """Go on after ``data`` has arrived, ``b""`` at the end; returns what to send."""
+        """Process received ``data`` (``b""`` at the end of the stream), and return bytes to
+        send."""
         session = self.session
         try:
             if session is not None and not self._is_encrypted:
@@ -99,7 +102,7 @@ class Handshake:
                     raise session.closed_early()
                 return self._advance(session, data)
             if session is not None and data and not (data := session.decrypt(data)):
-                return b""  # No whole record yet.
+                return b""  # The TLS record is still incomplete.
             if (found := self._first.feed(data)) is not None:
                 self._result = self._accepted(*found)
         except DynamoError as error:
@@ -107,21 +110,23 @@ class Handshake:
         return b""
 
     def lost(self, error: OSError) -> None:
-        """The connection has ended, or nothing has arrived in time; no matter if it is over."""
+        """Fail the handshake because the connection was lost or timed out, unless it is already
+        over."""
         if isinstance(error, TimeoutError):
             self._result = self._result or no_handshake(self.remote)
         self._result = self._result or NodeUnavailable(f"the connection to {self.remote} was lost")
 
     @property
     def is_over(self) -> bool:
-        """Whether it has succeeded or failed."""
+        """Whether the handshake has ended, successfully or not."""
         return self._result is not None
 
     @property
     def incoming(self) -> Incoming:
-        """How to go on once it is over; raises the `DynamoError` that it has failed with.
+        """The result of the finished handshake.
 
-        That is `NodeUnavailable`, `ProtocolError`, `WrongState`, or what the node refused with.
+        If the handshake failed, this raises `NodeUnavailable`, `ProtocolError`, `WrongState`, or
+        the error with which the node rejected the connection.
         """
         assert self._result is not None
         if isinstance(self._result, DynamoError):
@@ -132,18 +137,18 @@ class Handshake:
         return hello_frame(self._hello, self._monotonic())
 
     def _advance(self, session: TlsSession, data: bytes) -> bytes:
-        """Go on with the handshake of TLS, which comes first."""
+        """Continue the TLS handshake, which precedes the `Hello`, and return the bytes to send."""
         try:
             self._is_encrypted = session.advance(data)
         except DynamoError as error:
             self._result = error
-        answer = session.outgoing()  # Also why it has failed.
+        answer = session.outgoing()  # After a failure, this holds the TLS alert.
         if self._is_encrypted:
             answer += b"".join(session.encrypted(self._hello_frame()))
         return answer
 
     def _accepted(self, incoming: Incoming, message: Message) -> Incoming:
-        """Judge the node's answer to the `Hello`."""
+        """Check the node's reply to the `Hello`, and return the result of the handshake."""
         if isinstance(message, Failure):
             raise to_error(message)
         if not isinstance(message, Welcome):
@@ -155,8 +160,8 @@ class Handshake:
 
 
 async def shake_hands(connection: Connection, handshake: Handshake) -> Incoming:
-    """Do the handshake of the connecting side; returns and raises as `Handshake.incoming`."""
-    import trio  # Here, since the clients for threads and for asyncio go without it.
+    """Run the connecting side of a handshake. See `Handshake.incoming` for result and errors."""
+    import trio  # Imported here, because the sync and asyncio clients do not load trio.
 
     await connection.send_all(handshake.first_bytes())
     with trio.move_on_after(HANDSHAKE_S):
@@ -178,14 +183,16 @@ async def answer_handshake(
     log_in: LogIn | None = None,
     arrived: bytes = b"",
 ) -> tuple[Caller, Incoming]:
-    """Wait for a `Hello` and answer it; returns who has connected.
+    """Wait for a `Hello` and answer it. Return the caller's identity and the handshake's result.
 
-    Raises the error that the other side was refused with, once that was sent to it, and
-    `NodeUnavailable` if it sent no `Hello`. A side that speaks another protocol gets the refusal
-    in that protocol. ``is_removed`` says of a node's id whether that node was removed from the
-    cluster. ``on_hello`` is called with the `Hello` before it is answered, and may raise the
-    reason to refuse it. ``log_in`` returns whose connection it is, or raises the reason to refuse
-    that. ``arrived`` was received before.
+    If the handshake is rejected, the error is sent to the other side and then raised. A side that
+    speaks another protocol gets the rejection in that protocol. Raises `NodeUnavailable` if no
+    `Hello` arrives.
+
+    - ``is_removed`` returns whether a node id has been removed from the cluster.
+    - ``on_hello`` is called with the `Hello` before the reply, and may raise an error to reject it.
+    - ``log_in`` returns the connection's user, or raises an error to reject the user.
+    - ``arrived`` holds any bytes that were already read from the connection.
     """
     refusal: DynamoError
     try:
@@ -209,7 +216,7 @@ async def answer_handshake(
     except DynamoError as error:
         refusal = error
     else:
-        # Only to a side that sends moments of sending itself: a client need not know them.
+        # Include a send time only if the other side sent one, because clients need not support it.
         sent_ms = moment_ms(monotonic()) if incoming.transit_delay.has_begun else 0
         await _send(connection, welcome, flags=REPLY, sent_ms=sent_ms)
         return caller, incoming._replace(level=common_level(message.proof))
@@ -218,7 +225,7 @@ async def answer_handshake(
 
 
 def encoded_refusal(refusal: DynamoError) -> bytes:
-    """What to answer to a handshake that is refused, in the protocol of the other side."""
+    """Return the reply that rejects a handshake, encoded in the other side's protocol."""
     if isinstance(refusal, ForeignProtocol):
         return refusal.answer
     number, body = encode_body(to_message(refusal))
@@ -226,7 +233,7 @@ def encoded_refusal(refusal: DynamoError) -> bytes:
 
 
 class FirstMessage:
-    """Cuts the other side's first message, one frame, out of what arrives."""
+    """Decodes the first message on a connection, which must be a single frame."""
 
     def __init__(self, remote: str, monotonic: Callable[[], float]) -> None:
         self._remote = remote
@@ -234,9 +241,9 @@ class FirstMessage:
         self._decoder = FrameDecoder(frame_bytes_max=HANDSHAKE_BYTES_MAX)
 
     def feed(self, data: bytes) -> tuple[Incoming, Message] | None:
-        """The message, or None while it is not whole; ``b""`` stands for the end of the stream.
+        """Add received ``data``, and return the message once it is complete, or None until then.
 
-        Raises `NodeUnavailable` or `ProtocolError`.
+        Pass ``b""`` at the end of the stream. Raises `NodeUnavailable` or `ProtocolError`.
         """
         if not data:
             raise NodeUnavailable(f"{self._remote} closed the connection")
@@ -254,7 +261,7 @@ class FirstMessage:
 
 
 def no_handshake(remote: str) -> NodeUnavailable:
-    """The error for a side that did not do its part in time."""
+    """Return the error for a remote side that did not complete the handshake in time."""
     return NodeUnavailable(
         f"{remote} did not finish the handshake: it may still be starting, see its log"
     )
@@ -263,7 +270,7 @@ def no_handshake(remote: str) -> NodeUnavailable:
 async def _first_message(
     connection: Connection, monotonic: Callable[[], float], arrived: bytes = b""
 ) -> tuple[Incoming, Message]:
-    import trio  # Here, since the clients for threads and for asyncio go without it.
+    import trio  # Imported here, because the sync and asyncio clients do not load trio.
 
     first = FirstMessage(connection.remote, monotonic)
     with trio.move_on_after(HANDSHAKE_S):

@@ -1,11 +1,12 @@
-"""The links that other nodes have made to this one, in the order of their handshakes.
+"""Tracks the links that other nodes have opened to this node, in the order of their handshakes.
 
-A node whose link is lost on its side dials again. What it had sent on the old link may still lie
-unread here, for as long as this process was stopped. `close_older` makes sure that it is never
-handled.
+A node that loses a link dials again. Requests that it sent on the old link may still be unread
+here, for as long as this process is paused. `close_older` ensures that those stale requests are
+never handled.
 
-That is done on request, not at each new handshake: a node that knows this one by two addresses
-keeps two links here, and each would close the other in turn.
+Older links are closed only on request, not at every new handshake. A node that knows this node
+under two addresses keeps two links to it, and otherwise the two links would keep closing each
+other.
 """
 
 from __future__ import annotations
@@ -17,27 +18,28 @@ from dynamo_py.net.links.trio_link import Link
 
 
 class IncomingLinks:
-    """The live links from other nodes, each with the id of its node."""
+    """The open links from other nodes, each with the id of the node that opened it."""
 
     def __init__(self) -> None:
         self._nodes: dict[Link, bytes] = {}
 
     def add(self, link: Link, node: bytes) -> None:
-        """Add ``link``, on which ``node`` was just accepted."""
+        """Add ``link``, on which the handshake of ``node`` has just been accepted."""
         self._nodes[link] = node
 
     def remove(self, link: Link) -> None:
-        """Remove ``link``, which has ended. Does nothing if it is not here."""
+        """Remove ``link``, which has been closed. Do nothing if the link is unknown."""
         self._nodes.pop(link, None)
 
     def node_of(self, link: Link) -> bytes | None:
-        """The node that has made ``link``; None if that is not here."""
+        """Return the id of the node that opened ``link``, or None if the link is unknown."""
         return self._nodes.get(link)
 
     def close_older(self, link: Link) -> None:
-        """Close the links that the same node made before ``link``: their frames are not handled.
+        """Close all links that the same node opened before ``link``, and discard their unread
+        frames.
 
-        Does nothing if ``link`` is not here. O(links).
+        Do nothing if ``link`` is unknown. O(links).
         """
         node = self._nodes.get(link)
         for older, its_node in list(self._nodes.items()):
@@ -47,9 +49,9 @@ class IncomingLinks:
                 older.close(NodeUnavailable("the node has made a newer link"))
 
     def close_if(self, condition: Callable[[bytes], bool], reason: DynamoError) -> list[bytes]:
-        """Close the links of all nodes whose id fulfils ``condition``; returns these nodes.
+        """Close the links of all nodes whose id satisfies ``condition``, and return those ids.
 
-        Their frames are not handled any more. O(links).
+        Unread frames on these links are discarded. O(links).
         """
         closed = {node: link for link, node in self._nodes.items() if condition(node)}
         for link, node in list(self._nodes.items()):

@@ -1,22 +1,23 @@
-"""How long peers take to answer: which are slow now, and how long to wait before asking another.
+"""Tracks the latency of peers, to find slow peers and to decide when to hedge a request.
 
-For each peer a few numbers are kept, at O(1) for each request:
+Three measurements are kept for each peer, at a cost of O(1) per request:
 
-- latency: the mean of about the last `SMOOTHING_S`, less `QUEUED_S` for each other request in
-  flight there, so that a busy peer does not count as slow;
-- silence: for how long a peer with requests in flight has answered none of them;
-- p95: the 95th percentile of about the last few hundred answers.
+- Latency: the mean response time over about the last `SMOOTHING_S`. `QUEUED_S` is subtracted for
+  each other request in flight to the peer, so that a busy peer does not count as slow.
+- Silence: how long the peer has had requests in flight without answering any of them.
+- p95: the 95th percentile of the last few hundred response times.
 
-The *expected* time of the next request is the latency or, if that is longer, the silence. So a peer
-that has stopped is recognised by the requests that wait for it, long before the first of them
-times out. A peer is *slow* if its expected time is more than `SLOW_FACTOR` times, and more than
-`SLOW_S` above, the best among those who could be asked instead. A slow peer is no longer asked, and
-could never show that it has recovered: `probe` says when to ask it all the same.
+The *expected* time of the next request is the greater of latency and silence. So a hung peer is
+recognized long before the first request to it times out. A peer is *slow* if its expected time is
+more than `SLOW_FACTOR` times the expected time of the best alternative, and also more than `SLOW_S`
+above it. A slow peer gets no more requests, so it could never show that it has recovered. `probe`
+therefore decides when to send it a request anyway.
 
-A mean barely moves for one late answer among thousands. A latency that jumps to the worst answer
-(Finagle's "peak EWMA") would have every node avoided for a while after a pause of milliseconds.
+The latency is a mean because one late reply among thousands barely changes a mean. An estimate that
+jumps to the worst response time (Finagle's "peak EWMA") would make callers avoid any node for a
+while after a pause of a few milliseconds.
 
-Pure: moments are passed in, in seconds.
+This module is pure: the caller passes in the current time, in seconds.
 """
 
 from __future__ import annotations
@@ -27,29 +28,32 @@ from typing import Generic, TypeVar
 
 SLOW_FACTOR = 3.0
 SLOW_S = 0.03
-"""A busy process pauses for about this long. Avoiding it for that would move its load to the other
-peers, until those pause."""
+"""A slow peer must be at least this much slower than the best peer. A busy process can pause for
+about this long. Avoiding it for such a pause would move its load to other peers, until they paused
+too."""
 QUEUED_S = 0.0002
-"""A node usually needs less than this for one request. With 256 puts in flight each takes 30 ms,
-whichever node they go to."""
+"""The queueing time allowed for each other request in flight to a peer. A node usually needs less
+than this per request. For example, with 256 puts in flight, each put takes 30 ms on any node."""
 SMOOTHING_S = 0.1
-"""An answer this long after the one before it would replace the latency, but for `SHARE_MAX`."""
+"""The time span of the moving average. A reply's weight is the time since the previous reply
+divided by this value, up to `SHARE_MAX`."""
 SHARE_MAX = 0.5
-"""How much of the latency one answer replaces at most. One good answer does not clear a slow peer:
-it may have come between two pauses."""
+"""Maximum weight of one reply in the moving average. A single fast reply must not make a slow peer
+look fast, because it may have come between two pauses."""
 LATENCY_S_MAX = 0.25
-"""Higher latencies count as this one, from which about four good answers clear a peer."""
+"""Latencies are capped at this value, so that a peer stops being slow after about four fast
+replies."""
 STALE_S = 10.0
-"""After this long without an answer the latency counts as unknown."""
+"""A peer's latency counts as unknown after this long without a reply."""
 PROBE_S = 0.25
-"""How often a slow peer is asked all the same."""
+"""Minimum interval between two probes of a slow peer."""
 PEERS_MAX = 4096
-"""How many peers are kept; beyond it one without requests in flight is dropped."""
+"""Maximum number of peers to track. At the limit, a peer without requests in flight is evicted."""
 
 P95_UP = 1.0475
 P95_DOWN = 0.9975
-"""The factors for an answer above the estimate and for one below it. They cancel out if 5 % of the
-answers are above it."""
+"""The p95 estimate is multiplied by `P95_UP` after each slower reply, and by `P95_DOWN` after each
+faster reply. The two factors cancel out when 5 % of the replies are slower than the estimate."""
 P95_S_MIN = 0.0001
 P95_S_MAX = 10.0
 P95_S_FIRST = 0.05
@@ -58,29 +62,30 @@ Name = TypeVar("Name", bound=Hashable)
 
 
 class _Peer:
-    """The numbers of one peer."""
+    """The measurements of one peer."""
 
     __slots__ = ("in_flight", "latency_s", "measured_s", "p95_s", "probe_s", "silent_s")
 
     def __init__(self) -> None:
         self.latency_s = 0.0
         self.measured_s = -math.inf
-        """When `latency_s` changed last."""
+        """The time at which `latency_s` was last updated."""
         self.p95_s = P95_S_FIRST
         self.in_flight = 0
-        """How many requests are in flight there."""
+        """The number of requests in flight to this peer."""
         self.silent_s = 0.0
-        """The moment since which none of these requests was answered."""
+        """The time since which the peer has had requests in flight without answering any."""
         self.probe_s = 0.0
-        """The moment from which it may be probed again."""
+        """The earliest time for the next probe."""
 
     def own_s(self, took_s: float) -> float:
-        """``took_s`` less the time for the other requests in flight there; may be below 0."""
+        """Return ``took_s`` minus the allowance for other requests in flight. It may be
+        negative."""
         return took_s - self.in_flight * QUEUED_S
 
     def measure(self, took_s: float, now: float) -> None:
-        """Count an answer that took ``took_s``. It weighs more, the longer there was none."""
-        own_s = took_s - self.in_flight * QUEUED_S  # As `own_s`, which would be one more call.
+        """Record a response time. Its weight grows with the time since the previous measurement."""
+        own_s = took_s - self.in_flight * QUEUED_S  # `own_s`, inlined to save a call.
         own_s = 0.0 if own_s < 0 else own_s if own_s < LATENCY_S_MAX else LATENCY_S_MAX
         age_s = now - self.measured_s
         if age_s >= STALE_S:
@@ -96,7 +101,7 @@ class _Peer:
 
 
 class Latencies(Generic[Name]):
-    """The latencies of peers, by any name. For the event loop's thread alone."""
+    """The latencies of peers, under any hashable names. Use it only in the event loop's thread."""
 
     def __init__(self) -> None:
         self._peers: dict[Name, _Peer] = {}
@@ -104,16 +109,17 @@ class Latencies(Generic[Name]):
     # --- measuring -----------------------------------------------------------------------------
 
     def sent(self, name: Name, now: float) -> None:
-        """Note that a request is sent to ``name``. `end` must follow."""
+        """Record that a request is being sent to ``name``. The caller must call `end` later."""
         peer = self._peers.get(name) or self._add(name)
         if not peer.in_flight:
             peer.silent_s = now
         peer.in_flight += 1
 
     def end(self, name: Name, began: float, now: float, *, is_answered: bool) -> None:
-        """Note that the request sent at ``began`` has ended, with an answer or without one.
+        """Record that the request that was sent at ``began`` has ended, with or without a reply.
 
-        Without one only a time above the latency counts: a peer that fails quickly is not fast.
+        An unanswered request is counted only if it took longer than the current latency, so that
+        failing quickly does not make a peer look fast.
         """
         peer = self._peers[name]
         peer.in_flight -= 1
@@ -132,33 +138,37 @@ class Latencies(Generic[Name]):
         peer = self._peers[name] = _Peer()
         return peer
 
-    # --- asking --------------------------------------------------------------------------------
+    # --- queries ----------------------------------------------------------------------------------
 
     def is_suspect(self, name: Name, now: float) -> bool:
-        """Whether `slow` could name ``name`` at all, whatever the others take. O(1), cheap."""
+        """Return whether ``name`` could be slow. This is a cheap O(1) check to make before `slow`.
+
+        If the result is False, the peer is not slow, however fast the other peers are.
+        """
         peer = self._peers.get(name)
         return peer is not None and (
             peer.latency_s > SLOW_S or (peer.in_flight > 0 and now - peer.silent_s > SLOW_S)
         )
 
     def in_flight(self, name: Name) -> int:
-        """How many requests to ``name`` are in flight."""
+        """Return the number of requests in flight to ``name``."""
         peer = self._peers.get(name)
         return 0 if peer is None else peer.in_flight
 
     def slow(self, names: Sequence[Name], now: float) -> list[Name]:
-        """Those of ``names`` that are slow, compared with the best of them. O(names)."""
+        """Return the peers in ``names`` that are slow compared with the fastest of them.
+        O(names)."""
         return self.slow_among({name: self.expected_s(name, now) for name in names})
 
     @staticmethod
     def slow_among(expected: Mapping[Name, float]) -> list[Name]:
-        """As `slow`, given the expected time of each peer in seconds."""
+        """Like `slow`, but take the expected response time of each peer, in seconds."""
         best_s = min(expected.values(), default=0.0)
         bound_s = max(best_s * SLOW_FACTOR, best_s + SLOW_S)
         return [name for name, expected_s in expected.items() if expected_s > bound_s]
 
     def expected_s(self, name: Name, now: float) -> float:
-        """How long a request to ``name`` would take now, in seconds; 0 if unknown."""
+        """Return the expected response time of ``name`` in seconds, or 0 if it is unknown."""
         peer = self._peers.get(name)
         if peer is None:
             return 0.0
@@ -166,7 +176,8 @@ class Latencies(Generic[Name]):
         return max(known_s, now - peer.silent_s) if peer.in_flight else known_s
 
     def p95_s(self, names: Iterable[Name]) -> float:
-        """The highest 95th percentile among ``names``, in seconds; 0 if none is known."""
+        """Return the highest p95 response time among ``names`` in seconds, or 0 if none is
+        known."""
         highest_s = 0.0
         for name in names:
             peer = self._peers.get(name)
@@ -175,9 +186,10 @@ class Latencies(Generic[Name]):
         return highest_s
 
     def probe(self, name: Name, now: float) -> bool:
-        """Whether to ask ``name`` now although it is slow, to find out whether it still is.
+        """Return whether to send the slow peer ``name`` a request now, to see if it has recovered.
 
-        True at most every `PROBE_S`, and never while a request is in flight there.
+        The result is True at most once per `PROBE_S`, and never while a request to the peer is in
+        flight.
         """
         peer = self._peers.get(name)
         if peer is None or peer.in_flight or now < peer.probe_s:

@@ -1,38 +1,43 @@
-"""A link: one connection after the handshake, carrying any number of requests at once.
+"""A link: a connection that has completed its handshake and carries many concurrent requests.
 
-What happens to a request:
+A request goes through these steps:
 
-1. `request` stores the callback under a new id and queues a frame.
-2. `_flush` sends all queued frames before the event loop waits, or at `FLUSH_BYTES`. A
-   request that is alone is sent at once.
-3. On the other side the event loop gives the received bytes to `receive`, which cuts the frames out
-   of them.
-4. `_receive_frame` gives each request to ``handle``, a plain call that must not block.
-5. `reply`, called then or later, queues a frame with the request's id. Replies go in any order.
-6. On the asking side `_receive_frame` finds the callback by the id, and calls it.
+1. `request` stores the callback under a new request id and queues a frame.
+2. `_flush` sends all queued frames before the event loop waits, or as soon as `FLUSH_BYTES` are
+   queued. A request that is alone on its link is sent immediately.
+3. On the other side, the event loop passes the received bytes to `receive`, which splits them into
+   frames.
+4. `_receive_frame` passes each request to the owner's ``handle`` callback, which must not block.
+5. The handler calls `reply`, immediately or later, which queues a frame with the request's id.
+   Replies can be sent in any order.
+6. Back on the requesting side, `_receive_frame` looks up the callback by the id, and calls it.
 
-No task waits for a reply, and none is woken to send one: only what the connection does not take
-at once is left to the task `_write`. Requests go one way, from the side that has connected
-(docs/PROTOCOL.md). Connecting again after a loss is the job of
-`dynamo_py.net.links.outgoing_links`.
+No task waits for a reply, and no task is woken to send a reply. The `_write` task sends only the
+bytes that the connection does not accept immediately. Only the side that opened the connection
+sends requests (docs/PROTOCOL.md). `dynamo_py.net.links.outgoing_links` reconnects after a link is
+lost.
 
-`LinkCore` knows no event loop. `dynamo_py.net.links.trio_link` adds the tasks of nodes and of the
-client for trio; the clients for threads and for asyncio (`dynamo_py.client`) do without.
+`LinkCore` is independent of any event loop. `dynamo_py.net.links.trio_link` adds the tasks that
+nodes and the trio client use. The sync and asyncio clients (`dynamo_py.client`) do not use those
+tasks.
 
-A connection can die without notice. The kernel finds out if the other host acknowledges nothing
-(`dynamo_py.net.tcp.sockets.find_silence`). If the host does, but no answer comes, as through a
-proxy whose own connection is dead, `sweep` finds out:
+A connection can die without notice. The kernel detects this if the other host stops acknowledging
+data (`dynamo_py.net.tcp.sockets.find_silence`). But a host can also acknowledge data and never
+reply, for example if it is a proxy whose onward connection is dead. `sweep` detects that case by
+measuring how long nothing has arrived while requests are pending:
 
-    a request is open, nothing arrives for `PROBE_AFTER_S`   send the probe, a cheap request
-    still nothing arrives for `DOUBT_AFTER_S`                call `on_silent`: `Links` dials again,
-                                                             and closes this link if it can
-    still nothing arrives for `SILENT_S`                     close the link
+    silence            action
+    `PROBE_AFTER_S`    Send a probe, which is a cheap request.
+    `SUSPECT_AFTER_S`  Call `on_silent`. `Links` then opens a second connection to the node, and
+                       closes this link if the node answers only on the new connection.
+    `SILENT_S`         Close the link.
 
-So one slow request does not end a link whose node is alive: other replies, or that to the probe,
-show it.
+A single slow request therefore does not close the link to a live node, because any other reply,
+including the reply to the probe, ends the silence.
 
-Invariant: the callback of each request is called exactly once: by the reply, by `sweep` when its
-time is up, by the loss of the link, or by `request` itself if it cannot be sent.
+Invariant: each request's callback is called exactly once. That happens when the reply arrives, when
+`sweep` finds that the request has timed out, when the link is lost, or within `request` if the
+request cannot be sent.
 """
 
 from __future__ import annotations
@@ -71,64 +76,75 @@ from dynamo_py.wire.frames import (
 from dynamo_py.wire.messages import Done, Failure, Message
 
 FLUSH_BYTES = 4 * 1024
-"""This much is sent before the iteration ends, so that the other side can begin."""
+"""Once this many bytes are queued, they are sent without waiting for the end of the event loop's
+iteration, so that the other side can start to work on them."""
 SENT_AT_ONCE_BYTES = 512 * 1024
-"""Where more is queued, the event loop has other work after each part of this size."""
+"""A longer send queue is sent in chunks of this size, with other work running between the
+chunks."""
 OUTBOUND_BYTES_MAX = 128 * 1024 * 1024
-"""How many bytes may wait to be sent on one link. Above it requests are refused, and a link whose
-other side does not read its replies is closed. Above half of it a reply of more than `FLUSH_BYTES`
-is replaced by an `Overloaded` error."""
+"""Maximum number of bytes in one link's send queue.
+
+Above this limit, new requests are rejected, and a link whose other side does not read its replies
+is closed. Above half of the limit, any reply larger than `FLUSH_BYTES` is replaced by an
+`Overloaded` error.
+"""
 REQUESTS_PER_LINK_MAX = 16_384
-"""How many requests may be open on one link."""
+"""Maximum number of pending requests on one link."""
 
 PART_BYTES = 8 * 1024
-"""What has piled up is handled in parts of this size, and the end of a frame that has begun."""
+"""A backlog of received bytes is handled in parts of this size. Each part also includes the rest of
+a partly received frame."""
 
 PROBE_AFTER_S = 0.5
 DOUBT_AFTER_S = 1.0
 SILENT_S = 5.0
-"""Longer than an overloaded node may keep its event loop from a cheap request."""
+"""How long a link may be silent before it is closed. This is longer than an overloaded node can
+take to answer a cheap request."""
 SILENCE_STEP_S = 0.5
-"""While requests are open, this is the longest time between two calls of `Link.sweep`."""
+"""Maximum time between two calls of `Link.sweep` while requests are pending."""
 TOO_LATE = "the request arrived too late"
-"""The text of the error with which a link refuses a request that was held up for too long."""
+"""The error message for a request whose timeout expired before the receiver could read it."""
 
 log = get_logger(__name__)
 
 OnReply = Callable[[Message | DynamoError], None]
-"""Called once, with the answer to a request or with the error that it ended with."""
+"""A callback that is called once, with the reply to a request or with the request's error."""
 
 
 class Refusal(NamedTuple):
-    """Which requests are refused before they are decoded. Most are, where too many arrive."""
+    """Describes which requests an overloaded node rejects without decoding them, and its reply.
+
+    Under overload, most rejections happen this way.
+    """
 
     skipped: Skipped
     answer: Message
     note: Callable[[int], None]
-    """Called with the number of requests that were refused."""
+    """Called with the number of requests that were rejected."""
 
 
 class Timestamps(Protocol):
-    """What a link needs of a hybrid clock: every frame carries a timestamp."""
+    """The interface of the hybrid logical clock that gives each frame of a link its timestamp."""
 
     def now(self) -> int:
-        """The timestamp for an outgoing frame, 0 for none."""
+        """Return the timestamp for an outgoing frame, or 0 for no timestamp."""
         ...
 
     def own(self) -> int:
-        """The time by this side's own clock, for frames by which nodes compare theirs."""
+        """Return this side's own clock time, for the frames that nodes use to compare their
+        clocks."""
         ...
 
     def observe(self, timestamp: int) -> None:
-        """Advance the clock to an incoming frame's timestamp; must not raise."""
+        """Advance the clock to the timestamp of an incoming frame. This must not raise."""
         ...
 
 
 class NoTimestamps:
-    """For a side without a hybrid clock."""
+    """The `Timestamps` of a side that has no hybrid logical clock."""
 
     def now(self) -> int:
-        """0: no timestamp."""
+        """Return 0, which means that the frame has no timestamp."""
         return 0
 
     own = now
@@ -138,23 +154,24 @@ class NoTimestamps:
 
 
 class ByteSink(Protocol):
-    """What a link needs of its connection to send; `Connection` says what each call does."""
+    """The part of the `Connection` interface that a link needs in order to send."""
 
     @property
     def remote(self) -> str:
-        """The other side's ``host:port``, to be shown."""
+        """The other side's ``host:port``, for use in messages."""
         ...
 
     def send_later(self, call: Callable[[], None]) -> bool:
-        """Have ``call`` called when the event loop is next about to wait for I/O."""
+        """Schedule ``call`` to run just before the event loop next waits for I/O."""
         ...
 
     def send_now(self, data: bytes | memoryview) -> int:
-        """Send what can be sent without waiting; returns how many bytes."""
+        """Send as much of ``data`` as possible without waiting, and return the number of bytes
+        sent."""
         ...
 
     def unacknowledged_bytes(self) -> int:
-        """How many sent bytes have not arrived at the other host yet."""
+        """Return the number of sent bytes that the other host has not acknowledged yet."""
         ...
 
 
@@ -163,95 +180,99 @@ def _ignore_event(*event: object) -> None:
 
 
 class LinkOwner(NamedTuple):
-    """What links use of the node or client that has them, and what they tell it."""
+    """The clocks, callbacks and options that a node or client provides to its links."""
 
     monotonic: Callable[[], float]
     timestamps: Timestamps = NoTimestamps()
     handle: Callable[[Any, Frame], None] = _ignore_event
-    """Called with each request that comes in, and its link; must not block."""
+    """Called with the link and the frame of each incoming request. It must not block."""
     refusal: Callable[[int], Refusal | None] = _ignore_event
-    """Asked before each piece that arrives, with how long that has waited if this is known."""
+    """Called before each chunk of received bytes is decoded. It returns which requests in the chunk
+    to reject, or None. The argument is how many milliseconds the chunk has waited, or 0 if unknown.
+    """
     sheds_load: bool = False
-    """Whether to refuse small requests that have waited here for half of their time. Where more
-    come in than can be served, all would be answered too late else."""
+    """Whether to reject small requests that have spent half of their timeout in a backlog here.
+    Without this, an overloaded node would answer every request too late."""
     probe: Message | None = None
-    """A cheap request that every node answers; without it silence does not end a link."""
+    """A cheap request that every node answers. If this is None, silent links are never closed."""
     on_silent: Callable[[Any], None] = _ignore_event
-    """Called with a link whose probe has found no answer so far: others may be dead, too."""
+    """Called with a link that stays silent after a probe. Other links may be dead too."""
     on_stale_ring: Callable[[], None] = _ignore_event
-    """Called when a reply says that the node has another ring than the request."""
+    """Called when a reply reports that the node's ring differs from the ring that the request
+    used."""
     on_unexpected: OnUnexpected = raise_again
 
 
 class LinkCore:
-    """One end of a connection after the handshake, without the tasks that read and write.
+    """One end of an established link, without any tasks for reading and writing.
 
-    Whoever reads the connection passes the bytes to `receive`. Never waits.
+    The code that reads from the connection passes the bytes to `receive`. No method blocks.
     """
 
     shed = 0
-    """How many requests were refused since they had waited for too long."""
+    """The number of requests that were rejected because they had waited too long."""
     can_write_later = False
-    """Whether `_write_rest` may be called while the connection takes more."""
+    """Whether `_write_rest` can take over sending even if the connection is not full."""
     is_unread = False
-    """Whether it was closed since the other side does not read its replies."""
+    """Whether the link was closed because the other side did not read its replies."""
     _arrived_bytes = 0
-    """The size of the piece that arrived last."""
+    """The size of the most recent read from the connection."""
     _held_up_ms = 0
-    """How long a request in it was held up, the last one that was."""
+    """The delay of the last delayed request in the most recent read."""
 
     def __init__(self, connection: ByteSink, incoming: Incoming, owner: LinkOwner) -> None:
-        """``incoming`` is what the handshake has settled."""
+        """``incoming`` is the result of the connection's handshake."""
         self.connection = connection
         self.level = incoming.level
         self.node = incoming.node
-        """The id of the node at the other end, if the handshake has told it."""
+        """The id of the node at the other end, or empty if the handshake did not provide it."""
         self._decoder = incoming.decoder
         self._transit_delay = incoming.transit_delay
         self._owner = owner
-        # For each frame:
+        # Copied from the owner, because they are used for every frame.
         self._monotonic = owner.monotonic
         self._timestamps = owner.timestamps
         self._handle = owner.handle
         self._asks_refusal = owner.refusal
         self._pending: dict[int, tuple[float, OnReply]] = {}
-        """The deadline and the callback of each open request, by its id."""
+        """The deadline and the callback of each pending request, by request id."""
         self._next_id = 1
         self._outbound: list[bytes | memoryview] = []
         self._outbound_bytes = 0
         self._was_alone = False
-        """Whether the last piece that arrived was no more than one frame: requests come singly."""
+        """Whether the most recent read held exactly one frame, which suggests that requests are
+        being sent one at a time."""
         self._is_scheduled = False
-        """Whether what is queued will be sent without a further call of `_schedule`."""
+        """Whether sending the queue is already scheduled."""
         self.is_blocked = False
-        """Whether it waits until the connection takes more: see `_write_rest`."""
+        """Whether sending is paused until the connection accepts more data. See `_write_rest`."""
         self._lost: DynamoError | None = None
         self._is_probing = False
-        """Whether the probe is open."""
+        """Whether a probe is awaiting its reply."""
         self.received = 0
-        """How many pieces have arrived."""
+        """The number of reads from the connection so far."""
         self._received_before = 0
-        """`received` at the last sweep."""
+        """The value of `received` at the last sweep."""
         self._unacknowledged_bytes = 0
-        """How many sent bytes had not arrived yet when this was last of interest."""
+        """The number of unacknowledged bytes at the last check for silence."""
         self._was_waiting = False
-        """Whether a request was open after the last sweep."""
+        """Whether any request was pending after the last sweep."""
         self._swept_s = 0.0
-        """When the last sweep was."""
+        """The time of the last sweep."""
         self._silent_s = 0.0
-        """For how long nothing has arrived while requests were open."""
+        """How long nothing has arrived while requests were pending."""
         self._batched_reply: Message = Done()
         self._batched_ids: list[int] = []
-        """The requests that `_batched_reply` answers, for which no frame is queued yet."""
+        """The ids of the requests that `_batched_reply` answers. Its frame is not queued yet."""
 
-    # --- asking and answering: plain calls, from the event loop's thread ---------------------
+    # --- requests and replies (call these from the event loop's thread) ---------------------------
 
     def request(self, message: Message, *, wait_s: float, on_reply: OnReply) -> None:
-        """Send ``message``; ``on_reply`` is called exactly once, with the answer or an error.
+        """Send ``message``, and call ``on_reply`` exactly once with the reply or an error.
 
-        It is called before this returns if the request cannot be sent: the link is lost or full,
-        the message too large, or unknown to the other side's release. The error's outcome is
-        ``not_applied`` then.
+        If the request cannot be sent, ``on_reply`` is called before this method returns, with an
+        error whose outcome is ``not_applied``. That happens if the link is lost or full, if the
+        message is too large, or if the other side runs a release that does not know the message.
         """
         if self._lost is not None or self._is_full:
             on_reply(self._refusal())
@@ -282,9 +303,10 @@ class LinkCore:
         self._send(frame)
 
     def tell(self, message: Message) -> None:
-        """Send ``message`` without asking for a reply, with the time by this side's own clock.
+        """Send a one-way ``message``, stamped with this side's own clock time.
 
-        It may be lost, and is where the other side's release does not know it.
+        There is no reply, and the message may be lost. It is always dropped if the other side runs
+        a release that does not know the message.
         """
         if self._lost is None and not self._is_full:
             with suppress(ProtocolError):
@@ -292,12 +314,13 @@ class LinkCore:
                 self._send(encode_frame(number, body, timestamp=self._timestamps.own()))
 
     def reply(self, asked: Frame, message: Message, *, flags: int = 0) -> None:
-        """Answer the request ``asked``. Does nothing if the link is lost."""
+        """Send ``message`` as the reply to the request ``asked``. Do nothing if the link is
+        lost."""
         if self._lost is not None or asked.request_id == 0:
             return
         try:
             number, body = encode_body(message, self.level)
-        except (ProtocolError, WrongState) as error:  # It is too old for what it has asked for.
+        except (ProtocolError, WrongState) as error:  # The other side is too old for this reply.
             number, body = encode_body(to_message(error))
         except MemoryError as error:
             number, body = encode_body(to_message(_no_room_for_reply(error)))
@@ -320,9 +343,9 @@ class LinkCore:
         self._send_reply(frame)
 
     def reply_batched(self, asked: Frame, message: Message) -> None:
-        """As `reply`, but equal answers in a row are sent as one frame.
+        """Like `reply`, but combine consecutive equal replies into one frame.
 
-        For acknowledgements: one commit answers many requests.
+        This is meant for acknowledgements, because one commit acknowledges many requests.
         """
         if self._lost is not None or asked.request_id == 0:
             return
@@ -341,7 +364,7 @@ class LinkCore:
         self._reply_to_all(ids, self._batched_reply)
 
     def _reply_to_all(self, ids: Sequence[int], message: Message) -> None:
-        """Send one reply to at most `OTHER_IDS_MAX` requests and one."""
+        """Send one frame that answers all requests in ``ids`` (at most `OTHER_IDS_MAX` + 1)."""
         first, *others = ids
         number, body = encode_body(message, self.level)
         frame = encode_frame(
@@ -359,7 +382,7 @@ class LinkCore:
         self.reply(asked, to_message(error))
 
     def close(self, reason: DynamoError) -> None:
-        """End the link: every open request fails with ``reason``."""
+        """Close the link, and fail every pending request with ``reason``."""
         if self._lost is None:
             self._lost = without_frames(reason)
             self._end()
@@ -368,28 +391,29 @@ class LinkCore:
                 on_reply(reason)
 
     def close_after(self, error: DynamoError) -> None:
-        """End the link since what has arrived on it, or nothing, has raised ``error``."""
+        """Close the link because receiving from it has raised ``error``."""
         if not isinstance(error, NodeUnavailable):
-            # Translated, since open writes may have happened: the outcome is unknown.
+            # Pending writes may have been applied, so they need an error whose outcome is unknown.
             reason = f"the link to {self.connection.remote} was closed: {error.message}"
             error = NodeUnavailable(reason)
         self.close(error)
 
     def sweep(self, now: float) -> float | None:
-        """End the requests whose time is up, and the link if it is dead.
+        """Fail the requests that have timed out, and close the link if it has been silent too long.
 
-        Returns when to call it again, None if no request is open.
+        Return the time at which to call this method again, or None if no request is pending.
         """
         overdue = [i for i, (deadline, _) in self._pending.items() if deadline <= now]
         for request_id in overdue:
-            # It is gone already if the callback of an earlier one has closed this link.
+            # The request is already gone if an earlier callback has closed this link.
             waiting = self._pending.pop(request_id, None)
             if waiting is not None:
                 error = DeadlineExceeded(f"{self.connection.remote} did not answer in time")
                 waiting[1](error)
         if self._owner.probe is not None:
             self._judge_silence(now)
-            # Also for a caller who has given up, and may ask again at once.
+            # Requests that have just timed out count too, because their callers may retry
+            # immediately.
             self._was_waiting = bool(self._pending or overdue)
         next_s = min((deadline for deadline, _ in self._pending.values()), default=None)
         if next_s is None or self._owner.probe is None:
@@ -398,11 +422,11 @@ class LinkCore:
 
     def _judge_silence(self, now: float) -> None:
         before_s = self._silent_s
-        # A request that the connection has not taken yet cannot have been answered.
+        # Silence means nothing while bytes are unsent, because an unsent request gets no reply.
         if not self._was_waiting or self._outbound_bytes or not self._is_silent():
             self._silent_s = 0.0
         else:
-            # While this process stood still, it could not hear anything.
+            # Limit the step, because this process could not receive anything if it was paused.
             self._silent_s += min(now - self._swept_s, SILENCE_STEP_S)
         self._received_before, self._swept_s = self.received, now
         if self._silent_s >= SILENT_S:
@@ -413,21 +437,24 @@ class LinkCore:
             self.probe()
 
     def _is_silent(self) -> bool:
-        """Whether nothing has arrived since the last sweep, neither here nor there."""
+        """Return whether no data has arrived at either end of the link since the last sweep."""
         if self.received != self._received_before:
-            return False  # As for nearly every sweep: the kernel is not asked.
+            return False  # The common case, which needs no system call.
         before = self._unacknowledged_bytes
         self._unacknowledged_bytes = self.connection.unacknowledged_bytes()
         return self._unacknowledged_bytes >= before
 
     def is_silent_since(self, received: int, unacknowledged_bytes: int) -> bool:
-        """Whether nothing has arrived since then, neither here nor, as in an upload, there."""
+        """Return whether no data has arrived at either end since the given counts were taken.
+
+        Progress of an upload counts as activity, even if nothing is received.
+        """
         if self.received != received:
             return False
         return self.connection.unacknowledged_bytes() >= unacknowledged_bytes
 
     def probe(self) -> None:
-        """Send a request that the other side answers at once, unless one is open."""
+        """Send a cheap request to check that the other side responds, unless a probe is pending."""
         if self._owner.probe is not None and not self._is_probing:
             self._is_probing = True
             self.request(self._owner.probe, wait_s=SILENT_S, on_reply=self._on_probed)
@@ -437,20 +464,24 @@ class LinkCore:
 
     @property
     def lost(self) -> DynamoError | None:
-        """Why the link has ended, None while it lives."""
+        """The reason why the link was closed, or None while it is open."""
         return self._lost
 
     # --- receiving and sending ------------------------------------------------------------
 
     def receive(self, data: bytes | memoryview) -> None:
-        """Handle what has arrived; raises `ProtocolError` if it cannot be: then close the link."""
+        """Handle bytes that were read from the connection.
+
+        Raises `ProtocolError` if they are invalid. The caller must then close the link.
+        """
         self.received += 1
         self._arrived_bytes, self._held_up_ms = len(data), 0
         if len(data) < admission.PILED_UP_BYTES or not self._owner.sheds_load:
             self._receive_part(data)
             return
-        # What becomes of one part says whether the next is refused unread. To refuse each request
-        # by itself takes so long that a node which has fallen behind would never catch up.
+        # Handle a backlog in parts, so that the state after one part decides whether the next part
+        # is rejected without decoding. Rejecting requests individually is so slow that a node that
+        # has fallen behind would never catch up.
         rest = memoryview(data)
         while rest:
             size_bytes = PART_BYTES + self._decoder.lacking_bytes
@@ -458,7 +489,7 @@ class LinkCore:
             rest = rest[size_bytes:]
 
     def _receive_part(self, data: bytes | memoryview) -> None:
-        if self._lost is None:  # Nothing that arrives after `close` is handled.
+        if self._lost is None:  # Ignore anything that arrives after `close`.
             refusal = self._asks_refusal(self._held_up_ms)
             if refusal is None:
                 frames = self._decoder.feed(data)
@@ -488,7 +519,8 @@ class LinkCore:
                     return
                 if self._owner.sheds_load and self._shed_if_held_up(frame, delay_ms):
                     return
-                # What the handler asks of other nodes must end when the asking side gives up.
+                # The handler's requests to other nodes must time out when the caller's request
+                # does.
                 frame = replace(frame, wait_ms=frame.wait_ms - delay_ms, delay_ms=delay_ms)
             elif delay_ms:
                 frame = replace(frame, delay_ms=delay_ms)
@@ -497,8 +529,9 @@ class LinkCore:
         if frame.flags != REPLY:
             self._owner.on_stale_ring()
         if not frame.other_ids and frame.request_id not in self._pending:
-            return  # The reply is late: `sweep` has ended the request.
-        # Before the request is ended: if this is broken, `close` ends it with all others.
+            return  # The reply is late, and `sweep` has already failed the request.
+        # Decode before removing the request, so that `close` still fails it if the reply is
+        # invalid.
         answer: Message | DynamoError = decode_body(frame.number, frame.body)
         if isinstance(answer, Failure):
             answer = to_error(answer)
@@ -520,15 +553,16 @@ class LinkCore:
         return rejection is not None
 
     def _is_wrongly_late(self, frame: Frame, error: DeadlineExceeded) -> bool:
-        """Whether a request was refused as late that cannot have been: its time is not up yet."""
+        """Return whether a request was rejected as too late, although its deadline has not
+        passed."""
         waiting = self._pending.get(frame.request_id)
         return error.message == TOO_LATE and waiting is not None and self._monotonic() < waiting[0]
 
     def _restart_measuring(self, frame: Frame) -> None:
-        """Close the link: the next handshake measures the two clocks again.
+        """Close the link, so that the next handshake measures the clock offset again.
 
-        The clock of this side stood still while its machine slept. By it the other side takes every
-        request for one that was held up on its way.
+        This side's clock stopped while its machine was suspended. As a result, every request
+        appears to the other side to have been delayed in transit.
         """
         reason = f"the clocks of this side and {self.connection.remote} have moved apart"
         self._answer(frame.request_id, NodeUnavailable(reason, outcome="not_applied"))
@@ -540,13 +574,14 @@ class LinkCore:
             waiting[1](answer)
 
     def _delay_ms(self, frame: Frame) -> int:
-        """How long a request was delayed on its way, in whole milliseconds."""
+        """Return how long a request was delayed in transit, in whole milliseconds."""
         if not frame.sent_ms or not frame.wait_ms:
             return 0
         return int(self._transit_delay.delay_ms(frame.sent_ms, self._monotonic()))
 
     def _take_outbound(self) -> bytes | memoryview:
-        """Take out of the queue what is to be sent next: all, or a part of much."""
+        """Remove and return the next bytes to send: the whole queue, or one chunk of a long
+        queue."""
         if self._batched_ids:
             self._queue_batched()
         outbound = self._outbound
@@ -557,7 +592,7 @@ class LinkCore:
         return data
 
     def _schedule(self) -> None:
-        """Have the queue sent when this iteration of the event loop ends, at the latest."""
+        """Make sure that the queue is sent by the end of this iteration of the event loop."""
         if not self._is_scheduled:
             self._is_scheduled = True
             if not self.connection.send_later(self._flush):
@@ -565,14 +600,18 @@ class LinkCore:
                 self._write_rest(is_about_to_wait=False)
 
     def _flush(self) -> None:
-        """Send what the connection takes at once. The rest, or an error: see `_write_rest`."""
+        """Send as much as the connection accepts without waiting.
+
+        Any remaining bytes, and any connection error, are left to `_write_rest`.
+        """
         try:
             while not self.is_blocked and (data := self._take_outbound()):
                 sent = self.connection.send_now(data)
                 self._outbound_bytes -= sent
                 if sent < len(data):
-                    self._outbound.insert(0, memoryview(data)[sent:])  # Not copied for each call.
-                # Else the kernel would take several MiB in a row.
+                    # A view avoids a copy each time.
+                    self._outbound.insert(0, memoryview(data)[sent:])
+                # Pause between chunks, because the kernel would accept several MiB in a row.
                 is_much_left = self._outbound_bytes > SENT_AT_ONCE_BYTES
                 if sent < len(data) or (self.can_write_later and is_much_left):
                     self.is_blocked = True
@@ -584,7 +623,7 @@ class LinkCore:
             self.close(out_of_memory(self.connection.remote, error))
 
     def write_more(self) -> None:
-        """Go on sending, since the connection takes more."""
+        """Resume sending. Call this when the connection can accept more data."""
         if self.is_blocked:
             self.is_blocked = False
             self._flush()
@@ -597,7 +636,7 @@ class LinkCore:
 
     def _send(self, frame: bytes | memoryview | Segments) -> None:
         if self._batched_ids:
-            self._queue_batched()  # Frames keep their order.
+            self._queue_batched()  # Keep the frames in order.
         if isinstance(frame, Segments):
             self._outbound += (frame.before, frame.value, frame.after)
         else:
@@ -609,7 +648,8 @@ class LinkCore:
 
     @property
     def held_bytes(self) -> int:
-        """How many bytes wait here: a frame that has begun to arrive, and what is to be sent."""
+        """The number of bytes buffered in this link: a partly received frame, plus the send
+        queue."""
         return self._decoder.pending_bytes + self._outbound_bytes
 
     @property
@@ -624,15 +664,16 @@ class LinkCore:
             return NodeUnavailable(f"no connection to {remote}", outcome="not_applied")
         return Overloaded(f"too many requests or bytes are waiting for {remote}")
 
-    # --- what the tasks add ------------------------------------------------------------------
+    # --- hooks for subclasses ---------------------------------------------------------------------
 
     def _end(self) -> None:
-        """Called once, when the link ends."""
+        """Called once, when the link is closed."""
 
     def _write_rest(self, *, is_about_to_wait: bool) -> None:
-        """The link `is_blocked`: have the rest sent later, unless `write_more` is called anyway.
+        """Arrange for the rest of the queue to be sent later. Called when the link becomes blocked.
 
-        ``is_about_to_wait`` says whether the event loop is about to wait for I/O.
+        A subclass that calls `write_more` by itself has nothing to do here. ``is_about_to_wait`` is
+        True if the event loop is about to wait for I/O.
         """
 
     def _check(self) -> None:
@@ -645,7 +686,10 @@ _HELD_UP = to_message(admission.HELD_UP)
 
 
 def _take_part(outbound: list[bytes | memoryview]) -> bytes | memoryview:
-    """Take up to `SENT_AT_ONCE_BYTES` from the front: of a large piece a part, which is no copy."""
+    """Remove and return up to `SEND_CHUNK_BYTES` from the front of ``outbound``.
+
+    An item larger than that is sliced without being copied.
+    """
     count = size_bytes = 0
     for piece in outbound:
         size_bytes += len(piece)
@@ -662,14 +706,14 @@ def _take_part(outbound: list[bytes | memoryview]) -> bytes | memoryview:
 
 
 def out_of_memory(remote: str, error: MemoryError) -> NodeUnavailable:
-    """Log that a link is closed since its bytes found no room; returns the reason for `close`."""
+    """Log that a link is being closed for lack of memory, and return the error to close it with."""
     reason = explanation(error)
     log.error("connection closed", remote=remote, reason=reason)
     return NodeUnavailable(f"the connection to {remote} was closed: {reason}")
 
 
 def _no_room_for_reply(error: MemoryError) -> Overloaded:
-    # The outcome is unknown to the client, because the request was carried out.
+    # The request was executed, so the client must be told that its outcome is unknown.
     return Overloaded(f"no reply fits into memory: {explanation(error)}", outcome="unknown")
 
 

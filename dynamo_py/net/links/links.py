@@ -1,8 +1,9 @@
-"""Outgoing links in trio: those of a node to its peers, and those of the client for trio.
+"""Outgoing links in trio, used by nodes to reach their peers and by the trio client.
 
-`Links.keep` names the addresses to hold links to; `Links.request` sends a request over the link to
-an address. Without a live link it fails at once, with ``outcome="not_applied"``, so that the caller
-can turn to another node. When to dial is decided in `dynamo_py.net.links.outgoing_links`.
+`Links.keep` sets the addresses to stay connected to, and `Links.request` sends a request to one of
+them. If there is no open link to the address, the request fails immediately with
+``outcome="not_applied"``, so that the caller can try another node.
+`dynamo_py.net.links.outgoing_links` decides when to dial.
 """
 
 from __future__ import annotations
@@ -27,11 +28,11 @@ from dynamo_py.wire.frames import Frame
 from dynamo_py.wire.messages import Hello, Message, Welcome
 
 REPLACED_S = 1.0
-"""How long the next refused link waits at most until there is another one in place of the last."""
+"""How long `Links.close_refused` waits for a closed link to reconnect before it closes the next."""
 
 
 class Links(OutgoingLinks[Link]):
-    """All outgoing links of one node or client, kept while `run` runs."""
+    """All outgoing links of one node or client. They are kept connected while `run` is running."""
 
     _event = trio.Event
 
@@ -52,13 +53,16 @@ class Links(OutgoingLinks[Link]):
         probe: Message | None,
         on_unexpected: OnUnexpected = raise_again,
     ) -> None:
-        """``hello`` returns the first message for the node at an address.
+        """Create the links, without dialing yet.
 
-        ``on_welcome`` is called with the answer to it, and may raise the reason to refuse that.
-        ``node_at`` returns the id of the node that must answer at an address, if it is known:
-        the address may have been given to another node since. ``shows_node`` says whether the other
-        side of a connection has shown the certificate of a node of this cluster. The others are as
-        in `OutgoingLinks` and `LinkOwner`.
+        - ``hello`` returns the handshake message for the node at an address.
+        - ``on_welcome`` is called with that node's reply, and may raise an error to reject it.
+        - ``node_at`` returns the id of the node that must answer at an address, or None if it is
+          unknown. This check is needed because an address can be reassigned to another node.
+        - ``shows_node`` returns whether the other side of a connection has presented the
+          certificate of a node of this cluster.
+
+        See `OutgoingLinks` and `LinkOwner` for the other arguments.
         """
         owner = LinkOwner(
             environment.clock.monotonic,
@@ -82,34 +86,35 @@ class Links(OutgoingLinks[Link]):
         self._on_welcome = on_welcome
         self._shows_node = shows_node
         self._nursery: trio.Nursery | None = None
-        """Of `run`."""
+        """The nursery that `run` opens."""
         self._unstarted: list[Callable[[], Coroutine[Any, Any, None]]] = []
-        """The tasks for `run` to start."""
+        """Tasks that were requested before `run` was called, and that it will start."""
 
     async def ask(
         self, address: str, message: Message, *, wait_s: float, node: bytes | None = None
     ) -> Message:
-        """As `request`, but return the answer, or raise the error that comes instead."""
+        """Like `request`, but wait for the reply and return it, or raise the request's error."""
         reply = AwaitedReply()
         self.request(address, message, wait_s=wait_s, on_reply=reply, node=node)
         return await reply.wait()
 
     def tell(self, address: str, message: Message) -> None:
-        """As `Link.tell`. Without a live link the message is dropped."""
+        """Send a one-way message (see `Link.tell`). It is dropped if there is no open link."""
         link = self._destination(address).link
         if link is not None:
             link.tell(message)
 
     def is_unauthenticated(self, address: str) -> bool:
-        """Whether the node at the other end of a live link has not shown a node's certificate."""
+        """Return whether a link to ``address`` is open, but its peer showed no node certificate."""
         found = self._destinations.get(address)
         link = None if found is None else found.link
         return link is not None and not self._shows_node(link.connection)
 
     def close_refused(self, check: Callable[[Connection], None]) -> None:
-        """Close the links for whose connections ``check`` raises the reason, and dial again.
+        """Close and redial each link for whose connection ``check`` raises an error.
 
-        One after the other, in a task, so that requests have the other links meanwhile.
+        A background task closes the links one at a time, so that requests can use the other links
+        in the meantime.
         """
         self._start(partial(self._close_refused, check))
 
@@ -126,13 +131,13 @@ class Links(OutgoingLinks[Link]):
                             await self._changed.wait()
 
     async def run(self) -> None:
-        """Dial and keep the links until cancelled."""
+        """Open the links and keep them connected, until cancelled."""
         async with trio.open_nursery() as self._nursery:
             for work in self._unstarted:
                 self._nursery.start_soon(work)
             await self._sweep()
 
-    # --- as `OutgoingLinks` ----------------------------------------------------------------------
+    # --- the trio implementation of the hooks in `OutgoingLinks` ----------------------------------
 
     def _start(self, work: Callable[[], Coroutine[Any, Any, None]]) -> Cancel:
         scope = trio.CancelScope()

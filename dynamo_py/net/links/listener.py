@@ -1,8 +1,10 @@
-"""Accepts connections on one port: does the handshake of each, then runs a link for it.
+"""Accepts connections on one port, answers each handshake, and then runs a link on the connection.
 
-Two bounds keep unauthenticated connections from using up what clients need. Past `HANDSHAKES_MAX`
-connections whose handshake is not done, the one that has waited longest is closed: a client begins
-with it at once. Past ``connections_max`` that have done theirs, the next handshake is refused.
+Two limits keep unauthenticated connections from using up the resources that clients need:
+
+- If more than `HANDSHAKES_MAX` handshakes are unfinished, the oldest is closed. A real client is
+  rarely the oldest, because it starts its handshake immediately.
+- If ``connections_max`` connections have completed their handshake, new handshakes are rejected.
 """
 
 from __future__ import annotations
@@ -33,20 +35,20 @@ from dynamo_py.wire.handshake import CLIENT, Caller, Identity, Login, removed_er
 from dynamo_py.wire.messages import Hello
 
 CONNECTIONS_MAX = 4096
-"""How many connections one port serves at once, unless it is told otherwise."""
+"""Default maximum number of established connections on one port."""
 HANDSHAKES_MAX = 1024
-"""How many handshakes may be open at one port at once."""
+"""Maximum number of unfinished handshakes on one port."""
 HELD_BYTES_MAX = 1024 * 1024 * 1024
-"""How many bytes the connections of one port may hold together: requests that have arrived in part,
-and replies that are not read."""
+"""Maximum number of bytes that all connections of one port may buffer in total, counting partly
+received requests and replies that the other side has not read."""
 HELD_BYTES_MAX_SHORT = 64 * 1024 * 1024
-"""The same while this process is short of memory."""
+"""The limit that replaces `HELD_BYTES_MAX` while this process is short of memory."""
 
 log = get_logger(__name__)
 
 
 class Listener:
-    """One listening port of a node, for clients or for peers. Accepts while `run` runs."""
+    """One listening port of a node, for clients or for peers. `run` accepts its connections."""
 
     def __init__(
         self,
@@ -66,13 +68,18 @@ class Listener:
         refusal: Callable[[int], Refusal | None],
         on_unexpected: OnUnexpected,
     ) -> None:
-        """``handle`` is called with each request that comes in; it must not block.
+        """Create the listener, without accepting connections yet.
 
-        ``identity`` is called for each handshake, since a node learns its cluster's id while it
-        listens. ``incoming_links`` is given the links of other nodes. A node for whose id
-        ``is_removed`` is true is refused. ``on_hello`` is called with each `Hello` before it is
-        answered, and may raise the reason to refuse it; ``check`` with its connection, before.
-        ``log_in`` is as in `answer_handshake`, ``refusal`` as in `LinkOwner`.
+        - ``handle`` is called with each incoming request, and must not block.
+        - ``identity`` is called for each handshake, because a node may learn its cluster's id after
+          it has started to listen.
+        - ``incoming_links`` records the links that other nodes open.
+        - ``is_removed`` returns whether a node id has been removed from the cluster. Such nodes are
+          rejected.
+        - ``check`` is called with each connection, and then ``on_hello`` with its `Hello`, before
+          the handshake is answered. Either may raise an error to reject the connection.
+
+        See `answer_handshake` for ``log_in``, and `LinkOwner` for ``refusal``.
         """
         self._log_in = log_in
         self._listening = listening
@@ -88,24 +95,25 @@ class Listener:
         self._on_unexpected = on_unexpected
         self._check_connection = check
         self.connections_max = connections_max
-        """How many connections are served at once. If it is lowered, those that are open stay."""
+        """Maximum number of established connections. Lowering it does not close any of them."""
         self._handshakes: dict[Connection, trio.CancelScope] = {}
-        """The connections whose handshake is not done yet, the oldest first."""
+        """The connections with an unfinished handshake, oldest first."""
         self._admitted: set[Connection] = set()
         self._links: set[Link] = set()
         self._refused = 0
-        """Connections closed because of a bound."""
+        """The number of connections that were closed because of a limit."""
         self._shed = 0
-        """Requests refused on links that have ended, since they had waited for too long."""
+        """The number of requests rejected for waiting too long, on links that are now closed."""
         self._failed = 0
-        """Connections closed without a link for any other reason."""
+        """The number of connections that failed to become a link for a reason other than a
+        limit."""
 
     def handle_new_links(self, handle: Callable[[Link, Frame], None]) -> None:
-        """Give ``handle`` the requests of the links that are made from now on."""
+        """Use ``handle`` as the request handler of all links that are accepted from now on."""
         self._owner = self._owner._replace(handle=handle)
 
     def metrics(self) -> dict[str, float]:
-        """The metrics by name."""
+        """Return this port's metrics by name."""
         metrics: dict[str, float] = {
             f"{self._role}_connections": len(self._admitted),
             f"{self._role}_connection_bytes": self._held_bytes(),
@@ -118,7 +126,7 @@ class Listener:
         return metrics
 
     def bound_bytes(self, bytes_max: int) -> None:
-        """Close the links that hold most, until all together hold at most ``bytes_max``."""
+        """Close the links with the largest buffers until the total is at most ``bytes_max``."""
         held_bytes = self._held_bytes()
         while held_bytes > bytes_max:
             largest = max(self._links, key=lambda link: link.held_bytes)
@@ -133,12 +141,13 @@ class Listener:
             largest.close(NodeUnavailable(reason))
 
     def close_unless(self, is_valid: Callable[[Login | None], bool], reason: DynamoError) -> None:
-        """Close the links whose user may not go on."""
+        """Close each link whose login ``is_valid`` rejects."""
         for link in [each for each in self._links if not is_valid(each.login)]:
             link.close(reason)
 
     def close_refused(self) -> None:
-        """Close the links whose connections ``check`` would refuse by now."""
+        """Run the ``check`` callback again for every link, and close the links that it now
+        rejects."""
         for link in list(self._links):
             try:
                 self._check_connection(link.connection, self._role)
@@ -150,7 +159,7 @@ class Listener:
         return sum(link.held_bytes for link in self._links)
 
     async def run(self) -> None:
-        """Accept until cancelled; then stop listening and close every connection."""
+        """Accept connections until cancelled. Then stop listening and close every connection."""
         try:
             async with trio.open_nursery() as nursery:
                 while True:
@@ -170,10 +179,10 @@ class Listener:
                 await self._listening.aclose()
 
     def _look_at(self, connection: Connection) -> bytes | None:
-        """What has arrived with a new connection; None if that was enough to refuse it.
+        """Check the bytes that have already arrived on a new connection, and return them.
 
-        Most unauthenticated connections can be refused so, which takes less than half as long as
-        with a task.
+        Return None if they are enough to reject the connection. Most unauthenticated connections
+        can be rejected here, in less than half the time that a task would need.
         """
         try:
             arrived = connection.receive_now(HANDSHAKE_BYTES_MAX)
@@ -194,7 +203,7 @@ class Listener:
         self._failed += 1
         if not isinstance(error, DynamoError):
             self._on_unexpected(error)
-        # One that closed the connection, or began no handshake, leaves nobody to be refused.
+        # Do not log a rejection if the other side disconnected, or never started a handshake.
         elif not isinstance(error, NodeUnavailable):
             log.info("connection refused", remote=connection.remote, reason=error.message)
 
@@ -210,7 +219,7 @@ class Listener:
                 await self._run_link(connection, *accepted)
         except Exception as error:
             self._note_failure(connection, error)
-            # A thousand may fail together, as those that have said nothing in time.
+            # A thousand handshakes may fail together, for example when idle connections time out.
             await event_loop().yield_to_requests()
         finally:
             self._handshakes.pop(connection, None)
@@ -221,7 +230,7 @@ class Listener:
     async def _answer_handshake(
         self, connection: Connection, arrived: bytes
     ) -> tuple[Caller, Incoming] | None:
-        """Who has connected, and how to go on with it; None if it has to connect again."""
+        """Answer a handshake and return its result, or None if the caller has to reconnect."""
         identity = self._identity()
         found = await answer_handshake(
             connection,
@@ -233,11 +242,11 @@ class Listener:
             log_in=self._log_in,
             arrived=arrived,
         )
-        # If this node has just got a cluster, the other side has to state its own again.
+        # If this node got its cluster id during the handshake, the caller must be checked again.
         return found if self._identity().cluster_id == identity.cluster_id else None
 
     def _admit(self, connection: Connection, hello: Hello) -> None:
-        """Count ``connection`` as one that is served, or raise the reason to refuse it."""
+        """Count ``connection`` as established, or raise an error to reject it."""
         if len(self._admitted) >= self.connections_max:
             setting = " (server.client_connections_max)" if self._role == CLIENT else ""
             raise Overloaded(
@@ -250,7 +259,10 @@ class Listener:
         self._handshakes.pop(connection, None)
 
     def _refuse_slow(self, connection: Connection) -> Overloaded:
-        """Tell a side whose handshake was slow why it is refused, if that can be sent at once."""
+        """Return the error for a handshake that was evicted for being the oldest unfinished one.
+
+        The error is also sent to the other side, if that is possible without waiting.
+        """
         reason = Overloaded(
             f"node {self._identity().name} waits for {HANDSHAKES_MAX} handshakes at this port, the"
             " most that it may, and for yours the longest: try again"
@@ -261,7 +273,7 @@ class Listener:
     async def _run_link(self, connection: Connection, caller: Caller, incoming: Incoming) -> None:
         link = Link(connection, incoming, self._owner, caller.login)
         if caller.node is not None:
-            if self._is_removed(caller.node):  # It was removed during the handshake.
+            if self._is_removed(caller.node):  # The node was removed during the handshake.
                 raise removed_error(self._identity().cluster, caller.name)
             self._incoming_links.add(link, caller.node)
         self._links.add(link)

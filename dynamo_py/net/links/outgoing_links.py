@@ -1,11 +1,12 @@
-"""Outgoing links without an event loop: one to each address, kept, and tested when it falls silent.
+"""Keeps one outgoing link open to each address, and tests links that fall silent.
 
-`OutgoingLinks` has all that nodes and clients do alike, as coroutines. `dynamo_py.net.links.links`
-lets them wait in trio, `dynamo_py.client.backends.asyncio_links` in asyncio;
-`dynamo_py.net.links.dialing` says when to dial, and where.
+`OutgoingLinks` holds the logic that nodes and clients share, as coroutines that work in any event
+loop. `dynamo_py.net.links.links` runs them in trio, and `dynamo_py.client.backends.asyncio_links`
+runs them in asyncio. `dynamo_py.net.links.dialing` decides when to dial, and which endpoint (IP
+address and port) of an address to try.
 
-For each address one task runs `_keep_connected`: it dials, runs the link until that is lost, and
-starts again. One further task ends the requests whose time is up.
+Each address has one task that runs `_keep_connected`. The task dials, runs the link until it is
+lost, and then dials again. One more task fails the requests that have timed out.
 """
 
 from __future__ import annotations
@@ -24,29 +25,31 @@ from dynamo_py.runtime.environment import LookUp
 from dynamo_py.wire.messages import Message
 
 SWEEP_S = 0.02
-"""How late a request may be ended whose time is up: looking more often would cost CPU."""
+"""Minimum pause between two checks for timeouts, so a timeout can fire this much too late. Checking
+more often would cost CPU time."""
 PROBED_S = 0.2
-"""How much longer than a new connection and its handshake the answer to a probe may take."""
+"""How long a silent link still has to answer its probe, after a new connection to the same node has
+completed its handshake."""
 LINKS_MAX = 1024
-"""How many addresses may have a link."""
+"""Maximum number of addresses to keep links to."""
 
 L = TypeVar("L", bound=LinkCore)
 
 
 class Event(Protocol):
-    """`trio.Event` and `asyncio.Event`."""
+    """The interface that `trio.Event` and `asyncio.Event` share."""
 
     def set(self) -> None:
-        """Wake all who wait."""
+        """Set the event, and wake all waiting tasks."""
         ...
 
     def wait(self) -> Awaitable[object]:
-        """Wait until it is set."""
+        """Wait until the event is set."""
         ...
 
 
 Cancel = Callable[[], object]
-"""Ends a task."""
+"""A function that cancels a task."""
 
 
 class Destination(Dialer, Generic[L]):
@@ -54,11 +57,12 @@ class Destination(Dialer, Generic[L]):
 
     link: L | None = None
     is_doubted = False
-    """Whether the link is being tested."""
+    """Whether the link is being compared with a new connection, to see if it is dead."""
     changes = 0
-    """How many links were made or lost, and how many attempts have failed."""
+    """A counter that rises whenever a link is established or lost, or an attempt to connect
+    fails."""
     cancel: Cancel
-    """Ends the task that runs `_keep_connected`."""
+    """Cancels the task that runs `_keep_connected` for this address."""
 
     def __init__(self, address: str, monotonic: Callable[[], float], random: Random) -> None:
         super().__init__(monotonic, random)
@@ -66,10 +70,10 @@ class Destination(Dialer, Generic[L]):
 
 
 class OutgoingLinks(Generic[L]):
-    """All outgoing links of one node or client. A subclass dials, reads, writes and waits."""
+    """All outgoing links of one node or client. A subclass provides the I/O and the tasks."""
 
     _event: Callable[[], Event]
-    """Makes an event."""
+    """The event class of the subclass's event loop."""
 
     def __init__(
         self,
@@ -81,10 +85,11 @@ class OutgoingLinks(Generic[L]):
         on_lost: Callable[[str], None],
         on_refused: Callable[[str, DynamoError], None],
     ) -> None:
-        """``look_up`` finds the places of an address.
+        """``look_up`` resolves an address to its endpoints.
 
-        ``on_made`` is called with an address when there is a link to it, ``on_lost`` when that is
-        lost or cannot be made, and ``on_refused`` as well if a node has refused the handshake.
+        ``on_made`` is called with an address when a link to it is established. ``on_lost`` is
+        called when the link is lost or an attempt to connect fails. If the attempt failed because
+        the node rejected the handshake, ``on_refused`` is called as well.
         """
         self._owner = owner._replace(on_silent=self._doubt_all)
         self._monotonic = owner.monotonic
@@ -95,30 +100,34 @@ class OutgoingLinks(Generic[L]):
         self._on_refused = on_refused
         self._destinations: dict[str, Destination[L]] = {}
         self._changed = self._event()
-        """Set, and replaced, with each change of a destination."""
+        """Set, and replaced by a new event, whenever the state of a destination changes."""
         self._earlier = self._event()
-        """Set when a request may be due before the next sweep."""
+        """Set when a request may time out before the next scheduled sweep."""
         self._has_asked = False
         """Whether a request was sent since the last sweep."""
         self._next_sweep_s = math.inf
-        """In how many seconds the last sweep expected the next due request, without later ones."""
+        """The delay that the last sweep chose for the next sweep. It ignores requests sent
+        since."""
 
-    # --- what a subclass does --------------------------------------------------------------------
+    # --- hooks for subclasses ---------------------------------------------------------------------
 
     def _start(self, work: Callable[[], Coroutine[Any, Any, None]]) -> Cancel:
-        """Run ``work`` as a task."""
+        """Start ``work`` as a task, and return a function that cancels the task."""
         raise NotImplementedError
 
     async def _wait(self, event: Event, seconds: float) -> None:
-        """Wait for ``event``, but no longer than this."""
+        """Wait for ``event``, for at most ``seconds``."""
         raise NotImplementedError
 
     async def _connect(self, address: str, place: str) -> L:
-        """A link to ``place``, after its handshake; raises the `DynamoError` that it fails with."""
+        """Connect to ``endpoint``, complete the handshake and return the link.
+
+        Raises a `DynamoError` if that fails.
+        """
         raise NotImplementedError
 
     async def _run(self, link: L) -> None:
-        """Send and receive until the link is lost or closed. Then its connection is closed, too."""
+        """Send and receive until ``link`` is lost or closed, and then close its connection."""
         raise NotImplementedError
 
     # --- sending ---------------------------------------------------------------------------------
@@ -132,10 +141,13 @@ class OutgoingLinks(Generic[L]):
         on_reply: OnReply,
         node: bytes | None = None,
     ) -> None:
-        """As `LinkCore.request`. Without a live link ``on_reply`` is called before this returns.
+        """Send a request on the link to ``address``. See `LinkCore.request`.
 
-        ``node`` is the id of the only node that may get the request: until a member has said that
-        it has moved, another one may answer at its address.
+        If there is no open link, ``on_reply`` is called with an error before this method returns.
+
+        If ``node`` is given, the request is sent only to the node with that id. This matters when a
+        member has moved: until it announces its new address, another node may answer at the old
+        address.
         """
         destination = self._destinations.get(address) or self._destination(address)
         link = destination.link
@@ -150,7 +162,7 @@ class OutgoingLinks(Generic[L]):
     # --- addresses -------------------------------------------------------------------------------
 
     def keep(self, addresses: Iterable[str]) -> None:
-        """Hold links to these addresses alone: dial new ones, close the links to all others."""
+        """Keep links to exactly these addresses: dial the new ones, and close all other links."""
         wanted = dict.fromkeys(addresses)
         for address in [each for each in self._destinations if each not in wanted]:
             self._drop(self._destinations.pop(address), "its address is no longer in use")
@@ -158,34 +170,38 @@ class OutgoingLinks(Generic[L]):
             self._destination(address)
 
     def hurry(self, address: str) -> None:
-        """Dial now, without waiting for the end of the pause, since the node seems to be up."""
+        """Skip the backoff and dial ``address`` immediately, because its node appears to be up."""
         destination = self._destination(address)
         if destination.is_overdue or not (destination.is_dialing or destination.link):
             self._dial_now(destination)
 
     def dial_again(self, address: str) -> None:
-        """As `hurry`, but not soon after another attempt. For what may be repeated without end."""
+        """Like `hurry`, but do nothing if another attempt has started recently.
+
+        This limits the rate of attempts, so it is safe to call any number of times.
+        """
         destination = self._destination(address)
         if destination.is_overdue:
             self._dial_now(destination)
 
     def is_connected(self, address: str) -> bool:
-        """Whether there is a live link."""
+        """Return whether there is an open link to ``address``."""
         found = self._destinations.get(address)
         return found is not None and found.link is not None
 
     def is_new(self, address: str) -> bool:
-        """Whether the first attempt to connect to ``address`` is still going on."""
+        """Return whether the first attempt to connect to ``address`` is still in progress."""
         found = self._destinations.get(address)
         return found is not None and found.is_new
 
     def refusal(self, address: str) -> DynamoError | None:
-        """The error with which the node at ``address`` refused the last handshake, if it did."""
+        """Return the error with which the node at ``address`` rejected the last handshake, if
+        any."""
         found = self._destinations.get(address)
         return None if found is None else found.refusal
 
     async def wait_connected(self, address: str) -> None:
-        """Wait for a live link. Raises `NodeUnavailable` if the next attempt to connect fails."""
+        """Wait for an open link. Raises `NodeUnavailable` if the next attempt to connect fails."""
         destination = self._destination(address)
         before = destination.changes
         while not (destination.link or destination.changes > before or destination.is_given_up):
@@ -194,7 +210,10 @@ class OutgoingLinks(Generic[L]):
             raise NodeUnavailable(reason, reasons={address: reason}, outcome="not_applied")
 
     async def wait_first(self, addresses: Iterable[str]) -> dict[str, str]:
-        """Wait for a link to one of ``addresses``; returns why not if all have failed."""
+        """Wait until there is a link to any of ``addresses``, and return an empty dict.
+
+        If all attempts fail, return the reason for each address instead.
+        """
         found = [self._destination(address) for address in addresses]
         while not any(each.link for each in found):
             if not any(each.is_new for each in found):
@@ -203,11 +222,15 @@ class OutgoingLinks(Generic[L]):
         return {}
 
     def _destination(self, address: str) -> Destination[L]:
-        """The destination at ``address``; one that is never dialed if that is not possible."""
+        """Return the destination for ``address``, and start to dial it if it is new.
+
+        If the address is empty or there are too many links, return a destination that is never
+        dialed.
+        """
         found = self._destinations.get(address)
         if found is None:
             found = Destination(address, self._monotonic, self._random)
-            if not address:  # Of a member that has moved, and has not said where it is.
+            if not address:  # A member has moved, and has not announced its new address yet.
                 found.give_up("its address is not known yet")
             elif len(self._destinations) >= LINKS_MAX:
                 found.give_up(f"more than {LINKS_MAX} links")
@@ -225,7 +248,7 @@ class OutgoingLinks(Generic[L]):
     def _drop(self, destination: Destination[L], reason: str) -> None:
         destination.cancel()
         if destination.link is not None:
-            # At once: the node may have been removed, and no late reply of it may count.
+            # Close immediately: the node may have been removed, so its late replies must not count.
             destination.link.close(NodeUnavailable(reason))
             destination.link = None
         destination.give_up(reason)
@@ -254,7 +277,7 @@ class OutgoingLinks(Generic[L]):
             self._note_change(destination)
             self._on_made(address)
             for other in self._destinations.values():
-                if other.is_overdue:  # What has kept this one away may have kept it, and has ended.
+                if other.is_overdue:  # The same outage may have affected it, and has now ended.
                     self._dial_now(other)
             try:
                 await self._run(link)
@@ -271,7 +294,10 @@ class OutgoingLinks(Generic[L]):
         self._changed = self._event()
 
     async def _dial(self, destination: Destination[L]) -> tuple[L, str]:
-        """A link to the place that has answered first; raises the `DynamoError` if none does."""
+        """Dial the destination, and return the link and endpoint of the first successful handshake.
+
+        Raises a `DynamoError` if all endpoints fail.
+        """
         places = destination.found(await self._look_up(destination.address))
         attempt = HappyEyeballs(places, self._monotonic)
         changed, is_over = self._event(), False
@@ -307,7 +333,7 @@ class OutgoingLinks(Generic[L]):
             is_over = True
             for cancel in dialing:
                 cancel()
-            for link, _ in made:  # This task was cancelled at the same moment.
+            for link, _ in made:  # This task was cancelled just as the link was established.
                 self._discard(link)
 
     def _discard(self, link: L) -> None:
@@ -317,9 +343,10 @@ class OutgoingLinks(Generic[L]):
     # --- silence ---------------------------------------------------------------------------------
 
     def _doubt_all(self, silent: L) -> None:
-        """Test every link: what has silenced one, such as a firewall, may have silenced all.
+        """Test every link when one falls silent, because the cause (such as a firewall) may affect
+        all.
 
-        Else a client would try one dead link after the other, until its time is up.
+        Otherwise a client would try one dead link after another until its request timed out.
         """
         for destination in self._destinations.values():
             if destination.link is not None and not destination.is_doubted:
@@ -327,7 +354,7 @@ class OutgoingLinks(Generic[L]):
                 self._start(partial(self._test, destination, destination.link))
 
     async def _test(self, destination: Destination[L], link: L) -> None:
-        """Close ``link`` if its node answers on a new connection, but not on this one."""
+        """Close ``link`` if its node answers on a new connection, but not on ``link`` itself."""
         received = link.received
         link.probe()
         try:
@@ -337,24 +364,28 @@ class OutgoingLinks(Generic[L]):
             if link.is_silent_since(received, unacknowledged_bytes):
                 link.close(NodeUnavailable(f"{destination.address} answers new connections only"))
         except DynamoError:
-            pass  # The node cannot be reached: no new link would help.
+            pass  # The node is unreachable, so a new link would not help.
         finally:
             destination.is_doubted = False
 
     async def _sweep(self) -> None:
-        """End the requests whose time is up. Sleeps while none can be, so an idle node is idle."""
+        """Fail requests as they time out. Sleep while none can, so that an idle node uses no
+        CPU."""
         while True:
             self._earlier = self._event()
-            # A callback may send a request on a link that was swept already: it must set the event.
+            # A callback may send a request on a link that is already swept. That must set the
+            # event.
             self._next_sweep_s = math.inf
             due_s, has_asked, self._has_asked = self._sweep_once(), self._has_asked, False
-            # Where requests come one after the other, each would else wake this task.
+            # Schedule a sweep after recent requests. Otherwise each sequential request wakes this
+            # task.
             self._next_sweep_s = min(due_s, SILENCE_STEP_S) if has_asked else due_s
             await self._wait(self._earlier, self._next_sweep_s)
             await self._wait(self._event(), SWEEP_S)
 
     def _sweep_once(self) -> float:
-        """End them now; returns in how many seconds the next one will be due."""
+        """Fail the requests that have timed out, and return the seconds until the next sweep is
+        due."""
         now = self._monotonic()
         links = [each.link for each in self._destinations.values() if each.link is not None]
         times = [at for link in links if (at := link.sweep(now)) is not None]
@@ -369,6 +400,6 @@ class OutgoingLinks(Generic[L]):
 
 
 def no_connection(address: str, reason: str) -> NodeUnavailable:
-    """The error for a request to an address to which there is no link."""
+    """Return the error for a request to an address that has no open link."""
     text = f"no connection to {address}: {reason}"
     return NodeUnavailable(text, reasons={address: reason}, outcome="not_applied")

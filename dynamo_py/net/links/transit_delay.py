@@ -1,14 +1,16 @@
-"""How long a frame was delayed on its way, compared with the others of its connection.
+"""Measures how long a frame was delayed in transit, relative to other frames on its connection.
 
-A network that is partitioned keeps what was sent and delivers it when it has healed. A write
-carried out then would bring an old value back as a new one, long after its client gave up. So
-each request carries its moment of sending.
+During a network partition, sent data stays in buffers, and is delivered when the network heals. If
+a write were executed then, long after its client had given up, it would restore an old value as if
+it were new. So each request carries its send time.
 
-The clocks of two machines differ, but by nearly the same amount for some time. So the difference
-between a frame's arrival by the receiver's clock and its sending by the sender's is smallest for
-the frames that were not delayed, and a frame's delay is what it has above that smallest one.
+The clocks of two machines differ, but their offset is nearly constant for a while. A frame's
+*offset* is its arrival time on the receiver's clock minus its send time on the sender's clock.
+Undelayed frames have the smallest offset, so a frame's delay is its offset minus the smallest
+recent offset.
 
-Pure: the time is passed in. One `TransitDelay` for each connection and direction.
+This module is pure: the caller passes in the time. Use one `TransitDelay` per connection and
+direction.
 """
 
 from __future__ import annotations
@@ -17,65 +19,67 @@ import math
 from typing import NamedTuple
 
 WINDOW_S = 10.0
-"""The smallest difference is taken over this window and the one before it."""
+"""The length of a measuring window. The minimum offset is taken over the last two windows."""
 DRIFT = 0.1
-"""How far two clocks may drift apart, as a share of the time that passes."""
+"""Maximum drift between two clocks that is tolerated, as a fraction of the elapsed time."""
 SHORT_MS = 20.0
-"""A busy event loop causes shorter delays. They are measured without regard to drift, so they may
-seem longer than they are, and no request is refused for them."""
+"""Delays below this value are normal for a busy event loop, and never cause a rejection. They are
+measured without allowing for clock drift, so they may be overestimated."""
 _CYCLE_MS = 1 << 32
-"""Moments of sending start again from 0 after this long."""
+"""Send times wrap around to 0 after this many milliseconds."""
 
 
 def moment_ms(now_s: float) -> int:
-    """The moment of sending that a frame carries. Never 0, which stands for unknown."""
+    """Return the send time to put in a frame. It is never 0, because 0 means unknown."""
     return int(now_s * 1000) % _CYCLE_MS or 1
 
 
 class _Least(NamedTuple):
-    """The smallest difference of a window, and when it was measured."""
+    """The smallest clock offset seen in one window, and the time at which it was measured."""
 
     behind_ms: float
     measured_s: float
 
     def at(self, now_s: float) -> float:
-        """The most that it may have become by now, as the clocks drift."""
+        """Return the largest value to which clock drift may have raised this offset by
+        ``now_s``."""
         return self.behind_ms + (now_s - self.measured_s) * 1000 * DRIFT
 
 
 class TransitDelay:
-    """Measures the frames of one connection. The first is the handshake's, and counts as undelayed.
+    """Measures the transit delay of the frames that arrive on one connection.
 
-    It cannot have been delayed for longer than a handshake may take.
+    The first frame belongs to the handshake, and is assumed to have no delay. Its real delay cannot
+    exceed the handshake's timeout.
     """
 
     def __init__(self) -> None:
         self._first: float | None = None
-        """The difference of the first frame, from which all others are measured."""
+        """The offset of the first frame. All other offsets are stored relative to it."""
         self._least_ms = -math.inf
-        """The smallest difference of all `_windows`."""
+        """The smallest offset in `_windows`."""
         self._windows: list[_Least] = []
-        """The window before this one, if any, and this one."""
+        """The minimum of the previous window, if there is one, followed by the current window's."""
         self._began_s = -math.inf
-        """When this window began."""
+        """The start time of the current window."""
 
     @property
     def has_begun(self) -> bool:
-        """Whether the other side sends its moments of sending."""
+        """Whether the other side includes send times in its frames."""
         return self._first is not None
 
     def delay_ms(self, sent_ms: int, now_s: float) -> float:
-        """By how many milliseconds a frame that arrives now was delayed.
+        """Return the transit delay, in milliseconds, of a frame that arrives at ``now_s``.
 
-        ``sent_ms`` is its moment of sending: by the sender's clock, modulo 2^32.
+        ``sent_ms`` is the frame's send time on the sender's clock, modulo 2^32.
         """
         behind = now_s * 1000 - sent_ms
         if self._first is None:
             self._first = behind
         delay_ms = behind - self._first - self._least_ms
         if 0.0 <= delay_ms < SHORT_MS and now_s - self._began_s <= WINDOW_S:
-            return delay_ms  # As for nearly every frame: no window would change.
-        # Into half a cycle around the first frame, whatever moment either clock counts from.
+            return delay_ms  # The common case, in which no window would change.
+        # Wrap to within half a cycle of the first frame's offset, whatever the clocks' epochs are.
         behind = (behind - self._first + _CYCLE_MS / 2) % _CYCLE_MS - _CYCLE_MS / 2
         leasts = [least.at(now_s) for least in self._windows]
         delay_ms = behind - min(leasts, default=behind)
@@ -84,7 +88,7 @@ class TransitDelay:
             self._began_s = now_s
         elif behind < leasts[-1]:
             self._windows[-1] = _Least(behind, now_s)
-        else:  # As for nearly every frame that was delayed.
+        else:  # The common case for a delayed frame.
             return delay_ms
         self._least_ms = min(least.behind_ms for least in self._windows)
         return max(0.0, delay_ms)

@@ -1,4 +1,4 @@
-"""A link in trio: `LinkCore` with a task that reads and one that writes."""
+"""A link in trio: a `LinkCore` with one task that reads and another that writes."""
 
 from __future__ import annotations
 
@@ -13,11 +13,12 @@ from dynamo_py.runtime.loop.signal import Signal
 from dynamo_py.wire.handshake import Login
 
 READ_BYTES = 256 * 1024
-"""How much is read from a connection at a time: many puts of some KB, or a few larger ones."""
+"""Maximum size of one read from a connection. It fits many puts of a few KB, or a few larger
+puts."""
 
 
 class Link(LinkCore):
-    """Lives while `run` runs."""
+    """A link that sends and receives in trio tasks. It stays open while `run` is running."""
 
     connection: Connection
     can_write_later = True
@@ -29,16 +30,16 @@ class Link(LinkCore):
         owner: LinkOwner,
         login: Login | None = None,
     ) -> None:
-        """As `LinkCore`."""
+        """See `LinkCore`."""
         super().__init__(connection, incoming, owner)
         self.login = login
-        """Whose link it is, where clients show who they are."""
+        """The authenticated user of this link, or None if the client did not log in."""
         self._scope = trio.CancelScope()
         self._wake = Signal()
         """Wakes `_write`."""
 
     async def run(self) -> None:
-        """Send and receive until the link is lost or closed; then `lost` says why."""
+        """Send and receive until the link is lost or closed. Afterwards `lost` holds the reason."""
         try:
             with self._scope:
                 async with trio.open_nursery() as nursery:
@@ -62,7 +63,8 @@ class Link(LinkCore):
             self.close(NodeUnavailable(f"{self.connection.remote} closed the connection"))
 
     async def _write(self) -> None:
-        """Send what `_flush` could not, waiting for the connection where that takes no more."""
+        """Send the bytes that `_flush` left in the queue, waiting whenever the connection is
+        full."""
         try:
             while True:
                 await self._wake.wait()
@@ -82,7 +84,8 @@ class Link(LinkCore):
 
     def _write_rest(self, *, is_about_to_wait: bool) -> None:
         if is_about_to_wait:
-            # A task that is woken just before the event loop waits does not end that wait.
+            # Waking a task directly, just before the event loop waits, would not interrupt the
+            # wait.
             trio.lowlevel.current_trio_token().run_sync_soon(self._wake.set)
         else:
             self._wake.set()

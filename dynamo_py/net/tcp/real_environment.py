@@ -1,7 +1,7 @@
 """The environment of a real process: the machine's clocks, TCP, threads and random generator.
 
-The simulator has another one behind the same Protocols (`dynamo_py.runtime.environment`). Errors of
-the operating system's network become `NodeUnavailable` and `WrongState` here.
+The simulator implements the same protocols (see `dynamo_py.runtime.environment`). This module
+translates the operating system's network errors into `NodeUnavailable` and `WrongState`.
 """
 
 from __future__ import annotations
@@ -39,31 +39,36 @@ from dynamo_py.runtime.process_limits import explanation, files_max
 T = TypeVar("T")
 
 CONNECT_S_MIN = 1.3
-"""An attempt to connect ends after between this and `CONNECT_S`, at random. Else all who look for a
-lost host would send their SYNs at the same moments: so one soon finds it, and the others hear of
-it."""
+"""The connect timeout is chosen at random between this value and `CONNECT_S`.
+
+Otherwise all nodes that dial an unreachable host would send their SYN packets at the same moments.
+With the jitter, one node reaches the host soon after it returns, and the others then hear that it
+is back.
+"""
 BACKLOG = 1024
-"""How many connections may wait to be accepted."""
+"""Maximum number of connections that wait to be accepted."""
 FILES_RESERVED = 64
-"""So many file descriptors are kept from connections that come in, but at most an eighth of all: a
-node that cannot open its own files takes no writes."""
+"""The number of file descriptors that incoming connections may not use, capped at an eighth of the
+process's limit. They are reserved because a node that cannot open its own files cannot accept
+writes."""
 PEEKED_BYTES = 256
-"""How much of what has arrived `TcpConnection.may_hold` looks at."""
+"""Maximum number of unread bytes that `TcpConnection.may_hold` inspects."""
 ACCEPTED_AT_ONCE = 4
-"""So many connections are accepted, each after what has arrived on others was answered, before the
-tasks of those have a turn."""
+"""The number of connections to accept in a row before their tasks get a turn. Requests that are
+waiting on other connections are answered before each accept."""
 UNSENT_BYTES = 16 * 1024
-"""A connection takes more once less than this is to be sent."""
+"""A socket accepts more data once the kernel holds fewer unsent bytes than this."""
 ACCEPT_AGAIN_S = 0.1
-"""How long a node waits that could not accept a connection for lack of memory, for instance."""
+"""How long to wait before retrying if ``accept`` fails for lack of a resource, such as memory."""
 _BOTH_FAMILIES = {"localhost": ("127.0.0.1", "::1"), "::": ("::", "0.0.0.0")}
-"""Hosts that stand for an IPv4 and an IPv6 address: the one whose port is chosen, and the other."""
+"""Hosts that mean both an IPv4 and an IPv6 address. The first address is bound first and determines
+the port, and the second address then uses the same port."""
 
 log = get_logger(__name__)
 
 
 def real_environment() -> Environment:
-    """The environment of this process. Its generator is seeded by the operating system."""
+    """Return the environment of this process. The operating system seeds its random generator."""
     own = clock_and_random()
     return Environment(
         own.clock,
@@ -77,10 +82,10 @@ def real_environment() -> Environment:
 
 
 async def in_thread(work: Callable[[], T]) -> T:
-    """Run ``work()`` in a thread of trio's. A cancellation waits until it has ended.
+    """Run ``work()`` in one of trio's worker threads. Cancellation waits until the work is done.
 
-    `trio.to_thread.run_sync` also has a limit, a name and a context for the thread. That takes half
-    as long as a commit, and every write waits for a commit.
+    `trio.to_thread.run_sync` would also set up a limiter, a thread name and a context. That
+    overhead is half the time of a commit, and every write waits for a commit.
     """
     waiting, token = trio.lowlevel.current_task(), trio.lowlevel.current_trio_token()
     loop = event_loop()
@@ -95,7 +100,8 @@ async def in_thread(work: Callable[[], T]) -> T:
     try:
         trio.lowlevel.start_thread_soon(work, deliver)
     except (RuntimeError, MemoryError) as error:
-        # A commit that waited for a thread might wait for ever. Here it delays other requests.
+        # A commit could wait for a thread forever, so run it here, even though that delays
+        # requests.
         log.warning(explanation(error) or str(error))
         deliver(outcome.capture(work))
     try:
@@ -109,10 +115,10 @@ _received: trio.lowlevel.RunVar[bytearray] = trio.lowlevel.RunVar("received", by
 
 
 def _buffer_for(size_bytes: int) -> memoryview:
-    """A buffer that all connections of this event loop share.
+    """Return a receive buffer that all connections of this event loop share.
 
-    Each piece is handled before the next one is read, on whichever connection. To allocate a buffer
-    of this size for each piece would take longer than to receive a small one.
+    Sharing is safe because the result of each read is handled before the next read on any
+    connection. Allocating such a buffer for each read would take longer than a small read itself.
     """
     buffer = _received.get()
     if len(buffer) < size_bytes:
@@ -124,9 +130,9 @@ def _buffer_for(size_bytes: int) -> memoryview:
 class TcpConnection:
     """A TCP connection.
 
-    Works on the socket, not on trio's stream: that yields to the scheduler after each call and
-    tries to receive before it waits, which costs more than a request's own work. Here
-    `receive_some` always waits first, and `send_all` only if the socket is full.
+    It uses the socket directly, because trio's stream yields to the scheduler after each call and
+    tries to receive before it waits. That overhead costs more than executing a request. In this
+    class, `receive_some` always waits first, and `send_all` waits only if the socket is full.
     """
 
     is_encrypted = False
@@ -147,7 +153,7 @@ class TcpConnection:
         return self._remote
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
-        """Send all of ``data``. One call at a time."""
+        """Send all of ``data``. Do not call this concurrently."""
         try:
             sent = self._send_some(data)
             if sent == len(data):
@@ -160,56 +166,60 @@ class TcpConnection:
             raise self._lost() from error
 
     def send_now(self, data: bytes | memoryview) -> int:
-        """Send what the kernel takes at once; returns how much. Errors are left to `send_all`."""
+        """Send as much as possible without waiting, and return the number of bytes sent.
+
+        Errors are ignored here. The next `send_all` reports them.
+        """
         try:
             sent = self._socket.send(data)
         except OSError:
             sent = 0
         if sent < len(data):
-            self._event_loop.request_trio_turn()  # The caller has a task send the rest.
+            self._event_loop.request_trio_turn()  # The caller will wake a task to send the rest.
         return sent
 
     def unacknowledged_bytes(self) -> int:
-        """As the function of this name."""
+        """See `dynamo_py.net.tcp.sockets.unacknowledged_bytes`."""
         return unacknowledged_bytes(self._socket)
 
     def gather(self, size_bytes: int) -> None:
-        """As the method of `dynamo_py.runtime.environment.Connection`."""
-        with suppress(OSError):  # The connection is lost, which reading notices.
+        """See `dynamo_py.runtime.environment.Connection.gather`."""
+        with suppress(OSError):  # The connection is lost, and the next read will report that.
             self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, size_bytes)
 
     def may_hold(self, text: bytes) -> bool:
-        """As the method of `dynamo_py.runtime.environment.Connection`."""
+        """See `dynamo_py.runtime.environment.Connection.may_hold`."""
         try:
             unread = self._socket.recv(PEEKED_BYTES, socket.MSG_PEEK)
         except BlockingIOError:
             return False
-        except OSError:  # The connection is lost, which reading notices.
+        except OSError:  # The connection is lost, and the next read will report that.
             return True
         return text in unread or len(unread) == PEEKED_BYTES
 
     def receive_now(self, max_bytes: int) -> bytes:
-        """As the method of `dynamo_py.runtime.environment.Connection`."""
+        """See `dynamo_py.runtime.environment.Connection.receive_now`."""
         try:
             return self._socket.recv(max_bytes)
-        except OSError:  # Nothing has arrived, or the connection is lost, which reading notices.
+        except OSError:  # Either nothing has arrived, or the next read will report the error.
             return b""
 
     async def receive_some(self, max_bytes: int) -> bytes:
-        """Some bytes, or ``b""`` at the end. One call at a time."""
+        """Return the next bytes, or ``b""`` at the end of the stream. Do not call this
+        concurrently."""
         try:
             while True:
                 await self._event_loop.wait_readable(self._socket.fileno())
                 with suppress(BlockingIOError):
                     return self._socket.recv(max_bytes)
         except (OSError, ValueError, trio.ClosedResourceError) as error:
-            # ValueError: the socket was closed here, and has no descriptor any more.
+            # ValueError means that this process has closed the socket, which has no descriptor now.
             raise self._lost() from error
 
     async def receive_each(
         self, take: Callable[[bytes | memoryview], None], max_bytes: int
     ) -> None:
-        """Call ``take`` with each piece that arrives, until the end of the stream."""
+        """Call ``take`` with each chunk of received bytes, until the end of the stream."""
         buffer = _buffer_for(max_bytes)
 
         def read() -> bool:
@@ -232,12 +242,12 @@ class TcpConnection:
             raise self._lost() from error
 
     def end_sending(self) -> None:
-        """As the method of `dynamo_py.runtime.environment.Connection`."""
-        with suppress(OSError):  # The connection is lost, which reading notices.
+        """See `dynamo_py.runtime.environment.Connection.end_sending`."""
+        with suppress(OSError):  # The connection is lost, and the next read will report that.
             self._socket.shutdown(socket.SHUT_WR)
 
     async def aclose(self) -> None:
-        """Close at once."""
+        """Close the connection immediately."""
         if self._socket.fileno() != -1:
             trio.lowlevel.notify_closing(self._socket)
             self._event_loop.notify_closing(self._socket.fileno())
@@ -261,22 +271,22 @@ class TcpConnection:
 
 
 class TcpListening:
-    """A port that is bound, at one address or at several."""
+    """A listening TCP port, bound to one or more addresses."""
 
     def __init__(self, listeners: list[trio.SocketListener]) -> None:
-        """Takes the sockets out of ``listeners``, which cannot be used afterwards."""
+        """Take over the sockets of ``listeners``, which cannot be used afterwards."""
         self._sockets = [socket.socket(fileno=each.socket.detach()) for each in listeners]
         self._address = _text(self._sockets[0].getsockname())
         self._accepted = 0
-        """How many times `accept` was called."""
+        """The number of calls of `accept` so far."""
 
     @property
     def address(self) -> str:
-        """The address that is bound; the first one if there are several."""
+        """The bound address, or the first of them if there are several."""
         return self._address
 
     async def accept(self) -> Connection:
-        """The next connection. Closes those for which too few file descriptors are left."""
+        """Return the next connection. While file descriptors are scarce, close new ones instead."""
         if self._accepted % ACCEPTED_AT_ONCE == 0:
             await trio.lowlevel.checkpoint()
         self._accepted += 1
@@ -288,7 +298,7 @@ class TcpListening:
                         connected, remote = listening.accept()
                         if _is_file_left(connected.fileno()):
                             return TcpConnection(connected, _text(remote))
-                        connected.close()  # The client can ask another node at once.
+                        connected.close()  # The client can try another node immediately.
                         self._log_refusal(OSError(errno.EMFILE, ""))
                 await self._wait()
                 continue
@@ -303,7 +313,7 @@ class TcpListening:
                 await trio.sleep(ACCEPT_AGAIN_S)
 
     def _log_refusal(self, error: Exception) -> bool:
-        """Log that no connection was accepted if this is for a limit; returns whether it is."""
+        """Return whether ``accept`` failed because of a resource limit, and log the error if so."""
         reason = explanation(error)
         if reason is not None:
             log.error("new connections are refused", address=self._address, reason=reason)
@@ -333,22 +343,25 @@ class TcpListening:
 
 
 def _send_soon(connected: socket.socket) -> None:
-    """Have small pieces sent at once, and the kernel queue little of large ones, as trio does."""
+    """Disable Nagle's algorithm and limit the kernel's queue of unsent bytes, as trio does."""
     options = {"TCP_NODELAY": 1, "TCP_NOTSENT_LOWAT": UNSENT_BYTES}
-    with suppress(OSError):  # It is lost already, or no TCP connection.
+    with suppress(OSError):  # The connection is already lost, or does not use TCP.
         for name, value in options.items():
-            if hasattr(socket, name):  # Each is missing on some operating system.
+            if hasattr(socket, name):  # Not every operating system has these options.
                 connected.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
 
 def _is_file_left(newest: int) -> bool:
-    """Whether enough descriptors are free above the newest one: the lowest is always taken."""
+    """Return whether enough file descriptors are still free after ``newest`` was allocated.
+
+    The kernel always allocates the lowest free descriptor, so all lower numbers are in use.
+    """
     most = files_max()
     return newest < most - min(FILES_RESERVED, most // 8)
 
 
 async def look_up(address: str) -> Sequence[str]:
-    """As `dynamo_py.runtime.environment.LookUp`."""
+    """Resolve ``address`` to its endpoints. See `dynamo_py.runtime.environment.LookUp`."""
     host, port = split_address(address)
     try:
         with trio.fail_after(LOOK_UP_S), translated_errors(host):
@@ -359,10 +372,10 @@ async def look_up(address: str) -> Sequence[str]:
 
 
 class TcpTransport:
-    """Connections over TCP."""
+    """Opens and accepts TCP connections."""
 
     async def connect(self, address: str) -> Connection:
-        """A connection to ``host:port``."""
+        """Open a connection to ``host:port``."""
         host, port = split_address(address)
         if isinstance(address, Endpoint):
             host = address.numeric_host
@@ -374,10 +387,10 @@ class TcpTransport:
         return TcpConnection(socket.socket(fileno=stream.socket.detach()), str(address))
 
     async def listen(self, address: str) -> Listening:
-        """Listen on ``host:port``; port 0 stands for any free one.
+        """Listen on ``host:port``. Port 0 selects any free port.
 
-        ``localhost`` is 127.0.0.1 and ::1, and ``[::]`` all addresses of both families, as far as
-        the machine has them.
+        ``localhost`` binds 127.0.0.1 and ::1, and ``[::]`` binds all IPv4 and IPv6 addresses, if
+        the machine supports both families.
         """
         host, port = split_address(address)
         try:
@@ -394,16 +407,17 @@ class TcpTransport:
 
 
 async def _listen_on_both(port: int, host: str, other: str) -> list[trio.SocketListener]:
-    """Listen on ``host``, and at the same port on ``other`` if the machine has that family.
+    """Listen on ``host``, and on ``other`` at the same port if the machine supports its family.
 
-    With two sockets, since one for both would show IPv4 addresses as IPv6 ones. Raises `OSError`.
+    This uses two sockets, because a dual-stack socket would report IPv4 addresses in IPv6 form.
+    Raises `OSError`.
     """
     listeners = await trio.open_tcp_listeners(port, host=host, backlog=BACKLOG)
     bound = listeners[0].socket.getsockname()[1]
     try:
         listeners += await trio.open_tcp_listeners(bound, host=other, backlog=BACKLOG)
     except OSError as error:
-        # Clients may try the other one first, and must not find another program.
+        # Clients may try the other address first, and must not reach a different program there.
         if port and error.errno == errno.EADDRINUSE:
             await listeners[0].aclose()
             raise

@@ -1,4 +1,4 @@
-"""What every TCP connection has in common, whoever waits for it: trio, asyncio or a thread."""
+"""Timeouts, address parsing and socket options that trio, asyncio and sync connections share."""
 
 from __future__ import annotations
 
@@ -17,32 +17,36 @@ from dynamo_py.errors import InvalidRequest, NodeUnavailable
 from dynamo_py.runtime.process_limits import explanation
 
 CONNECT_S = 2.0
-"""How long opening a TCP connection may take. A lost SYN is repeated after 1 s, and then only after
-2 s more: a new attempt reaches a host sooner that has just come back."""
-LOOK_UP_S = 10.0
-"""How long finding the addresses of a name may take. The system asks a second name server only when
-the first one was silent for 5 s."""
-UNACKED_S = 2.5
-"""A connection is lost once sent bytes, or a keepalive probe, were not acknowledged for this long.
+"""Timeout for opening a TCP connection.
 
-Without this the kernel keeps it for 15 minutes, and pauses for up to 2 minutes between two
-retransmissions: nothing would arrive for as long after a cut has healed. It is time enough for four
-transmissions on a local network."""
+The kernel retransmits a lost SYN after 1 s, and then only after another 2 s. So a new attempt
+reaches a host that has just recovered sooner than the old attempt would.
+"""
+LOOK_UP_S = 10.0
+"""Timeout for resolving a host name. It is long because the system resolver asks a second name
+server only after the first has been silent for 5 s."""
+UNACKED_S = 2.5
+"""A connection counts as lost if sent bytes or a keepalive probe go unacknowledged for this long.
+
+By default, the kernel keeps such a connection for 15 minutes, and waits up to 2 minutes between
+retransmissions. Nothing would then arrive for up to 2 minutes after a network partition has healed.
+This timeout allows four transmissions on a local network.
+"""
 KEEPALIVE_S = 10
-"""A connection on which nothing arrived for this long is probed."""
+"""The kernel sends a keepalive probe after a connection has received nothing for this long."""
 CLIENT_READ_BYTES = 64 * 1024
-"""How much the clients for threads and for asyncio read from a connection at a time."""
+"""Maximum size of one socket read in the sync and asyncio clients."""
 
 
 class HandshakeRefused(NodeUnavailable):
-    """A node has more TLS handshakes to do than it can, and has not begun with this one.
+    """A node rejected a TLS handshake without starting it, because it has too many to process.
 
-    While a client connects for the first time, it tries again until `HANDSHAKE_S` are over.
+    A client that is connecting for the first time keeps retrying for up to `HANDSHAKE_S`.
     """
 
 
 def split_address(address: str) -> tuple[str, int]:
-    """Split ``host:port`` or ``[v6]:port`` into its parts; raises `InvalidRequest`."""
+    """Split ``host:port`` or ``[v6]:port`` into host and port, or raise `InvalidRequest`."""
     host, _, port = address.rpartition(":")
     host = host.removeprefix("[").removesuffix("]")
     is_port = port.isascii() and port.isdigit() and int(port) <= 65535
@@ -52,33 +56,33 @@ def split_address(address: str) -> tuple[str, int]:
 
 
 class Endpoint(str):
-    """``host:port`` as it was given, and the one of the host's addresses to connect to."""
+    """A ``host:port`` string as it was given, together with one IP address of the host to dial."""
 
     numeric_host: str
 
     def __new__(cls, address: str, numeric_host: str) -> Endpoint:
-        """``numeric_host`` is an address of IPv4 or IPv6."""
+        """``numeric_host`` is an IPv4 or IPv6 address."""
         made = super().__new__(cls, address)
         made.numeric_host = numeric_host
         return made
 
     @property
     def numeric_address(self) -> str:
-        """``host:port`` with the host's address."""
+        """The ``host:port`` with the IP address as its host."""
         host, port = self.numeric_host, self.rpartition(":")[2]
         return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def numeric_address(place: str) -> str:
-    """That of a `Endpoint`; any other address as it is."""
+    """Return the numeric ``host:port`` of an `Endpoint`. Return any other string unchanged."""
     return place.numeric_address if isinstance(place, Endpoint) else place
 
 
 def places(address: str, found: Iterable[tuple[Any, ...]]) -> list[Endpoint]:
-    """Where to connect for ``address``, from what ``getaddrinfo`` has found; at least one.
+    """Return the endpoints to dial for ``address``, given the results of ``getaddrinfo``.
 
-    Addresses of IPv4 and IPv6 take turns, since one of them may lead nowhere (RFC 8305, 4). Raises
-    `NodeUnavailable` if nothing was found.
+    IPv4 and IPv6 addresses alternate, because one family may be unreachable (RFC 8305, section 4).
+    Raises `NodeUnavailable` if ``found`` is empty.
     """
     seen: Counter[int] = Counter()
     turns: dict[str, int] = {}
@@ -95,52 +99,55 @@ def places(address: str, found: Iterable[tuple[Any, ...]]) -> list[Endpoint]:
 
 @contextmanager
 def translated_errors(host: str) -> Iterator[None]:
-    """Raise `NodeUnavailable` for what the system raises as it looks for ``host`` or connects."""
+    """Translate errors from resolving or connecting to ``host`` into `NodeUnavailable`."""
     try:
         yield
     except OSError as error:
         raise NodeUnavailable(reason_of(error)) from error
     except UnicodeError as error:
         raise NodeUnavailable(f"{host!r} is not a host name") from error
-    except (RuntimeError, MemoryError) as error:  # Looking up a name takes a thread.
+    except (RuntimeError, MemoryError) as error:  # Resolving a name needs a thread.
         if (reason := explanation(error)) is None:
             raise
         raise NodeUnavailable(reason) from error
 
 
 def not_found_in_time(host: str, wait_s: float = LOOK_UP_S) -> NodeUnavailable:
-    """The error for a name whose addresses were not found within ``wait_s``."""
+    """Return the error for a host name that could not be resolved within ``wait_s``."""
     return NodeUnavailable(f"no name server has told the address of {host} within {wait_s:g} s")
 
 
 def unacknowledged_bytes(connected: socket.socket) -> int:
-    """What the kernel still keeps of the sent bytes, since they may have to be sent again."""
+    """Return the number of sent bytes that the kernel still holds for possible retransmission."""
     try:
         return int.from_bytes(ioctl(connected, TIOCOUTQ, bytes(4)), sys.byteorder)
-    except (OSError, ValueError):  # ValueError: the socket was closed here.
+    except (OSError, ValueError):  # ValueError means that this process has closed the socket.
         return 0
 
 
 def find_silence(connected: socket.socket) -> None:
-    """Have the kernel end the connection if the other host has gone without a word."""
+    """Set keepalive and timeout options, so that the kernel detects if the other host vanishes."""
     options = {
         "TCP_KEEPIDLE": KEEPALIVE_S,
         "TCP_KEEPINTVL": math.ceil(UNACKED_S),
         "TCP_USER_TIMEOUT": int(UNACKED_S * 1000),
     }
-    with suppress(OSError):  # Some kernels refuse options of a connection that is lost already.
+    with suppress(OSError):  # Some kernels reject options on a connection that is already lost.
         connected.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for name, value in options.items():
-            if hasattr(socket, name):  # Each is missing on some operating system.
+            if hasattr(socket, name):  # Not every operating system has these options.
                 connected.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
 
 def reason_of(error: OSError) -> str:
-    """The operating system's reason in words. Trio sometimes has the errno in a cause only."""
+    """Return a readable description of an operating system error.
+
+    The error's causes are searched too, because trio sometimes reports the errno only there.
+    """
     cause: BaseException | None = error
     while isinstance(cause, OSError | ExceptionGroup):
         if isinstance(cause, socket.gaierror):
-            return str(cause.strerror).lower()  # Its errno is not one of the operating system's.
+            return str(cause.strerror).lower()  # Its errno is a resolver code, not a system errno.
         if (limit := explanation(cause)) is not None:
             return limit
         if isinstance(cause, OSError) and cause.errno is not None:

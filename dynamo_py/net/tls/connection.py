@@ -1,8 +1,8 @@
-"""TLS on a `Connection`: those of nodes, of the client for trio, and of the simulator.
+"""TLS on top of a `Connection`, for nodes, the trio client and the simulator.
 
-The side that connects has finished the handshake when `connect_tls` returns. The side that accepts
-reads the first byte with the first `receive_some`: so the time limit of the store's own handshake,
-or of an HTTP head, holds for that of TLS as well.
+On the connecting side, the TLS handshake is complete when `connect_tls` returns. On the accepting
+side, it runs within the first call of `receive_some`. So the timeout for the store's own handshake,
+or for reading HTTP headers, also covers the TLS handshake.
 """
 
 from __future__ import annotations
@@ -25,28 +25,29 @@ from dynamo_py.wire.handshake import HANDSHAKE_S
 log = get_logger(__name__)
 
 HANDSHAKE_BYTES = 16 * 1024
-"""How much is read at a time during the handshake."""
+"""Maximum size of one read during a TLS handshake."""
 
 
 LONG_STEP_S = 0.002
-"""Requests would notice that a handshake keeps the event loop for so long."""
+"""Handshake steps that take this long are moved to a thread, because they would delay requests."""
 
 QUEUE_S = 0.3
-"""New handshakes are refused while those in the queue would take longer."""
+"""New handshakes are rejected if the queued handshakes would take longer than this to process."""
 SMOOTHING = 8
-"""The time that a turn takes is averaged over about so many."""
+"""Approximate number of handshakes in the moving average of the time that each one takes."""
 FAILED_S = 0.1
-"""One handshake of a host may fail in this time: to repeat recorded ones costs it nothing, and the
-node as much as honest ones."""
+"""Each host may fail one handshake per interval of this length, on average. The limit exists
+because replaying a recorded handshake costs the sender nothing, but costs the node as much as a
+real one."""
 FAILED_MAX = 5
-"""So many may fail at once before more are refused."""
+"""Maximum burst of failed handshakes from one host, before its further handshakes are rejected."""
 _RANDOM = slice(11, 43)
-"""Where the first record of a handshake has 32 random bytes (RFC 8446, 4.1.2)."""
+"""The position of the 32 random bytes in the first record of a handshake (RFC 8446, 4.1.2)."""
 SEEN_MAX = 4096
-"""How many of these random bytes are remembered."""
+"""The number of recent handshakes whose random bytes are remembered, in order to detect replays."""
 
 Advance = Callable[[TlsSession, bytes], Awaitable[bool]]
-"""Calls `TlsSession.advance`."""
+"""A function that performs one step of a handshake by calling `TlsSession.advance`."""
 
 
 async def _advance(session: TlsSession, data: bytes) -> bool:
@@ -54,16 +55,19 @@ async def _advance(session: TlsSession, data: bytes) -> bool:
 
 
 class HandshakeTurns:
-    """Turns for the handshakes that come to one port: one step in each iteration of the event loop.
+    """Schedules the incoming TLS handshakes of one port, one step per iteration of the event loop.
 
-    A step usually takes up to a millisecond, so a thousand that arrive together delay a request by
-    little. It takes several with RSA keys of 4,096 bits, or where the system prefers other curves
-    than usual: then steps are done in a thread. Short ones would take half as much CPU again there,
-    since each waits for the interpreter.
+    A step usually takes at most a millisecond, so even a thousand concurrent handshakes hardly
+    delay requests. With 4,096-bit RSA keys, or on a system that prefers unusual curves, a step
+    takes several milliseconds, and steps then run in a thread. Short steps stay in the event loop,
+    because in a thread they would wait for the interpreter lock and cost 50 % more CPU time.
 
-    Where more arrive than can be done in `QUEUE_S`, new ones are refused: they can ask another node
-    meanwhile, and try again. So are those of a host that has just failed with several, and all that
-    begin as an earlier one did: somebody has recorded that.
+    A new handshake is rejected in three cases:
+
+    - The queued handshakes would take longer than `QUEUE_S`. The client can try another node in the
+      meantime, and retry later.
+    - Several handshakes from the same host have just failed.
+    - It has the same random bytes as an earlier handshake, which means that it is a replay.
     """
 
     def __init__(self, monotonic: Callable[[], float], offload: Offload) -> None:
@@ -72,25 +76,25 @@ class HandshakeTurns:
         self._offload = offload
         self._steps = trio.Lock()
         self._first_steps = trio.Lock()
-        """For the handshakes that have not begun: one of them at a time waits for its step."""
+        """Lets only one new handshake at a time compete with the handshakes in progress."""
         self._new = 0
-        """How many have not begun, or do their first step."""
+        """The number of handshakes that are waiting for their first step, or running it."""
         self._began_s = 0.0
-        """When the turn of the last one of them began."""
+        """The time at which the most recent new handshake got its turn."""
         self._step_s = 0.0
-        """How long the last first step took, which is the longest of a handshake."""
+        """The duration of the most recent first step. The first step is a handshake's slowest."""
         self._turn_s = 0.0
-        """How long a first step keeps the next one waiting, on average."""
+        """The average time for which one new handshake keeps the next one waiting."""
         self._failing: dict[str, float] = {}
-        """By host, when its failed handshakes are forgotten: each takes `FAILED_S`."""
+        """For each host, the time at which its failures expire. Each failure adds `FAILED_S`."""
         self._seen: dict[bytes, None] = {}
-        """The random bytes of the last handshakes, the oldest first."""
+        """The random bytes of recent handshakes, oldest first."""
 
     def refuse_repeated(self, hello: bytes) -> None:
-        """Raise `HandshakeRefused` if an earlier handshake has begun with ``hello``, too."""
+        """Raise `HandshakeRefused` if ``hello`` has the same random bytes as a recent handshake."""
         random = hello[_RANDOM]
         if len(random) < _RANDOM.stop - _RANDOM.start:
-            return  # It comes in pieces, as from a slow client.
+            return  # Only a part of the record has arrived, as can happen with a slow client.
         if random in self._seen:
             raise HandshakeRefused("this TLS handshake was recorded, and is repeated")
         self._seen[random] = None
@@ -98,7 +102,8 @@ class HandshakeTurns:
             del self._seen[next(iter(self._seen))]
 
     def refuse_if_many(self, host: str = "") -> None:
-        """Raise `HandshakeRefused` if a new handshake of ``host`` would wait for too long."""
+        """Raise `HandshakeRefused` if the queue is too long, or if ``host`` has failed too
+        often."""
         now_s = self._monotonic()
         if self._new and self._new * max(self._turn_s, now_s - self._began_s) > QUEUE_S:
             raise HandshakeRefused("more TLS handshakes arrive than this node can do in time")
@@ -109,19 +114,22 @@ class HandshakeTurns:
             raise HandshakeRefused(f"too many TLS handshakes with {host} have failed just now")
 
     def note_failure(self, host: str) -> None:
-        """Count a handshake that ``host`` has begun, and not finished."""
+        """Record that ``host`` started a handshake and did not complete it."""
         now_s = self._monotonic()
         until_s = max(now_s, self._failing.pop(host, now_s)) + FAILED_S
-        # A thousand that end together, since they were silent, keep nobody out for longer.
+        # Cap the penalty, so that a thousand idle handshakes that time out together do not extend
+        # it.
         self._failing[host] = min(until_s, now_s + FAILED_S * FAILED_MAX)
         while (oldest := next(iter(self._failing))) != host and self._failing[oldest] <= now_s:
             del self._failing[oldest]
 
     async def advance(self, session: TlsSession, data: bytes, *, host: str = "") -> bool:
-        """As `TlsSession.advance`, in its turn. Raises `HandshakeRefused` if that is far away.
+        """Wait for a turn, and then call `TlsSession.advance`.
 
-        A handshake that has begun waits for one new one at most. Else all would end at the same
-        time, on a busy machine too late for everybody.
+        Raises `HandshakeRefused` if a new handshake would have to wait too long.
+
+        A handshake in progress waits for at most one new handshake. Otherwise all handshakes would
+        finish at about the same time, and on a busy machine they would all time out.
         """
         if session.has_advanced:
             return await self._step(session, data)
@@ -132,10 +140,10 @@ class HandshakeTurns:
         try:
             async with self._first_steps:
                 self._began_s = self._monotonic()
-                self._refuse_failing(host, self._began_s)  # Others may have failed meanwhile.
+                self._refuse_failing(host, self._began_s)  # Others may have failed by now.
                 try:
                     return await self._step(session, data)
-                finally:  # Also if it fails: anybody may send what never succeeds.
+                finally:  # Count failed steps too, because anyone can send handshakes that fail.
                     turn_s = self._monotonic() - self._began_s
                     self._turn_s += (turn_s - self._turn_s) / SMOOTHING
         finally:
@@ -147,7 +155,7 @@ class HandshakeTurns:
                 return await self._offload(partial(self._measured, session, data))
             await event_loop().yield_to_requests()
             advanced = outcome.capture(self._measured, session, data)
-            # To send the answer, or to end the connection, takes as long again.
+            # Sending the reply, or closing the connection, takes as long as the step itself.
             await event_loop().yield_to_requests()
             return advanced.unwrap()
 
@@ -161,28 +169,29 @@ class HandshakeTurns:
 
 
 class TlsConnection:
-    """A connection that carries TLS, whose handshake is done by `shake_hands`."""
+    """A TLS connection on top of another connection. Call `shake_hands` before using it."""
 
     is_encrypted = True
     certificate: Certificate | None = None
-    """Read where it matters: by nodes."""
+    """Always None, because only nodes need the certificate, and they read it themselves."""
 
     def __init__(
         self, carrier: Connection, session: TlsSession, advance: Advance | None = None
     ) -> None:
-        """``advance`` does the steps of the handshake; by default they are done at once."""
+        """``advance`` runs each step of the handshake. By default, the steps run immediately."""
         self._carrier = carrier
         self._session = session
         self._advance = advance or _advance
         self._ready = b""
-        """What was decrypted and not yet read."""
+        """Decrypted bytes that have not been read yet."""
         self.remote = carrier.remote
         self.send_later = carrier.send_later
 
     async def shake_hands(self, data: bytes = b"") -> None:
-        """Do the handshake; ``data`` has arrived already.
+        """Perform the TLS handshake. ``data`` holds any bytes that were already received.
 
-        Raises `ProtocolError` if it fails, and `NodeUnavailable` if the connection is lost.
+        Raises `ProtocolError` if the handshake fails, and `NodeUnavailable` if the connection is
+        lost.
         """
         session, failure = self._session, None
         try:
@@ -193,7 +202,7 @@ class TlsConnection:
                     raise session.closed_early()
         except ProtocolError as error:
             failure = error
-        if last := session.outgoing():  # Its last part, or why it has failed.
+        if last := session.outgoing():  # The final handshake message, or an alert.
             await self._carrier.send_all(last)
         if failure is not None:
             raise failure
@@ -201,7 +210,7 @@ class TlsConnection:
 
     @property
     def certificates(self) -> list[bytes]:
-        """As `TlsSession.certificates`."""
+        """See `TlsSession.certificates`."""
         return self._session.certificates
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
@@ -210,27 +219,28 @@ class TlsConnection:
             await self._carrier.send_all(piece)
 
     def send_now(self, data: bytes | memoryview) -> int:
-        """Encrypt and send what can be sent without waiting."""
+        """Encrypt and send as much as possible without waiting. Return the number of bytes sent."""
         return self._session.send_now(data, self._carrier.send_now)
 
     def unacknowledged_bytes(self) -> int:
-        """How many encrypted bytes have not arrived yet."""
+        """Return the number of encrypted bytes that have not reached the other host yet."""
         return self._carrier.unacknowledged_bytes() + self._session.unsent_bytes
 
     def gather(self, size_bytes: int) -> None:
-        """As the method of `dynamo_py.runtime.environment.Connection`, for encrypted bytes."""
+        """See `dynamo_py.runtime.environment.Connection.gather`. The size counts encrypted
+        bytes."""
         self._carrier.gather(size_bytes)
 
     def may_hold(self, text: bytes) -> bool:
-        """True, since only decrypting would tell."""
+        """Return True, because encrypted bytes cannot be searched for ``text``."""
         return True
 
     def receive_now(self, max_bytes: int) -> bytes:
-        """Nothing, since it is not one that was just accepted."""
+        """Return no bytes. This method only applies to connections that were just accepted."""
         return b""
 
     async def receive_some(self, max_bytes: int) -> bytes:
-        """Some decrypted bytes, or ``b""`` at the end."""
+        """Return the next decrypted bytes, or ``b""`` at the end of the stream."""
         while not self._ready and not self._session.has_ended:
             data = await self._carrier.receive_some(max_bytes)
             if not data:
@@ -242,7 +252,7 @@ class TlsConnection:
     async def receive_each(
         self, take: Callable[[bytes | memoryview], None], max_bytes: int
     ) -> None:
-        """Call ``take`` with each piece that can be decrypted, until the end of the stream."""
+        """Call ``take`` with each chunk of decrypted bytes, until the end of the stream."""
         ready, self._ready = self._ready, b""
         if ready:
             take(ready)
@@ -265,13 +275,13 @@ class TlsConnection:
             raise NodeUnavailable(error.message) from error
 
     def end_sending(self) -> None:
-        """Tell the other side that nothing more will be sent, if that can be sent at once."""
+        """Stop sending. Send the TLS close notification first, if that needs no waiting."""
         if last := self._session.end():
             self._carrier.send_now(last)
         self._carrier.end_sending()
 
     async def aclose(self) -> None:
-        """Close at once; the other side is told so if that can be sent without waiting."""
+        """Close immediately. Send the TLS close notification first, if that needs no waiting."""
         if last := self._session.end():
             self._carrier.send_now(last)
         await self._carrier.aclose()
@@ -282,9 +292,9 @@ class _Ended(Exception):
 
 
 class AcceptedConnection:
-    """A connection that was accepted: with TLS or plain, as its first byte says.
+    """An accepted connection that uses either TLS or plain text, depending on its first byte.
 
-    `is_encrypted` and `certificate` are right once something was received.
+    `is_encrypted` and `certificate` are valid only after data has been received.
     """
 
     def __init__(
@@ -294,13 +304,13 @@ class AcceptedConnection:
         read_certificate: Callable[[list[bytes]], Certificate],
         turns: HandshakeTurns,
     ) -> None:
-        """``read_certificate`` is given `TlsSession.certificates`, unless there are none."""
+        """``read_certificate`` parses the other side's certificate chain, if it presents one."""
         self._carrier = carrier
         self._new_session = new_session
         self._read_certificate = read_certificate
         self._turns = turns
         self._first = b""
-        """How the other side has begun a handshake that is still to be done."""
+        """The first bytes of a TLS handshake that `receive_now` has read, but not yet processed."""
         self._is_known = False
         self.remote = carrier.remote
         self._host = carrier.remote.rpartition(":")[0]
@@ -309,7 +319,7 @@ class AcceptedConnection:
         self._use(carrier)
 
     def _use(self, connection: Connection) -> None:
-        """Have the calls of ``connection``, without a further one for each."""
+        """Delegate to ``connection``. Binding its methods directly saves one call each time."""
         self._actual = connection
         self.send_all = connection.send_all
         self.send_now = connection.send_now
@@ -317,19 +327,20 @@ class AcceptedConnection:
         self.unacknowledged_bytes = connection.unacknowledged_bytes
 
     def gather(self, size_bytes: int) -> None:
-        """As the method of `dynamo_py.runtime.environment.Connection`, for encrypted bytes."""
+        """See `dynamo_py.runtime.environment.Connection.gather`. The size counts encrypted
+        bytes."""
         self._carrier.gather(size_bytes)
 
     def end_sending(self) -> None:
-        """As the method of `dynamo_py.runtime.environment.Connection`."""
+        """See `dynamo_py.runtime.environment.Connection.end_sending`."""
         self._actual.end_sending()
 
     def may_hold(self, text: bytes) -> bool:
-        """As the method of `dynamo_py.runtime.environment.Connection`."""
+        """See `dynamo_py.runtime.environment.Connection.may_hold`."""
         return self._actual.may_hold(text)
 
     def receive_now(self, max_bytes: int) -> bytes:
-        """As the method of `dynamo_py.runtime.environment.Connection`."""
+        """See `dynamo_py.runtime.environment.Connection.receive_now`."""
         first = self._carrier.receive_now(max_bytes)
         if first and first[0] == HANDSHAKE:
             try:
@@ -344,7 +355,7 @@ class AcceptedConnection:
         return first
 
     async def receive_some(self, max_bytes: int) -> bytes:
-        """Some bytes, or ``b""`` at the end."""
+        """Return the next bytes, or ``b""`` at the end of the stream."""
         if not self._is_known:
             first = await self._begin(max_bytes)
             if not self.is_encrypted:
@@ -354,7 +365,7 @@ class AcceptedConnection:
     async def receive_each(
         self, take: Callable[[bytes | memoryview], None], max_bytes: int
     ) -> None:
-        """Call ``take`` with each piece that arrives, until the end of the stream."""
+        """Call ``take`` with each chunk of received bytes, until the end of the stream."""
         if not self._is_known:
             first = await self._begin(max_bytes)
             if not self.is_encrypted:
@@ -364,9 +375,9 @@ class AcceptedConnection:
         await self._actual.receive_each(take, max_bytes)
 
     async def _begin(self, max_bytes: int) -> bytes:
-        """Receive the first bytes, and return them; do the handshake if they begin one.
+        """Receive and return the first bytes. If they start a TLS handshake, complete it first.
 
-        Raises `NodeUnavailable` if that fails.
+        Raises `NodeUnavailable` if the handshake fails.
         """
         is_new = not self._first
         first = self._first or await self._carrier.receive_some(max_bytes)
@@ -375,7 +386,7 @@ class AcceptedConnection:
             session = self._new_session()
             advance = partial(self._turns.advance, host=self._host)
             secure = TlsConnection(self._carrier, session, advance)
-            self.send_now = _send_nothing  # Plain text would not be understood.
+            self.send_now = _send_nothing  # The other side would not understand plain text.
             try:
                 if is_new:
                     self._turns.refuse_repeated(first)
@@ -400,7 +411,7 @@ class AcceptedConnection:
             if shown := session.certificates:
                 try:
                     self.certificate = self._read_certificate(shown)
-                # OpenSSL takes some forms that `cryptography` does not.
+                # OpenSSL accepts some certificates that `cryptography` cannot parse.
                 except ValueError as error:
                     raise NodeUnavailable(
                         f"{self.remote} has an odd certificate: {error}"
@@ -408,7 +419,7 @@ class AcceptedConnection:
         return first
 
     async def aclose(self) -> None:
-        """Close at once."""
+        """Close the connection immediately."""
         await self._actual.aclose()
 
 
@@ -419,9 +430,10 @@ def _send_nothing(data: bytes | memoryview) -> int:
 async def connect_tls(
     transport: Transport, address: str, new_session: Callable[[str], TlsSession]
 ) -> TlsConnection:
-    """A connection to ``host:port`` whose handshake is done; ``new_session`` is given the address.
+    """Connect to ``host:port``, complete the TLS handshake, and return the connection.
 
-    Raises `NodeUnavailable`, `NoTls`, or `ProtocolError` if one side does not trust the other.
+    ``new_session`` is called with the address. Raises `NodeUnavailable`, `NoTls`, or, if either
+    side does not trust the other, `ProtocolError`.
     """
     session = new_session(address)
     carrier = await transport.connect(address)
@@ -440,7 +452,7 @@ async def connect_tls(
 
 
 class TlsTransport:
-    """Connects with TLS alone, as a client does."""
+    """A transport for clients, which uses TLS for every outgoing connection."""
 
     def __init__(self, plain: Transport, new_session: Callable[[str], TlsSession]) -> None:
         self._plain = plain
@@ -448,7 +460,7 @@ class TlsTransport:
         self.listen = plain.listen
 
     async def connect(self, address: str) -> Connection:
-        """A connection to ``host:port``."""
+        """Open a TLS connection to ``host:port``."""
         try:
             return await connect_tls(self._plain, address, self._new_session)
         except ProtocolError as error:

@@ -1,14 +1,15 @@
-"""TLS without I/O: bytes in, bytes out. Nodes and all clients have it below their links.
+"""TLS without I/O: bytes in, bytes out. Nodes and all clients use it to encrypt their links.
 
-`TlsSession` is one side of a connection. Whoever owns the socket gives it what has arrived, and
-sends what it returns:
+`TlsSession` is one side of a connection. The code that owns the socket passes received bytes to the
+session, and sends the bytes that the session returns:
 
-    advance       the handshake, until it returns True
-    decrypt       what has arrived, to what the other side has written
-    encrypted     the opposite, for those who can wait until the socket takes it
-    send_now      the opposite, for those who cannot
+    advance       Run the next step of the handshake. Repeat until it returns True.
+    decrypt       Turn received bytes into plain text.
+    encrypted     Encrypt plain text, for a caller that can wait until the socket accepts it.
+    send_now      Encrypt and send plain text, for a caller that cannot wait.
 
-The cryptography is that of `ssl`. What fails is raised as `ProtocolError`, with what to do next.
+The `ssl` module does the cryptography. Its failures are raised as `ProtocolError`, with a message
+that says how to fix the problem.
 """
 
 from __future__ import annotations
@@ -26,31 +27,31 @@ from dynamo_py.net.tls import exit as process_exit
 from dynamo_py.net.tls.security_files import CERTIFICATE, read_objects
 
 HANDSHAKE = 0x16
-"""The first byte of a side that begins a TLS connection. No frame begins with it, nor does HTTP."""
+"""The first byte of every TLS connection. Neither a frame nor an HTTP request starts with it."""
 _FIRST_BYTES = (HANDSHAKE, 0x15)
-"""First bytes of an answer from a side that speaks TLS; the second one is a refusal."""
+"""The possible first bytes of a TLS server's reply: a handshake record, or an alert."""
 REFUSAL = bytes((0x15, 3, 3, 0, 2, 2, 80))
-"""The alert ``internal_error``, which is sent for a `HandshakeRefused`. Who is told nothing would
-take this side for one without TLS."""
+"""The TLS alert ``internal_error``, which a node sends to report `HandshakeRefused`. If the node
+just closed the connection, the client would conclude that the node does not support TLS."""
 RECORD_BYTES = 16 * 1024
-"""The most that one record of TLS carries."""
+"""Maximum number of plain text bytes in one TLS record."""
 PIECE_BYTES = 64 * 1024
-"""How much is encrypted at a time, and then sent before more is: a value of 16 MiB is not in memory
-twice."""
+"""Data is encrypted in chunks of this size, and each chunk is sent before the next is encrypted.
+That avoids holding a 16 MiB value in memory twice."""
 
 
 class NoTls(ProtocolError):
-    """The side that was connected to does not speak TLS."""
+    """The server does not speak TLS."""
 
 
 class TlsSession:
     """One side of a TLS connection."""
 
     def __init__(self, context: ssl.SSLContext, *, remote: str, host: str | None = None) -> None:
-        """``remote`` is the other side's address, to be shown.
+        """``remote`` is the other side's address, for use in error messages.
 
-        ``host`` is the name that its certificate must have; None for the side that has accepted the
-        connection.
+        On the connecting side, ``host`` is the name that the server's certificate must contain. On
+        the accepting side, it is None.
         """
         self._context = context
         self._remote = remote
@@ -58,23 +59,24 @@ class TlsSession:
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
         self._object: ssl.SSLObject
-        """Made by the first step of the handshake, since a side that is refused needs none."""
+        """Created by the first handshake step, so that a rejected connection never pays for it."""
         self._has_begun = host is None
         self.has_advanced = False
-        """Whether a step of the handshake was done."""
+        """Whether the first step of the handshake has run."""
         self.has_ended = False
-        """Whether the other side has said that nothing more will come."""
+        """Whether the other side has announced the end of its stream."""
         self._unsent = memoryview(b"")
-        """What `send_now` has encrypted, and the socket has not taken. The next byte that it is
-        given is the last one of this."""
+        """Bytes that `send_now` has encrypted, but that the socket has not accepted yet. They
+        include the first byte of the caller's next data, because `send_now` reported that byte as
+        unsent."""
 
     # --- the handshake ---------------------------------------------------------------------------
 
     def advance(self, data: bytes = b"") -> bool:
-        """Go on with the handshake after ``data`` has arrived; returns whether it is done.
+        """Continue the handshake with the received ``data``, and return whether it is complete.
 
-        Send what `outgoing` returns then, also if this raises `ProtocolError`. Raises
-        `HandshakeRefused` if the other side has too many.
+        Afterwards, send the result of `outgoing`, even if this method raised `ProtocolError`.
+        Raises `HandshakeRefused` if the other side is too busy for another handshake.
         """
         if process_exit.is_near:
             process_exit.end_thread()
@@ -106,7 +108,7 @@ class TlsSession:
             raise ProtocolError(f"{self._host!r} is no name that a certificate can have") from error
 
     def outgoing(self) -> bytes:
-        """What the handshake has to send."""
+        """Return the handshake bytes that are ready to be sent."""
         return self._outgoing.read()
 
     def _no_tls(self) -> NoTls:
@@ -116,16 +118,17 @@ class TlsSession:
         )
 
     def closed_early(self) -> DynamoError:
-        """The error for a side that closes the connection during the handshake."""
+        """Return the error to raise if the other side closes the connection during the
+        handshake."""
         if not self._has_begun:
             return self._no_tls()
         return NodeUnavailable(f"{self._remote} closed the connection during the TLS handshake")
 
     @property
     def certificates(self) -> list[bytes]:
-        """The other side's certificate as DER, and those up to a trusted authority's.
+        """The other side's verified certificate chain in DER form, up to a trusted CA.
 
-        Empty if it has shown none.
+        The list is empty if the other side presented no certificate.
         """
         if sys.version_info >= (3, 13):
             return self._object.get_verified_chain()
@@ -135,10 +138,11 @@ class TlsSession:
     # --- data ------------------------------------------------------------------------------------
 
     def decrypt(self, data: bytes | memoryview) -> bytes:
-        """All that can be read once ``data`` has arrived; ``b""`` if that is no whole record yet.
+        """Add the received ``data``, and return all plain text that is now available.
 
-        Raises `ProtocolError` for what the other side cannot have sent, and for its refusal of our
-        certificate: in TLS 1.3 that comes after the handshake.
+        The result is ``b""`` if no TLS record is complete yet. Raises `ProtocolError` if the data
+        is corrupt or forged, or if the other side rejects this side's certificate. In TLS 1.3, that
+        rejection arrives after the handshake.
         """
         if process_exit.is_near:
             process_exit.end_thread()
@@ -149,16 +153,17 @@ class TlsSession:
             while not self.has_ended:
                 pieces.append(read(RECORD_BYTES))
                 self.has_ended = not pieces[-1]
-                if not incoming.pending:  # Another `read` would only cost an exception.
+                if not incoming.pending:  # Another `read` would only raise, which is slow.
                     break
         except ssl.SSLWantReadError:
             pass
         except ssl.SSLError as error:
             raise self._failure(error) from error
-        return b"".join(pieces)  # No copy of a single one.
+        return b"".join(pieces)  # Joining a single piece does not copy it.
 
     def encrypted(self, data: bytes | bytearray | memoryview) -> Iterator[bytes | memoryview]:
-        """What to send for ``data``, piece after piece; first what `send_now` has left.
+        """Encrypt ``data`` and yield the chunks to send, after any bytes that `send_now` left
+        unsent.
 
         Raises `NodeUnavailable` if the connection has ended.
         """
@@ -170,11 +175,15 @@ class TlsSession:
             yield self._encrypt(view[start : start + PIECE_BYTES])
 
     def send_now(self, data: bytes | memoryview, send: Callable[[bytes | memoryview], int]) -> int:
-        """Encrypt and ``send`` as much of ``data`` as that takes without waiting; returns how much.
+        """Encrypt ``data``, and ``send`` as much as possible without waiting.
 
-        What was encrypted must be sent, also if ``send`` takes only a part of it. So the last byte
-        counts as sent once all is, and the caller goes on with it: here or in `encrypted`. On a
-        connection that has ended nothing is sent, and nothing raised.
+        Return the number of bytes of ``data`` that count as sent. If the connection has ended, send
+        nothing and raise nothing.
+
+        Once a chunk is encrypted, all of it has to be sent, even if ``send`` accepts only a part.
+        In that case the session keeps the rest, and reports the chunk's last byte as unsent. The
+        caller therefore calls this method or `encrypted` again, starting with that byte, and the
+        rest is sent then.
         """
         done, size_bytes = 0, len(data)
         if self._unsent:
@@ -198,12 +207,12 @@ class TlsSession:
 
     @property
     def unsent_bytes(self) -> int:
-        """How many encrypted bytes wait for the socket."""
+        """The number of encrypted bytes that the socket has not accepted yet."""
         return len(self._unsent)
 
     def end(self) -> bytes:
-        """What to send before the connection is closed: that nothing more will come."""
-        if self._unsent:  # It could not be understood in the middle of a record.
+        """Return the TLS close notification, which should be sent before closing the connection."""
+        if self._unsent:  # A notification in the middle of a record would be unreadable.
             return b""
         with suppress(ssl.SSLError, ValueError):
             self._object.unwrap()
@@ -214,7 +223,7 @@ class TlsSession:
             process_exit.end_thread()
         try:
             self._object.write(data)
-        except ssl.SSLError as error:  # Of `end`, or of an error while reading.
+        except ssl.SSLError as error:  # `end` was called, or an earlier read has failed.
             raise NodeUnavailable(f"the connection to {self._remote} was lost") from error
         return self._outgoing.read()
 
@@ -269,7 +278,7 @@ _REFUSALS = {
     "ALERT_CERTIFICATE_UNKNOWN": "it is not valid there; renew it",
     "ALERT_CERTIFICATE_REVOKED": "it was revoked",
 }
-"""What the other side's alert means, by a part of its name."""
+"""Explanations of the alerts that reject a certificate, keyed by a part of the alert's name."""
 _FAILURES = {
     "PROTOCOL_VERSION": "has no version of TLS in common with this side: that takes 1.2 or newer",
     "UNSUPPORTED_PROTOCOL": "speaks a version of TLS that is older than 1.2",
@@ -281,14 +290,15 @@ _FAILURES = {
 
 
 def accepting_context(certificate: str, key: str, authorities: str) -> ssl.SSLContext:
-    """For the side that accepts connections, from three files.
+    """Return a server-side TLS context, given the paths of its certificate, key and trusted CAs.
 
-    It asks for the other side's certificate, and does without: others have passwords.
+    A client certificate is requested but not required, because clients can also log in with a
+    password.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     _restrict(context)
     context.options |= ssl.OP_NO_RENEGOTIATION | ssl.OP_CIPHER_SERVER_PREFERENCE
-    context.num_tickets = 0  # Links live long: nobody resumes a session.
+    context.num_tickets = 0  # Links are long-lived, so sessions are never resumed.
     context.verify_mode = ssl.CERT_OPTIONAL
     _trust(context, authorities)
     show_certificate(context, certificate, key)
@@ -298,8 +308,8 @@ def accepting_context(certificate: str, key: str, authorities: str) -> ssl.SSLCo
 def connecting_context(
     authorities: str | None, certificate: str | None = None, key: str | None = None
 ) -> ssl.SSLContext:
-    """For the side that connects; ``authorities`` None stands for those of the system."""
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # It checks names and certificates.
+    """Return a client-side TLS context. If ``authorities`` is None, trust the system's CAs."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # This verifies certificates and host names.
     _restrict(context)
     if authorities is None:
         context.load_default_certs()
@@ -311,7 +321,10 @@ def connecting_context(
 
 
 def show_certificate(context: ssl.SSLContext, certificate: str, key: str | None = None) -> None:
-    """Show the certificate of this PEM file, which also has its key if ``key`` names no other."""
+    """Make ``context`` present the certificate in the PEM file ``certificate``.
+
+    If ``key`` is None, the same file must also contain the private key.
+    """
     if not read_objects(Path(certificate), CERTIFICATE).is_plain_pem:
         raise InvalidRequest(
             f"{certificate} must be PEM in UTF-8, with each BEGIN marker on a line of its own"
@@ -322,7 +335,7 @@ def show_certificate(context: ssl.SSLContext, certificate: str, key: str | None 
 def _trust(context: ssl.SSLContext, authorities: str) -> None:
     """Trust every certificate in a PEM or DER file."""
     contents = read_objects(Path(authorities), CERTIFICATE)
-    if contents.is_plain_pem:  # Only from a file does OpenSSL read the trust settings of a bundle.
+    if contents.is_plain_pem:  # OpenSSL reads a bundle's trust settings only from a file.
         context.load_verify_locations(cafile=authorities)
     else:
         for each in contents.objects:
@@ -331,13 +344,14 @@ def _trust(context: ssl.SSLContext, authorities: str) -> None:
 
 def _restrict(context: ssl.SSLContext) -> None:
     context.minimum_version = ssl.TLSVersion.TLSv1_2
-    # An authority that another one has signed may be all that is known of both.
+    # Allow an intermediate CA to be trusted on its own, without the CA that signed it.
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     context.hostname_checks_common_name = False
 
 
 def _no_password() -> str:
-    """Called for a key that has a password: OpenSSL would else ask on the terminal, and wait."""
+    """Reject an encrypted private key. Otherwise OpenSSL would wait for a password on the
+    terminal."""
     raise ValueError("the key has a password: store it without one, in a file of mode 0600")
 
 

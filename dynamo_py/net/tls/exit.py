@@ -1,7 +1,8 @@
-"""Keeps the threads of this package out of OpenSSL while the process exits.
+"""Keeps this package's background threads out of OpenSSL while the process exits.
 
-Python does not wait for daemon threads, and lets them go on in C code. OpenSSL frees what it has at
-that time: a thread that shakes hands crashes the process, whose work was done.
+Python does not wait for daemon threads at exit, and they keep running if they are in C code.
+Meanwhile OpenSSL frees its global state. A thread that is in a TLS handshake would then crash a
+process that had finished its work successfully.
 """
 
 from __future__ import annotations
@@ -16,33 +17,33 @@ from typing import Any
 from dynamo_py.runtime.loop.real_clock import RealClock
 
 LEAVE_S = 10.0
-"""How long the exit waits at most. A step of a handshake takes milliseconds of a processor, for
-which many threads may wait."""
+"""Maximum time that the exit waits for threads to leave OpenSSL. A handshake step needs only
+milliseconds of CPU time, but many threads may be competing for the CPU."""
 
 is_near = False
 """Whether the program has ended, and its process is about to exit."""
 
 
 class BackgroundThread(threading.Thread):
-    """Does work that the program does not wait for when it ends."""
+    """A daemon thread of the client. The program does not wait for it when it ends."""
 
     def __init__(self, work: Callable[[], None]) -> None:
         super().__init__(target=work, name="dynamo_py client", daemon=True)
 
 
 def end_thread() -> None:
-    """End this thread if it is a `BackgroundThread`. Call it where `is_near`.
+    """End the current thread if it is a `BackgroundThread`. Call this only if `is_near` is True.
 
-    Others may still be needed: by what the program does at its exit.
+    Other threads keep running, because the program's exit handlers may still need them.
     """
     if isinstance(threading.current_thread(), BackgroundThread):
         raise SystemExit
 
 
 def keep_out_of(module: dict[str, Any]) -> None:
-    """Have the exit wait until no thread is in a function with these globals, or called by one.
+    """Delay the exit of the process until no thread has a function of ``module`` on its stack.
 
-    Those functions must call `end_thread`.
+    ``module`` is the module's ``globals()``. Its functions must call `end_thread`.
     """
     atexit.register(_wait_until_left, module)
 

@@ -43,14 +43,15 @@ _BLOCK_REMAINS = re.compile(
 _NOT_A_COMMENT = re.compile(rb"^[ \t]*[^#\s\x1a]", re.MULTILINE)
 _BEGIN_LINE = re.compile(rb"^-----BEGIN [A-Z0-9 ]+-----[ \t\r]*$", re.MULTILINE)
 _DER_START = re.compile(rb"\x30[\x81-\x84]|\x30[\x00-\x7f]\x30[\x00-\x7f][\x02\x30]")
-"""A SEQUENCE with a long length, or a short one that begins as a revocation list does."""
+"""Matches the start of a DER object: a SEQUENCE with a long-form length, or a short SEQUENCE that
+starts like a revocation list."""
 
 
 class FileObjects(NamedTuple):
     """The certificates or revocation lists in a file."""
 
     objects: list[bytes]
-    """Each one in DER. There is at least one."""
+    """The objects in DER form. The list is never empty."""
     pem: bytes
     """The whole file as PEM, with its comments, and with a line end after the last line."""
     is_plain_pem: bool
@@ -58,7 +59,7 @@ class FileObjects(NamedTuple):
 
 
 def is_present(path: Path) -> bool:
-    """Return whether an optional file has to be read. A broken link does, and then fails."""
+    """Return whether an optional file exists. A broken symlink counts, so that reading it fails."""
     try:
         path.lstat()
     except FileNotFoundError:
@@ -137,7 +138,7 @@ def _split_der(path: Path, content: bytes) -> Iterator[bytes]:
         if not _DER_START.match(content, start):
             raise InvalidRequest(f"{path} begins as DER, but has other data at byte {start}")
         body, length = start + 2, content[start + 1]
-        if length > 0x80:  # The long form gives the number of bytes of the length.
+        if length > 0x80:  # In the long form, this byte gives the size of the length field.
             body += length - 0x80
             length = int.from_bytes(content[start + 2 : body], "big")
         if body + length > len(content):
@@ -147,7 +148,10 @@ def _split_der(path: Path, content: bytes) -> Iterator[bytes]:
 
 
 def _is_wanted(path: Path, block: re.Match[bytes], kind: str) -> bool:
-    """Return False for a block that can safely be skipped, and raise for an unexpected one."""
+    """Return whether a PEM block is of the wanted ``kind``, or False if it can safely be skipped.
+
+    Raises `InvalidRequest` for any other block.
+    """
     label = block[1].decode()
     if label == kind or (kind == CERTIFICATE and label in _CERTIFICATE_LABELS):
         return True
