@@ -11,7 +11,7 @@ import trio.testing
 
 from dynamo_py.errors import NodeUnavailable
 from dynamo_py.net.links.handshake import Incoming
-from dynamo_py.net.links.link import FLUSH_BYTES, SENT_AT_ONCE_BYTES, LinkOwner
+from dynamo_py.net.links.link import FLUSH_BYTES, SEND_CHUNK_BYTES, LinkOwner
 from dynamo_py.net.links.transit_delay import TransitDelay
 from dynamo_py.net.links.trio_link import Link
 from dynamo_py.net.tcp.real_environment import TcpTransport
@@ -132,5 +132,5 @@ async def test_a_pass_of_the_event_loop_sends_one_part_of_a_large_frame(new_answ
         )
         answers = new_answers()
         ours.request(Gossip(LARGE), wait_s=5, on_reply=answers.of("large"))
-        assert sent == [SENT_AT_ONCE_BYTES]
+        assert sent == [SEND_CHUNK_BYTES]
         await answers.wait(1)

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from dynamo_py.errors import DynamoError
-from dynamo_py.net.links.link import DOUBT_AFTER_S, SILENCE_STEP_S
+from dynamo_py.net.links.link import SILENCE_STEP_S, SUSPECT_AFTER_S
 from dynamo_py.testing.faults import KINDS, FaultInjector
 from dynamo_py.testing.simulation import USER, Simulation
 
@@ -65,7 +65,7 @@ def test_a_client_whose_connections_a_firewall_has_forgotten_gets_its_value_at_t
         began_s = sim.now
         assert (await bucket.get("k")).values == (b"v",)
         # A second of silence, seen in steps of half a second.
-        assert sim.now - began_s < DOUBT_AFTER_S + SILENCE_STEP_S
+        assert sim.now - began_s < SUSPECT_AFTER_S + SILENCE_STEP_S
 
     Simulation(seed=1, nodes=3).run(main)
 

@@ -56,11 +56,11 @@ REFUSED_MAX_S = 4.0
 Each such rejection quadruples the backoff. It is measured from the rejection, because clients that
 retried immediately would keep the node busy.
 """
-IN_VAIN_S = 0.3
+OVERDUE_AFTER_S = 0.3
 """An attempt that started longer ago than this has probably lost its first packet, which the
 operating system retransmits only after 1 s. It is replaced by a new attempt when the address
 appears to be reachable again."""
-NEXT_PLACE_S = 0.5
+NEXT_ENDPOINT_S = 0.5
 """How long to wait for the pending endpoints of an address before also dialing the next endpoint.
 
 RFC 8305 recommends 0.25 s for a TCP connection alone. Here the wait includes the handshake, and a
@@ -86,10 +86,10 @@ class Dialer:
         self.is_dialing = False
         self._new_until_s = monotonic() + HANDSHAKE_S
         self._is_looking_up = False
-        self._began_s = -math.inf
+        self._started_s = -math.inf
         self._backoff_s = BACKOFF_FIRST_S
         self._dial_at = -math.inf
-        self._answers_at = ""
+        self._last_endpoint = ""
         """The numeric address of the endpoint that most recently completed a handshake."""
 
     # --- events -----------------------------------------------------------------------------------
@@ -97,19 +97,21 @@ class Dialer:
     def start_attempt(self) -> None:
         """Record the start of an attempt, which resolves the address and then dials its
         endpoints."""
-        self._began_s = self._monotonic()
+        self._started_s = self._monotonic()
         self.is_dialing = self._is_looking_up = True
 
-    def found(self, places: Iterable[P]) -> list[P]:
+    def found(self, endpoints: Iterable[P]) -> list[P]:
         """Record that the address resolved to ``endpoints``, and return them in dialing order."""
-        self._began_s, self._is_looking_up = self._monotonic(), False
-        return sorted(places, key=lambda place: numeric_address(place) != self._answers_at)
+        self._started_s, self._is_looking_up = self._monotonic(), False
+        return sorted(
+            endpoints, key=lambda endpoint: numeric_address(endpoint) != self._last_endpoint
+        )
 
-    def made(self, place: str) -> None:
+    def made(self, endpoint: str) -> None:
         """Record that a link to ``endpoint`` has been established."""
         self.reason = self.refusal = None
         self.is_new = self.is_dialing = False
-        self._answers_at, self._backoff_s = numeric_address(place), BACKOFF_FIRST_S
+        self._last_endpoint, self._backoff_s = numeric_address(endpoint), BACKOFF_FIRST_S
 
     def failed(self, error: DynamoError) -> None:
         """Record that the attempt has failed, and increase the backoff."""
@@ -119,14 +121,14 @@ class Dialer:
             self._pause(now, min(self._backoff_s * 4, REFUSED_MAX_S))
         else:
             self.is_new = False
-            self._pause(self._began_s, min(self._backoff_s * 2, BACKOFF_MAX_S))
+            self._pause(self._started_s, min(self._backoff_s * 2, BACKOFF_MAX_S))
         self.reason = error.message
         self.refusal = None if isinstance(error, NodeUnavailable) else error
 
     def lost(self, reason: str) -> None:
         """Record that the link has been lost."""
         self.reason = reason
-        self._pause(self._began_s, BACKOFF_FIRST_S)
+        self._pause(self._started_s, BACKOFF_FIRST_S)
 
     def give_up(self, reason: str) -> None:
         """Mark the address so that it is never dialed again."""
@@ -155,15 +157,15 @@ class Dialer:
         better."""
         if self.reason is None or self._is_looking_up:  # Do not ask a slow name server twice.
             return False
-        return self._monotonic() - self._began_s > IN_VAIN_S
+        return self._monotonic() - self._started_s > OVERDUE_AFTER_S
 
 
 class HappyEyeballs(Generic[T]):
     """Decides which endpoint to try next while earlier endpoints are still pending (RFC 8305)."""
 
-    def __init__(self, places: Iterable[T], monotonic: Callable[[], float]) -> None:
+    def __init__(self, endpoints: Iterable[T], monotonic: Callable[[], float]) -> None:
         self._monotonic = monotonic
-        self._places = list(places)
+        self._endpoints = list(endpoints)
         self._running = 0
         self._errors: list[DynamoError] = []
         self._next_at = -math.inf
@@ -175,10 +177,10 @@ class HappyEyeballs(Generic[T]):
         If all endpoints have failed, raise the first error that came from a node. If no node
         answered, raise the first connection error.
         """
-        if self._places and self._monotonic() >= self._next_at:
+        if self._endpoints and self._monotonic() >= self._next_at:
             self._running += 1
-            self._next_at = self._monotonic() + NEXT_PLACE_S
-            return self._places.pop(0)
+            self._next_at = self._monotonic() + NEXT_ENDPOINT_S
+            return self._endpoints.pop(0)
         if not self._running:
             raise min(self._errors, key=lambda error: type(error) is NodeUnavailable)
         return None
@@ -193,4 +195,4 @@ class HappyEyeballs(Generic[T]):
     @property
     def wait_s(self) -> float:
         """How long to wait for the pending endpoints before `next` returns another endpoint."""
-        return max(0.0, self._next_at - self._monotonic()) if self._places else math.inf
+        return max(0.0, self._next_at - self._monotonic()) if self._endpoints else math.inf

@@ -217,7 +217,7 @@ async def answer_handshake(
         refusal = error
     else:
         # Include a send time only if the other side sent one, because clients need not support it.
-        sent_ms = moment_ms(monotonic()) if incoming.transit_delay.has_begun else 0
+        sent_ms = moment_ms(monotonic()) if incoming.transit_delay.has_send_times else 0
         await _send(connection, welcome, flags=REPLY, sent_ms=sent_ms)
         return caller, incoming._replace(level=common_level(message.proof))
     await connection.send_all(encoded_refusal(refusal))

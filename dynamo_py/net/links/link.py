@@ -78,7 +78,7 @@ from dynamo_py.wire.messages import Done, Failure, Message
 FLUSH_BYTES = 4 * 1024
 """Once this many bytes are queued, they are sent without waiting for the end of the event loop's
 iteration, so that the other side can start to work on them."""
-SENT_AT_ONCE_BYTES = 512 * 1024
+SEND_CHUNK_BYTES = 512 * 1024
 """A longer send queue is sent in chunks of this size, with other work running between the
 chunks."""
 OUTBOUND_BYTES_MAX = 128 * 1024 * 1024
@@ -96,7 +96,7 @@ PART_BYTES = 8 * 1024
 a partly received frame."""
 
 PROBE_AFTER_S = 0.5
-DOUBT_AFTER_S = 1.0
+SUSPECT_AFTER_S = 1.0
 SILENT_S = 5.0
 """How long a link may be silent before it is closed. This is longer than an overloaded node can
 take to answer a cheap request."""
@@ -119,7 +119,7 @@ class Refusal(NamedTuple):
 
     skipped: Skipped
     answer: Message
-    note: Callable[[int], None]
+    on_rejected: Callable[[int], None]
     """Called with the number of requests that were rejected."""
 
 
@@ -215,9 +215,9 @@ class LinkCore:
     """Whether `_write_rest` can take over sending even if the connection is not full."""
     is_unread = False
     """Whether the link was closed because the other side did not read its replies."""
-    _arrived_bytes = 0
+    _last_read_bytes = 0
     """The size of the most recent read from the connection."""
-    _held_up_ms = 0
+    _last_delay_ms = 0
     """The delay of the last delayed request in the most recent read."""
 
     def __init__(self, connection: ByteSink, incoming: Incoming, owner: LinkOwner) -> None:
@@ -233,7 +233,7 @@ class LinkCore:
         self._monotonic = owner.monotonic
         self._timestamps = owner.timestamps
         self._handle = owner.handle
-        self._asks_refusal = owner.refusal
+        self._find_refusal = owner.refusal
         self._pending: dict[int, tuple[float, OnReply]] = {}
         """The deadline and the callback of each pending request, by request id."""
         self._next_id = 1
@@ -323,7 +323,7 @@ class LinkCore:
         except (ProtocolError, WrongState) as error:  # The other side is too old for this reply.
             number, body = encode_body(to_message(error))
         except MemoryError as error:
-            number, body = encode_body(to_message(_no_room_for_reply(error)))
+            number, body = encode_body(to_message(_reply_out_of_memory(error)))
         if len(body) > FLUSH_BYTES and self._outbound_bytes > OUTBOUND_BYTES_MAX // 2:
             number, body = encode_body(to_message(_too_much_unread()))
         try:
@@ -338,7 +338,7 @@ class LinkCore:
             self.reply(asked, to_message(error))
             return
         except MemoryError as error:
-            self.reply(asked, to_message(_no_room_for_reply(error)))
+            self.reply(asked, to_message(_reply_out_of_memory(error)))
             return
         self._send_reply(frame)
 
@@ -411,7 +411,7 @@ class LinkCore:
                 error = DeadlineExceeded(f"{self.connection.remote} did not answer in time")
                 waiting[1](error)
         if self._owner.probe is not None:
-            self._judge_silence(now)
+            self._check_silence(now)
             # Requests that have just timed out count too, because their callers may retry
             # immediately.
             self._was_waiting = bool(self._pending or overdue)
@@ -420,7 +420,7 @@ class LinkCore:
             return next_s
         return min(next_s, now + SILENCE_STEP_S)
 
-    def _judge_silence(self, now: float) -> None:
+    def _check_silence(self, now: float) -> None:
         before_s = self._silent_s
         # Silence means nothing while bytes are unsent, because an unsent request gets no reply.
         if not self._was_waiting or self._outbound_bytes or not self._is_silent():
@@ -431,7 +431,7 @@ class LinkCore:
         self._received_before, self._swept_s = self.received, now
         if self._silent_s >= SILENT_S:
             self.close(NodeUnavailable(f"{self.connection.remote} was silent for {SILENT_S:g} s"))
-        elif self._silent_s >= DOUBT_AFTER_S > before_s:
+        elif self._silent_s >= SUSPECT_AFTER_S > before_s:
             self._owner.on_silent(self)
         elif self._silent_s >= PROBE_AFTER_S:
             self.probe()
@@ -475,7 +475,7 @@ class LinkCore:
         Raises `ProtocolError` if they are invalid. The caller must then close the link.
         """
         self.received += 1
-        self._arrived_bytes, self._held_up_ms = len(data), 0
+        self._last_read_bytes, self._last_delay_ms = len(data), 0
         if len(data) < admission.PILED_UP_BYTES or not self._owner.sheds_load:
             self._receive_part(data)
             return
@@ -490,7 +490,7 @@ class LinkCore:
 
     def _receive_part(self, data: bytes | memoryview) -> None:
         if self._lost is None:  # Ignore anything that arrives after `close`.
-            refusal = self._asks_refusal(self._held_up_ms)
+            refusal = self._find_refusal(self._last_delay_ms)
             if refusal is None:
                 frames = self._decoder.feed(data)
             else:
@@ -503,9 +503,9 @@ class LinkCore:
 
     def _refuse_skipped(self, refusal: Refusal) -> None:
         ids = refusal.skipped.ids
-        for begin in range(0, len(ids), OTHER_IDS_MAX):
-            self._reply_to_all(ids[begin : begin + OTHER_IDS_MAX], refusal.answer)
-        refusal.note(len(ids))
+        for start in range(0, len(ids), OTHER_IDS_MAX):
+            self._reply_to_all(ids[start : start + OTHER_IDS_MAX], refusal.answer)
+        refusal.on_rejected(len(ids))
 
     def _receive_frame(self, frame: Frame) -> None:
         if frame.timestamp:
@@ -513,7 +513,7 @@ class LinkCore:
         if not frame.flags & REPLY:
             delay_ms = self._delay_ms(frame)
             if delay_ms >= SHORT_MS:
-                self._held_up_ms = delay_ms
+                self._last_delay_ms = delay_ms
                 if delay_ms >= frame.wait_ms:
                     self.reply_batched(frame, _TOO_LATE)
                     return
@@ -536,7 +536,7 @@ class LinkCore:
         if isinstance(answer, Failure):
             answer = to_error(answer)
             if isinstance(answer, DeadlineExceeded) and self._is_wrongly_late(frame, answer):
-                self._restart_measuring(frame)
+                self._close_to_resync_clocks(frame)
                 return
         self._answer(frame.request_id, answer)
         for request_id in frame.other_ids:
@@ -545,7 +545,7 @@ class LinkCore:
     def _shed_if_held_up(self, frame: Frame, delay_ms: int) -> bool:
         """Reject a delayed request if the admission policy says so. Return whether it did."""
         rejection = admission.after_socket_wait(
-            delay_ms, frame.wait_ms, size_bytes=len(frame.body), read_bytes=self._arrived_bytes
+            delay_ms, frame.wait_ms, size_bytes=len(frame.body), read_bytes=self._last_read_bytes
         )
         if rejection is not None:
             self.shed += 1
@@ -558,7 +558,7 @@ class LinkCore:
         waiting = self._pending.get(frame.request_id)
         return error.message == TOO_LATE and waiting is not None and self._monotonic() < waiting[0]
 
-    def _restart_measuring(self, frame: Frame) -> None:
+    def _close_to_resync_clocks(self, frame: Frame) -> None:
         """Close the link, so that the next handshake measures the clock offset again.
 
         This side's clock stopped while its machine was suspended. As a result, every request
@@ -585,8 +585,8 @@ class LinkCore:
         if self._batched_ids:
             self._queue_batched()
         outbound = self._outbound
-        if self._outbound_bytes > SENT_AT_ONCE_BYTES:
-            return _take_part(outbound)
+        if self._outbound_bytes > SEND_CHUNK_BYTES:
+            return _take_chunk(outbound)
         data = outbound[0] if len(outbound) == 1 else b"".join(outbound)
         outbound.clear()
         return data
@@ -612,7 +612,7 @@ class LinkCore:
                     # A view avoids a copy each time.
                     self._outbound.insert(0, memoryview(data)[sent:])
                 # Pause between chunks, because the kernel would accept several MiB in a row.
-                is_much_left = self._outbound_bytes > SENT_AT_ONCE_BYTES
+                is_much_left = self._outbound_bytes > SEND_CHUNK_BYTES
                 if sent < len(data) or (self.can_write_later and is_much_left):
                     self.is_blocked = True
                     self._write_rest(is_about_to_wait=True)
@@ -685,7 +685,7 @@ _TOO_LATE = to_message(DeadlineExceeded(TOO_LATE))
 _HELD_UP = to_message(admission.HELD_UP)
 
 
-def _take_part(outbound: list[bytes | memoryview]) -> bytes | memoryview:
+def _take_chunk(outbound: list[bytes | memoryview]) -> bytes | memoryview:
     """Remove and return up to `SEND_CHUNK_BYTES` from the front of ``outbound``.
 
     An item larger than that is sliced without being copied.
@@ -693,13 +693,13 @@ def _take_part(outbound: list[bytes | memoryview]) -> bytes | memoryview:
     count = size_bytes = 0
     for piece in outbound:
         size_bytes += len(piece)
-        if size_bytes > SENT_AT_ONCE_BYTES:
+        if size_bytes > SEND_CHUNK_BYTES:
             break
         count += 1
     if count == 0:
         first = memoryview(outbound[0])
-        outbound[0] = first[SENT_AT_ONCE_BYTES:]
-        return first[:SENT_AT_ONCE_BYTES]
+        outbound[0] = first[SEND_CHUNK_BYTES:]
+        return first[:SEND_CHUNK_BYTES]
     data = outbound[0] if count == 1 else b"".join(outbound[:count])
     del outbound[:count]
     return data
@@ -712,7 +712,7 @@ def out_of_memory(remote: str, error: MemoryError) -> NodeUnavailable:
     return NodeUnavailable(f"the connection to {remote} was closed: {reason}")
 
 
-def _no_room_for_reply(error: MemoryError) -> Overloaded:
+def _reply_out_of_memory(error: MemoryError) -> Overloaded:
     # The request was executed, so the client must be told that its outcome is unknown.
     return Overloaded(f"no reply fits into memory: {explanation(error)}", outcome="unknown")
 

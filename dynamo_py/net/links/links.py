@@ -157,8 +157,8 @@ class Links(OutgoingLinks[Link]):
         with trio.move_on_after(seconds):
             await event.wait()
 
-    async def _connect(self, address: str, place: str) -> Link:
-        connection = await self._environment.transport.connect(place)
+    async def _connect(self, address: str, endpoint: str) -> Link:
+        connection = await self._environment.transport.connect(endpoint)
         try:
             handshake = Handshake(
                 self._hello(address),

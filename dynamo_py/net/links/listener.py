@@ -164,7 +164,7 @@ class Listener:
             async with trio.open_nursery() as nursery:
                 while True:
                     connection = await self._listening.accept()
-                    arrived = self._look_at(connection)
+                    arrived = self._precheck(connection)
                     if arrived is None:
                         await connection.aclose()
                         continue
@@ -178,7 +178,7 @@ class Listener:
             with trio.CancelScope(shield=True):
                 await self._listening.aclose()
 
-    def _look_at(self, connection: Connection) -> bytes | None:
+    def _precheck(self, connection: Connection) -> bytes | None:
         """Check the bytes that have already arrived on a new connection, and return them.
 
         Return None if they are enough to reject the connection. Most unauthenticated connections
@@ -191,11 +191,11 @@ class Listener:
         except Exception as error:
             if isinstance(error, DynamoError) and not isinstance(error, HandshakeRefused):
                 connection.send_now(encoded_refusal(error))
-            self._note_failure(connection, error)
+            self._record_failure(connection, error)
             return None
         return arrived
 
-    def _note_failure(self, connection: Connection, error: Exception) -> None:
+    def _record_failure(self, connection: Connection, error: Exception) -> None:
         if isinstance(error, Overloaded | HandshakeRefused):
             self._refused += 1
             log.warning("connection refused", remote=connection.remote, reason=error.message)
@@ -218,7 +218,7 @@ class Listener:
             if accepted is not None:
                 await self._run_link(connection, *accepted)
         except Exception as error:
-            self._note_failure(connection, error)
+            self._record_failure(connection, error)
             # A thousand handshakes may fail together, for example when idle connections time out.
             await event_loop().yield_to_requests()
         finally:

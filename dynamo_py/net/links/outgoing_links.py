@@ -56,7 +56,7 @@ class Destination(Dialer, Generic[L]):
     """One address, and the link to it if there is one."""
 
     link: L | None = None
-    is_doubted = False
+    is_being_tested = False
     """Whether the link is being compared with a new connection, to see if it is dead."""
     changes = 0
     """A counter that rises whenever a link is established or lost, or an attempt to connect
@@ -91,7 +91,7 @@ class OutgoingLinks(Generic[L]):
         called when the link is lost or an attempt to connect fails. If the attempt failed because
         the node rejected the handshake, ``on_refused`` is called as well.
         """
-        self._owner = owner._replace(on_silent=self._doubt_all)
+        self._owner = owner._replace(on_silent=self._test_all_links)
         self._monotonic = owner.monotonic
         self._random = random
         self._look_up = look_up
@@ -101,9 +101,9 @@ class OutgoingLinks(Generic[L]):
         self._destinations: dict[str, Destination[L]] = {}
         self._changed = self._event()
         """Set, and replaced by a new event, whenever the state of a destination changes."""
-        self._earlier = self._event()
+        self._sweep_sooner = self._event()
         """Set when a request may time out before the next scheduled sweep."""
-        self._has_asked = False
+        self._has_sent = False
         """Whether a request was sent since the last sweep."""
         self._next_sweep_s = math.inf
         """The delay that the last sweep chose for the next sweep. It ignores requests sent
@@ -119,7 +119,7 @@ class OutgoingLinks(Generic[L]):
         """Wait for ``event``, for at most ``seconds``."""
         raise NotImplementedError
 
-    async def _connect(self, address: str, place: str) -> L:
+    async def _connect(self, address: str, endpoint: str) -> L:
         """Connect to ``endpoint``, complete the handshake and return the link.
 
         Raises a `DynamoError` if that fails.
@@ -154,9 +154,9 @@ class OutgoingLinks(Generic[L]):
         if link is None or (node is not None and node != link.node):
             on_reply(no_connection(address, destination.reason or "another node answers there"))
             return
-        self._has_asked = True
+        self._has_sent = True
         if wait_s < self._next_sweep_s:
-            self._earlier.set()
+            self._sweep_sooner.set()
         link.request(message, wait_s=wait_s, on_reply=on_reply)
 
     # --- addresses -------------------------------------------------------------------------------
@@ -252,7 +252,7 @@ class OutgoingLinks(Generic[L]):
             destination.link.close(NodeUnavailable(reason))
             destination.link = None
         destination.give_up(reason)
-        self._note_change(destination)
+        self._notify_change(destination)
 
     # --- connecting ------------------------------------------------------------------------------
 
@@ -263,18 +263,18 @@ class OutgoingLinks(Generic[L]):
                 await self._wait(self._event(), destination.pause_s)
                 destination.start_attempt()
             try:
-                link, place = await self._dial(destination)
+                link, endpoint = await self._dial(destination)
             except DynamoError as error:
                 destination.failed(error)
                 if not destination.is_new:
-                    self._note_change(destination)
+                    self._notify_change(destination)
                 self._on_lost(address)
                 if destination.refusal is not None:
                     self._on_refused(address, error)
                 continue
             destination.link = link
-            destination.made(place)
-            self._note_change(destination)
+            destination.made(endpoint)
+            self._notify_change(destination)
             self._on_made(address)
             for other in self._destinations.values():
                 if other.is_overdue:  # The same outage may have affected it, and has now ended.
@@ -285,10 +285,10 @@ class OutgoingLinks(Generic[L]):
                 if destination.link is link:
                     destination.link = None
                     destination.lost(link.lost.message if link.lost else "closed")
-                    self._note_change(destination)
+                    self._notify_change(destination)
             self._on_lost(address)
 
-    def _note_change(self, destination: Destination[L]) -> None:
+    def _notify_change(self, destination: Destination[L]) -> None:
         destination.changes += 1
         self._changed.set()
         self._changed = self._event()
@@ -298,15 +298,15 @@ class OutgoingLinks(Generic[L]):
 
         Raises a `DynamoError` if all endpoints fail.
         """
-        places = destination.found(await self._look_up(destination.address))
-        attempt = HappyEyeballs(places, self._monotonic)
+        endpoints = destination.found(await self._look_up(destination.address))
+        attempt = HappyEyeballs(endpoints, self._monotonic)
         changed, is_over = self._event(), False
         made: list[tuple[L, str]] = []
 
-        async def dial(place: str) -> None:
+        async def dial(endpoint: str) -> None:
             nonlocal is_over
             try:
-                link = await self._connect(destination.address, place)
+                link = await self._connect(destination.address, endpoint)
             except DynamoError as error:
                 attempt.failed(error)
             except Exception as error:
@@ -317,15 +317,15 @@ class OutgoingLinks(Generic[L]):
                     self._discard(link)
                 else:
                     is_over = True
-                    made.append((link, place))
+                    made.append((link, endpoint))
             finally:
                 changed.set()
 
         dialing: list[Cancel] = []
         try:
             while not made:
-                while (place := attempt.next()) is not None:
-                    dialing.append(self._start(partial(dial, place)))
+                while (endpoint := attempt.next()) is not None:
+                    dialing.append(self._start(partial(dial, endpoint)))
                 await self._wait(changed, attempt.wait_s)
                 changed = self._event()
             return made.pop()
@@ -342,15 +342,15 @@ class OutgoingLinks(Generic[L]):
 
     # --- silence ---------------------------------------------------------------------------------
 
-    def _doubt_all(self, silent: L) -> None:
+    def _test_all_links(self, silent: L) -> None:
         """Test every link when one falls silent, because the cause (such as a firewall) may affect
         all.
 
         Otherwise a client would try one dead link after another until its request timed out.
         """
         for destination in self._destinations.values():
-            if destination.link is not None and not destination.is_doubted:
-                destination.is_doubted = True
+            if destination.link is not None and not destination.is_being_tested:
+                destination.is_being_tested = True
                 self._start(partial(self._test, destination, destination.link))
 
     async def _test(self, destination: Destination[L], link: L) -> None:
@@ -366,21 +366,21 @@ class OutgoingLinks(Generic[L]):
         except DynamoError:
             pass  # The node is unreachable, so a new link would not help.
         finally:
-            destination.is_doubted = False
+            destination.is_being_tested = False
 
     async def _sweep(self) -> None:
         """Fail requests as they time out. Sleep while none can, so that an idle node uses no
         CPU."""
         while True:
-            self._earlier = self._event()
+            self._sweep_sooner = self._event()
             # A callback may send a request on a link that is already swept. That must set the
             # event.
             self._next_sweep_s = math.inf
-            due_s, has_asked, self._has_asked = self._sweep_once(), self._has_asked, False
+            due_s, has_sent, self._has_sent = self._sweep_once(), self._has_sent, False
             # Schedule a sweep after recent requests. Otherwise each sequential request wakes this
             # task.
-            self._next_sweep_s = min(due_s, SILENCE_STEP_S) if has_asked else due_s
-            await self._wait(self._earlier, self._next_sweep_s)
+            self._next_sweep_s = min(due_s, SILENCE_STEP_S) if has_sent else due_s
+            await self._wait(self._sweep_sooner, self._next_sweep_s)
             await self._wait(self._event(), SWEEP_S)
 
     def _sweep_once(self) -> float:

@@ -34,16 +34,16 @@ def moment_ms(now_s: float) -> int:
     return int(now_s * 1000) % _CYCLE_MS or 1
 
 
-class _Least(NamedTuple):
+class _WindowMinimum(NamedTuple):
     """The smallest clock offset seen in one window, and the time at which it was measured."""
 
-    behind_ms: float
+    offset_ms: float
     measured_s: float
 
     def at(self, now_s: float) -> float:
         """Return the largest value to which clock drift may have raised this offset by
         ``now_s``."""
-        return self.behind_ms + (now_s - self.measured_s) * 1000 * DRIFT
+        return self.offset_ms + (now_s - self.measured_s) * 1000 * DRIFT
 
 
 class TransitDelay:
@@ -56,15 +56,15 @@ class TransitDelay:
     def __init__(self) -> None:
         self._first: float | None = None
         """The offset of the first frame. All other offsets are stored relative to it."""
-        self._least_ms = -math.inf
+        self._offset_ms_min = -math.inf
         """The smallest offset in `_windows`."""
-        self._windows: list[_Least] = []
+        self._windows: list[_WindowMinimum] = []
         """The minimum of the previous window, if there is one, followed by the current window's."""
-        self._began_s = -math.inf
+        self._window_start_s = -math.inf
         """The start time of the current window."""
 
     @property
-    def has_begun(self) -> bool:
+    def has_send_times(self) -> bool:
         """Whether the other side includes send times in its frames."""
         return self._first is not None
 
@@ -73,22 +73,22 @@ class TransitDelay:
 
         ``sent_ms`` is the frame's send time on the sender's clock, modulo 2^32.
         """
-        behind = now_s * 1000 - sent_ms
+        offset = now_s * 1000 - sent_ms
         if self._first is None:
-            self._first = behind
-        delay_ms = behind - self._first - self._least_ms
-        if 0.0 <= delay_ms < SHORT_MS and now_s - self._began_s <= WINDOW_S:
+            self._first = offset
+        delay_ms = offset - self._first - self._offset_ms_min
+        if 0.0 <= delay_ms < SHORT_MS and now_s - self._window_start_s <= WINDOW_S:
             return delay_ms  # The common case, in which no window would change.
         # Wrap to within half a cycle of the first frame's offset, whatever the clocks' epochs are.
-        behind = (behind - self._first + _CYCLE_MS / 2) % _CYCLE_MS - _CYCLE_MS / 2
-        leasts = [least.at(now_s) for least in self._windows]
-        delay_ms = behind - min(leasts, default=behind)
-        if now_s - self._began_s > WINDOW_S:
-            self._windows = [*self._windows[-1:], _Least(behind, now_s)]
-            self._began_s = now_s
-        elif behind < leasts[-1]:
-            self._windows[-1] = _Least(behind, now_s)
+        offset = (offset - self._first + _CYCLE_MS / 2) % _CYCLE_MS - _CYCLE_MS / 2
+        minimums = [minimum.at(now_s) for minimum in self._windows]
+        delay_ms = offset - min(minimums, default=offset)
+        if now_s - self._window_start_s > WINDOW_S:
+            self._windows = [*self._windows[-1:], _WindowMinimum(offset, now_s)]
+            self._window_start_s = now_s
+        elif offset < minimums[-1]:
+            self._windows[-1] = _WindowMinimum(offset, now_s)
         else:  # The common case for a delayed frame.
             return delay_ms
-        self._least_ms = min(least.behind_ms for least in self._windows)
+        self._offset_ms_min = min(minimum.offset_ms for minimum in self._windows)
         return max(0.0, delay_ms)

@@ -6,7 +6,7 @@ import trio
 
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.net.links.handshake import Incoming
-from dynamo_py.net.links.link import SENT_AT_ONCE_BYTES, LinkCore, LinkOwner, out_of_memory
+from dynamo_py.net.links.link import SEND_CHUNK_BYTES, LinkCore, LinkOwner, out_of_memory
 from dynamo_py.observability.unexpected_errors import refusal
 from dynamo_py.runtime.environment import Connection
 from dynamo_py.runtime.loop.signal import Signal
@@ -71,7 +71,7 @@ class Link(LinkCore):
                 while data := self._take_outbound():
                     await self.connection.send_all(data)
                     self._outbound_bytes -= len(data)
-                    if self._outbound_bytes > SENT_AT_ONCE_BYTES:
+                    if self._outbound_bytes > SEND_CHUNK_BYTES:
                         await trio.lowlevel.checkpoint()
                 self._is_scheduled = self.is_blocked = False
         except NodeUnavailable as error:

@@ -53,12 +53,12 @@ process's limit. They are reserved because a node that cannot open its own files
 writes."""
 PEEKED_BYTES = 256
 """Maximum number of unread bytes that `TcpConnection.may_hold` inspects."""
-ACCEPTED_AT_ONCE = 4
+ACCEPTS_PER_TURN = 4
 """The number of connections to accept in a row before their tasks get a turn. Requests that are
 waiting on other connections are answered before each accept."""
 UNSENT_BYTES = 16 * 1024
 """A socket accepts more data once the kernel holds fewer unsent bytes than this."""
-ACCEPT_AGAIN_S = 0.1
+ACCEPT_RETRY_S = 0.1
 """How long to wait before retrying if ``accept`` fails for lack of a resource, such as memory."""
 _BOTH_FAMILIES = {"localhost": ("127.0.0.1", "::1"), "::": ("::", "0.0.0.0")}
 """Hosts that mean both an IPv4 and an IPv6 address. The first address is bound first and determines
@@ -141,7 +141,7 @@ class TcpConnection:
     def __init__(self, connected: socket.socket, remote: str) -> None:
         self._socket = connected
         connected.setblocking(False)
-        _send_soon(connected)
+        _set_low_latency(connected)
         find_silence(connected)
         self._remote = remote
         self._event_loop = event_loop()
@@ -287,7 +287,7 @@ class TcpListening:
 
     async def accept(self) -> Connection:
         """Return the next connection. While file descriptors are scarce, close new ones instead."""
-        if self._accepted % ACCEPTED_AT_ONCE == 0:
+        if self._accepted % ACCEPTS_PER_TURN == 0:
             await trio.lowlevel.checkpoint()
         self._accepted += 1
         await event_loop().yield_to_requests()
@@ -296,7 +296,7 @@ class TcpListening:
                 for listening in self._sockets:
                     with suppress(BlockingIOError):
                         connected, remote = listening.accept()
-                        if _is_file_left(connected.fileno()):
+                        if _has_spare_descriptors(connected.fileno()):
                             return TcpConnection(connected, _text(remote))
                         connected.close()  # The client can try another node immediately.
                         self._log_refusal(OSError(errno.EMFILE, ""))
@@ -310,7 +310,7 @@ class TcpListening:
                 if not (is_limit or is_gone):
                     raise
             if is_limit:
-                await trio.sleep(ACCEPT_AGAIN_S)
+                await trio.sleep(ACCEPT_RETRY_S)
 
     def _log_refusal(self, error: Exception) -> bool:
         """Return whether ``accept`` failed because of a resource limit, and log the error if so."""
@@ -342,7 +342,7 @@ class TcpListening:
                 nursery.start_soon(wait, listening)
 
 
-def _send_soon(connected: socket.socket) -> None:
+def _set_low_latency(connected: socket.socket) -> None:
     """Disable Nagle's algorithm and limit the kernel's queue of unsent bytes, as trio does."""
     options = {"TCP_NODELAY": 1, "TCP_NOTSENT_LOWAT": UNSENT_BYTES}
     with suppress(OSError):  # The connection is already lost, or does not use TCP.
@@ -351,13 +351,13 @@ def _send_soon(connected: socket.socket) -> None:
                 connected.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
 
-def _is_file_left(newest: int) -> bool:
+def _has_spare_descriptors(newest: int) -> bool:
     """Return whether enough file descriptors are still free after ``newest`` was allocated.
 
     The kernel always allocates the lowest free descriptor, so all lower numbers are in use.
     """
-    most = files_max()
-    return newest < most - min(FILES_RESERVED, most // 8)
+    limit = files_max()
+    return newest < limit - min(FILES_RESERVED, limit // 8)
 
 
 async def look_up(address: str) -> Sequence[str]:

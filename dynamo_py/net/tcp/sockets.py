@@ -73,9 +73,9 @@ class Endpoint(str):
         return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def numeric_address(place: str) -> str:
+def numeric_address(endpoint: str) -> str:
     """Return the numeric ``host:port`` of an `Endpoint`. Return any other string unchanged."""
-    return place.numeric_address if isinstance(place, Endpoint) else place
+    return endpoint.numeric_address if isinstance(endpoint, Endpoint) else endpoint
 
 
 def places(address: str, found: Iterable[tuple[Any, ...]]) -> list[Endpoint]:

@@ -79,13 +79,13 @@ class HandshakeTurns:
         """Lets only one new handshake at a time compete with the handshakes in progress."""
         self._new = 0
         """The number of handshakes that are waiting for their first step, or running it."""
-        self._began_s = 0.0
+        self._turn_start_s = 0.0
         """The time at which the most recent new handshake got its turn."""
         self._step_s = 0.0
         """The duration of the most recent first step. The first step is a handshake's slowest."""
         self._turn_s = 0.0
         """The average time for which one new handshake keeps the next one waiting."""
-        self._failing: dict[str, float] = {}
+        self._failures_expire_s: dict[str, float] = {}
         """For each host, the time at which its failures expire. Each failure adds `FAILED_S`."""
         self._seen: dict[bytes, None] = {}
         """The random bytes of recent handshakes, oldest first."""
@@ -105,23 +105,25 @@ class HandshakeTurns:
         """Raise `HandshakeRefused` if the queue is too long, or if ``host`` has failed too
         often."""
         now_s = self._monotonic()
-        if self._new and self._new * max(self._turn_s, now_s - self._began_s) > QUEUE_S:
+        if self._new and self._new * max(self._turn_s, now_s - self._turn_start_s) > QUEUE_S:
             raise HandshakeRefused("more TLS handshakes arrive than this node can do in time")
         self._refuse_failing(host, now_s)
 
     def _refuse_failing(self, host: str, now_s: float) -> None:
-        if self._failing.get(host, now_s) - now_s > FAILED_S * (FAILED_MAX - 1):
+        if self._failures_expire_s.get(host, now_s) - now_s > FAILED_S * (FAILED_MAX - 1):
             raise HandshakeRefused(f"too many TLS handshakes with {host} have failed just now")
 
-    def note_failure(self, host: str) -> None:
+    def record_failure(self, host: str) -> None:
         """Record that ``host`` started a handshake and did not complete it."""
         now_s = self._monotonic()
-        until_s = max(now_s, self._failing.pop(host, now_s)) + FAILED_S
+        until_s = max(now_s, self._failures_expire_s.pop(host, now_s)) + FAILED_S
         # Cap the penalty, so that a thousand idle handshakes that time out together do not extend
         # it.
-        self._failing[host] = min(until_s, now_s + FAILED_S * FAILED_MAX)
-        while (oldest := next(iter(self._failing))) != host and self._failing[oldest] <= now_s:
-            del self._failing[oldest]
+        self._failures_expire_s[host] = min(until_s, now_s + FAILED_S * FAILED_MAX)
+        while (oldest := next(iter(self._failures_expire_s))) != host and self._failures_expire_s[
+            oldest
+        ] <= now_s:
+            del self._failures_expire_s[oldest]
 
     async def advance(self, session: TlsSession, data: bytes, *, host: str = "") -> bool:
         """Wait for a turn, and then call `TlsSession.advance`.
@@ -135,16 +137,16 @@ class HandshakeTurns:
             return await self._step(session, data)
         self.refuse_if_many(host)
         if not self._new:
-            self._began_s = self._monotonic()
+            self._turn_start_s = self._monotonic()
         self._new += 1
         try:
             async with self._first_steps:
-                self._began_s = self._monotonic()
-                self._refuse_failing(host, self._began_s)  # Others may have failed by now.
+                self._turn_start_s = self._monotonic()
+                self._refuse_failing(host, self._turn_start_s)  # Others may have failed by now.
                 try:
                     return await self._step(session, data)
                 finally:  # Count failed steps too, because anyone can send handshakes that fail.
-                    turn_s = self._monotonic() - self._began_s
+                    turn_s = self._monotonic() - self._turn_start_s
                     self._turn_s += (turn_s - self._turn_s) / SMOOTHING
         finally:
             self._new -= 1
@@ -160,12 +162,12 @@ class HandshakeTurns:
             return advanced.unwrap()
 
     def _measured(self, session: TlsSession, data: bytes) -> bool:
-        is_first, began_s = not session.has_advanced, self._monotonic()
+        is_first, started_s = not session.has_advanced, self._monotonic()
         try:
             return session.advance(data)
         finally:
             if is_first:
-                self._step_s = self._monotonic() - began_s
+                self._step_s = self._monotonic() - started_s
 
 
 class TlsConnection:
@@ -173,7 +175,7 @@ class TlsConnection:
 
     is_encrypted = True
     certificate: Certificate | None = None
-    """Always None, because only nodes need the certificate, and they read it themselves."""
+    """None unless a node has parsed and stored it. Clients do not need the certificate."""
 
     def __init__(
         self, carrier: Connection, session: TlsSession, advance: Advance | None = None
@@ -357,7 +359,7 @@ class AcceptedConnection:
     async def receive_some(self, max_bytes: int) -> bytes:
         """Return the next bytes, or ``b""`` at the end of the stream."""
         if not self._is_known:
-            first = await self._begin(max_bytes)
+            first = await self._receive_first(max_bytes)
             if not self.is_encrypted:
                 return first
         return await self._actual.receive_some(max_bytes)
@@ -367,14 +369,14 @@ class AcceptedConnection:
     ) -> None:
         """Call ``take`` with each chunk of received bytes, until the end of the stream."""
         if not self._is_known:
-            first = await self._begin(max_bytes)
+            first = await self._receive_first(max_bytes)
             if not self.is_encrypted:
                 if not first:
                     return
                 take(first)
         await self._actual.receive_each(take, max_bytes)
 
-    async def _begin(self, max_bytes: int) -> bytes:
+    async def _receive_first(self, max_bytes: int) -> bytes:
         """Receive and return the first bytes. If they start a TLS handshake, complete it first.
 
         Raises `NodeUnavailable` if the handshake fails.
@@ -396,13 +398,13 @@ class AcceptedConnection:
                 self._carrier.send_now(REFUSAL)
                 raise
             except DynamoError as error:
-                self._turns.note_failure(self._host)
+                self._turns.record_failure(self._host)
                 if isinstance(error, NodeUnavailable):
                     raise
                 log.info("connection refused", remote=self.remote, reason=error.message)
                 raise NodeUnavailable(error.message) from error
             if limit.cancelled_caught:
-                self._turns.note_failure(self._host)
+                self._turns.record_failure(self._host)
                 raise NodeUnavailable(
                     f"the TLS handshake with {self.remote} took longer than {HANDSHAKE_S:g} s"
                 )

@@ -60,7 +60,7 @@ class TlsSession:
         self._outgoing = ssl.MemoryBIO()
         self._object: ssl.SSLObject
         """Created by the first handshake step, so that a rejected connection never pays for it."""
-        self._has_begun = host is None
+        self._has_received = host is None
         self.has_advanced = False
         """Whether the first step of the handshake has run."""
         self.has_ended = False
@@ -80,8 +80,8 @@ class TlsSession:
         """
         if process_exit.is_near:
             process_exit.end_thread()
-        if not self._has_begun and data:
-            self._has_begun = True
+        if not self._has_received and data:
+            self._has_received = True
             if data[0] not in _FIRST_BYTES:
                 raise self._no_tls()
         self._incoming.write(data)
@@ -120,7 +120,7 @@ class TlsSession:
     def closed_early(self) -> DynamoError:
         """Return the error to raise if the other side closes the connection during the
         handshake."""
-        if not self._has_begun:
+        if not self._has_received:
             return self._no_tls()
         return NodeUnavailable(f"{self._remote} closed the connection during the TLS handshake")
 

@@ -16,7 +16,7 @@ from typing import Any
 
 from dynamo_py.runtime.loop.real_clock import RealClock
 
-LEAVE_S = 10.0
+EXIT_WAIT_S = 10.0
 """Maximum time that the exit waits for threads to leave OpenSSL. A handshake step needs only
 milliseconds of CPU time, but many threads may be competing for the CPU."""
 
@@ -45,14 +45,14 @@ def keep_out_of(module: dict[str, Any]) -> None:
 
     ``module`` is the module's ``globals()``. Its functions must call `end_thread`.
     """
-    atexit.register(_wait_until_left, module)
+    atexit.register(_wait_for_threads, module)
 
 
-def _wait_until_left(module: dict[str, Any]) -> None:
+def _wait_for_threads(module: dict[str, Any]) -> None:
     global is_near
     is_near = True
     clock, pause = RealClock(), threading.Event()
-    ends_s = clock.monotonic() + LEAVE_S
+    ends_s = clock.monotonic() + EXIT_WAIT_S
     while clock.monotonic() < ends_s:
         frames = sys._current_frames()
         if not any(_is_in(module, frame) for frame in frames.values()):

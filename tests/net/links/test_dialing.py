@@ -13,8 +13,8 @@ from dynamo_py.errors import NodeUnavailable, PermissionDenied
 from dynamo_py.net.links.dialing import (
     BACKOFF_FIRST_S,
     BACKOFF_MAX_S,
-    IN_VAIN_S,
-    NEXT_PLACE_S,
+    NEXT_ENDPOINT_S,
+    OVERDUE_AFTER_S,
     REFUSED_MAX_S,
     Dialer,
     HappyEyeballs,
@@ -58,7 +58,7 @@ def dialed(places: list[tuple[float, bool]]) -> tuple[list[float], float]:
         ends = [(at + took_s, ok) for at, (took_s, ok) in zip(begun, places, strict=False)]
         answered_s = min((end for end, ok in ends if ok), default=math.inf)
         failed = [end for end, ok in ends if not ok and end > begun[-1]]
-        next_s = min([begun[-1] + NEXT_PLACE_S, *failed])
+        next_s = min([begun[-1] + NEXT_ENDPOINT_S, *failed])
         if next_s > answered_s or len(begun) == len(places):
             return begun, answered_s
         begun.append(next_s)
@@ -158,7 +158,7 @@ def test_another_attempt_is_due_once_the_last_has_dialed_in_vain(dialer, clock):
     assert not dialer.is_overdue, "a slow name server is not asked twice"
     dialer.found(["n1:1"])
     assert not dialer.is_overdue
-    clock.now += 2 * IN_VAIN_S
+    clock.now += 2 * OVERDUE_AFTER_S
     assert dialer.is_overdue
     dialer.made("n1:1")
     assert not dialer.is_overdue

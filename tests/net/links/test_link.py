@@ -330,12 +330,12 @@ async def test_the_first_of_what_has_piled_up_tell_how_long_the_others_have_wait
 
 async def test_a_large_value_is_sent_in_parts_and_keeps_its_place(linked, new_answers):
     answers = new_answers()
-    large = ReplicaPuts([ReplicaPut(1, b"key", 2, bytes(5 * link.SENT_AT_ONCE_BYTES))])
+    large = ReplicaPuts([ReplicaPut(1, b"key", 2, bytes(5 * link.SEND_CHUNK_BYTES))])
     async with linked() as (ours, theirs):
         for name, message in enumerate((Done(), large, Done())):
             ours.ask(answers, name, message)
         await theirs.wait_requests(3)
-        assert max(map(len, ours.connection.sends)) <= link.SENT_AT_ONCE_BYTES
+        assert max(map(len, ours.connection.sends)) <= link.SEND_CHUNK_BYTES
         assert ours.link._outbound_bytes == 0
         received = [decode_body(frame.number, frame.body) for frame in theirs.requests]
     assert received == [Done(), large, Done()]

@@ -14,8 +14,8 @@ from msgspec.structs import replace
 from builders import build_links, build_listener
 from dynamo_py.errors import DeadlineExceeded, DynamoError, NodeUnavailable
 from dynamo_py.net.links import outgoing_links
-from dynamo_py.net.links.dialing import BACKOFF_FIRST_S, BACKOFF_MAX_S, NEXT_PLACE_S
-from dynamo_py.net.links.link import DOUBT_AFTER_S, SILENT_S, NoTimestamps, OnReply
+from dynamo_py.net.links.dialing import BACKOFF_FIRST_S, BACKOFF_MAX_S, NEXT_ENDPOINT_S
+from dynamo_py.net.links.link import SILENT_S, SUSPECT_AFTER_S, NoTimestamps, OnReply
 from dynamo_py.net.links.links import Links
 from dynamo_py.net.links.listener import Listener
 from dynamo_py.net.links.outgoing_links import PROBED_S, SWEEP_S
@@ -165,7 +165,7 @@ async def test_of_the_addresses_of_a_name_the_first_that_answers_is_used(
         await world.server.start()
         world.links._environment = name(*others, HOME)
         await world.links.wait_connected("store:1")
-        assert trio.current_time() <= NEXT_PLACE_S * len(others)
+        assert trio.current_time() <= NEXT_ENDPOINT_S * len(others)
         await trio.testing.wait_all_tasks_blocked()
         *lost, made = network.connections
         assert all(connection.is_closed for connection in lost)
@@ -190,7 +190,7 @@ async def test_an_attempt_that_ends_while_several_addresses_are_tried_leaves_not
         await network.listen("mute:1")
         world.links._environment = name("mute:1", "mute:1", "mute:1")
         world.links.keep(["store:1"])
-        await trio.sleep(2.5 * NEXT_PLACE_S)
+        await trio.sleep(2.5 * NEXT_ENDPOINT_S)
         assert len(network.connections) == 3
         world.links.keep([])
         await trio.testing.wait_all_tasks_blocked()
@@ -389,7 +389,7 @@ async def test_a_link_without_any_answer_is_replaced(new_world, autojump_clock):
         began = trio.current_time()
         with pytest.raises(NodeUnavailable, match="answers new connections only"):
             await world.links.ask(HOME, GetTable(), wait_s=60)
-        assert trio.current_time() - began == pytest.approx(DOUBT_AFTER_S + PROBED_S, abs=0.1)
+        assert trio.current_time() - began == pytest.approx(SUSPECT_AFTER_S + PROBED_S, abs=0.1)
         world.server.is_silent = False
         await trio.sleep(BACKOFF_MAX_S)
         assert sorted(world.lost) == [HOME, "n2:1"], "both links were tested"

@@ -16,7 +16,7 @@ import trio.testing
 from dynamo_py.errors import InvalidRequest, NodeUnavailable, WrongState
 from dynamo_py.net.tcp import real_environment as real_environment_module
 from dynamo_py.net.tcp.real_environment import (
-    ACCEPTED_AT_ONCE,
+    ACCEPTS_PER_TURN,
     CONNECT_S_MIN,
     TcpConnection,
     TcpTransport,
@@ -148,7 +148,7 @@ async def test_other_tasks_have_turns_while_connections_are_accepted():
                 await (await listening.accept()).aclose()
             nursery.cancel_scope.cancel()
     await listening.aclose()
-    assert turns >= 20 // ACCEPTED_AT_ONCE - 1  # The last one may still be to come.
+    assert turns >= 20 // ACCEPTS_PER_TURN - 1  # The last one may still be to come.
 
 
 async def test_a_cancellation_waits_for_work_in_a_thread():

@@ -173,14 +173,14 @@ async def test_a_host_with_several_failures_waits_and_no_other_does():
 
     for _ in range(FAILED_MAX):
         assert may_begin("a")
-        turns.note_failure("a")
+        turns.record_failure("a")
     assert not may_begin("a")
     assert may_begin("b")
     for _ in range(1000):  # Silent ones that end together.
-        turns.note_failure("a")
+        turns.record_failure("a")
     clock.now_s += FAILED_S * 1.01
     assert may_begin("a")
-    turns.note_failure("a")
+    turns.record_failure("a")
     assert not may_begin("a")
 
 
@@ -193,7 +193,7 @@ async def test_handshakes_that_wait_are_refused_once_others_of_their_host_have_f
         try:
             await turns.advance(session, b"", host="a")
         except ProtocolError:
-            turns.note_failure("a")
+            turns.record_failure("a")
             outcomes.append("failed")
         except HandshakeRefused:
             outcomes.append("refused")
