@@ -1,1 +1,1 @@
-"""What the code runs on: clock, threads, memory, and the limits of the process."""
+"""The runtime below nodes and clients: event loop, clocks, threads, memory and process limits."""

@@ -1,8 +1,8 @@
-"""What a node needs of the outside world: clock, randomness, network, threads, syncs of files.
+"""The interfaces between a node and the outside world: clock, randomness, network, threads, fsync.
 
-Each part of a node that needs one of these takes it as a Protocol defined here, so that the
-simulator can run the same code on a clock, a network and a disk of its own. Those of a real process
-are in `dynamo_py.net.tcp.real_environment`.
+A node's components use these services only through the protocols defined here. That lets the
+simulator run the same code with its own clock, network and disk. The production implementations are
+in `dynamo_py.net.tcp.real_environment`.
 """
 
 from __future__ import annotations
@@ -21,31 +21,33 @@ T = TypeVar("T")
 
 
 class Clock(Protocol):
-    """Two clocks: one to measure time spans, one that shows the time of day."""
+    """A monotonic clock for measuring durations, and a wall clock for the time of day."""
 
     def monotonic(self) -> float:
-        """Seconds since some fixed moment. Never goes back."""
+        """Return the seconds since an arbitrary fixed moment. The value never decreases."""
         ...
 
     def wall_ms(self) -> int:
-        """Milliseconds since 1970 by this machine's clock, which may be wrong and may jump."""
+        """Return the milliseconds since 1970 on this machine's clock, which may be wrong or
+        jump."""
         ...
 
 
 class Certificate(NamedTuple):
-    """Who the other side of a connection is, by its certificate from a trusted authority."""
+    """The identity of a connection's other side, taken from a certificate that a trusted CA
+    signed."""
 
     name: str
-    """The common name: the user's, or the node's."""
+    """The certificate's common name, which is the name of the user or the node."""
     is_node: bool
-    """Whether it is a node's certificate. A node must not connect with a user's."""
+    """Whether this is a node certificate. A node must not connect with a user certificate."""
     numbers: tuple[str, ...] = ()
-    """The serial number and the signer, of it and of the authorities between it and a trusted one:
-    no other certificate has both."""
+    """The serial number and issuer of this certificate, and of each CA certificate in its chain.
+    Together, a serial number and an issuer identify a certificate uniquely."""
     expires_s: float = math.inf
-    """When the first of these expires, in seconds since 1970."""
+    """The earliest expiry time in the certificate chain, in seconds since 1970."""
     names: frozenset[str] = frozenset()
-    """All that a node's certificate names, in lower case: hosts, addresses and URIs; and its own
+    """For a node certificate: all its host names, addresses and URIs in lower case, plus its own
     fingerprint, such as ``sha256:9f…``."""
 
 
@@ -53,88 +55,92 @@ class Connection(Protocol):
     """A reliable, ordered stream of bytes, such as a TCP connection."""
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
-        """Send all of ``data``; raises `NodeUnavailable` when the connection is lost."""
+        """Send all of ``data``. Raises `NodeUnavailable` if the connection is lost."""
         ...
 
     def send_now(self, data: bytes | memoryview) -> int:
-        """Send what can be sent without waiting; returns how many bytes, 0 on a lost connection.
+        """Send as much of ``data`` as possible without waiting, and return the number of bytes
+        sent.
 
-        Must not be called while `send_all` runs.
+        Return 0 if the connection is lost. Do not call this while `send_all` is running.
         """
         ...
 
     def send_later(self, call: Callable[[], None]) -> bool:
-        """Have ``call`` called when the event loop is next about to wait for I/O.
+        """Schedule ``call`` to run just before the event loop next waits for I/O.
 
-        It must not raise, and must not wake a task. Returns False, and does nothing, where the
-        environment has no such moment.
+        ``call`` must not raise or wake a task. If the environment cannot schedule such calls, do
+        nothing and return False.
         """
         ...
 
     def unacknowledged_bytes(self) -> int:
-        """How many sent bytes have not arrived at the other host yet; 0 if that is not known."""
+        """Return how many sent bytes the other host has not acknowledged yet, or 0 if unknown."""
         ...
 
     def receive_now(self, max_bytes: int) -> bytes:
-        """What has arrived with a connection that was just accepted; ``b""`` if that is not known.
+        """Return the bytes that have already arrived on a newly accepted connection, without
+        waiting.
 
-        Raises `HandshakeRefused` if it begins a TLS handshake too many. Environments may always
-        return ``b""``.
+        Raises `HandshakeRefused` if they start a TLS handshake that the node will not process. An
+        implementation may always return ``b""``.
         """
         ...
 
     async def receive_some(self, max_bytes: int) -> bytes:
-        """Some bytes, at least one; ``b""`` at the end of the stream."""
+        """Wait for at least one byte and return the data, or ``b""`` at the end of the stream."""
         ...
 
     async def receive_each(
         self, take: Callable[[bytes | memoryview], None], max_bytes: int
     ) -> None:
-        """Call ``take`` with each piece that arrives, until the end of the stream.
+        """Call ``take`` with each chunk of received bytes, until the end of the stream.
 
-        ``take`` must not block. It must copy what it keeps: the next piece may overwrite this one.
-        What it raises is raised here. Must not be called while `receive_some` runs.
+        ``take`` must not block. It must copy any data that it keeps, because the next chunk may
+        overwrite the buffer. Exceptions from ``take`` propagate. Do not call this while
+        `receive_some` is running.
         """
         ...
 
     def gather(self, size_bytes: int) -> None:
-        """Have `receive_each` wait for so many bytes, 1 at first, or for the end of the stream.
+        """Make `receive_each` wait until ``size_bytes`` have arrived, or until the stream ends.
 
-        Each piece wakes the event loop, even if it is a single byte. Environments may ignore it.
+        The initial value is 1, so even a single byte wakes the event loop. An implementation may
+        ignore this setting.
         """
         ...
 
     def may_hold(self, text: bytes) -> bool:
-        """Whether ``text`` may be in what has arrived and was not received yet.
+        """Return whether ``text`` may be among the bytes that have arrived but are still unread.
 
-        True where that cannot be told.
+        Return True if that cannot be determined.
         """
         ...
 
     def end_sending(self) -> None:
-        """Tell the other side that nothing more will be sent, and still receive.
+        """Half-close the connection: signal the end of the outgoing stream, but keep receiving.
 
-        Environments may ignore it: `aclose` tells it as well.
+        An implementation may ignore this call, because `aclose` also ends the stream.
         """
         ...
 
     async def aclose(self) -> None:
-        """Close at once, without waiting for the other side."""
+        """Close the connection immediately, without waiting for the other side."""
         ...
 
     @property
     def remote(self) -> str:
-        """The other side's ``host:port``, to be shown."""
+        """The other side's ``host:port``, for use in messages."""
         ...
 
     @property
     def is_encrypted(self) -> bool:
-        """Whether it is a TLS connection."""
+        """Whether the connection uses TLS."""
         ...
 
     @property
     def certificate(self) -> Certificate | None:
-        """The other side's certificate; None if it has shown none, as on a plain connection."""
+        """The other side's certificate, or None if it presented none or TLS is not used."""
         ...
 
 
@@ -147,7 +153,7 @@ class Listening(Protocol):
         ...
 
     async def accept(self) -> Connection:
-        """The next connection."""
+        """Wait for the next incoming connection, and return it."""
         ...
 
     async def aclose(self) -> None:
@@ -159,30 +165,34 @@ class Transport(Protocol):
     """Opens and accepts connections."""
 
     async def connect(self, address: str) -> Connection:
-        """A connection to ``host:port``; raises `NodeUnavailable`."""
+        """Open a connection to ``host:port``, or raise `NodeUnavailable`."""
         ...
 
     async def listen(self, address: str) -> Listening:
-        """Listen on ``host:port``; raises `WrongState` when the port is in use."""
+        """Listen on ``host:port``. Raises `WrongState` if the port is in use."""
         ...
 
 
 class Offload(Protocol):
-    """Runs blocking work away from the event loop."""
+    """Runs blocking work outside the event loop."""
 
     def __call__(self, work: Callable[[], T], /) -> Awaitable[T]:
-        """Run ``work()`` and return its result, or raise its exception. Never cancelled halfway."""
+        """Run ``work()``, and return its result or raise its exception.
+
+        Cancellation never interrupts work that has started.
+        """
         ...
 
 
 class SyncFile(Protocol):
-    """Syncs files to disk without a thread, while the event loop goes on. One at a time."""
+    """Syncs a file to disk without blocking the event loop or using a thread, one sync at a
+    time."""
 
     def __call__(self, file: int, on_end: Callable[[OSError | None], None], /) -> None:
-        """Sync ``file``, then call ``on_end`` with None, or with the error.
+        """Start to sync the descriptor ``file``. When done, call ``on_end`` with None or the error.
 
-        ``on_end`` is called in the event loop, and before this returns if the sync cannot be
-        started. It must not raise.
+        ``on_end`` is called in the event loop, and must not raise. If the sync cannot be started,
+        ``on_end`` is called before this call returns.
         """
         ...
 
@@ -215,17 +225,17 @@ class Phases(Protocol):
 
 
 def by_thread() -> AbstractContextManager[SyncFile | None]:
-    """No `SyncFile`: files are synced in a thread, by `Offload`."""
+    """Provide no `SyncFile`, so that files are synced in a thread through `Offload`."""
     return nullcontext()
 
 
 LookUp = Callable[[str], Awaitable[Sequence[str]]]
-"""Returns the places for which ``host:port`` stands, at least one. Each may be connected to in its
-stead. Raises `NodeUnavailable`."""
+"""Resolves a ``host:port`` address to one or more endpoints, each of which can be dialed to reach
+that address. Raises `NodeUnavailable` if the address cannot be resolved."""
 
 
 async def as_given(address: str) -> Sequence[str]:
-    """The only place of ``address``, where no host has several."""
+    """Return ``address`` as its own only endpoint, for environments without name resolution."""
     return (address,)
 
 
@@ -234,19 +244,19 @@ class ClockAndRandom(msgspec.Struct, frozen=True):
 
     clock: Clock
     random: random.Random
-    """Each part of a node seeds its own generator from this one. So the numbers that one part draws
-    do not change those of another."""
+    """The root random generator. Each component of a node seeds its own generator from it, so that
+    the numbers that one component draws do not affect any other component."""
 
 
 class Environment(ClockAndRandom, frozen=True):
-    """The outside world of one node."""
+    """All of a node's connections to the outside world: clock, randomness, network and threads."""
 
     transport: Transport
     offload: Offload
     phases: Callable[[], Phases]
     """Returns the phases of the event loop that reads the connections of ``transport``."""
     syncing: Callable[[], AbstractContextManager[SyncFile | None]] = by_thread
-    """Opens a `SyncFile` for as long as the context lasts, None where there is none."""
+    """Returns a context manager that provides a `SyncFile`, or None if none is available."""
     look_up: LookUp = as_given
     process_name: Callable[[], str] = host_and_pid
     """Returns the name under which this process holds locks."""

@@ -1,8 +1,8 @@
-"""MessagePack with one large value in it, which is not copied.
+"""Encodes and decodes MessagePack that contains one large value, without copying that value.
 
-msgspec copies each value that it encodes or decodes. For 16 MiB that takes 4 ms, and 20 where the
-memory is new, for which an event loop would stand still each time. So a large value stays an object
-of its own, and what is around it is encoded and decoded without it.
+msgspec copies every value that it encodes or decodes. Copying 16 MiB blocks the event loop for 4
+ms, or for 20 ms if the memory is newly allocated. So a large value remains a separate object, and
+only the data around it is encoded and decoded.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import msgspec
 from dynamo_py.config import LARGE_VALUE_BYTES
 
 _LARGE_HEAD = 0xC6
-"""Begins a byte string whose length takes four bytes."""
+"""The MessagePack type byte of a byte string with a four-byte length (bin 32)."""
 _HEAD_BYTES = 5
 _EMPTY = b"\xc4\x00"
 
@@ -24,7 +24,7 @@ T = TypeVar("T")
 
 @final
 class Segments(msgspec.Struct, frozen=True, gc=False):
-    """Encoded bytes in three segments, of which the middle one is a large value."""
+    """An encoded message in three parts: a large value, and the bytes before and after it."""
 
     before: bytes
     value: bytes
@@ -41,57 +41,67 @@ class Segments(msgspec.Struct, frozen=True, gc=False):
 def encode_in_segments(
     encode: Callable[[object], bytes], with_value: Callable[[Any], object], value: bytes
 ) -> Segments:
-    """What ``encode`` would return for ``with_value(value)``, in which ``value`` is large."""
+    """Return the encoding of ``with_value(value)`` as segments, without copying the large
+    ``value``.
+
+    ``with_value`` builds the object that contains the value, and ``encode`` encodes that object.
+    """
     head = msgspec.Raw(bytes((_LARGE_HEAD,)) + len(value).to_bytes(4, "big"))
     envelope = encode(with_value(head))
-    if len(envelope) >= LARGE_VALUE_BYTES:  # It may have another large value, and that be found.
+    if len(envelope) >= LARGE_VALUE_BYTES:  # `find_large` might find a second large value instead.
         return Segments(encode(with_value(value)), b"", b"")
     found = find_large(envelope)
     assert found is not None, "the head was encoded as it is"
-    begin, _ = found
-    return Segments(envelope[:begin], value, envelope[begin:])
+    offset, _ = found
+    return Segments(envelope[:offset], value, envelope[offset:])
 
 
 def decode_around(decode: Callable[[bytes], T], segments: Segments) -> T:
-    """What ``decode`` would return for all of it, but with no bytes in place of the large value."""
+    """Decode ``segments`` with ``decode``, substituting an empty byte string for the large
+    value."""
     return decode(segments.before[:-_HEAD_BYTES] + _EMPTY + segments.after)
 
 
 def without_large(data: bytes, start: int = 0) -> bytes:
-    """``data``, encoded from ``start`` on, with no bytes in place of its first large value."""
+    """Return ``data`` with its first large value replaced by an empty byte string.
+
+    The MessagePack encoding starts at offset ``start``.
+    """
     found = find_large(data, start)
     if found is None:
         return data
-    begin, size_bytes = found
-    return data[: begin - _HEAD_BYTES] + _EMPTY + data[begin + size_bytes :]
+    offset, size_bytes = found
+    return data[: offset - _HEAD_BYTES] + _EMPTY + data[offset + size_bytes :]
 
 
 def find_large(
     data: bytes | bytearray, start: int = 0, item: int | None = None
 ) -> tuple[int, int] | None:
-    """Where the content of the first large byte string begins, and its size.
+    """Return the offset and size of the content of the first large byte string in ``data``.
 
-    None if there is none, or its head is not there yet. Everything counts as an item that has a
-    head of its own, an array as well as what is in it. With ``item``, from 0, only that one may be
-    the large one.
+    Return None if there is no such string, or if its header is still incomplete.
+
+    If ``item`` is given, the string must be the MessagePack item with that index, counted from 0.
+    Everything that has its own header counts as an item, so an array and each of its elements are
+    separate items.
     """
     at, end, count = start, len(data), 0
     while at < end and (item is None or count <= item):
         kind = data[at]
         if kind == _LARGE_HEAD:
-            begin = at + _HEAD_BYTES
-            if begin > end:
+            offset = at + _HEAD_BYTES
+            if offset > end:
                 return None
-            size_bytes = int.from_bytes(data[at + 1 : begin], "big")
+            size_bytes = int.from_bytes(data[at + 1 : offset], "big")
             if size_bytes >= LARGE_VALUE_BYTES:
-                return (begin, size_bytes) if item in (None, count) else None
-            at = begin + size_bytes
-        elif 0xA0 <= kind < 0xC0:  # A short text.
+                return (offset, size_bytes) if item in (None, count) else None
+            at = offset + size_bytes
+        elif 0xA0 <= kind < 0xC0:  # A short string (fixstr).
             at += 1 + (kind & 0x1F)
         elif 0xC0 <= kind < 0xE0:
             fixed_bytes, length_bytes = _SIZES[kind - 0xC0]
             at += fixed_bytes + int.from_bytes(data[at + 1 : at + 1 + length_bytes], "big")
-        else:  # A small number, or the head of a short array or map.
+        else:  # A small integer, or the header of a short array or map.
             at += 1
         count += 1
     return None
@@ -106,8 +116,9 @@ _SIZES = (
     (2, 0), (3, 0), (5, 0), (9, 0),  # unsigned integers
     (2, 0), (3, 0), (5, 0), (9, 0),  # signed integers
     (3, 0), (4, 0), (6, 0), (10, 0), (18, 0),  # extensions of a fixed size
-    (2, 1), (3, 2), (5, 4),          # texts
-    (3, 0), (5, 0), (3, 0), (5, 0),  # the heads of arrays and maps
+    (2, 1), (3, 2), (5, 4),  # strings
+    (3, 0), (5, 0), (3, 0), (5, 0),  # the headers of arrays and maps
 )
 # fmt: on
-"""For the kinds from 0xC0 on: the size without the content, and of the length at its beginning."""
+"""For each MessagePack type byte from 0xC0 up: the item's size without its variable-length content,
+and the size of the field that holds the length of that content."""

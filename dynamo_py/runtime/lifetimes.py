@@ -1,7 +1,7 @@
-"""Nurseries whose exceptions leave as they are, not in an ExceptionGroup.
+"""Nursery helpers that raise plain exceptions instead of an `ExceptionGroup`.
 
-trio wraps whatever leaves a nursery in a group, even if only the body failed. Users of
-``async with`` here expect the exception that they raised.
+trio wraps every exception that leaves a nursery in a group, even if only the body failed. But users
+of this package's ``async with`` blocks expect to catch the exception that they raised.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ T = TypeVar("T")
 
 @asynccontextmanager
 async def background() -> AsyncIterator[trio.Nursery]:
-    """A nursery for background tasks, which are cancelled when the body ends.
+    """Open a nursery for background tasks, which are cancelled when the body ends.
 
-    An exception of the body leaves as it is. An exception of a task cancels the body and leaves
-    instead: as it is, or in a group if several tasks failed.
+    An exception from the body propagates unwrapped. An exception from a task cancels the body and
+    propagates instead. It is wrapped in a group only if several tasks failed.
     """
     body_error: BaseException | None = None
     try:
@@ -31,21 +31,22 @@ async def background() -> AsyncIterator[trio.Nursery]:
                 raise
             except BaseException as error:
                 if _has_cancellation(error):
-                    raise  # For the scope that was cancelled, which may be this nursery's.
+                    # The cancelled scope must catch it, and that may be this nursery's scope.
+                    raise
                 body_error = error
             nursery.cancel_scope.cancel()
     except BaseExceptionGroup as group:
-        raise _only(group) from None
+        raise _unwrap_single(group) from None
     if body_error is not None:
         raise body_error
 
 
 def _has_cancellation(error: BaseException) -> bool:
-    """Whether it comes from a nursery inside the body that was cancelled."""
+    """Return whether ``error`` is an exception group from a cancelled nursery within the body."""
     return isinstance(error, BaseExceptionGroup) and error.subgroup(trio.Cancelled) is not None
 
 
-def _only(group: BaseExceptionGroup[BaseException]) -> BaseException:
+def _unwrap_single(group: BaseExceptionGroup[BaseException]) -> BaseException:
     error: BaseException = group
     while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
         error = error.exceptions[0]
@@ -53,16 +54,16 @@ def _only(group: BaseExceptionGroup[BaseException]) -> BaseException:
 
 
 async def in_parallel(task: Callable[[], Awaitable[None]], count: int) -> None:
-    """Run ``task`` ``count`` times at once. The first exception ends them all, and is raised."""
+    """Run ``task`` in ``count`` concurrent tasks. The first exception cancels all and is raised."""
     try:
         async with trio.open_nursery() as nursery:
             for _ in range(count):
                 nursery.start_soon(task)
     except BaseExceptionGroup as group:
-        raise _first(group) from None
+        raise _first_error(group) from None
 
 
-def _first(group: BaseExceptionGroup[BaseException]) -> BaseException:
+def _first_error(group: BaseExceptionGroup[BaseException]) -> BaseException:
     error: BaseException = group
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
@@ -72,14 +73,14 @@ def _first(group: BaseExceptionGroup[BaseException]) -> BaseException:
 async def for_each(
     items: Collection[T], action: Callable[[T], Awaitable[None]], *, at_once: int
 ) -> None:
-    """Call ``action`` with each of ``items``, in their order, for ``at_once`` of them at a time.
+    """Call ``action`` on each item in order, with at most ``at_once`` calls running concurrently.
 
-    The first exception ends all calls, and is raised.
+    The first exception cancels all calls, and is raised.
     """
-    left = iter(items)
+    remaining = iter(items)
 
     async def work() -> None:
-        for item in left:
+        for item in remaining:
             await action(item)
 
     await in_parallel(work, min(at_once, len(items)))

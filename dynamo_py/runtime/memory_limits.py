@@ -1,4 +1,4 @@
-"""Notices when memory becomes short."""
+"""Detects when this process is close to one of its memory limits."""
 
 from __future__ import annotations
 
@@ -11,9 +11,10 @@ from typing import NamedTuple
 from dynamo_py.runtime.process_limits import explanation
 
 RESERVE_BYTES_MAX = 64 * 1024 * 1024
-"""Memory is short once less than this is left, or less than an eighth of a low limit."""
+"""Memory counts as short when less than this remains below a limit. For a small limit, the reserve
+is an eighth of the limit instead."""
 RECOVERY_FACTOR = 1.25
-"""It counts as short until this many times as much is left."""
+"""A shortage ends only when the free memory reaches this multiple of the reserve."""
 
 _CONTAINER = "out of memory: {} of the {} MiB of this container or service are in use; "
 _MAX = "raise its limit (MemoryMax= of a systemd service, resources.limits.memory in Kubernetes)"
@@ -24,22 +25,22 @@ _HIGH = (
 
 
 class _Limit(NamedTuple):
-    """A limit of memory."""
+    """One memory limit, with a function that measures the usage that counts towards it."""
 
     max_bytes: int
     used_bytes: Callable[[], int]
     explain: Callable[[int], str]
-    """The error text, given how many bytes are in use."""
+    """Returns the error message, given the number of bytes in use."""
 
 
 class _GroupFiles(NamedTuple):
-    """Where a version of control groups has its figures."""
+    """The names of the files in which one version of cgroups reports memory limits and usage."""
 
     limits: Mapping[str, str]
-    """What to do at each limit, by its file."""
+    """Maps the file name of each limit to the advice to give when that limit is near."""
     used: str
     reclaimable: frozenset[str]
-    """In ``memory.stat``: memory that is in use, and that the kernel takes back itself."""
+    """The entries of ``memory.stat`` for used memory that the kernel can reclaim by itself."""
 
 
 _VERSION_1 = _GroupFiles(
@@ -53,15 +54,15 @@ _VERSION_2 = _GroupFiles(
     frozenset({"active_file", "inactive_file", "slab_reclaimable"}),
 )
 _NO_LIMIT_BYTES = 1 << 62
-"""Version 1 shows a group without a limit as one with a still higher limit."""
+"""Limits above this value are ignored, because cgroups v1 reports "no limit" as a huge number."""
 
 
 class MemoryLimits:
-    """The limits of memory that are set for this process, its container or its service.
+    """The memory limits that apply to this process, its container or its service.
 
-    A node saves memory before it reaches one. At the limit an allocation may fail anywhere, or the
-    kernel kills the process, or slows it down until it hardly answers. The memory of the machine
-    itself is not looked at.
+    A node reduces its memory use before it reaches a limit. At the limit, any allocation may fail,
+    or the kernel may kill the process or throttle it until it hardly responds. The machine's
+    physical memory is not monitored.
     """
 
     def __init__(
@@ -76,21 +77,25 @@ class MemoryLimits:
         self.refresh()
 
     def refresh(self) -> None:
-        """Read the limits again: those of a container can be changed while it runs."""
+        """Read the limits again, because a container's limits can change while it runs."""
         groups = _limits_of_groups(self._control_groups, self._own_groups)
-        self._limits = [*_limit_of_addresses(), *groups]
+        self._limits = [*_address_space_limit(), *groups]
 
     def __bool__(self) -> bool:
-        """Whether there is any limit."""
+        """Return whether any limit is set."""
         return bool(self._limits)
 
     def shortage(self) -> str:
-        """Which limit is near, its value, and what to raise; empty if none is."""
+        """Return a message about a nearly exhausted limit, or an empty string if memory is not
+        short.
+
+        The message gives the limit's value and says how to raise it.
+        """
         factor = RECOVERY_FACTOR if self._is_short else 1.0
         for limit in self._limits:
             try:
                 used_bytes = limit.used_bytes()
-            except OSError:  # The group is gone: this process was moved to another one.
+            except OSError:  # The cgroup is gone, because this process was moved to another.
                 continue
             reserve_bytes = min(RESERVE_BYTES_MAX, limit.max_bytes // 8)
             if limit.max_bytes - used_bytes < reserve_bytes * factor:
@@ -100,8 +105,8 @@ class MemoryLimits:
         return ""
 
 
-def _limit_of_addresses() -> Iterator[_Limit]:
-    """The limit of ``ulimit -v``, which counts all mapped memory."""
+def _address_space_limit() -> Iterator[_Limit]:
+    """Yield the ``ulimit -v`` limit if it is set. It counts all mapped memory."""
     soft, _ = resource.getrlimit(resource.RLIMIT_AS)
     process = Path("/proc/self/statm")
     if soft != resource.RLIM_INFINITY and process.exists():
@@ -113,11 +118,11 @@ def _limit_of_addresses() -> Iterator[_Limit]:
 
 
 def _limits_of_groups(root: Path, own_groups: Path) -> Iterator[_Limit]:
-    """The limits of the control groups that this process is in, as in a container."""
+    """Yield the memory limits of this process's cgroups, such as a container's limit."""
     try:
         lines = own_groups.read_text().splitlines()
     except OSError:
-        return  # No Linux.
+        return  # This system is not Linux.
     for line in lines:
         _, controllers, path = line.split(":", 2)
         if not controllers:
@@ -127,11 +132,11 @@ def _limits_of_groups(root: Path, own_groups: Path) -> Iterator[_Limit]:
 
 
 def _limits_up_to(root: Path, path: str, files: _GroupFiles) -> Iterator[_Limit]:
-    """The limits of a group and of those that it is in. In a container some cannot be seen."""
+    """Yield the limits of a cgroup and its ancestors. A container may hide some ancestors."""
     own = root / path.removeprefix("/")
     for group in (own, *own.parents):
         for name, advice in files.limits.items():
-            # The outermost group of version 2 has no limit, and others may have "max" there.
+            # In cgroups v2, the root has no limit file, and other groups may contain "max".
             with suppress(OSError, ValueError):
                 max_bytes = int((group / name).read_text())
                 if max_bytes < _NO_LIMIT_BYTES:

@@ -1,4 +1,5 @@
-"""Errors for calls that need trio and are made outside it: they name what to call instead."""
+"""Helpful errors for users who call the trio API from outside trio, naming the API to use
+instead."""
 
 from __future__ import annotations
 
@@ -16,8 +17,9 @@ T = TypeVar("T")
 
 
 def wrong_loop(reason: str) -> WrongState:
-    """The error for a call from outside trio: names the module that is meant for the caller."""
-    import asyncio  # Here, since programs without asyncio need not load it.
+    """Return the error for a call from outside trio. It recommends the sync or the asyncio
+    client."""
+    import asyncio  # Imported here, so that programs that do not use asyncio never load it.
 
     try:
         asyncio.get_running_loop()
@@ -27,7 +29,10 @@ def wrong_loop(reason: str) -> WrongState:
 
 
 def in_trio() -> bool:
-    """Whether trio runs in this thread. `trio.lowlevel.in_trio_run` is newer than what we need."""
+    """Return whether trio is running in this thread.
+
+    `trio.lowlevel.in_trio_run` does the same, but is missing from the oldest supported trio.
+    """
     try:
         trio.lowlevel.current_trio_token()
     except RuntimeError:
@@ -36,7 +41,7 @@ def in_trio() -> bool:
 
 
 class _ForTrio(AbstractAsyncContextManager[T], Generic[T]):
-    """Raises `WrongState` where it is not used with ``async with`` in trio."""
+    """An async context manager that raises `WrongState` unless ``async with`` enters it in trio."""
 
     def __init__(self, inner: AbstractAsyncContextManager[T], name: str) -> None:
         self._inner = inner
@@ -50,7 +55,7 @@ class _ForTrio(AbstractAsyncContextManager[T], Generic[T]):
     async def __aexit__(self, *error: Any) -> bool | None:
         return await self._inner.__aexit__(*error)  # noqa: ASYNC102 - that one says when to shield
 
-    if not TYPE_CHECKING:  # Type checkers find a forgotten `async with` by themselves.
+    if not TYPE_CHECKING:  # Type checkers detect a missing `async with` without this.
 
         def __getattr__(self, name: str) -> NoReturn:
             raise AttributeError(f"{name!r} is there once it is open: {self._usage()}")
@@ -69,7 +74,7 @@ class _ForTrio(AbstractAsyncContextManager[T], Generic[T]):
 def for_trio(
     function: Callable[P, AsyncIterator[T]],
 ) -> Callable[P, AbstractAsyncContextManager[T]]:
-    """As `asynccontextmanager`, with an error for a caller without trio or ``async with``."""
+    """Like `asynccontextmanager`, but raise a helpful error without trio or ``async with``."""
     manager = asynccontextmanager(function)
 
     @wraps(function)

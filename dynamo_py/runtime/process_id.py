@@ -1,7 +1,8 @@
-"""The id of this process, for whatever must be a process's own: connections, ids, random numbers.
+"""A fast process id, for detecting forks.
 
-Who holds such a thing compares this with the id that it began with. `os.register_at_fork` would not
-do: C code that forks, as uWSGI does, tells Python nothing.
+Connections, ids and random generators must not be shared with a forked process. Their owners
+therefore compare the current process id with the id at their creation. `os.register_at_fork` is not
+enough, because Python is not notified when C code forks, as uWSGI does.
 """
 
 from __future__ import annotations
@@ -11,16 +12,16 @@ import os
 from contextlib import suppress
 
 _WIPE_ON_FORK = 18
-"""``MADV_WIPEONFORK`` of Linux, which `mmap` does not name."""
+"""Linux's ``MADV_WIPEONFORK``, for which `mmap` has no constant."""
 
 _page = mmap.mmap(-1, mmap.PAGESIZE, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
-_known = memoryview(_page).cast("q")
-"""The id, or 0 in a process that was just forked. To read it takes no system call."""
+_cached = memoryview(_page).cast("q")
+"""The cached process id, or 0 after a fork. Reading it needs no system call."""
 
 
 def process_id() -> int:
-    """As `os.getpid`, in much less time."""
-    return _known[0] or _ask()
+    """Return the same value as `os.getpid`, but much faster."""
+    return _cached[0] or _fetch_and_cache()
 
 
 def host_and_pid() -> str:
@@ -28,9 +29,9 @@ def host_and_pid() -> str:
     return f"{os.uname().nodename}:{process_id()}"
 
 
-def _ask() -> int:
+def _fetch_and_cache() -> int:
     found = os.getpid()
-    with suppress(OSError):  # The kernel would not forget it at a fork: it is asked each time.
+    with suppress(OSError):  # If the kernel cannot wipe the page at a fork, cache nothing.
         _page.madvise(_WIPE_ON_FORK)
-        _known[0] = found
+        _cached[0] = found
     return found

@@ -1,7 +1,7 @@
-"""The limits of this process.
+"""The resource limits of this process: file descriptors, threads and memory.
 
-Explains errors that come from one: its value, and what to raise. Encodes values without ending the
-process at its limit of memory.
+This module explains errors that a limit has caused, giving the limit's value and the setting to
+raise. It also provides a MessagePack encoder that does not crash the process at the memory limit.
 """
 
 from __future__ import annotations
@@ -28,7 +28,10 @@ _THREADS = (
 
 
 def explanation(error: BaseException) -> str | None:
-    """Which limit was reached, and what to raise; None if the error has another cause."""
+    """Return a message that names the resource limit behind ``error`` and says how to raise it.
+
+    Return None if the error was not caused by a resource limit.
+    """
     if isinstance(error, MemoryError):
         return _MEMORY.format(_value(resource.RLIMIT_AS, bytes_in_unit=1024))
     if isinstance(error, RuntimeError) and "start new thread" in str(error):
@@ -44,18 +47,21 @@ def explanation(error: BaseException) -> str | None:
 
 
 def refusal_of(error: DynamoError | MemoryError) -> DynamoError:
-    """``error`` as a client gets it. `MemoryError` becomes `Overloaded`: nothing was begun."""
+    """Return the error to give a client for a request that failed before it was started.
+
+    A `MemoryError` becomes `Overloaded`. Other errors are returned unchanged.
+    """
     return Overloaded(explanation(error) or "") if isinstance(error, MemoryError) else error
 
 
 def files_max() -> int:
-    """How many file descriptors this process may have open."""
+    """Return the maximum number of file descriptors that this process may have open."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return 1 << 30 if soft == resource.RLIM_INFINITY else soft
 
 
 def files_open() -> int:
-    """How many file descriptors are open, roughly: all below the lowest one that is free."""
+    """Estimate the number of open file descriptors from the lowest descriptor that is free."""
     try:
         file = os.open(os.devnull, os.O_RDONLY)
     except OSError:
@@ -65,14 +71,14 @@ def files_open() -> int:
 
 
 def metrics() -> dict[str, float]:
-    """The metrics by name."""
+    """Return the file descriptor metrics by name."""
     return {"open_files": files_open(), "open_files_max": files_max()}
 
 
 def allow_all_files() -> None:
-    """Raise this process's limit of file descriptors as far as it may itself.
+    """Raise this process's soft limit on file descriptors to its hard limit.
 
-    Systems set it to 1024 for the sake of old programs that call ``select``.
+    Systems set the soft limit to 1024 for the sake of old programs that use ``select``.
     """
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
@@ -84,11 +90,11 @@ def _value(limit: int, *, bytes_in_unit: int = 1) -> str:
 
 
 def msgpack_encode() -> Callable[[object], bytes]:
-    """The encoder for messages and records, as a function.
+    """Return the function that encodes messages and records as MessagePack.
 
-    Under ``ulimit -v`` an allocation can fail. Then `msgspec.msgpack.Encoder.encode` ends the
-    process (0.22: it releases a buffer that is gone), while ``encode_into`` raises `MemoryError`.
-    That takes longer, so it is used under this limit alone.
+    Under ``ulimit -v``, an allocation can fail. In msgspec 0.22, `msgspec.msgpack.Encoder.encode`
+    then crashes the process by releasing a buffer that no longer exists, whereas ``encode_into``
+    raises `MemoryError`. ``encode_into`` is slower, so it is used only if that limit is set.
     """
     encoder = msgspec.msgpack.Encoder()
     if resource.getrlimit(resource.RLIMIT_AS)[0] == resource.RLIM_INFINITY:

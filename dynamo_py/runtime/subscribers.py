@@ -1,4 +1,4 @@
-"""How a part of a node tells others of an event, though they are constructed after it."""
+"""Event callbacks, with which a component of a node notifies components that are created later."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ P = ParamSpec("P")
 
 
 class Subscribers(Generic[P]):
-    """The calls for one kind of event. None is ever replaced or removed."""
+    """The callbacks for one kind of event. A callback is never replaced or removed."""
 
     __slots__ = ("_calls",)
 
@@ -17,10 +17,10 @@ class Subscribers(Generic[P]):
         self._calls: list[Callable[P, object]] = []
 
     def subscribe(self, call: Callable[P, object]) -> None:
-        """Have ``call`` called with each further event."""
+        """Register ``call`` to be called for every future event."""
         self._calls.append(call)
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> None:
-        """Call each subscriber, in the order in which they have subscribed."""
+        """Call all subscribers, in the order in which they subscribed."""
         for call in self._calls:
             call(*args, **kwargs)

@@ -1,9 +1,9 @@
-"""Garbage collection in short pauses, and memory that goes back to the system.
+"""Keeps garbage collection pauses short, and returns freed memory to the operating system.
 
-Requests make no reference cycles, so an object that survives one collection is hardly ever garbage
-later. Python's own schedule would look at caches of millions of objects again and again, for tenths
-of a second each, and find nothing. Here each object is looked at once, while it is new, and at a
-moment when the event loop has little to do.
+Requests create no reference cycles, so an object that survives one collection hardly ever needs the
+collector later. Python's default schedule would repeatedly scan caches of millions of objects,
+pause for tenths of a second each time, and find nothing. With this module, each object is scanned
+only once, while it is new, and preferably when the event loop has little to do.
 """
 
 from __future__ import annotations
@@ -14,27 +14,31 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 NEW_OBJECTS = 4000
-"""Python collects new objects when this many more were made than freed."""
+"""Python starts a collection when allocations exceed deallocations by this many objects."""
 NEW_S = 0.05
-"""How long new objects gather before an event loop collects them itself. The count above does not
-rise with overwrites, each of which frees an old object: 60,000 new ones once took 25 ms."""
+"""Minimum interval between the collections that the event loop starts itself.
+
+`NEW_OBJECTS` alone is not enough, because each overwrite also frees an old object, so Python's
+count does not rise. New objects would pile up, and scanning 60,000 of them takes 25 ms.
+"""
 FEW_OBJECTS = 1000
-"""With fewer new objects than this, hardly any request is in flight. Objects of requests in flight
-are no garbage yet, and looking at them would be wasted."""
+"""The event loop prefers to collect when there are fewer new objects than this, which means that
+few requests are in flight. Scanning the objects of running requests is wasted, because they are
+still in use."""
 NEW_MAX_S = 0.25
-"""How long an event loop waits for such a moment."""
+"""Maximum time that the event loop postpones a collection while many requests are in flight."""
 
 LARGE_BLOCK_BYTES = 1024 * 1024
-"""Blocks of this size or more get pages of their own, which return to the system when freed."""
+"""Allocations of at least this size get their own pages, which return to the system when freed."""
 KEPT_BYTES = 16 * 1024 * 1024
-"""How much free memory the C library may keep at the end of its heap. With less it would return
-memory and ask for it again all the time."""
+"""Maximum amount of free memory that the C library keeps at the end of its heap. With a lower
+value, it would constantly release memory and request it again."""
 
-_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3  # Of glibc's malloc.h.
+_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3  # From glibc's malloc.h.
 
 
 def collect_young_objects_only() -> None:
-    """From now on have the collector look at each object once, while it is new."""
+    """Configure the garbage collector to scan each object only once, while it is new."""
     gc.freeze()
     gc.set_threshold(NEW_OBJECTS, 1000, 1000)
     if _freeze_survivors not in gc.callbacks:
@@ -43,33 +47,34 @@ def collect_young_objects_only() -> None:
 
 @contextmanager
 def collecting_young_objects_only() -> Iterator[None]:
-    """Collect young objects only. Afterwards the collector works as before."""
-    is_lasting = _freeze_survivors in gc.callbacks  # As in a node's own process.
+    """Apply `collect_young_objects_only` within the block, and then restore the previous
+    settings."""
+    was_enabled = _freeze_survivors in gc.callbacks  # True in a node's own process.
     thresholds = gc.get_threshold()
     collect_young_objects_only()
     try:
         yield
     finally:
-        if not is_lasting:
+        if not was_enabled:
             gc.callbacks.remove(_freeze_survivors)
             gc.set_threshold(*thresholds)
             gc.unfreeze()
 
 
 def _freeze_survivors(phase: str, info: dict[str, int]) -> None:
-    """After a collection take the objects that survived out of all later ones."""
+    """After a collection, exclude the surviving objects from all later collections."""
     if phase == "stop":
         gc.freeze()
 
 
 class NewObjects:
-    """Collects new objects at moments at which an event loop has little to do."""
+    """Runs garbage collections of new objects at moments when the event loop has little to do."""
 
     def __init__(self) -> None:
         self._collected_s = 0.0
 
     def collect_if_due(self, now_s: float) -> None:
-        """Collect them if enough may have gathered, and not while many are in use."""
+        """Collect new objects if `NEW_S` has passed. Under load, postpone it up to `NEW_MAX_S`."""
         gathered_s = now_s - self._collected_s
         if gathered_s >= NEW_S and (gc.get_count()[0] < FEW_OBJECTS or gathered_s >= NEW_MAX_S):
             gc.collect(0)
@@ -77,16 +82,17 @@ class NewObjects:
 
 
 def collect_all() -> None:
-    """Look at all objects, which takes a tenth of a second and more."""
+    """Run a full garbage collection over all objects. This takes 0.1 s or more."""
     gc.unfreeze()
     gc.collect()
 
 
 def give_back_large_blocks() -> None:
-    """Have the C library return large blocks to the system as soon as they are freed.
+    """Make the C library return large blocks to the operating system as soon as they are freed.
 
-    glibc does so by default, until the first of them is freed. Later ones of that size it places
-    among small blocks. Each leaves a gap there, and soon a small block takes a part of it.
+    By default, glibc does so only until the first large block is freed. It then allocates blocks of
+    that size on the heap, among small blocks. That fragments the heap, because each freed large
+    block leaves a gap that a small block soon splits.
     """
     set_option = getattr(ctypes.CDLL(None), "mallopt", None)  # Only glibc has it.
     if set_option is not None:
@@ -95,7 +101,7 @@ def give_back_large_blocks() -> None:
 
 
 def give_back_free_memory() -> None:
-    """Return the freed memory that the C library keeps. Takes 0.2 ms for a MB."""
+    """Return the C library's unused memory to the operating system. This takes 0.2 ms per MB."""
     trim = getattr(ctypes.CDLL(None), "malloc_trim", None)  # Only glibc has it.
     if trim is not None:
         trim(0)

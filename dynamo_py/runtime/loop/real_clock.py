@@ -1,4 +1,5 @@
-"""The clocks of this machine, and its random numbers: all that a client needs."""
+"""The machine's real clocks and random numbers, which are all the environment that a client
+needs."""
 
 from __future__ import annotations
 
@@ -10,12 +11,12 @@ from dynamo_py.runtime.environment import ClockAndRandom
 
 
 def clock_and_random() -> ClockAndRandom:
-    """Those of this process. The generator is seeded by the operating system."""
+    """Return the real clock, and a random generator that the operating system has seeded."""
     return ClockAndRandom(RealClock(), random.Random(random.SystemRandom().getrandbits(128)))
 
 
 def new_token() -> str:
-    """256 random bits that nobody can guess, as text."""
+    """Return an unguessable token of 256 random bits, as URL-safe text."""
     return secrets.token_urlsafe(32)
 
 
@@ -23,8 +24,9 @@ class RealClock:
     """The machine's clocks."""
 
     monotonic = staticmethod(time.perf_counter)
-    """Seconds since some moment, which is not that of `trio.current_time`."""
+    """Returns the seconds since an arbitrary moment. Its origin differs from
+    `trio.current_time`."""
 
     def wall_ms(self) -> int:
-        """Milliseconds since 1970."""
+        """Return the milliseconds since 1970."""
         return time.time_ns() // 1_000_000

@@ -1,7 +1,7 @@
-"""A latch and a signal for which one task waits, on the path of every request.
+"""Lightweight events with a single waiting task, for use on the path of every request.
 
-Each wakes its task directly, which costs less than `trio.Event`. Elsewhere `trio.Event` is the
-clearer choice, and lets any number of tasks wait.
+`Latch` and `Signal` wake their task directly, which is cheaper than `trio.Event`. In other code,
+prefer `trio.Event`, which is clearer and allows any number of waiting tasks.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from trio.lowlevel import Abort, Task, current_task, reschedule, wait_task_resch
 
 
 class Latch:
-    """Stays set once it is set. One task at a time may wait for it."""
+    """An event that stays set once it has been set. Only one task at a time may wait for it."""
 
     __slots__ = ("_is_set", "_waiting")
 
@@ -20,18 +20,19 @@ class Latch:
 
     @property
     def is_set(self) -> bool:
-        """Whether it is set."""
+        """Whether `set` has been called."""
         return self._is_set
 
     def set(self) -> None:
-        """Wake the waiting task, or let the next wait return at once."""
+        """Wake the waiting task. If no task is waiting, the next `wait` returns immediately."""
         self._is_set = True
         if self._waiting is not None:
             task, self._waiting = self._waiting, None
             reschedule(task)
 
     async def wait(self) -> None:
-        """Wait until it is set. Only a checkpoint where it is not set yet."""
+        """Wait until the latch is set. This is a trio checkpoint only if the latch is not set
+        yet."""
         if not self._is_set:
             assert self._waiting is None, "one task waits"
             self._waiting = current_task()
@@ -43,11 +44,11 @@ class Latch:
 
 
 class Signal(Latch):
-    """A latch that each wait resets, so that it can be set again and again."""
+    """A latch that is reset after each wait, so that it can be set repeatedly."""
 
     __slots__ = ()
 
     async def wait(self) -> None:
-        """Wait until it is set, then reset it."""
+        """Wait until the signal is set, and then reset it."""
         await super().wait()
         self._is_set = False

@@ -1,4 +1,4 @@
-"""Connects the phases, which know nothing of trio, to the trio tasks that wait for input."""
+"""Connects the event loop's phases, which are independent of trio, to tasks that wait for input."""
 
 from __future__ import annotations
 

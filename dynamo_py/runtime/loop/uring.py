@@ -1,7 +1,8 @@
-"""Syncs files with io_uring: the event loop learns of the end without a thread.
+"""Syncs files with io_uring, so that the event loop learns of their completion without a thread.
 
-A thread that has waited for the disk needs the interpreter before it can report, and the event loop
-holds that. Under load this takes longer than the disk does (docs/design/storage.md).
+A thread that has waited for the disk needs the interpreter lock before it can report back, and the
+event loop holds that lock. Under load, waiting for the lock takes longer than the sync itself
+(docs/design/storage.md).
 """
 
 from __future__ import annotations
@@ -24,15 +25,15 @@ from dynamo_py.runtime.loop.event_loop import EventLoop, event_loop
 if TYPE_CHECKING:
     from caio.linux_uring import Context, Operation
 
-AGAIN_S = 0.001
-"""The pause before an operation is submitted again for which the kernel had no room."""
+RETRY_S = 0.001
+"""The pause before resubmitting an operation that the kernel had no resources to accept."""
 
 
 @contextmanager
 def syncing_by_uring() -> Iterator[SyncFile | None]:
-    """A `SyncFile` for as long as the body runs; None if io_uring is missing or forbidden.
+    """Provide a `SyncFile` for the duration of the block, or None if io_uring is unavailable.
 
-    Containers often forbid it.
+    Containers often forbid io_uring.
     """
     ring = _ring()
     if ring is None:
@@ -51,15 +52,15 @@ def _ring() -> _Ring | None:
 
 
 def _extension(name: str) -> Any:
-    """The extension module ``name`` without its package.
+    """Import the extension module ``name`` without importing its parent package.
 
-    caio's package imports asyncio as well: a seventh of the time in which a node starts.
+    The caio package also imports asyncio, which would take a seventh of a node's startup time.
     """
     if (loaded := sys.modules.get(name)) is not None:
         return loaded
     package = find_spec(name.partition(".")[0])
-    places = package.submodule_search_locations if package is not None else None
-    spec = PathFinder.find_spec(name, places) if places is not None else None
+    search_paths = package.submodule_search_locations if package is not None else None
+    spec = PathFinder.find_spec(name, search_paths) if search_paths is not None else None
     if spec is None or spec.loader is None:
         raise ModuleNotFoundError(name)
     module = sys.modules[name] = module_from_spec(spec)
@@ -68,7 +69,7 @@ def _extension(name: str) -> Any:
 
 
 def _sync(file: int) -> int:
-    """Sync a file in this thread; returns the result as io_uring does."""
+    """Sync a file in this thread. Like io_uring, return 0 or a negative errno."""
     try:
         os.fdatasync(file)
     except OSError as error:
@@ -77,18 +78,18 @@ def _sync(file: int) -> int:
 
 
 class _Ring:
-    """A `SyncFile`: one sync at a time."""
+    """A `SyncFile` that uses io_uring. It runs one sync at a time."""
 
     def __init__(self, context: Context, operations: type[Operation]) -> None:
         self._context = context
         self._operations = operations
         self._event_loop: EventLoop | None = None
-        """The one that learns of the end of the last sync."""
+        """The event loop that is notified when the most recent sync completes."""
         self._file = -1
-        """The file of the last sync."""
+        """The file descriptor of the most recent sync."""
         self._on_end: Callable[[OSError | None], None] | None = None
         self._results: list[int] = []
-        """The result of the sync that has just ended."""
+        """The result of the sync that has just completed."""
 
     def __call__(self, file: int, on_end: Callable[[OSError | None], None], /) -> None:
         assert self._on_end is None, "one at a time"
@@ -103,39 +104,39 @@ class _Ring:
             trio.lowlevel.spawn_system_task(self._retry_flush)
 
     async def _retry_flush(self) -> None:
-        """Submit the operation that the kernel did not take, until it does."""
+        """Keep resubmitting the queued operation until the kernel accepts it."""
         while not self._try_flush():  # noqa: ASYNC110 - there is no event for it
-            await trio.sleep(AGAIN_S)
+            await trio.sleep(RETRY_S)
 
     def _try_flush(self) -> bool:
-        """Submit what is queued; returns False if the kernel has no room for it."""
+        """Submit the queued operation. Return False if the kernel cannot accept it right now."""
         try:
             self._context.flush()
         except (BlockingIOError, InterruptedError, MemoryError):
             return False
-        except OSError as error:  # It has no errno.
+        except OSError as error:  # caio's error has no errno.
             self._end(OSError(errno.EIO, f"io_uring: {error}"))
         return True
 
     def _collect(self) -> None:
-        """Called when the kernel reports an end."""
-        with suppress(BlockingIOError):  # The last call has already collected it.
+        """Handle the result of a sync. Called when the kernel reports a completion."""
+        with suppress(BlockingIOError):  # The previous call has already read the notification.
             self._context.poll()
         while self._context.process_events():
             pass
-        # Not in the operation's callback: an exception there would be lost.
+        # Report the result here, because an exception in the operation's callback would be lost.
         if self._results:
             result = self._results.pop()
-            if result == -errno.ECANCELED:  # The kernel had no thread for it, and has not tried.
+            if result == -errno.ECANCELED:  # The kernel had no thread to start the sync.
                 result = _sync(self._file)
             self._end(OSError(-result, os.strerror(-result)) if result < 0 else None)
 
     def _finish(self) -> None:
-        """Wait for a sync that is still running while the event loop ends."""
+        """Block until any running sync completes. Called when the event loop shuts down."""
         ready = select.poll()
         ready.register(self._context.fileno, select.POLLIN)
         while self._on_end is not None and self._try_flush():
-            ready.poll(1000 * AGAIN_S)
+            ready.poll(1000 * RETRY_S)
             self._collect()
 
     def _end(self, error: OSError | None) -> None:

@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
-from dynamo_py.runtime.loop.timers import LAG_FORGOTTEN_S, LAG_KEPT_S, TICK_S, LoopLag, Timers
+from dynamo_py.runtime.loop.timers import LAG_KEPT_S, LAG_KEPT_S_MAX, TICK_S, LoopLag, Timers
 
 
 @asynccontextmanager
@@ -64,25 +64,25 @@ async def test_steps_run_in_turn_until_they_are_cancelled(autojump_clock):
 def test_the_largest_lag_is_reported_for_a_minute_and_then_forgotten():
     lag = LoopLag()
     assert lag.largest_s(5.0) == 0.0
-    lag.note(0.3, 9.0)
-    lag.note(0.1, 9.5)
+    lag.record(0.3, 9.0)
+    lag.record(0.1, 9.5)
     for now_s in range(10, 200):
-        lag.note(0.02, float(now_s))
+        lag.record(0.02, float(now_s))
         if now_s <= 9 + LAG_KEPT_S:
             assert lag.largest_s(now_s) == 0.3
-        if now_s >= 9 + LAG_FORGOTTEN_S:
+        if now_s >= 9 + LAG_KEPT_S_MAX:
             assert lag.largest_s(now_s) == 0.02
 
 
 def test_a_lag_is_forgotten_even_if_no_later_one_is_noted():
     lag = LoopLag()
-    lag.note(0.3, 9.0)
+    lag.record(0.3, 9.0)
     assert (lag.largest_s(69.0), lag.largest_s(80.0)) == (0.3, 0.0)
 
 
 def test_waking_early_is_no_lag():
     lag = LoopLag()
-    lag.note(-0.5, 9.0)
+    lag.record(-0.5, 9.0)
     assert lag.largest_s(9.0) == 0.0
 
 
