@@ -123,4 +123,4 @@ class ClientService:
     def _sample_request_counts(self) -> None:
         self._timers.set(PAST_STEP_S, self._sample_request_counts)
         latencies = self.requests.latencies
-        self._activity.note_answered(latencies[Get].total, latencies[Put].total)
+        self._activity.record_answered(latencies[Get].total, latencies[Put].total)

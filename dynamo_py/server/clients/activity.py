@@ -1,10 +1,12 @@
-"""Measures clients' requests on this node, for administrators who watch.
+"""Collects live statistics about this node's client requests, for administrators.
 
-Errors are counted always, on their own path, and every few seconds the node notes how many requests
-it has answered. Everything else is measured only while someone asks, and for 5 s of each minute, to
-warn of busy groups: without that, a request costs one look at `ActivityMeter.is_watched`.
+Errors are always counted, and every few seconds the node records how many requests it has answered.
+All other statistics are collected only while someone keeps requesting reports, and for 5 s of every
+minute in order to warn about busy groups. At other times, the cost per request is one check of
+`ActivityMeter.is_watched`.
 
-Latencies and keys are those of the last few seconds: of the present window and the one before.
+The reported latencies and keys cover the last few seconds: the current time window and the previous
+window.
 """
 
 from __future__ import annotations
@@ -30,34 +32,36 @@ from dynamo_py.wire.client.values import Fetched, Get, Put
 from dynamo_py.wire.messages import Message
 
 WATCHED_S = 30.0
-"""How long requests are measured after someone has asked for the report."""
+"""How long requests continue to be measured after a report was requested."""
 WINDOW_S = 4.0
-"""How old a window becomes before the next question begins another one."""
+"""Minimum age of a window before a report starts a new window."""
 KEYS_MAX = 4096
-"""Keys that a window counts. Of more, the half with fewer requests is dropped."""
-LOOK_STEPS = 12
-"""In one of so many steps of `PAST_STEP_S` requests are measured although nobody asks: a minute."""
+"""Maximum number of keys that a window counts. At the limit, the less busy half is dropped."""
+SAMPLE_EVERY_STEPS = 12
+"""The number of intervals of `PAST_STEP_S` in a minute. Requests are sampled during one of these
+intervals, even if no report was requested."""
 SHOWN_MAX = 20
-"""Keys and slow requests in a report."""
+"""Maximum number of entries in each list of keys or slow requests in a report."""
 TEXT_MAX = 1000
-"""Characters of an error's message that are kept."""
+"""Maximum number of characters that are kept of an error message."""
 STEPS_PER_OCTAVE = 4
-"""Latencies of one step differ by less than a fifth."""
+"""The number of histogram steps for each doubling of latency. Latencies within one step differ by
+less than 20 %."""
 
 
 class _Window:
-    """Gets and puts since ``began_s``."""
+    """Statistics about the gets and puts that have finished since ``started_s``."""
 
-    def __init__(self, began_s: float) -> None:
-        self.began_s = began_s
+    def __init__(self, started_s: float) -> None:
+        self.started_s = started_s
         self.latencies: dict[type[Message], Counter[int]] = {Get: Counter(), Put: Counter()}
-        """The number of gets and of puts by the step of their latency."""
+        """A latency histogram for gets and another for puts: the request count by step."""
         self.keys: Counter[bytes] = Counter()
         self.groups: Counter[bytes] = Counter()
-        """The same by group, for keys of sorted buckets."""
+        """The number of requests for each group of a sorted bucket."""
 
-    def note(self, message: Get | Put, latency_s: float) -> None:
-        """Count a request that has ended."""
+    def record(self, message: Get | Put, latency_s: float) -> None:
+        """Count a finished request."""
         step = int(STEPS_PER_OCTAVE * math.log2(max(1.0, latency_s * 1e6)))
         self.latencies[type(message)][step] += 1
         self.keys = _counted(self.keys, message.key)
@@ -66,7 +70,8 @@ class _Window:
 
 
 class ActivityMeter:
-    """Counts errors always, and measures requests while it is watched."""
+    """Counts errors at all times, and measures latencies and busy keys while `is_watched` is
+    True."""
 
     def __init__(
         self,
@@ -75,53 +80,55 @@ class ActivityMeter:
         conflicts: Mapping[bytes, int],
         largest_groups: Callable[[int], list[tuple[bytes, int]]],
     ) -> None:
-        """``name_of`` gives a node's name by its id.
+        """``name_of`` returns a node's name, given its id.
 
-        ``conflicts`` has the keys with several values, and how many. ``largest_groups`` returns so
-        many groups, and how many keys each has.
+        ``conflicts`` maps each key that has siblings to its number of values. ``largest_groups(n)``
+        returns the n largest groups, each with its number of keys.
         """
         self._largest_groups = largest_groups
         self._groups = GroupWarnings()
         self._monotonic = monotonic
         self.slow = SlowRequests()
-        """Where the coordinator notes slow requests."""
+        """The log in which the coordinator records slow requests."""
         self._name_of = name_of
         self._conflicts = conflicts
         self._errors: dict[str, tuple[int, str, float]] = {}
-        """By kind: how many, the last one's message, and when that was."""
+        """For each error type: the count, and the message and time of the latest error."""
         self.is_watched = False
-        """Whether `note` is to be called for each get and put that ends."""
+        """Whether requests are being measured. If so, call `record` for each finished get or
+        put."""
         self._watched_until_s = 0.0
-        self._window = self._before = _Window(0.0)
-        self._bytes: dict[bytes, int] = {}
+        self._window = self._previous = _Window(0.0)
+        self._value_sizes: dict[bytes, int] = {}
         self._answered = (0, 0)
         self._steps = 0
         self._past: deque[tuple[int, int]] = deque(maxlen=PAST_STEPS_MAX)
 
-    def note_answered(self, gets: int, puts: int) -> None:
-        """Note how many were answered since the start; to be called every `PAST_STEP_S`."""
+    def record_answered(self, gets: int, puts: int) -> None:
+        """Record the total numbers of gets and puts answered so far. Call this every
+        `PAST_STEP_S`."""
         before, self._answered = self._answered, (gets, puts)
         self._past.append((gets - before[0], puts - before[1]))
         self._steps += 1
-        if self._steps % LOOK_STEPS == 0:
+        if self._steps % SAMPLE_EVERY_STEPS == 0:
             self._watch(PAST_STEP_S + WINDOW_S)
-        elif self._steps % LOOK_STEPS == 1 and self._steps > 1:
-            self._look_at_groups()
+        elif self._steps % SAMPLE_EVERY_STEPS == 1 and self._steps > 1:
+            self._warn_about_groups()
 
-    def _look_at_groups(self) -> None:
-        """Warn of groups by what was counted in the last step."""
+    def _warn_about_groups(self) -> None:
+        """Warn about large or busy groups, using the requests sampled in the last interval."""
         windows = self._windows
-        seconds = max(1.0, self._monotonic() - windows[0].began_s)
+        seconds = max(1.0, self._monotonic() - windows[0].started_s)
         counts = sum((window.groups for window in windows), Counter[bytes]())
         requests = sum(each.total() for window in windows for each in window.latencies.values())
         rates = [(group, count / seconds) for group, count in counts.most_common(1)]
-        self._groups.look(self._largest_groups(SHOWN_MAX), rates, requests / seconds)
+        self._groups.update(self._largest_groups(SHOWN_MAX), rates, requests / seconds)
 
     def metrics(self) -> dict[str, float]:
-        """The metrics by name."""
+        """Return the metrics about large and busy groups, by name."""
         return self._groups.metrics()
 
-    def note_error(self, error: DynamoError, times: int = 1) -> None:
+    def record_error(self, error: DynamoError, times: int = 1) -> None:
         """Count ``times`` requests that failed with ``error``."""
         kind = type(error).__name__
         count = self._errors.get(kind, (0, "", 0.0))[0]
@@ -129,33 +136,36 @@ class ActivityMeter:
 
     @property
     def errors(self) -> int:
-        """The number of failed requests since the start."""
+        """The number of failed requests since the node started."""
         return sum(count for count, _, _ in self._errors.values())
 
-    def note(self, message: Get | Put, outcome: Message | DynamoError, latency_s: float) -> None:
-        """Measure a request that has ended."""
-        self._window.note(message, latency_s)
+    def record(self, message: Get | Put, outcome: Message | DynamoError, latency_s: float) -> None:
+        """Record the latency, key and value size of a finished request."""
+        self._window.record(message, latency_s)
         if isinstance(outcome, Fetched):
-            self.note_size(message.key, len(outcome.record or b""))
+            self.record_size(message.key, len(outcome.record or b""))
         elif isinstance(message, Put):
-            self.note_size(message.key, len(message.value or b""))
+            self.record_size(message.key, len(message.value or b""))
         if self._monotonic() > self._watched_until_s:
             self.is_watched = False
 
-    def note_size(self, key: bytes, size_bytes: int) -> None:
-        """Note the size of a value, which may be among the largest."""
-        self._bytes[key] = size_bytes
-        if len(self._bytes) > SHOWN_MAX:
-            del self._bytes[min(self._bytes, key=self._bytes.__getitem__)]
+    def record_size(self, key: bytes, size_bytes: int) -> None:
+        """Record the size of a key's value. Only the `SHOWN_MAX` largest values are remembered."""
+        self._value_sizes[key] = size_bytes
+        if len(self._value_sizes) > SHOWN_MAX:
+            del self._value_sizes[min(self._value_sizes, key=self._value_sizes.__getitem__)]
 
     def report(self, node: str, in_flight: int) -> Activity:
-        """The stats of this node, called ``node``. It is watched from now on."""
+        """Return the statistics of this node, whose name is ``node``.
+
+        This also starts or extends the measuring of requests, for `WATCHED_S`.
+        """
         now_s = self._monotonic()
         self._watch(WATCHED_S)
         windows = self._windows
         found = NodeActivity(
             node,
-            int((now_s - windows[0].began_s) * 1000),
+            int((now_s - windows[0].started_s) * 1000),
             _latencies(window.latencies[Get] for window in windows),
             _latencies(window.latencies[Put] for window in windows),
             in_flight,
@@ -164,28 +174,28 @@ class ActivityMeter:
                 for kind, (count, last, at_s) in sorted(self._errors.items())
             ],
             _highest(sum((window.keys for window in windows), Counter())),
-            _highest(self._bytes),
+            _highest(self._value_sizes),
             _highest(self._conflicts),
             self._slow_requests(now_s),
             list(self._past),
             _highest(sum((window.groups for window in windows), Counter())),
             [KeyFigure(*each) for each in self._largest_groups(SHOWN_MAX)],
         )
-        if now_s - self._window.began_s >= WINDOW_S:
-            self._before, self._window = self._window, _Window(now_s)
+        if now_s - self._window.started_s >= WINDOW_S:
+            self._previous, self._window = self._window, _Window(now_s)
         return Activity([found], [])
 
     def _watch(self, seconds: float) -> None:
-        """Have requests measured for so long."""
+        """Measure requests for at least the next ``seconds``."""
         now_s = self._monotonic()
         if not self.is_watched:
             self.is_watched = True
-            self._window = self._before = _Window(now_s)
+            self._window = self._previous = _Window(now_s)
         self._watched_until_s = max(self._watched_until_s, now_s + seconds)
 
     @property
     def _windows(self) -> list[_Window]:
-        return [self._window] if self._window is self._before else [self._before, self._window]
+        return [self._window] if self._window is self._previous else [self._previous, self._window]
 
     def _slow_requests(self, now_s: float) -> list[SlowRequest]:
         return [
@@ -195,11 +205,11 @@ class ActivityMeter:
 
     def _check(self) -> None:
         assert len(self._window.keys) <= KEYS_MAX
-        assert len(self._bytes) <= SHOWN_MAX
+        assert len(self._value_sizes) <= SHOWN_MAX
 
 
 def _counted(counts: Counter[bytes], key: bytes) -> Counter[bytes]:
-    """``counts`` with one more of ``key``."""
+    """Return ``counts`` with ``key`` incremented. If it is full, first drop its less busy half."""
     if key not in counts and len(counts) >= KEYS_MAX:
         counts = Counter(dict(counts.most_common(KEYS_MAX // 2)))
     counts[key] += 1
@@ -215,7 +225,7 @@ def _highest(counts: Mapping[bytes, int]) -> list[KeyFigure]:
 
 
 def _latencies(counts: Iterable[Counter[int]]) -> list[tuple[int, int]]:
-    """The microseconds in the middle of each step, and the number of requests there."""
+    """Merge histograms into pairs of a step's midpoint in microseconds and its request count."""
     return [
         (round(2 ** ((step + 0.5) / STEPS_PER_OCTAVE)), count)
         for step, count in sorted(sum(counts, Counter()).items())

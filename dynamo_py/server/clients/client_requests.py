@@ -1,9 +1,9 @@
-"""Requests of clients: admitted, decoded, carried out, answered.
+"""Admits, decodes, executes and answers the requests of clients.
 
-Gets and puts that arrive in one iteration of the event loop form a batch, which the coordinator
-carries out by plain calls (`dynamo_py.coordinator.batch`). Every other request has a task, and so
-has a get or put that must wait for something first (`Coordinator.batch_partition` says which), or
-that the coordinator has to begin again.
+The gets and puts that arrive in one iteration of the event loop form a batch, which the coordinator
+executes with callbacks instead of tasks (`dynamo_py.coordinator.batch`). Every other request runs
+in a task. A get or put also runs in a task if it has to wait for something first (see
+`Coordinator.batch_partition`), or if the coordinator has to retry it.
 
 `dynamo_py.net.admission` decides which requests are rejected under overload. A request whose
 deadline passes before it starts is dropped, because its client no longer waits for the reply.
@@ -79,28 +79,29 @@ from dynamo_py.wire.locks import LOCK_PREFIX
 from dynamo_py.wire.messages import Message
 
 DEFAULT_WAIT_S = 5.0
-"""How long a request may take whose client did not say how long it waits."""
+"""The timeout of a request whose client did not specify a timeout."""
 
 CLOSE_S = 3.0
-"""How long a drained node waits for the requests in flight."""
+"""Maximum time that a node waits for its requests in flight when it is drained."""
 
 BATCH_MAX = 64
-"""Requests of one batch: the event loop is theirs for some milliseconds."""
+"""Maximum number of requests in one batch. Starting a full batch occupies the event loop for a few
+milliseconds."""
 
 SCAN_PAUSE_MAX_S = 0.05
-"""How long a scan's page waits at most in favour of gets and puts."""
+"""Maximum time for which a scan page is delayed to leave CPU time for gets and puts."""
 
-# Tuples, since a union is made again each time that it is written out in a function.
+# A tuple, because writing `Get | Put` inside a function would build a new union on every call.
 _MEASURED = (Get, Put)
 
 _ABOUT_KEYS = frozenset(NUMBERS[kind] for kind in ABOUT_KEYS)
 
-_REFUSED_UNREAD = _ABOUT_KEYS - {NUMBERS[kind] for kind in UPLOAD_PERMITS}
-"""The numbers of the messages that are refused before they are decoded, where too many arrive. Who
-asks for room waits in a queue of its own."""
+_REJECTED_UNDECODED = _ABOUT_KEYS - {NUMBERS[kind] for kind in UPLOAD_PERMITS}
+"""The numbers of the messages that an overloaded node rejects without decoding them. Requests for
+upload quota are exempt, because they wait in their own queue."""
 
 _WITH_VALUES = frozenset(NUMBERS[kind] for kind in WRITES)
-"""The numbers of the messages that may be long."""
+"""The numbers of the messages that carry values, and may therefore be large."""
 
 Administer = Callable[[Message, float, str | None], Awaitable[Message]]
 
@@ -111,36 +112,39 @@ class _Job(msgspec.Struct, gc=False):
     reply: Callable[[Message | DynamoError], None]
     message: Message
     wait_s: float
-    """How long its client waits."""
+    """The request's timeout."""
     is_local: bool = False
-    """Whether that is a caller in this process, who must get an answer in any case."""
+    """Whether the caller is in this process. Such a caller must always get a reply."""
     is_forwarded: bool = False
     delay_ms: int = 0
-    """How much longer than usual it was on its way here."""
+    """How much longer than usual the request took to reach this node."""
     quota_bytes: int = 0
-    """Its share of the upload quota."""
+    """The share of the upload quota that the request holds."""
     user: str | None = None
-    """Whose request it is; None for nobody in particular, and for this process."""
+    """The user who sent the request, or None for an anonymous client or for this process."""
 
-    # Set when it is started:
-    began_s: float = 0.0
+    # These fields are set when the request starts.
+    started_s: float = 0.0
     deadline: float = 0.0
     ticket: int = 0
-    """Its ticket in `InFlight`."""
+    """The ticket under which the request is registered in `InFlight`."""
     partition: int | None = None
-    """The partition of its key, until the batch that it goes with has an outcome for it."""
+    """The partition of the request's key while it is part of a batch, and None otherwise."""
     was_begun: bool = False
-    """Whether a batch that ended with a `Retry` may have stored it."""
+    """Whether this put may already have been stored by a batch that ended with a `Retry`."""
 
 
 _BatchKind = tuple[type[Message], float | None]
-"""What all requests of a batch have in common: what they ask, and how long a caller in this process
-waits. A batch ends with the latest of its deadlines, and such a caller must not wait longer than it
-said; a remote client ends its wait by itself."""
+"""The properties that all requests of a batch share: the message type and, for callers in this
+process, the timeout.
+
+A batch runs until the latest deadline of its requests, so a local caller could wait too long if
+timeouts were mixed. A remote client enforces its own timeout.
+"""
 
 
 class ClientRequests:
-    """Carries out requests of clients, also those that peers forward. Works while `run` runs."""
+    """Executes clients' requests, including requests that peers forward, while `run` is running."""
 
     def __init__(
         self,
@@ -162,10 +166,11 @@ class ClientRequests:
         finder: FindCoordinator,
         on_unexpected: OnUnexpected,
     ) -> None:
-        """``administration`` answers what is not about values.
+        """``administration`` answers all requests that are not about stored values.
 
-        ``on_latency`` gets the seconds that each get and put took. ``is_serving`` says whether this
-        node may answer for keys yet. ``access_control`` is None on a node without security.
+        ``on_latency`` is called with the duration of each get and put, in seconds. ``is_serving``
+        returns whether this node is ready to answer requests about keys. ``access_control`` is None
+        on a node without security.
         """
         self.access_control = access_control
         self._is_serving = is_serving
@@ -180,45 +185,46 @@ class ClientRequests:
         self._administration = administration
         self._admission = Admission(requests_max)
         self._excess = 0
-        """How many requests in flight exceeded the limit when it was last changed."""
+        """The number of requests in flight above the limit, when the limit was last changed."""
         self._on_latency = on_latency
         self._on_unexpected = on_unexpected
         self._in_flight = in_flight
-        self._count = 0  # Of requests in flight.
+        self._count = 0  # The number of requests in flight.
         self._activity = activity
         self.upload_quota = UploadQuota(monotonic, timers)
-        """For large values that clients send."""
+        """Limits the total size of the large values that clients send concurrently."""
         self._idle = trio.Event()
         self._workers = Workers(self._serve_all)
         self._batches: dict[_BatchKind, list[_Job]] = {}
-        """Requests that have arrived in this iteration of the event loop."""
-        self._copies_read = 0
-        """The iteration of the event loop in which the last `GetCopy` has arrived."""
+        """The batches that have not started yet and can still take more requests."""
+        self._direct_read_iteration = 0
+        """The iteration of the event loop in which the most recent `GetCopy` arrived."""
         self.shed = self._conflicts = self._redirects = 0
         self.latencies = {Get: Histogram(), Put: Histogram()}
-        """Of the gets and puts answered since the start."""
+        """Latency histograms of all gets and puts that were answered since the node started."""
 
     @property
     def run(self) -> Callable[..., Awaitable[None]]:
-        """Carries out requests until cancelled; for `trio.Nursery.start`."""
+        """The function that executes requests until cancelled. Pass it to `trio.Nursery.start`."""
         return self._workers.run
 
     async def finish(self) -> None:
-        """Refuse new requests from now on, and wait until those in flight are answered."""
+        """Reject all new requests, and wait until the requests in flight have been answered."""
         self._admission.stopping = "this node is stopping: ask another one"
         while self._count:
             self._idle = trio.Event()
             await self._idle.wait()
 
     def set_requests_max(self, requests_max: int) -> None:
-        """Refuse new requests from now on while so many are in flight."""
+        """Change the limit on requests in flight. Requests that were already admitted continue."""
         self._admission.requests_max = requests_max
         self._excess = max(0, self._count - requests_max)
 
     async def close_to_clients(self, reason: str) -> None:
-        """Refuse clients' gets, puts and scans from now on, but not those of this process.
+        """Start to reject clients' gets, puts and scans. Requests from this process still run.
 
-        Waits up to `CLOSE_S` until those in flight are answered, for a request that asks for this.
+        Then wait up to `CLOSE_S` for the requests in flight to finish, except for the admin request
+        that called this method.
         """
         self._admission.drained = reason
         with trio.move_on_after(CLOSE_S):
@@ -226,7 +232,11 @@ class ClientRequests:
                 await trio.sleep(0.01)
 
     def note_shortage(self, reason: str) -> None:
-        """Refuse clients' requests about keys for this reason; empty: accept them again."""
+        """Reject clients' requests about keys because memory is short, with ``reason`` as the
+        message.
+
+        An empty ``reason`` ends the shortage.
+        """
         self._admission.shortage = reason
 
     @property
@@ -236,16 +246,18 @@ class ClientRequests:
 
     @property
     def why_closed(self) -> str:
-        """Why new requests of clients are refused; empty if they are not."""
+        """The reason why new client requests are rejected, or an empty string if they are
+        accepted."""
         return self._admission.why_closed(self._workers.is_running)
 
     # --- admission --------------------------------------------------------------------------------
 
     def handle(self, link: Link, frame: Frame, *, is_owners: bool = False) -> None:
-        """Take a request's frame from a client. Raises `ProtocolError` for a broken one.
+        """Handle a request frame from a client. Raises `ProtocolError` if the frame is malformed.
 
-        A node with security refuses what the link's user may not do, unless the link is its
-        owner's.
+        On a node with security, a request is rejected if the link's user lacks permission for it.
+        That check is skipped if ``is_owners`` is True, which means that the link belongs to the
+        node's owner.
         """
         if frame.number == TRACED:
             frame = without_trace(frame)
@@ -264,16 +276,16 @@ class ClientRequests:
                 remote = link.connection.remote
                 on_reply = self.access_control.admit(user, remote, message, on_reply, link.login)
             except DynamoError as error:
-                self._activity.note_error(error)
+                self._activity.record_error(error)
                 self._refuse(link, frame, error)
                 return
         if isinstance(message, GetCopy):
-            self._read_copy(message, frame.delay_ms, on_reply)
+            self._direct_read(message, frame.delay_ms, on_reply)
         else:
             self._take(link, frame, message, on_reply, user=user)
 
     def handle_forwarded(self, link: Link, frame: Frame, message: Message) -> None:
-        """Take a client's request that another node has sent on."""
+        """Handle a client's request that another node has forwarded to this node."""
         if not self._is_refused(link, frame):
             on_reply = partial(self._reply, link, frame, message, is_forwarded=True)
             self._take(link, frame, message, on_reply, is_forwarded=True)
@@ -294,28 +306,34 @@ class ClientRequests:
             _Job(on_reply, message, wait_s, False, is_forwarded, delay_ms, quota_bytes, user)
         )
 
-    def _read_copy(self, asked: GetCopy, delay_ms: int, on_reply: OnReply) -> None:
-        """Answer at once: no other node is asked. Of two copies one counts as a get."""
-        began_s = self._monotonic()
+    def _direct_read(self, asked: GetCopy, delay_ms: int, on_reply: OnReply) -> None:
+        """Answer a direct read immediately from this node's replica, without asking other nodes.
+
+        A client reads from two replicas. Only the read that returns the record is counted as a get.
+        """
+        started_s = self._monotonic()
         reply: Message | DynamoError
         try:
             if self._is_serving():
-                reply = self._coordinator.own_copy(asked, is_busy=self._is_one_of_many())
+                reply = self._coordinator.own_copy(asked, is_busy=self._has_other_requests())
             else:
                 reply = self._not_serving()
         except (DynamoError, MemoryError) as error:
             reply = refusal_of(without_frames(error))
         on_reply(reply)
         if asked.with_record and isinstance(reply, Copy) and reply.placement_digest:
-            self._measure(Get(asked.key, Quorum(), asked.ring), reply, began_s, delay_ms)
+            self._measure(Get(asked.key, Quorum(), asked.ring), reply, started_s, delay_ms)
 
-    def _is_one_of_many(self) -> bool:
-        """Whether a copy is not all that is asked for in this iteration of the event loop."""
-        earlier, self._copies_read = self._copies_read, self._phases().iteration
-        return bool(self._batches) or (bool(earlier) and earlier == self._copies_read)
+    def _has_other_requests(self) -> bool:
+        """Return whether a batch is waiting, or this iteration has already seen a direct read."""
+        earlier, self._direct_read_iteration = self._direct_read_iteration, self._phases().iteration
+        return bool(self._batches) or (bool(earlier) and earlier == self._direct_read_iteration)
 
     async def ask(self, message: Message, *, timeout_s: float) -> Message:
-        """Carry out a request of this process itself, which may do everything; raises its error."""
+        """Execute a request from this process, without permission checks, and return the reply.
+
+        If the request fails, its error is raised.
+        """
         refusal = self._admission.on_arrival("own", self._count, self._workers.is_running)
         if refusal is not None:
             raise refusal
@@ -330,10 +348,10 @@ class ClientRequests:
     def take_request(
         self, message: Message, *, timeout_s: float, user: str | None, on_reply: OnReply
     ) -> None:
-        """Take a client's request that came without a link, over HTTP.
+        """Handle a client's request that arrived over HTTP instead of over a link.
 
-        ``user`` is None for a client that has shown no credential. ``on_reply`` is called once,
-        with the answer or an error; perhaps before this returns.
+        ``user`` is None if the client presented no credential. ``on_reply`` is called once with the
+        reply or an error, possibly before this method returns.
         """
         on_reply = partial(self._reply_without_link, message, on_reply)
         kind: RequestKind = "keys" if NUMBERS[type(message)] in _ABOUT_KEYS else "admin"
@@ -350,7 +368,7 @@ class ClientRequests:
                 return
         self._start(_Job(on_reply, message, timeout_s, is_local=True, user=user))
 
-    # --- refusals ---------------------------------------------------------------------------------
+    # --- rejections -------------------------------------------------------------------------------
 
     def refusal(self, held_up_ms: int = 0) -> Refusal | None:
         """Return which requests a client's link must reject without decoding them, if any.
@@ -362,12 +380,12 @@ class ClientRequests:
         )
         if cutoff is None:
             return None
-        skipped = Skipped(_REFUSED_UNREAD, cutoff.timeout_ms, LARGE_VALUE_BYTES, [])
-        return Refusal(skipped, to_message(cutoff.error), partial(self._note_shed, cutoff.error))
+        skipped = Skipped(_REJECTED_UNDECODED, cutoff.timeout_ms, LARGE_VALUE_BYTES, [])
+        return Refusal(skipped, to_message(cutoff.error), partial(self._record_shed, cutoff.error))
 
-    def _note_shed(self, error: DynamoError, count: int) -> None:
+    def _record_shed(self, error: DynamoError, count: int) -> None:
         self.shed += count
-        self._activity.note_error(error, count)
+        self._activity.record_error(error, count)
 
     def _is_refused(self, link: Link, frame: Frame) -> bool:
         kind: RequestKind = "keys" if frame.number in _ABOUT_KEYS else "admin"
@@ -377,28 +395,28 @@ class ClientRequests:
         if refusal is None:
             return False
         if refusal.message in (self._admission.stopping, self._admission.drained):
-            self._redirects += 1  # Planned, and the client turns to another node by itself.
+            self._redirects += 1  # This is planned, and the client tries another node by itself.
         else:
             self.shed += 1
-            self._activity.note_error(refusal)
+            self._activity.record_error(refusal)
         self._refuse(link, frame, refusal)
         return True
 
     def _refuse(self, link: Link, frame: Frame, error: DynamoError) -> None:
-        link.reply_batched(frame, to_message(error))  # Many may be refused for the same reason.
+        link.reply_batched(frame, to_message(error))  # Equal rejections can share one frame.
         if len(frame.body) >= LARGE_VALUE_BYTES:
             self.upload_quota.free(self.upload_quota.take(link))
 
     # --- batches ----------------------------------------------------------------------------------
 
     def _start(self, job: _Job) -> None:
-        """Add ``job`` to a batch if it can go with others; else give it a task."""
+        """Add ``job`` to a batch if it can be batched. Otherwise run it in a task."""
         if isinstance(job.message, Put) and job.message.key.startswith(LOCK_PREFIX):
             job.message, job.reply = self._locks.admit(job.message, job.reply)
         self._count += 1
         job.ticket = self._in_flight.register(None)
-        job.began_s = self._monotonic()
-        job.deadline = job.began_s + job.wait_s
+        job.started_s = self._monotonic()
+        job.deadline = job.started_s + job.wait_s
         if self._is_serving():
             job.partition = self._coordinator.batch_partition(job.message)
         if job.partition is None:
@@ -430,7 +448,7 @@ class ClientRequests:
             left_s = job.deadline - now_s
             if left_s <= 0:
                 self._drop(job, _too_late())
-            elif rejection := after_queue_wait(now_s - job.began_s, left_s, job.is_local):
+            elif rejection := after_queue_wait(now_s - job.started_s, left_s, job.is_local):
                 self._shed(job, rejection)
             elif job.partition is not None:
                 requests.append(KeyRequest(job.partition, job.message, partial(self._answer, job)))
@@ -450,9 +468,9 @@ class ClientRequests:
         self._finished(job)
 
     def _answer(self, job: _Job, outcome: Message | DynamoError) -> None:
-        """Answer a request of a batch, or start it again with a task after a `Retry`.
+        """Answer a request from a batch, or restart it in a task if the outcome is a `Retry`.
 
-        Only the first outcome counts: after an unexpected error there may be another one.
+        Only the first outcome counts. A second outcome can arrive after an unexpected error.
         """
         if job.partition is None:
             return
@@ -465,7 +483,7 @@ class ClientRequests:
             job.was_begun = outcome.outcome == "unknown" and isinstance(job.message, Put)
             self._workers.start([job])
 
-    # --- requests with a task ---------------------------------------------------------------------
+    # --- requests that run in a task --------------------------------------------------------------
 
     async def _serve(self, job: _Job) -> None:
         if self._monotonic() >= job.deadline:
@@ -473,7 +491,7 @@ class ClientRequests:
             return
         outcome: Message | DynamoError
         try:
-            outcome = await self._carry_out(self._aged(job), job)
+            outcome = await self._carry_out(self._with_current_age(job), job)
         except DynamoError as error:
             outcome = without_frames(error)
         except Exception as error:
@@ -485,11 +503,14 @@ class ClientRequests:
             raise
         self._end(job, outcome)
 
-    def _aged(self, job: _Job) -> Message:
-        """The message. A repeated put gets an age that includes its way here and its wait."""
+    def _with_current_age(self, job: _Job) -> Message:
+        """Return the job's message, with an updated age if it is a retried write.
+
+        The new age includes the transit delay and the time that the write has waited on this node.
+        """
         message = job.message
         if isinstance(message, AGED) and (message.attempt or job.was_begun):
-            return repeated(message, 0, job.delay_ms / 1000 + self._monotonic() - job.began_s)
+            return repeated(message, 0, job.delay_ms / 1000 + self._monotonic() - job.started_s)
         return message
 
     async def _carry_out(self, message: Message, job: _Job) -> Message:
@@ -513,7 +534,7 @@ class ClientRequests:
                 return await self._scan(message, deadline)
             case Find():
                 return await self._finder.find(message, deadline=deadline)
-            case _:  # Also what is no request of clients: it is refused there.
+            case _:  # The admin handler also rejects messages that are not client requests.
                 return await self._administration(message, deadline, job.user)
 
     @property
@@ -521,42 +542,43 @@ class ClientRequests:
         return sum(each.total for each in self.latencies.values())
 
     async def _scan(self, scan: Scan, deadline: float) -> Message:
-        """A page of keys. While gets and puts are served too, half of the time is theirs.
+        """Return one page of a scan, and leave half of the time to any concurrent gets and puts.
 
-        A scanning client asks for the next page at once: scans would take every core, and each get
-        would wait behind a page.
+        If gets or puts finished while the page was read, the reply is delayed by as long as the
+        read took. A scanning client requests its next page immediately, so otherwise scans would
+        occupy every core, and each get would wait behind a page.
         """
-        began_s, answered = self._monotonic(), self._answered
+        started_s, answered = self._monotonic(), self._answered
         page = await self._coordinator.carry_out(scan, deadline=deadline)
         if scan.deletes and isinstance(page, ScanPage) and page.contexts:
             page = await self._bulk_writer.delete(scan, page, deadline=deadline)
         if self._answered != answered:
             now_s = self._monotonic()
-            pause_s = min(now_s - began_s, SCAN_PAUSE_MAX_S)
-            if now_s + 2 * pause_s < deadline:  # The answer takes time to arrive, too.
+            pause_s = min(now_s - started_s, SCAN_PAUSE_MAX_S)
+            if now_s + 2 * pause_s < deadline:  # Leave time for the reply to travel.
                 await trio.sleep(pause_s)
         return page
 
-    # --- answers ----------------------------------------------------------------------------------
+    # --- replies ----------------------------------------------------------------------------------
 
     def _end(self, job: _Job, outcome: Message | DynamoError) -> None:
-        self._finished(job)  # First: an error below must not leave it in flight for ever.
+        self._finished(job)  # Do this first, so an error below cannot leave the job in flight.
         job.reply(outcome)
         if isinstance(job.message, _MEASURED):
-            self._measure(job.message, outcome, job.began_s, job.delay_ms)
+            self._measure(job.message, outcome, job.started_s, job.delay_ms)
 
     def _measure(
-        self, message: Get | Put, outcome: Message | DynamoError, began_s: float, delay_ms: int
+        self, message: Get | Put, outcome: Message | DynamoError, started_s: float, delay_ms: int
     ) -> None:
-        latency_s = self._monotonic() - began_s
+        latency_s = self._monotonic() - started_s
         self.latencies[type(message)].count(latency_s)
-        # Behind background work a request waits before it is read.
+        # Include the delay, because background work makes a request wait before it is read.
         self._on_latency(latency_s + delay_ms / 1000)
         if self._activity.is_watched:
-            self._activity.note(message, outcome, latency_s)
+            self._activity.record(message, outcome, latency_s)
 
     def _drop(self, job: _Job, why: DynamoError) -> None:
-        """End a request whose client no longer waits; a caller in this process gets the error."""
+        """Abandon a request. A remote client gets no reply, and a local caller gets the error."""
         if job.is_local:
             job.reply(with_final_outcome(why, has_earlier_attempt=job.was_begun))
         self._finished(job)
@@ -566,7 +588,7 @@ class ClientRequests:
         if job.quota_bytes:
             self.upload_quota.free(job.quota_bytes)
             if isinstance(job.message, Put):
-                self._activity.note_size(job.message.key, len(job.message.value or b""))
+                self._activity.record_size(job.message.key, len(job.message.value or b""))
         self._count -= 1
         if not self._count:
             self._idle.set()
@@ -579,16 +601,17 @@ class ClientRequests:
         on_reply(reply)
 
     def note_conflict(self) -> None:
-        """Count a write whose condition the HTTP interface has checked and found false."""
+        """Count a conditional write that the HTTP interface rejected because its condition
+        failed."""
         self._conflicts += 1
 
     def _count_error(self, asked: Message, error: DynamoError) -> None:
         if is_conflict(asked, error):
             self._conflicts += 1
         elif isinstance(error, WriteExpired) and error.outcome == "not_applied":
-            self._redirects += 1  # The client sends it again under a new write id.
+            self._redirects += 1  # The client resends the write with a new write id.
         else:
-            self._activity.note_error(error)
+            self._activity.record_error(error)
 
     def _reply(
         self,
@@ -602,16 +625,16 @@ class ClientRequests:
         if isinstance(reply, DynamoError):
             is_starting = isinstance(reply, NodeUnavailable) and not self._is_serving()
             if is_starting or isinstance(asked, GetCopy):
-                self._redirects += 1  # The client asks another node, or a coordinator.
+                self._redirects += 1  # The client will ask another node or a coordinator.
             elif not is_forwarded:  # The forwarding node counts the final outcome.
                 self._count_error(asked, reply)
             reply = to_message(reply)
-        # A client that routed by an old ring fetches the new one then.
+        # The flag makes a client that used an outdated ring fetch the current ring.
         is_stale = isinstance(asked, ROUTED) and asked.ring != self._ring_digest()
         link.reply(frame, reply, flags=STALE_RING if is_stale else 0)
 
     def metrics(self) -> dict[str, float]:
-        """The metrics by name."""
+        """Return the metrics of client requests and of the coordinator, by name."""
         return {
             "requests_in_flight": self._count,
             "requests_shed_total": self.shed + self.upload_quota.refused,

@@ -1,7 +1,7 @@
-"""Warns of groups of sorted buckets that are too large or too busy, before they fail.
+"""Warns when a group of keys in a sorted bucket gets too large or too busy, before it causes harm.
 
-All of a group lies in one partition, so only the few nodes that hold this share its requests, and
-no other node helps.
+All keys of a group are in one partition. So only that partition's few replicas serve the group's
+requests, and other nodes cannot share the load.
 """
 
 from __future__ import annotations
@@ -12,12 +12,14 @@ from dynamo_py.observability.log import get_logger
 from dynamo_py.wire.keys import SEPARATOR
 
 LARGE_KEYS = 1_000_000
-"""What is measured to be repaired and copied without harm to others: tools/bench/groups.py."""
+"""A group with this many keys counts as large. Groups up to this size were measured to be repaired
+and transferred without slowing down other requests (tools/bench/groups.py)."""
 BUSY_PER_S = 1000
 BUSY_SHARE = 0.5
-"""A group is busy if this share of a node's gets and puts is for it, and `BUSY_PER_S` of them."""
+"""A group counts as busy if it gets at least `BUSY_SHARE` of a node's gets and puts, and at least
+`BUSY_PER_S` requests per second."""
 WARNED_MAX = 1000
-"""Groups that are remembered, so that each is named once."""
+"""Maximum number of warnings. Each is remembered, so that it is logged only once."""
 
 ADVICE = "spread it over several groups, such as NAME-0 to NAME-9"
 
@@ -25,22 +27,23 @@ log = get_logger(__name__)
 
 
 class GroupWarnings:
-    """Names each such group once in the log."""
+    """Logs one warning for each group that is too large or too busy."""
 
     def __init__(self) -> None:
         self._warned: set[tuple[str, bytes]] = set()
         self._largest_keys = 0
         self._busiest_per_s = 0.0
 
-    def look(
+    def update(
         self,
         largest: Sequence[tuple[bytes, int]],
         busiest: Sequence[tuple[bytes, float]],
         requests_per_s: float,
     ) -> None:
-        """Take in the largest groups with their keys, and the busiest with its requests a second.
+        """Update the metrics, and log a warning for each group that is newly too large or too busy.
 
-        ``requests_per_s`` are all of this node.
+        ``largest`` lists groups with their key counts, and ``busiest`` lists groups with their
+        requests per second, both in descending order. ``requests_per_s`` is the node's total rate.
         """
         self._largest_keys = largest[0][1] if largest else 0
         self._busiest_per_s = busiest[0][1] if busiest else 0.0
@@ -51,16 +54,16 @@ class GroupWarnings:
             if per_s >= max(BUSY_PER_S, BUSY_SHARE * requests_per_s):
                 self._warn("a group has most requests of this node", group, per_second=round(per_s))
 
-    def _warn(self, what: str, group: bytes, **figures: int) -> None:
+    def _warn(self, what: str, group: bytes, **stats: int) -> None:
         if (what, group) in self._warned or len(self._warned) >= WARNED_MAX:
             return
         self._warned.add((what, group))
         bucket, _, name = group.partition(SEPARATOR)
-        places = {"bucket": bucket.decode(), "group": name.decode(errors="replace")}
-        log.warning(what, **places, **figures, advice=ADVICE)
+        names = {"bucket": bucket.decode(), "group": name.decode(errors="replace")}
+        log.warning(what, **names, **stats, advice=ADVICE)
 
     def metrics(self) -> dict[str, float]:
-        """The metrics by name."""
+        """Return the size of the largest group and the request rate of the busiest, as metrics."""
         return {
             "largest_group_keys": self._largest_keys,
             "busiest_group_requests_per_second": round(self._busiest_per_s, 1),

@@ -1,8 +1,8 @@
-"""The order in which waiting clients get a lock: the one that has waited longest comes first.
+"""Queues that give a lock to the client that has waited longest.
 
-The queues are only in memory, and mutual exclusion does not depend on them. Waiters poll, and say
-each time how long they have waited. So another coordinator has the same order after one round of
-polls, and a waiter that has died drops out because it no longer polls.
+The queues exist only in memory, and mutual exclusion does not depend on them. Waiting clients poll,
+and report in each poll how long they have waited. So a new coordinator rebuilds the same order
+after one round of polls, and a dead client drops out because it stops polling.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ SILENCE_S_MAX = 1.5
 """Maximum time for which a waiter stays in its queue without polling. Clients pause for at most
 0.5 s, which leaves 1 s for the round trip."""
 WAITERS_MAX = 10_000
-"""Maximum number of waiters in all queues. Beyond it, the longest silent waiter is evicted."""
+"""Maximum number of waiters in all queues. Beyond it, the least recent poller is evicted."""
 
 
 class _Waiter(NamedTuple):
@@ -24,16 +24,16 @@ class _Waiter(NamedTuple):
 
 
 class LockQueues:
-    """The waiters that poll this node, by lock."""
+    """For each lock, the queue of waiting clients that poll this node."""
 
     def __init__(self) -> None:
         self._waiters: OrderedDict[tuple[bytes, str], _Waiter] = OrderedDict()
-        """By key and waiter id, in the order of their last polls."""
+        """All waiters by lock key and waiter id, ordered by the time of their last poll."""
         self._queues: dict[bytes, list[tuple[float, str]]] = {}
-        """By key: the arrival time and id of each waiter, sorted."""
+        """For each lock key, a sorted list of its waiters' arrival times and ids."""
 
     def poll(self, key: bytes, waiter: str, *, waited_s: float, now_s: float) -> int:
-        """Add a waiter to the queue or keep it there. Returns the number of waiters ahead of it."""
+        """Add a waiter to the queue or keep it there, and return the number of waiters ahead."""
         known = self._waiters.pop((key, waiter), None)
         arrived_s = now_s - waited_s if known is None else known.arrived_s
         self._waiters[key, waiter] = _Waiter(arrived_s, now_s)

@@ -1,12 +1,13 @@
-"""Adds two things to the puts that take locks: a queue of waiters, and the age of the lease.
+"""Adds fair queueing and lease ages to the puts that acquire locks.
 
-A lock is an ordinary key of a strong bucket, and compare-and-set alone keeps holders apart. This
-module only rejects more puts than that would, and adds facts to the rejections:
+A lock is an ordinary key in a strong bucket, and compare-and-set alone guarantees mutual exclusion.
+This module only rejects some additional puts, and adds information to each rejection:
 
-* While other clients have waited longer, a claim is rejected even if the lock is free. The node
-  reads the key instead of writing it, so the client still learns the current holder.
-* A rejection says how old the holder's write is, so that a new client can replace a dead holder
-  without first watching the lock for a whole ttl.
+- If other clients have waited longer, an attempt to acquire the lock is rejected even if the lock
+  is free. The node reads the key instead of writing it, so the client still learns the current
+  holder.
+- A rejection reports the age of the holder's last write. A new client can then take over from a
+  dead holder without first watching the lock for a whole TTL.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from dynamo_py.wire.messages import Message
 
 
 class LockRequests:
-    """Sees every put of a lock's key before the coordinator, and its answer before the client."""
+    """Intercepts each put to a lock's key on its way to the coordinator, and also its reply."""
 
     def __init__(
         self,
@@ -39,7 +40,10 @@ class LockRequests:
         self._monotonic = monotonic
 
     def admit(self, put: Put, on_reply: OnReply) -> tuple[Get | Put, OnReply]:
-        """Return the request to carry out for ``put``, and the callback for its answer."""
+        """Return the request to execute for ``put``, and the callback for its reply.
+
+        The request is a `Get` instead if other clients have waited longer for the lock.
+        """
         claim = decode_claim(put.value)
         if claim is None:
             return put, on_reply
@@ -55,7 +59,7 @@ class LockRequests:
                     now_ms=reply.now_ms,
                 )
             if isinstance(reply, ConditionFailed):
-                self._add_facts(put.key, reply, ahead)
+                self._add_lock_details(put.key, reply, ahead)
             on_reply(reply)
 
         # A retry has to reach the coordinator, because its first attempt may have been applied.
@@ -70,8 +74,8 @@ class LockRequests:
             self._queues.remove(key, claim.id)
         return ahead
 
-    def _add_facts(self, key: bytes, error: ConditionFailed, ahead: int) -> None:
-        # If this node has forwarded the put, the error already has the coordinator's facts.
+    def _add_lock_details(self, key: bytes, error: ConditionFailed, ahead: int) -> None:
+        # If this node forwarded the put, the error already holds the coordinator's values.
         age_s = self._ages.age_s(self._partition_of(key), key, b64decode(error.record))
         error.age_ms = max(error.age_ms, int(age_s * 1000))
         error.waiters_ahead = max(error.waiters_ahead, ahead)

@@ -1,6 +1,6 @@
-"""Tells failed requests from error replies that are part of normal operation. Pure.
+"""Distinguishes failed requests from error replies that are part of normal operation. Pure.
 
-Only failures count in ``requests_failed_total``, in its alert and in the console's errors.
+Only real failures count towards ``requests_failed_total``, its alert, and the console's errors.
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ from dynamo_py.wire.messages import Message
 
 
 def is_conflict(message: Message, error: DynamoError) -> bool:
-    """Whether ``error`` only says that the condition of a write does not hold.
+    """Return whether ``error`` only means that the condition of a conditional write was false.
 
-    That is the correct answer to a compare-and-set, which `update`, locks and caches then retry.
+    Such an error is a normal result of compare-and-set. `update`, locks and caches retry after it.
     """
     if isinstance(error, ConditionFailed):
         return True
-    # Ordinary buckets answer some conditions with a plain `WrongState`: the key exists, it has no
-    # value whose expiry could be set, or it has become a counter since it was read.
+    # Ordinary buckets report some failed conditions as a plain `WrongState`: the key exists, it has
+    # no value whose expiry time could be set, or it has become a counter since it was read.
     return (
         isinstance(error, WrongState)
         and isinstance(message, Put)

@@ -1,8 +1,8 @@
-"""Bounds the bytes of large values that clients send at once.
+"""Limits the total size of the large values that clients send to a node concurrently.
 
-A large value takes memory and a connection from its first byte on. So a client asks first, and its
-value is sent once others' have been stored, in the order of the questions. A client of release 0.1
-sends without asking.
+A large value occupies memory and a connection as soon as its first byte arrives. So a client first
+asks for a share of the quota, and sends its value only when the share is granted. Shares are
+granted in arrival order, as earlier values are stored. Clients of release 0.1 send without asking.
 """
 
 from __future__ import annotations
@@ -17,18 +17,18 @@ from dynamo_py.runtime.loop.timers import Timers
 from dynamo_py.wire.messages import Done
 
 QUOTA_BYTES = 8 * 1024 * 1024
-"""A larger value is let in alone."""
+"""Maximum total size of concurrent uploads. A larger value is admitted if it is the only upload."""
 UNUSED_S = 10.0
-"""After this time without a put, a share that was granted goes to others."""
-LOOK_AGAIN_S = 1.0
+"""A granted share expires if the client has not sent its put within this time."""
+RECHECK_S = 1.0
 
 
 class Sender(Protocol):
-    """A client's connection: a link, or one over HTTP."""
+    """A client's connection, which is either a link or an HTTP connection."""
 
     @property
     def lost(self) -> object:
-        """None while it lives."""
+        """None while the connection is open."""
         ...
 
 
@@ -46,7 +46,7 @@ class _Waiting(NamedTuple):
 
 
 class UploadQuota:
-    """Grants clients a share for a large value, by size and in order."""
+    """Grants clients permission to send large values, in arrival order and within a byte quota."""
 
     def __init__(
         self, monotonic: Callable[[], float], timers: Timers, quota_bytes: int = QUOTA_BYTES
@@ -58,12 +58,12 @@ class UploadQuota:
         self._waiting: deque[_Waiting] = deque()
         self._granted: list[_Granted] = []
         self._taken_bytes = 0
-        """The size of puts that are being carried out with a granted share."""
+        """The total size of the shares that are held by puts in progress."""
         self.refused = 0
-        """How many clients were refused since too many waited."""
+        """The number of requests that were rejected because too many clients were waiting."""
 
     def ask(self, link: Sender, size_bytes: int, deadline: float, on_reply: OnReply) -> None:
-        """Reply with `Done` once the client at ``link`` may send a value of that size."""
+        """Queue a request to upload ``size_bytes``, and reply with `Done` when it is granted."""
         if rejection := before_upload_wait(len(self._waiting)):
             self.refused += 1
             on_reply(rejection)
@@ -72,7 +72,10 @@ class UploadQuota:
         self._grant()
 
     def take(self, link: Sender) -> int:
-        """Use the share of ``link`` for a put that has arrived; returns its size, to `free`."""
+        """Claim the share that was granted to ``link``, because its put has arrived.
+
+        Return the size of the share, or 0 if there is none. Pass that size to `free` later.
+        """
         for at, granted in enumerate(self._granted):
             if granted.link is link:
                 del self._granted[at]
@@ -81,12 +84,12 @@ class UploadQuota:
         return 0
 
     def free(self, size_bytes: int) -> None:
-        """Give a share back: the put was answered."""
+        """Release a share after its put has been answered."""
         self._taken_bytes -= size_bytes
         self._grant()
 
     def _grant(self) -> None:
-        """Grant shares in order, as far as the quota allows."""
+        """Grant shares to waiting clients in order, until the quota is used up."""
         now_s = self._monotonic()
         self._granted = [g for g in self._granted if g.link.lost is None and now_s < g.until_s]
         used_bytes = self._taken_bytes + sum(granted.size_bytes for granted in self._granted)
@@ -94,20 +97,20 @@ class UploadQuota:
             first = self._waiting[0]
             if first.link.lost is None and now_s < first.deadline:
                 if used_bytes and used_bytes + first.size_bytes > self._quota_bytes:
-                    self._look_again_later()
+                    self._recheck_later()
                     return
                 self._granted.append(_Granted(first.link, first.size_bytes, now_s + UNUSED_S))
                 used_bytes += first.size_bytes
                 first.on_reply(Done())
             self._waiting.popleft()
 
-    def _look_again_later(self) -> None:
-        """A client may never use its share."""
+    def _recheck_later(self) -> None:
+        """Set a timer to run `_grant` again, because a client may never use its share."""
         if not self._is_timer_set:
             self._is_timer_set = True
-            self._timers.set(LOOK_AGAIN_S, self._look_again)
+            self._timers.set(RECHECK_S, self._recheck)
 
-    def _look_again(self) -> None:
+    def _recheck(self) -> None:
         self._is_timer_set = False
         self._grant()
 

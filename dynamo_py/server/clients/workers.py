@@ -1,6 +1,6 @@
-"""A pool of tasks: each carries out one job, then waits for the next.
+"""A pool of reusable tasks. Each task executes one job, and then waits for the next job.
 
-To spawn a task costs as much as a request's own work.
+Tasks are reused because spawning a task costs as much as executing a request.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import trio
 from dynamo_py.runtime.loop.signal import Signal
 
 IDLE_MAX = 256
-"""Tasks that may wait for a job; each takes some 10 KiB."""
+"""Maximum number of idle tasks in the pool. Each uses about 10 KiB."""
 
 J = TypeVar("J")
 
@@ -30,7 +30,8 @@ class _Slot(Generic[J]):
     def take(self) -> J:
         """Remove the job from the slot, and return it.
 
-        A job may hold megabytes, and the next one may come days later.
+        An idle task must not keep a reference to its last job, which may hold megabytes, because
+        its next job may be days away.
         """
         job = self.job
         del self.job
@@ -38,10 +39,10 @@ class _Slot(Generic[J]):
 
 
 class Workers(Generic[J]):
-    """Carries out jobs, each in a task, while `run` runs. The caller bounds their number."""
+    """Executes each job in a pooled task while `run` is running. The caller must limit the jobs."""
 
     def __init__(self, carry_out: Callable[[J], Awaitable[None]]) -> None:
-        """``carry_out`` handles a job's errors itself: it must not raise."""
+        """``carry_out`` executes one job. It must handle the job's errors, and must not raise."""
         self._carry_out = carry_out
         self._nursery: trio.Nursery | None = None
         self._idle: list[_Slot[J]] = []
@@ -49,11 +50,11 @@ class Workers(Generic[J]):
 
     @property
     def is_running(self) -> bool:
-        """Whether `start` may be called."""
+        """Whether `run` is running. Only then may `start` be called."""
         return self._nursery is not None
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Carry out jobs until cancelled."""
+        """Execute jobs until cancelled."""
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             task_status.started()
@@ -64,7 +65,7 @@ class Workers(Generic[J]):
                 self._idle.clear()
 
     def start(self, job: J) -> None:
-        """Carry out ``job``, from the next iteration of the event loop on."""
+        """Schedule ``job`` to start in the next iteration of the event loop."""
         assert self._nursery is not None, "running"
         if self._idle:
             slot = self._idle.pop()

@@ -40,7 +40,7 @@ def test_requests_are_measured_only_while_someone_asks(clock):
     meter.report("n1", 0)
     assert meter.is_watched
     clock.now_s += WATCHED_S + 1
-    meter.note(GET, FOUND, 0.001)
+    meter.record(GET, FOUND, 0.001)
     assert not meter.is_watched
 
 
@@ -49,7 +49,7 @@ def test_figures_cover_the_present_window_and_the_one_before(clock):
     meter.report("n1", 0)
     for _ in range(3):
         clock.now_s += WINDOW_S
-        meter.note(GET, FOUND, 0.001)
+        meter.record(GET, FOUND, 0.001)
         (found,) = meter.report("n1", 2).nodes
     assert (found.node, found.window_ms, found.in_flight) == ("n1", 2 * WINDOW_S * 1000, 2)
     ((latency_us, count),) = found.gets
@@ -60,8 +60,8 @@ def test_figures_cover_the_present_window_and_the_one_before(clock):
 
 def test_the_largest_values_and_the_keys_with_most_values_come_first(clock):
     meter = build_activity_meter(clock, conflicts={b"b\0two": 2, b"b\0many": 40})
-    meter.note(PUT, STORED, 0.1)
-    meter.note_size(b"b\0large", 300_000)
+    meter.record(PUT, STORED, 0.1)
+    meter.record_size(b"b\0large", 300_000)
     (found,) = meter.report("n1", 0).nodes
     assert found.large == [KeyFigure(b"b\0large", 300_000), KeyFigure(PUT.key, 5)]
     assert found.siblings == [KeyFigure(b"b\0many", 40), KeyFigure(b"b\0two", 2)]
@@ -70,7 +70,7 @@ def test_the_largest_values_and_the_keys_with_most_values_come_first(clock):
 def test_errors_are_counted_by_kind_with_the_last_message(clock):
     meter = build_activity_meter(clock)
     for text in ("first", "last"):
-        meter.note_error(QuorumNotMet(text, required=2))
+        meter.record_error(QuorumNotMet(text, required=2))
     clock.now_s += 1
     (error,) = meter.report("n1", 0).nodes[0].errors
     assert error == ("QuorumNotMet", 2, "last", 1000)
@@ -93,7 +93,7 @@ def test_the_number_of_keys_and_slow_requests_is_bounded(clock):
     meter = build_activity_meter(clock)
     meter.report("n1", 0)
     for number in range(KEYS_MAX + 10):
-        meter.note(Get(b"b\0%d" % number, Quorum(), 0), FOUND, 0.001)
+        meter.record(Get(b"b\0%d" % number, Quorum(), 0), FOUND, 0.001)
     meter._check()
     assert len(meter.report("n1", 0).nodes[0].hot) == SHOWN_MAX
 
@@ -101,6 +101,6 @@ def test_the_number_of_keys_and_slow_requests_is_bounded(clock):
 def test_the_past_is_counted_also_while_nobody_asks(clock):
     meter = build_activity_meter(clock)
     for answered in range(PAST_STEPS_MAX + 2):
-        meter.note_answered(3 * answered, answered)
+        meter.record_answered(3 * answered, answered)
     (found,) = meter.report("n1", 0).nodes
     assert found.past == [(3, 1)] * PAST_STEPS_MAX

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from builders import build_activity_meter
-from dynamo_py.server.clients.activity import LOOK_STEPS
+from dynamo_py.server.clients.activity import SAMPLE_EVERY_STEPS
 from dynamo_py.server.clients.group_warnings import ADVICE, BUSY_PER_S, LARGE_KEYS, GroupWarnings
 from dynamo_py.wire.client.activity import PAST_STEP_S
 from dynamo_py.wire.client.values import Fetched, Get, Quorum
@@ -25,7 +25,7 @@ ANN = b"sorted/orders\0ann"
 def test_a_group_is_named_once_it_is_too_large_or_too_busy(caplog, keys, per_s, all_per_s, named):
     warnings = GroupWarnings()
     for _ in range(3):
-        warnings.look([(ANN, keys)], [(ANN, per_s)], all_per_s)
+        warnings.update([(ANN, keys)], [(ANN, per_s)], all_per_s)
     assert [what for what in named if what not in caplog.text] == []
     assert len(caplog.records) == len(named)
     assert (ADVICE in caplog.text) == bool(named)
@@ -39,14 +39,14 @@ def test_groups_are_counted_for_one_step_of_a_minute_though_nobody_asks(caplog):
     now_s = 0.0
     meter = build_activity_meter(lambda: now_s, largest_groups=lambda count: [(ANN, 9000)])
     watched = []
-    for _ in range(2 * LOOK_STEPS + 1):
+    for _ in range(2 * SAMPLE_EVERY_STEPS + 1):
         now_s += PAST_STEP_S
-        meter.note_answered(0, 0)
+        meter.record_answered(0, 0)
         watched.append(meter.is_watched)
         if meter.is_watched:
             for number in range(BUSY_PER_S * PAST_STEP_S):
                 get = Get(ANN + b"/%d" % (number % 7), Quorum(), 0)
-                meter.note(get, Fetched(b"record", 0, [], False, 0), 0.001)
+                meter.record(get, Fetched(b"record", 0, [], False, 0), 0.001)
     assert watched.count(True) < 6
     assert meter.metrics() == {
         "largest_group_keys": 9000,
