@@ -118,7 +118,7 @@ def answer(
     *,
     expected_role: str,
     remote: str = "",
-    is_removed: Callable[[bytes], bool] = lambda node: False,
+    is_removed: Callable[[bytes], bool],
 ) -> tuple[Caller, Welcome]:
     """Check ``hello``, and return the caller's identity and the `Welcome` to send back.
 

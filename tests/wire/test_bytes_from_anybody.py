@@ -40,7 +40,12 @@ def read_hello(data: bytes) -> None:
     """What a node does with the first bytes of a connection."""
     found = FirstMessage("127.0.0.1:1", lambda: 0.0).feed(data)
     if found is not None and isinstance(found[1], Hello):
-        answer(found[1], NODE, expected_role=PEER if found[1].role == PEER else CLIENT)
+        answer(
+            found[1],
+            NODE,
+            expected_role=PEER if found[1].role == PEER else CLIENT,
+            is_removed=lambda node: False,
+        )
 
 
 @given(mutated(encode_terms(address="127.0.0.1:1", process="p")))

@@ -27,6 +27,10 @@ PEER_NODE = Identity(OTHER, "n2", "dynamo", CLUSTER)
 JOINING_NODE = Identity(OTHER, "n2", "dynamo", None)
 
 
+def none_removed(node: bytes) -> bool:
+    return False
+
+
 def but(message: Hello | Welcome, **changed: object):
     """The message with some fields changed."""
     return msgspec.structs.replace(message, **changed)
@@ -35,7 +39,7 @@ def but(message: Hello | Welcome, **changed: object):
 @pytest.mark.parametrize("cluster", [None, "dynamo"])
 def test_a_client_is_accepted(cluster):
     hello = hello_from_client(cluster, "shop")
-    caller, welcome = answer(hello, NODE, expected_role=CLIENT)
+    caller, welcome = answer(hello, NODE, expected_role=CLIENT, is_removed=none_removed)
     assert caller == Caller(CLIENT, None, "shop")
     assert welcome == Welcome(PROTOCOL_VERSION, "dynamo", CLUSTER, ONE, "n1", encode_terms())
     accept_welcome(welcome, hello, expected_node=None)
@@ -44,14 +48,16 @@ def test_a_client_is_accepted(cluster):
 @pytest.mark.parametrize("identity", [PEER_NODE, JOINING_NODE])
 def test_a_member_and_a_node_that_wants_to_join_are_accepted(identity):
     hello = hello_from_peer(identity)
-    caller, welcome = answer(hello, NODE, expected_role=PEER)
+    caller, welcome = answer(hello, NODE, expected_role=PEER, is_removed=none_removed)
     assert caller == Caller(PEER, OTHER, "n2")
     accept_welcome(welcome, hello, expected_node=ONE)
 
 
 def test_a_node_without_a_cluster_accepts_peers():
     hello = hello_from_peer(PEER_NODE)
-    _, welcome = answer(hello, Identity(ONE, "n1", "dynamo", None), expected_role=PEER)
+    _, welcome = answer(
+        hello, Identity(ONE, "n1", "dynamo", None), expected_role=PEER, is_removed=none_removed
+    )
     assert welcome.cluster_id is None
     accept_welcome(welcome, hello, expected_node=None)
 
@@ -60,27 +66,34 @@ def test_a_node_without_a_cluster_accepts_peers():
 def test_another_protocol_version_is_refused(protocol):
     hello = but(hello_from_client(None, "shop"), protocol=protocol)
     with pytest.raises(ProtocolError, match="speaks protocol 1"):
-        answer(hello, NODE, expected_role=CLIENT)
+        answer(hello, NODE, expected_role=CLIENT, is_removed=none_removed)
 
 
 def test_each_port_is_for_one_role_and_a_refusal_says_which_one_is_meant():
     with pytest.raises(ProtocolError, match="is for other nodes: clients use that of --listen"):
-        answer(hello_from_client(None, "shop"), NODE, expected_role=PEER)
+        answer(hello_from_client(None, "shop"), NODE, expected_role=PEER, is_removed=none_removed)
     with pytest.raises(ProtocolError, match="is for clients: other nodes use"):
-        answer(hello_from_peer(PEER_NODE), NODE, expected_role=CLIENT)
+        answer(hello_from_peer(PEER_NODE), NODE, expected_role=CLIENT, is_removed=none_removed)
     with pytest.raises(ProtocolError, match="is for clients"):
-        answer(but(hello_from_client(None, "x"), role="king"), NODE, expected_role=CLIENT)
+        answer(
+            but(hello_from_client(None, "x"), role="king"),
+            NODE,
+            expected_role=CLIENT,
+            is_removed=none_removed,
+        )
 
 
 def test_another_cluster_name_is_refused():
     with pytest.raises(WrongState, match="'dynamo', not 'other'"):
-        answer(hello_from_client("other", "shop"), NODE, expected_role=CLIENT)
+        answer(
+            hello_from_client("other", "shop"), NODE, expected_role=CLIENT, is_removed=none_removed
+        )
 
 
 def test_another_cluster_of_the_same_name_is_refused():
     hello = hello_from_peer(Identity(OTHER, "n2", "dynamo", OTHER_CLUSTER))
     with pytest.raises(WrongState, match="another cluster"):
-        answer(hello, NODE, expected_role=PEER)
+        answer(hello, NODE, expected_role=PEER, is_removed=none_removed)
 
 
 def test_a_removed_node_is_refused_with_what_to_do():
@@ -100,37 +113,47 @@ def test_a_removed_node_of_another_cluster_is_refused_for_its_cluster():
 
 def test_a_node_that_dials_itself_is_refused():
     with pytest.raises(WrongState, match="its own address"):
-        answer(hello_from_peer(NODE), NODE, expected_role=PEER)
+        answer(hello_from_peer(NODE), NODE, expected_role=PEER, is_removed=none_removed)
 
 
 def test_a_peer_without_a_node_id_is_refused():
     hello = but(hello_from_peer(PEER_NODE), node=None)
     with pytest.raises(ProtocolError, match="id"):
-        answer(hello, NODE, expected_role=PEER)
+        answer(hello, NODE, expected_role=PEER, is_removed=none_removed)
 
 
 def test_a_welcome_with_another_protocol_version_is_refused():
     hello = hello_from_peer(PEER_NODE)
-    _, welcome = answer(hello, NODE, expected_role=PEER)
+    _, welcome = answer(hello, NODE, expected_role=PEER, is_removed=none_removed)
     with pytest.raises(ProtocolError, match="speaks protocol 9"):
         accept_welcome(but(welcome, protocol=9), hello, expected_node=None)
 
 
 def test_a_welcome_of_another_node_is_refused():
     hello = hello_from_peer(PEER_NODE)
-    _, welcome = answer(hello, NODE, expected_role=PEER)
+    _, welcome = answer(hello, NODE, expected_role=PEER, is_removed=none_removed)
     with pytest.raises(WrongState, match="another node, n1"):
         accept_welcome(welcome, hello, expected_node=OTHER)
 
 
 def test_a_welcome_of_another_cluster_is_refused():
     hello = hello_from_peer(PEER_NODE)
-    _, welcome = answer(hello, NODE, expected_role=PEER)
+    _, welcome = answer(hello, NODE, expected_role=PEER, is_removed=none_removed)
     with pytest.raises(WrongState, match="another cluster"):
         accept_welcome(but(welcome, cluster_id=OTHER_CLUSTER), hello, expected_node=None)
 
 
 def test_a_client_is_refused_by_another_cluster_than_the_one_it_knows():
-    answer(hello_from_client("dynamo", "shop", CLUSTER), NODE, expected_role=CLIENT)
+    answer(
+        hello_from_client("dynamo", "shop", CLUSTER),
+        NODE,
+        expected_role=CLIENT,
+        is_removed=none_removed,
+    )
     with pytest.raises(WrongState, match="connect again"):
-        answer(hello_from_client("dynamo", "shop", OTHER_CLUSTER), NODE, expected_role=CLIENT)
+        answer(
+            hello_from_client("dynamo", "shop", OTHER_CLUSTER),
+            NODE,
+            expected_role=CLIENT,
+            is_removed=none_removed,
+        )

@@ -141,7 +141,13 @@ def read_handshake(data: bytes) -> None:
         if isinstance(message, Hello):
             for role in (PEER, CLIENT):
                 with suppress(DynamoError):
-                    answer(message, NODE, expected_role=role, remote="127.0.0.1:1")
+                    answer(
+                        message,
+                        NODE,
+                        expected_role=role,
+                        remote="127.0.0.1:1",
+                        is_removed=lambda node: False,
+                    )
 
 
 def handshake_samples() -> Iterator[bytes]:
@@ -150,7 +156,13 @@ def handshake_samples() -> Iterator[bytes]:
     hellos = hello_from_peer(OTHER, "127.0.0.1:1", "n1"), client
     for hello in hellos:
         yield hello_frame(hello, 1.0)
-        _, welcome = answer(hello, NODE, expected_role=hello.role, remote="127.0.0.1:1")
+        _, welcome = answer(
+            hello,
+            NODE,
+            expected_role=hello.role,
+            remote="127.0.0.1:1",
+            is_removed=lambda node: False,
+        )
         number, body = encode_body(welcome)
         yield encode_frame(number, body, flags=1)
     accepting, connecting = _contexts()

@@ -178,8 +178,8 @@ async def answer_handshake(
     *,
     expected_role: str,
     monotonic: Callable[[], float],
-    is_removed: Callable[[bytes], bool] = lambda node: False,
-    on_hello: Callable[[Hello], None] = lambda hello: None,
+    is_removed: Callable[[bytes], bool],
+    on_hello: Callable[[Hello], None],
     log_in: LogIn | None = None,
     arrived: bytes = b"",
 ) -> tuple[Caller, Incoming]:

@@ -45,7 +45,7 @@ class Watermarks:
         sequences: Iterable[tuple[bytes, int]],
         on_commit: OnCommit,
         *,
-        is_removed: Callable[[bytes], bool] = lambda node: False,
+        is_removed: Callable[[bytes], bool],
     ) -> None:
         """Raise the watermarks of the given nodes. A number below the current watermark is ignored.
 

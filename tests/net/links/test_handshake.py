@@ -42,7 +42,12 @@ async def refused(connection, identity) -> DynamoError:
     """The error that `answer_handshake` raises."""
     with pytest.raises(DynamoError) as caught:
         await answer_handshake(
-            connection, identity, expected_role=CLIENT, monotonic=trio.current_time
+            connection,
+            identity,
+            expected_role=CLIENT,
+            monotonic=trio.current_time,
+            is_removed=lambda node: False,
+            on_hello=lambda hello: None,
         )
     return caught.value
 
@@ -64,7 +69,12 @@ async def test_both_sides_learn_who_the_other_is(new_pair, identity):
 
     async def receive() -> None:
         accepted = await answer_handshake(
-            theirs, identity, expected_role=CLIENT, monotonic=trio.current_time
+            theirs,
+            identity,
+            expected_role=CLIENT,
+            monotonic=trio.current_time,
+            is_removed=lambda node: False,
+            on_hello=lambda hello: None,
         )
         results.append(accepted)
 
@@ -88,7 +98,12 @@ async def test_the_delay_of_later_frames_is_measured_from_the_handshake(
 
     async def receive() -> None:
         accepted = await answer_handshake(
-            theirs, identity, expected_role=CLIENT, monotonic=lambda: trio.current_time() + 1000.0
+            theirs,
+            identity,
+            expected_role=CLIENT,
+            monotonic=lambda: trio.current_time() + 1000.0,
+            is_removed=lambda node: False,
+            on_hello=lambda hello: None,
         )
         results.append(accepted)
 

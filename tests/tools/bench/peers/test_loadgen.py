@@ -65,9 +65,11 @@ class FakeStore:
     def _answer(self, message: Message) -> Message:
         match message:
             case Hello():
-                return answer(message, Identity(bytes(16), "n1", "c", None), expected_role=CLIENT)[
-                    1
-                ]
+                identity = Identity(bytes(16), "n1", "c", None)
+                _, welcome = answer(
+                    message, identity, expected_role=CLIENT, is_removed=lambda node: False
+                )
+                return welcome
             case Put():
                 self.puts.append(message)
                 context = b"after %d" % len(self.puts)
