@@ -1,7 +1,8 @@
-"""The simulator: a whole cluster in one process, in virtual time, from one seed.
+"""A deterministic simulator that runs a whole cluster in one process, in virtual time.
 
-Test your own application with `Simulation`. `python -m dynamo_py.testing` runs the standard
-simulation, with clients, faults and checks, for one seed or many.
+Use `Simulation` to test your own application under crashes and network faults. To test the store
+itself, `python -m dynamo_py.testing` performs standard runs, with built-in clients, random faults
+and checks, for one seed or many.
 """
 
 from __future__ import annotations

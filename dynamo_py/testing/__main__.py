@@ -1,4 +1,4 @@
-"""`python -m dynamo_py.testing`: the simulator as a program."""
+"""The entry point of `python -m dynamo_py.testing`, the simulator's command line."""
 
 from __future__ import annotations
 

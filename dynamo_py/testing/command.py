@@ -1,6 +1,8 @@
-"""The commands of `python -m dynamo_py.testing`: one run, many runs, the same runs twice.
+"""The commands of `python -m dynamo_py.testing`: run one seed, run many seeds, or check that runs
+are deterministic.
 
-The exit status is 0 if all runs passed, 1 if one failed, 2 for wrong usage, and 130 after Ctrl-C.
+The exit status is 0 if all runs passed, 1 if any run failed, 2 for a usage error, and 130 after
+Ctrl-C.
 """
 
 from __future__ import annotations
@@ -25,11 +27,12 @@ from dynamo_py.testing.workloads import MIXES
 
 INTERRUPTED = 130
 RUN_WALL_S_MAX = 600.0
-"""A run that takes longer is taken to hang."""
+"""Default limit on a run's real time. A run that takes longer is assumed to hang."""
 VIOLATIONS_SHOWN_MAX = 50
 FAILED_SHOWN_MAX = 10
 HASH_SEEDS = ("1", "2")
-"""``PYTHONHASHSEED`` of the two runs of a seed: no run may depend on Python's hashes."""
+"""The values of ``PYTHONHASHSEED`` for the two runs of a seed. They differ because a run must not
+depend on Python's hash values."""
 
 Command = Callable[..., int]
 
@@ -44,32 +47,43 @@ def _check_faults(context: click.Context, option: click.Parameter, faults: str) 
 
 POSITIVE = click.FloatRange(min=0, min_open=True)
 ONE_RUN = (
-    click.option("--duration", "duration_s", type=POSITIVE, default=60.0, help="virtual seconds"),
-    click.option("--nodes", type=click.IntRange(min=1), default=5, help="size of the cluster"),
+    click.option(
+        "--duration",
+        "duration_s",
+        type=POSITIVE,
+        default=60.0,
+        help="Duration of a run, in virtual seconds.",
+    ),
+    click.option("--nodes", type=click.IntRange(min=1), default=5, help="Number of nodes."),
     click.option(
         "--faults",
         callback=_check_faults,
         default="bounded",
-        help="none, bounded (what the store promises to survive), unbounded, or kinds with commas"
-        " between",
+        help="Faults to inject: none, bounded (all that the store promises to survive), unbounded,"
+        " or a comma-separated list of fault kinds.",
     ),
     click.option(
         "--workloads",
         type=click.Choice(["standard", *MIXES]),
         default="standard",
-        help="what clients do: a mix of everything; strong buckets and locks alone; pages of"
-        " groups, and finds by a field; or backups, restorations and bulk writes",
+        help="Client operations: standard (a mix), strong (only strong buckets and locks), listed"
+        " (ordered scans and secondary index queries), or bulk (backups, restores, bulk writes).",
     ),
 )
 MANY_RUNS = (
-    click.option("--from", "first", type=int, default=1, help="the first seed"),
-    click.option("--count", type=click.IntRange(min=1), default=300, help="number of seeds"),
+    click.option("--from", "first", type=int, default=1, help="First seed to run."),
+    click.option("--count", type=click.IntRange(min=1), default=300, help="Number of seeds."),
     click.option(
-        "--run-limit", type=POSITIVE, default=RUN_WALL_S_MAX, help="wall seconds for one run"
+        "--run-limit",
+        type=POSITIVE,
+        default=RUN_WALL_S_MAX,
+        help="Time limit for each run, in real seconds.",
     ),
     *ONE_RUN,
 )
-AS_JSON = click.option("--json", "as_json", is_flag=True, help="one JSON document on stdout")
+AS_JSON = click.option(
+    "--json", "as_json", is_flag=True, help="Print the result as one JSON document."
+)
 
 
 def _with(*options: Callable[[Command], Command]) -> Callable[[Command], Command]:
@@ -83,15 +97,18 @@ def _with(*options: Callable[[Command], Command]) -> Callable[[Command], Command
 
 @click.group(context_settings={"help_option_names": ["--help", "-h"], "show_default": True})
 def cli() -> None:
-    """Run a whole cluster in one process, in virtual time, from one seed."""
+    """Simulate a whole cluster in one process, in virtual time, and check it under faults.
+
+    The same seed always produces the same run.
+    """
 
 
 @cli.command()
 @_with(*ONE_RUN, AS_JSON)
-@click.option("--seed", type=int, required=True, help="decides everything that happens")
-@click.option("--log", "is_logged", is_flag=True, help="show what the nodes log, on stderr")
+@click.option("--seed", type=int, required=True, help="Seed that determines every event.")
+@click.option("--log", "is_logged", is_flag=True, help="Show the nodes' logs on stderr.")
 def one(*, seed: int, is_logged: bool, as_json: bool, **run: Any) -> int:
-    """Run one seed, and show its faults, figures and violations."""
+    """Run one seed, and show its faults, stats and violations."""
     if is_logged:
         show_logs()
     else:
@@ -106,8 +123,10 @@ def one(*, seed: int, is_logged: bool, as_json: bool, **run: Any) -> int:
 
 @cli.command()
 @_with(*MANY_RUNS, AS_JSON)
-@click.option("--processes", type=click.IntRange(min=1), default=2, help="runs at the same time")
-@click.option("--stop-at-first", is_flag=True, help="begin no run after the first that failed")
+@click.option(
+    "--processes", type=click.IntRange(min=1), default=2, help="Number of concurrent runs."
+)
+@click.option("--stop-at-first", is_flag=True, help="Start no more runs after a failure.")
 def many(
     *,
     first: int,
@@ -118,7 +137,7 @@ def many(
     as_json: bool,
     **run: Any,
 ) -> int:
-    """Run many seeds, and show which failed."""
+    """Run many seeds, and show which of them failed."""
     silence_logs()
     results: list[RunResult] = []
     failed: list[RunResult] = []
@@ -154,7 +173,11 @@ FEWER = {"default_map": {"count": 50, "duration_s": 20.0}}
 @cli.command(context_settings=FEWER)
 @_with(*MANY_RUNS, AS_JSON)
 def same(*, count: int, as_json: bool, **options: Any) -> int:
-    """Run each seed twice, in two processes with other hashes, and compare the traces."""
+    """Check that runs are deterministic.
+
+    Runs each seed in two processes with different values of PYTHONHASHSEED, and compares the
+    traces.
+    """
     different = []
     runs = [results_with(salt, count=count, **options) for salt in HASH_SEEDS]
     for one, other in zip(*runs, strict=True):
@@ -171,7 +194,7 @@ def same(*, count: int, as_json: bool, **options: Any) -> int:
 
 
 def results_with(salt: str, **options: Any) -> Iterator[RunResult]:
-    """The results of a `worker` process with another ``PYTHONHASHSEED``."""
+    """Start a `worker` process with ``salt`` as its ``PYTHONHASHSEED``, and yield its results."""
     names = {"first": "from", "duration_s": "duration", "run_limit": "run-limit"}
     flags = [f"--{names.get(name, name)}={value}" for name, value in options.items()]
     command = [sys.executable, "-m", "dynamo_py.testing", "worker", *flags]
@@ -185,7 +208,7 @@ def results_with(salt: str, **options: Any) -> Iterator[RunResult]:
 @cli.command(hidden=True)
 @_with(*MANY_RUNS)
 def worker(*, first: int, count: int, run_limit: float, **run: Any) -> int:
-    """Run seeds one after the other, for `same`, and print each result as a line of JSON."""
+    """Run seeds sequentially, and print each result as a line of JSON. Used by `same`."""
     silence_logs()
     runs = (StandardRun(seed, **run) for seed in range(first, first + count))
     for result in carry_out_each(runs, processes=1, run_limit_s=run_limit):
@@ -194,7 +217,7 @@ def worker(*, first: int, count: int, run_limit: float, **run: Any) -> int:
 
 
 def run(arguments: Sequence[str]) -> int:
-    """Runs a command line, and returns the exit status."""
+    """Run a command line, and return the exit status."""
     try:
         return int(cli.main(arguments, prog_name="dynamo_py.testing", standalone_mode=False) or 0)
     except click.ClickException as error:
@@ -205,11 +228,11 @@ def run(arguments: Sequence[str]) -> int:
         return INTERRUPTED
 
 
-# --- what is shown ------------------------------------------------------------------------------
+# --- output ---------------------------------------------------------------------------------------
 
 
 def totals_of(results: Sequence[RunResult], *, wall_s: float) -> dict[str, float]:
-    """The figures of all ``results``, which took ``wall_s`` together."""
+    """Return the combined stats of ``results``, which together took ``wall_s`` of real time."""
     reports = [result.report for result in results if result.report is not None]
     outcomes = ("acknowledged", "unknown", "not_applied", "degraded")
     names = ("operations", *outcomes, "strong_calls", "strong_unknown", "virtual_s")
@@ -230,11 +253,14 @@ def totals_of(results: Sequence[RunResult], *, wall_s: float) -> dict[str, float
 
 
 def _table(totals: dict[str, float]) -> list[str]:
-    return [f"{name.replace('_', ' '):<22}{figure:,}" for name, figure in totals.items()]
+    return [f"{name.replace('_', ' '):<22}{value:,}" for name, value in totals.items()]
 
 
 def _lines_of(result: RunResult) -> Iterator[str]:
-    """One run. The last line is ``trace HASH``, or ``trace none`` after an exception."""
+    """Yield the text report of one run.
+
+    The last line is ``trace HASH``, or ``trace none`` after an exception.
+    """
     if result.report is None:
         yield (result.error or "").rstrip()
     else:
@@ -251,14 +277,14 @@ def _lines_of(result: RunResult) -> Iterator[str]:
 
 
 def _document_of(result: RunResult) -> dict[str, object]:
-    """A result as `one --json` prints it."""
+    """Return the document that `one --json` prints for a result."""
     fields = {each.name: getattr(result, each.name) for each in dataclasses.fields(result)}
     replay = None if result.is_passed else replay_command(result.run)
     return {**fields, "replay": replay, "trace": result.trace}
 
 
 def _failing(result: RunResult) -> dict[str, object]:
-    """A failed run as `many --json` prints it."""
+    """Return the entry that `many --json` prints for a failed run."""
     return {
         "seed": result.run.seed,
         "verdict": result.verdict,
@@ -269,7 +295,11 @@ def _failing(result: RunResult) -> dict[str, object]:
 
 
 def _show_progress(done: int, count: int, failed: Sequence[RunResult]) -> None:
-    """Writes to stderr how far it is: over the same line on a terminal, else at each tenth."""
+    """Write the progress to stderr.
+
+    On a terminal, this overwrites the same line. Otherwise, it prints a line after each tenth of
+    the runs.
+    """
     text = f"{done} of {count}, {len(failed)} failed"
     if failed:
         seeds = [str(result.run.seed) for result in failed[:FAILED_SHOWN_MAX]]

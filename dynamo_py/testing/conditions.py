@@ -1,8 +1,9 @@
-"""The conditions of a standard run: what its seed draws before the cluster starts.
+"""The conditions of a standard run, which its seed selects before the cluster starts: permanent
+latencies, zones and a scenario.
 
-A run that had every condition would be slow, and one condition would hide the effects of another.
-So each seed draws a few of them (Groce et al. 2012, "Swarm testing"). A condition that ``faults``
-names explicitly is always in force.
+A run with every condition would be slow, and one condition would hide the effects of another. So
+each seed selects only a few (Groce et al. 2012, "Swarm testing"). A condition that ``faults`` names
+explicitly always applies.
 """
 
 from __future__ import annotations
@@ -16,20 +17,20 @@ from dynamo_py.testing.report import StandardRun
 from dynamo_py.testing.scenarios import SCENARIOS, Scenario
 
 FAR = "far"
-"""One node, or every node, is permanently far from the other nodes."""
+"""The condition in which one node, or every node, has a permanently high latency to the others."""
 ZONES = "zones"
-"""The nodes are in two zones."""
+"""The condition in which the nodes are in two zones."""
 
 DISTANCES_S = (0.01, 0.04, 0.04, 0.06, 0.075)
-"""One-way latencies, for round trips of up to 150 ms. Gossip expects a round trip below its
-``ack_timeout_s`` of 200 ms, and keeps suspecting a node that is farther away."""
+"""The possible one-way latencies, for round trips of up to 150 ms. Gossip expects a round trip to
+be shorter than its ``ack_timeout_s`` of 200 ms, and would keep suspecting a more distant node."""
 FAR_SHARE = 0.2
 FAR_SHARE_IF_NEEDED = 0.9
 ZONES_SHARE = 0.2
 SCENARIO_SHARE = 0.7
-"""The share of runs with a scenario, among the runs that may have one."""
+"""The share of eligible runs that play a scenario."""
 RANDOM_SHARE_MIN = 0.25
-"""Random faults get at least this share of a run's duration."""
+"""Minimum share of a run's duration that is left for random faults."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +42,7 @@ class Distance:
     """The machine that is far from all other nodes. None if all nodes are far from each other."""
 
     def between(self, source: str, target: str) -> float:
-        """The one-way latency between two machines of a simulation."""
+        """Return the one-way latency between two simulated machines."""
         are_nodes = source != target and source.startswith("n") and target.startswith("n")
         return self.one_way_s if are_nodes and self.node in (None, source, target) else 0.0
 
@@ -52,7 +53,7 @@ class Distance:
 
 @dataclass(frozen=True, slots=True)
 class Conditions:
-    """The cluster of a run, and the scenario that precedes its random faults."""
+    """The cluster setup of a run, and the scenario that plays before its random faults."""
 
     nodes: int
     duration_s: float
@@ -65,9 +66,10 @@ class Conditions:
 def draw_conditions(
     run: StandardRun, names: Sequence[str], *, is_mix: bool, allows_scenario: bool
 ) -> Conditions:
-    """Draws the conditions of ``run`` among ``names``.
+    """Choose the conditions of ``run`` from the fault kinds in ``names``, using the run's seed.
 
-    With ``is_mix`` each name is only a possibility, and a scenario needs ``allows_scenario``.
+    If ``is_mix`` is true, the names come from a preset. Each condition then applies only with some
+    probability, and a scenario is chosen only if ``allows_scenario`` is true.
     """
     generator = Streams(run.seed).named("conditions")
     scenarios = [SCENARIOS[name] for name in names if name in SCENARIOS]

@@ -1,6 +1,6 @@
-"""Begins and ends faults at random moments, several at once, until all are over.
+"""Starts and ends faults at random times, with several faults active concurrently.
 
-`dynamo_py.testing.faults` has the faults.
+The faults themselves are defined in `dynamo_py.testing.faults`.
 """
 
 from __future__ import annotations
@@ -15,27 +15,27 @@ from dynamo_py.runtime.lifetimes import background
 from dynamo_py.testing.faults import KINDS, Fault, FaultInjector
 
 INTERVAL_S = 2.0
-"""The mean time from the beginning of one fault to that of the next."""
+"""Mean interval between the starts of two faults."""
 DURATION_S = 4.0
-"""The mean duration of a fault is this longer than `DURATION_MIN_S`."""
+"""Mean time that a fault lasts beyond `DURATION_MIN_S`."""
 DURATION_MIN_S = 0.2
 ACTIVE_MAX = 4
-"""While this many faults are in force, no other one begins."""
+"""Maximum number of concurrently active faults."""
 COPY_INTERVAL_S = 7.0
-"""The mean time between two copies of the victims' disks, to which they may be rolled back."""
+"""Mean interval between snapshots of the disks that a fault may later roll back."""
 
 
 class _Active(NamedTuple):
-    """A fault that is in force."""
+    """An active fault, and the time at which it will end."""
 
     until_s: float
     fault: Fault
 
 
 class FaultSchedule:
-    """Begins and ends faults of these ``kinds`` while `run` runs.
+    """Starts and ends random faults of the given ``kinds`` while `run` is running.
 
-    ``note`` gets a description of each beginning and end.
+    ``note`` is called with a description whenever a fault starts or ends.
     """
 
     def __init__(
@@ -47,18 +47,18 @@ class FaultSchedule:
         self._active: list[_Active] = []
 
     async def run(self, duration_s: float) -> None:
-        """Runs for ``duration_s``. Ends all faults before it returns, also if it is cancelled."""
+        """Inject faults for ``duration_s``. All faults are ended afterwards, even if cancelled."""
         end_s = trio.current_time() + duration_s
         try:
             async with background() as nursery:
                 self._injector = replace(self._injector, start_soon=nursery.start_soon)
                 nursery.start_soon(self._copy_disks)
-                await self._begin_and_end(end_s)
+                await self._start_and_end_faults(end_s)
         finally:
             while self._active:
                 self._end(self._active[0])
 
-    async def _begin_and_end(self, end_s: float) -> None:
+    async def _start_and_end_faults(self, end_s: float) -> None:
         generator = self._injector.random
         next_s = trio.current_time() + generator.expovariate(1 / INTERVAL_S)
         while (now := trio.current_time()) < end_s:
@@ -66,12 +66,12 @@ class FaultSchedule:
                 self._end(active)
             if now >= next_s:
                 lasts_s = DURATION_MIN_S + generator.expovariate(1 / DURATION_S)
-                self._begin(now, min(end_s, now + lasts_s))
+                self._start(now, min(end_s, now + lasts_s))
                 next_s = now + generator.expovariate(1 / INTERVAL_S)
             ends = [each.until_s for each in self._active]
             await trio.sleep_until(min(end_s, next_s, *ends))
 
-    def _begin(self, now: float, until_s: float) -> None:
+    def _start(self, now: float, until_s: float) -> None:
         if len(self._active) >= ACTIVE_MAX:
             return
         kind = KINDS[self._injector.random.choice(self._kinds)]

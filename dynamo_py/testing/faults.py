@@ -1,6 +1,6 @@
-"""The kinds of faults: what each does to a simulated cluster, and how it ends.
+"""The kinds of faults that can be injected into a simulated cluster.
 
-To add a kind, write a generator here, below `fault`:
+To add a kind, write a generator in this module, and decorate it with `fault`:
 
     @fault("pause", ended="resumed", excludes=COPY)
     def pause(injector: FaultInjector) -> Course:
@@ -9,9 +9,9 @@ To add a kind, write a generator here, below `fault`:
         yield f"pause: {host.name}"
         host.resume()
 
-What precedes the ``yield`` begins the fault, and what follows ends it. One that yields nothing is
-impossible now. Faults may overlap, also on one node, so each ends only what it began.
-`dynamo_py.testing.fault_schedule` decides when they happen.
+The code before the ``yield`` starts the fault, and the code after it ends the fault. If the fault
+is not possible at the moment, return without yielding. Faults may overlap, even on the same node,
+so each must undo only its own effects. `dynamo_py.testing.fault_schedule` decides when they happen.
 """
 
 from __future__ import annotations
@@ -32,25 +32,31 @@ from dynamo_py.testing.simulation import Simulation
 from dynamo_py.wire.levels import LEVEL, RELEASES
 
 NODES_MAX = 6
-"""No node joins while there are this many, with those that are about to leave."""
+"""No node joins if the cluster already has this many nodes, including nodes that are leaving."""
 NODES_MIN = 4
-"""This many nodes stay: one more than there are replicas, so that there is a fallback."""
+"""Minimum number of nodes that stay in the cluster. This is one more than the number of replicas,
+so that there is a fallback."""
 COMMAND_RETRY_S = 1.0
 MOVED_PORT = 8000
-"""The first port of the nodes that change theirs."""
+"""The base of the port numbers for nodes that restart on a new port."""
 RESERVE_BYTES = 8000
-"""What a disk that is nearly full has room for: some dozens of deletes."""
+"""The free space on a nearly full disk, which is enough for a few dozen deletes."""
 JUMPS_S = (0.05, 1.0, 30.0, 3600.0, 86_400.0)
 SLOWDOWNS = (10.0, 100.0, 300.0)
 """Factors for the costs in `dynamo_py.testing.machines.processor`."""
 ASLEEP = 0.001
-"""The rate of a steady clock that stands still, nearly: one of 0 would never reach a deadline."""
+"""The rate of a sleeping machine's monotonic clock. It is not 0, because a stopped clock would
+never reach a deadline."""
 STALL_S_MAX = 0.8
-"""Shorter than failure detection takes, so other nodes keep waiting for a stalled node."""
+"""Maximum duration of a stall. It is shorter than failure detection takes, so other nodes keep
+waiting for the stalled node."""
 COPY = "copy"
-"""Excluded by all faults that keep a node from answering: a member that does not reach the original
-follows the copy, and nothing is promised while two nodes act as one member
-(docs/design/recovery.md)."""
+"""The name of the fault that starts a copy of a node's data directory.
+
+It must not overlap with any fault that keeps a node from responding. A member that cannot reach the
+original would follow the copy, and the store gives no guarantees while two nodes act as one member
+(docs/design/recovery.md).
+"""
 
 
 def _no_tasks(task: Callable[[], Awaitable[None]]) -> None:
@@ -59,48 +65,52 @@ def _no_tasks(task: Callable[[], Awaitable[None]]) -> None:
 
 @dataclass(frozen=True, slots=True)
 class FaultInjector:
-    """Injects faults into one simulated cluster: what the kinds of faults have in common."""
+    """The state and helpers that all kinds of faults share for one simulated cluster."""
 
     sim: Simulation
     random: random.Random
     clients: tuple[str, ...]
-    """The hosts of clients. A split separates them too."""
+    """The names of the clients' hosts. Network splits affect them too."""
     victims: tuple[Host, ...]
-    """The hosts whose disks may be destroyed. Fewer than DW of them lose no acknowledged write."""
+    """The hosts whose disks may be destroyed. If there are fewer than DW of them, no acknowledged
+    write may be lost."""
     outdated_s_min: float = 0.0
-    """A disk is rolled back only to a copy that has been outdated for at least this long."""
+    """Minimum time for which a snapshot must have been outdated before a disk is rolled back
+    to it."""
     start_soon: Callable[[Callable[[], Awaitable[None]]], None] = _no_tasks
-    """Runs a task while the fault schedule runs."""
+    """Starts a background task that runs until the fault schedule ends, at most."""
     leaving: list[str] = field(default_factory=list)
-    """The hosts whose nodes leave or were declared dead, by name."""
+    """The names of the hosts whose nodes are leaving or were declared dead."""
     unheard_until_s: dict[str, float] = field(default_factory=dict)
-    """By machine: until when it received writes, but could not report its progress to others."""
+    """For each machine, the time until which it could receive writes but could not report its
+    progress to other nodes."""
 
     def has_reported(self, host: Host) -> bool:
-        """Whether other nodes have had `outdated_s_min` to hear how far the host's store is."""
+        """Return whether the host has been able to report its store's progress to other nodes for
+        at least `outdated_s_min`."""
         unheard_s = self.unheard_until_s.get(host.machine, -math.inf)
         return not self.outdated_s_min or unheard_s <= self.sim.now - self.outdated_s_min
 
     @property
     def hosts(self) -> list[Host]:
-        """The hosts that are not retired."""
+        """The hosts whose nodes have not left the cluster for good."""
         return [host for host in self.sim.hosts if not host.is_retired]
 
     @property
     def staying(self) -> list[Host]:
-        """The hosts whose nodes neither leave nor were declared dead."""
+        """The hosts whose nodes are not leaving and were not declared dead."""
         return [host for host in self.hosts if host.name not in self.leaving]
 
     @property
     def nodes(self) -> list[str]:
-        """The names in the network of `hosts`."""
+        """The network names of `hosts`."""
         return [host.machine for host in self.hosts]
 
     @property
     def pairs(self) -> list[tuple[str, str]]:
-        """All links between nodes and clients, in both directions."""
-        places = [*self.nodes, *self.clients]
-        return [(one, two) for one in places for two in places if one != two]
+        """All (source, target) pairs of nodes and clients."""
+        names = [*self.nodes, *self.clients]
+        return [(one, two) for one in names for two in names if one != two]
 
     @property
     def members(self) -> list[Host]:
@@ -109,14 +119,14 @@ class FaultInjector:
 
     @property
     def victims_staying(self) -> list[Host]:
-        """Those `victims` whose nodes stay."""
+        """The `victims` whose nodes are not leaving and were not declared dead."""
         return [host for host in self.victims if host in self.staying]
 
     @property
     def victims_in_place(self) -> list[Host]:
-        """Those `victims` that no member knows at a former address.
+        """The `victims` that all members know at their current address.
 
-        Without its disk a node is let in again only where the others know it to be.
+        A node that has lost its disk is readmitted only at the address that the other members know.
         """
         addresses = {host.name: host.config.peer_listen for host in self.victims}
         moved = {
@@ -129,14 +139,17 @@ class FaultInjector:
         return [host for host in self.victims if host.name not in moved]
 
     def running(self, hosts: Iterable[Host] | None = None) -> Host:
-        """Draws one of ``hosts`` (or of all) that has a process. Raises `Impossible`."""
+        """Return a random running host from ``hosts``, or from all hosts by default.
+
+        Raises `Impossible` if none of them is running.
+        """
         among = [host for host in (self.hosts if hosts is None else hosts) if host.is_running]
         if not among:
             raise Impossible
         return self.random.choice(among)
 
     def crash(self, *hosts: Host) -> str:
-        """Crashes each of ``hosts`` in a way that is drawn, and describes it."""
+        """Crash each of ``hosts`` in a randomly chosen way, and return a description."""
         texts = []
         for host in hosts:
             lose: Literal["all", "some"] = "all" if self.random.random() < 0.5 else "some"
@@ -147,14 +160,15 @@ class FaultInjector:
         return ", ".join(texts)
 
     def declare_dead(self, host: Host) -> None:
-        """An operator is about to remove or replace the node of ``host``: its disk is lost."""
+        """Record that an operator will remove or replace the node, so its disk counts as lost."""
         self.leaving.append(host.name)
         host.is_declared_dead = True
 
     def command(self, call: Callable[[Admin], Awaitable[object]]) -> None:
-        """Runs an operator's command, again and again until the cluster accepts it.
+        """Run an admin command in the background, and retry it until the cluster accepts it.
 
-        The cluster refuses it while it would lose data, and for ever if it makes no sense any more.
+        The cluster rejects the command as long as it would lose data, and permanently if the
+        command no longer applies.
         """
 
         async def operate() -> None:
@@ -172,41 +186,42 @@ class FaultInjector:
 # --- declarations -------------------------------------------------------------------------------
 
 Course: TypeAlias = Iterator[str]
-"""Begins a fault, yields its description, and ends it."""
+"""A generator that starts a fault, yields its description, and ends the fault when resumed."""
 
 
 class Impossible(Exception):
-    """There is no host for this fault."""
+    """No host is eligible for this fault at the moment."""
 
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """A fault that is in force."""
+    """An active fault."""
 
     kind: FaultKind
     text: str
     course: Course
 
     def end(self) -> None:
-        """Ends it."""
+        """End the fault."""
         next(self.course, None)
 
 
 @dataclass(frozen=True, slots=True)
 class FaultKind:
-    """A kind of faults. Called, it begins one; returns None if that is impossible now."""
+    """A kind of fault. Calling it starts and returns a `Fault`, or returns None if the fault is not
+    possible at the moment."""
 
     name: str
     begin: Callable[[FaultInjector], Course]
     ended: str = "ended"
-    """How the timeline calls the end. Empty if these faults do not end."""
+    """The timeline's label for the end of the fault. It is empty if such faults have no end."""
     excludes: str = ""
-    """The kind that does not happen at the same time."""
+    """The name of a kind that must not be active at the same time as this kind."""
     lasts_s_max: float = math.inf
     """The maximum duration of one fault."""
 
     def is_excluded_by(self, other: FaultKind) -> bool:
-        """Whether one of the two excludes the other."""
+        """Return whether either kind excludes the other."""
         return self.name == other.excludes or other.name == self.excludes
 
     def __call__(self, injector: FaultInjector) -> Fault | None:
@@ -224,7 +239,10 @@ KINDS: dict[str, FaultKind] = {}
 def fault(
     name: str, *, ended: str = "ended", excludes: str = "", lasts_s_max: float = math.inf
 ) -> Callable[[Callable[[FaultInjector], Course]], FaultKind]:
-    """Adds a kind to `KINDS`; see `FaultKind`."""
+    """Return a decorator that registers a generator in `KINDS`.
+
+    See `FaultKind` for the arguments.
+    """
 
     def declare(begin: Callable[[FaultInjector], Course]) -> FaultKind:
         KINDS[name] = FaultKind(name, begin, ended, excludes, lasts_s_max)
@@ -238,7 +256,7 @@ def fault(
 
 @fault("split", ended="healed", excludes=COPY)
 def split(injector: FaultInjector) -> Course:
-    """Nodes and clients are on two sides that cannot reach each other."""
+    """Divide the nodes and clients into two sides that cannot reach each other."""
     nodes = injector.nodes
     if len(nodes) < 2:
         return
@@ -254,7 +272,7 @@ def split(injector: FaultInjector) -> Course:
 
 @fault("one-way", ended="healed", excludes=COPY)
 def one_way(injector: FaultInjector) -> Course:
-    """One node does not reach some others, which still reach it."""
+    """Block one node's traffic to some other nodes, but not their traffic to it."""
     if len(injector.nodes) < 2:
         return
     source = injector.random.choice(injector.nodes)
@@ -269,7 +287,7 @@ def one_way(injector: FaultInjector) -> Course:
 
 @fault("isolation", ended="healed", excludes=COPY)
 def isolation(injector: FaultInjector) -> Course:
-    """One node is cut off from all other nodes and clients."""
+    """Cut one node off from all other nodes and clients."""
     host = injector.random.choice(injector.hosts)
     lonely = host.machine
     heal = injector.sim.network.block(pair for pair in injector.pairs if lonely in pair)
@@ -279,15 +297,15 @@ def isolation(injector: FaultInjector) -> Course:
 
 @fault("majorities", ended="healed", excludes=COPY)
 def ring_of_majorities(injector: FaultInjector) -> Course:
-    """Each node reaches a majority of the nodes, and no two reach the same.
+    """Arrange the nodes in a ring, so that each node reaches a different majority of them.
 
-    Impossible with fewer than four nodes.
+    This requires at least four nodes.
     """
     names = injector.random.sample(injector.nodes, len(injector.nodes))
     count = len(names)
     if count < 4:
         return
-    reach = (count // 2 + 1) // 2  # The neighbours on either side that a node reaches.
+    reach = (count // 2 + 1) // 2  # The number of reachable neighbours on each side.
 
     def distance(one: str, two: str) -> int:
         steps = abs(names.index(one) - names.index(two))
@@ -302,7 +320,7 @@ def ring_of_majorities(injector: FaultInjector) -> Course:
 
 @fault("replies", ended="healed")
 def lost_replies(injector: FaultInjector) -> Course:
-    """One node executes the requests of some clients, but its replies do not reach them."""
+    """Block one node's replies to some clients, while it still executes their requests."""
     if not injector.clients:
         return
     source = injector.random.choice(injector.nodes)
@@ -315,7 +333,7 @@ def lost_replies(injector: FaultInjector) -> Course:
 
 @fault("loss")
 def loss(injector: FaultInjector) -> Course:
-    """Every link loses a share of its segments, which are sent again."""
+    """Make every link lose a share of its segments, which are then retransmitted."""
     share = injector.random.choice((0.01, 0.05, 0.2))
     end = injector.sim.network.lose(injector.pairs, share)
     yield f"loss: {share:.0%} of all segments"
@@ -324,7 +342,7 @@ def loss(injector: FaultInjector) -> Course:
 
 @fault("delay")
 def delay(injector: FaultInjector) -> Course:
-    """Every direction gets a delay of its own, so messages of different links change order."""
+    """Give each direction of each link its own delay, which reorders messages across links."""
     limit_s = injector.random.choice((0.01, 0.1, 0.6))
     delays_s = {pair: injector.random.uniform(0.0, limit_s) for pair in injector.pairs}
     end = injector.sim.network.slow(delays_s)
@@ -337,7 +355,7 @@ def delay(injector: FaultInjector) -> Course:
 
 @fault("slow")
 def slow_disk(injector: FaultInjector) -> Course:
-    """The commits of one node take longer."""
+    """Slow down the disk commits of one node."""
     host = injector.random.choice(injector.hosts)
     delay_s = injector.random.choice((0.02, 0.2, 1.0))
     host.disk_delays_s.append(delay_s)
@@ -347,7 +365,7 @@ def slow_disk(injector: FaultInjector) -> Course:
 
 @fault("cpu", excludes=COPY)
 def slow_processor(injector: FaultInjector) -> Course:
-    """One node's CPU is slow, so its input piles up and is handled in larger batches."""
+    """Slow down one node's CPU, so that its input piles up and is handled in larger batches."""
     host = injector.random.choice(injector.hosts)
     slowdown = injector.random.choice(SLOWDOWNS)
     host.processor.slowdowns.append(slowdown)
@@ -357,7 +375,7 @@ def slow_processor(injector: FaultInjector) -> Course:
 
 @fault("pause", ended="resumed", excludes=COPY)
 def pause(injector: FaultInjector) -> Course:
-    """One node's process is stopped, as by SIGSTOP."""
+    """Freeze one node's process, as SIGSTOP does."""
     host = injector.running()
     if host.is_paused:
         return
@@ -370,7 +388,7 @@ def pause(injector: FaultInjector) -> Course:
 
 @fault("stall", ended="resumed", excludes=COPY, lasts_s_max=STALL_S_MAX)
 def stall(injector: FaultInjector) -> Course:
-    """One or two nodes pause for a fraction of a second. Another node may crash meanwhile."""
+    """Pause one or two nodes for a fraction of a second. Another node may crash meanwhile."""
     among = [host for host in injector.hosts if host.is_running and not host.is_paused]
     if not among:
         return
@@ -393,7 +411,7 @@ def stall(injector: FaultInjector) -> Course:
 
 @fault("memory")
 def short_memory(injector: FaultInjector) -> Course:
-    """One node is short of memory: it refuses the requests of clients, also forwarded ones."""
+    """Make one node low on memory, so that it rejects client requests, including forwarded ones."""
     host = injector.running()
     node = host.node
     if node is None or not node.has_cluster or node.requests.why_closed:
@@ -406,7 +424,7 @@ def short_memory(injector: FaultInjector) -> Course:
 
 @fault("crash", ended="started", excludes=COPY)
 def crash(injector: FaultInjector) -> Course:
-    """One node crashes, and restarts later."""
+    """Crash one node, and restart it later."""
     host = injector.running()
     yield f"crash: {injector.crash(host)}"
     host.start()
@@ -417,7 +435,7 @@ def crash(injector: FaultInjector) -> Course:
 
 @fault("full")
 def full_disk(injector: FaultInjector) -> Course:
-    """One disk is full, or has room for some deletes only."""
+    """Fill one disk, either completely or leaving only enough space for some deletes."""
     host = injector.random.choice(injector.hosts)
     if host.disk.full:
         return
@@ -429,7 +447,7 @@ def full_disk(injector: FaultInjector) -> Course:
 
 @fault("sync", ended="started again", excludes=COPY)
 def failed_sync(injector: FaultInjector) -> Course:
-    """One fsync fails. The node refuses writes until it is restarted, which ends the fault."""
+    """Make one fsync fail. The node then rejects writes until a restart ends the fault."""
     host = injector.running()
     boot = host.boots
     host.disk.fail_next_sync()
@@ -441,7 +459,7 @@ def failed_sync(injector: FaultInjector) -> Course:
 
 @fault("wipe", ended="started", excludes=COPY)
 def wipe(injector: FaultInjector) -> Course:
-    """One node loses its disk, and restarts on an empty one."""
+    """Crash one node, and restart it with an empty disk."""
     host = injector.running(injector.victims_in_place)
     text = injector.crash(host)
     host.disk.wipe()
@@ -451,7 +469,7 @@ def wipe(injector: FaultInjector) -> Course:
 
 @fault("damage", ended="started", excludes=COPY)
 def damaged_store(injector: FaultInjector) -> Course:
-    """One node restarts with a store that cannot be read, and is filled by the others."""
+    """Restart one node with an unreadable store, so that it must bootstrap from the other nodes."""
     host = injector.running(each for each in injector.victims if each.config.seeds)
     text = injector.crash(host)
     host.damage_store()
@@ -461,7 +479,7 @@ def damaged_store(injector: FaultInjector) -> Course:
 
 @fault("rollback", ended="started", excludes=COPY)
 def rollback(injector: FaultInjector) -> Course:
-    """One node restarts on an older copy of its disk."""
+    """Restart one node from an older snapshot of its disk."""
     host = injector.running(injector.victims)
     copy = host.copy_outdated_since(injector.sim.now - injector.outdated_s_min)
     if copy is None or not injector.has_reported(host):
@@ -474,7 +492,7 @@ def rollback(injector: FaultInjector) -> Course:
 
 @fault("log", ended="started", excludes=COPY)
 def lost_batch(injector: FaultInjector) -> Course:
-    """One node restarts with a damaged batch in the middle of its commit log."""
+    """Restart one node with a damaged batch in the middle of its commit log."""
     host = injector.running(injector.victims)
     if not injector.has_reported(host):
         return
@@ -488,7 +506,10 @@ def lost_batch(injector: FaultInjector) -> Course:
 
 @fault("rot", ended="disk read")
 def rot(injector: FaultInjector) -> Course:
-    """One row on a disk is corrupted, until it is written again or found."""
+    """Corrupt one row on a disk.
+
+    It stays corrupt until it is overwritten, or detected and repaired.
+    """
     host = injector.running(injector.victims)
     row = host.corrupt_a_row(injector.random)
     if row is None:
@@ -496,7 +517,7 @@ def rot(injector: FaultInjector) -> Course:
     space, partition, key = row
     yield f"rot: {host.name}, {space.name.lower()} {partition} {key!r}"
     if host.node is not None:
-        # It builds its hash trees again, as after a restart: that finds damaged records.
+        # Make the node rebuild its Merkle trees, as after a restart, which detects damaged records.
         host.node.trees.mark_all_dirty()
 
 
@@ -505,11 +526,11 @@ def rot(injector: FaultInjector) -> Course:
 
 @fault("jump", ended="corrected")
 def clock_jump(injector: FaultInjector) -> Course:
-    """One wall clock jumps, forward or back. Most clocks stay right."""
+    """Make one wall clock jump forwards or backwards, as long as most clocks remain correct."""
     host = injector.random.choice(injector.hosts)
     seconds = injector.random.choice((-1, 1)) * injector.random.choice(JUMPS_S)
     if host.clock.is_far_off and abs(seconds) > 1:
-        return  # Two jumps that make up for each other would leave one when the other ends.
+        return  # If two jumps cancelled each other out, ending one would make the clock wrong.
     wrong = [each for each in injector.hosts if each is host or each.clock.is_far_off]
     if 2 * len(wrong) >= len(injector.hosts) > 1:
         return
@@ -520,7 +541,7 @@ def clock_jump(injector: FaultInjector) -> Course:
 
 @fault("drift", ended="corrected")
 def clock_drift(injector: FaultInjector) -> Course:
-    """One host's clocks run too fast or too slow."""
+    """Make one host's clocks run too fast or too slow."""
     host = injector.random.choice(injector.hosts)
     rate = injector.random.choice((0.95, 0.999, 1.001, 1.05))
     if host.clock.is_drifting:
@@ -535,14 +556,14 @@ def clock_drift(injector: FaultInjector) -> Course:
 
 @fault("join", ended="")
 def join(injector: FaultInjector) -> Course:
-    """Another node joins, and takes over its share of the tokens."""
+    """Add a node, which takes over its share of the tokens."""
     if len(injector.hosts) < NODES_MAX:
         yield f"join: n{injector.sim.add()}"
 
 
 @fault("leave", ended="")
 def leave(injector: FaultInjector) -> Course:
-    """A node leaves: it hands over all its data, and ends."""
+    """Make a node leave the cluster. It hands over all its data, and then exits."""
     among = [host for host in injector.staying if host not in injector.victims]
     if len(injector.staying) <= NODES_MIN or len(among) < 2:
         return
@@ -554,7 +575,7 @@ def leave(injector: FaultInjector) -> Course:
 
 @fault("remove", ended="started again", excludes=COPY)
 def remove(injector: FaultInjector) -> Course:
-    """A node crashes, and an operator removes it. It restarts later, and must be refused."""
+    """Crash a node and remove it from the cluster. When it restarts later, it must be rejected."""
     host = injector.running(injector.victims_staying)
     if len(injector.staying) <= NODES_MIN:
         return
@@ -567,7 +588,7 @@ def remove(injector: FaultInjector) -> Course:
 
 @fault("replace", ended="started again", excludes=COPY)
 def replace_node(injector: FaultInjector) -> Course:
-    """A node crashes, and an operator replaces it. It restarts later, and must be refused."""
+    """Crash a node and replace it with a new node. When it restarts later, it must be rejected."""
     host = injector.running(injector.victims_staying)
     injector.declare_dead(host)
     text = injector.crash(host)
@@ -579,9 +600,9 @@ def replace_node(injector: FaultInjector) -> Course:
 
 @fault("rescue", ended="all started again", excludes=COPY)
 def rescue(injector: FaultInjector) -> Course:
-    """All nodes crash, and one is lost. Another starts alone, and an operator has it remove that.
+    """Crash all nodes, restart one alone, and make it forcibly remove a member that counts as lost.
 
-    The lost one restarts with the others later, and must be refused.
+    The lost node restarts later together with the others, and must be rejected.
     """
     lost = injector.running(injector.victims_staying)
     survivor = injector.running(host for host in injector.staying if host is not lost)
@@ -597,12 +618,12 @@ def rescue(injector: FaultInjector) -> Course:
         host.start()
 
 
-# --- machines and what runs on them -------------------------------------------------------------
+# --- machines and deployment ----------------------------------------------------------------------
 
 
 @fault("firewall", ended="")
 def firewall(injector: FaultInjector) -> Course:
-    """A firewall between two machines forgets their connections, and drops what they send."""
+    """Make a firewall drop all traffic on the established connections between two machines."""
     one, other = injector.random.choice(injector.pairs)
     injector.sim.network.forget_connections(one, other)
     yield f"connections forgotten: {one} {other}"
@@ -610,7 +631,7 @@ def firewall(injector: FaultInjector) -> Course:
 
 @fault("sleep", ended="awake", excludes=COPY)
 def sleep(injector: FaultInjector) -> Course:
-    """One machine sleeps, as a laptop does: it is silent, and its steady clock stands still."""
+    """Suspend one machine, like a laptop: it does not respond, and its monotonic clock stops."""
     host = injector.running()
     if host.is_paused or host.clock.is_drifting:
         return
@@ -627,10 +648,11 @@ def sleep(injector: FaultInjector) -> Course:
 
 @fault("address", ended="started", excludes=COPY)
 def address(injector: FaultInjector) -> Course:
-    """One node restarts at another port, or two nodes restart at each other's addresses.
+    """Restart one node on another port, or restart two nodes with their addresses swapped.
 
-    The second of the two stays down for a while, and the first one answers where it was. Members
-    only: one that lost its disk must return at its former address.
+    After a swap, the second node stays down for a while, and the first node answers at its old
+    address. Only members are affected, because a node that has lost its disk must return at its
+    former address.
     """
     host = injector.running(injector.members)
     others = [each for each in injector.members if each is not host]
@@ -642,9 +664,9 @@ def address(injector: FaultInjector) -> Course:
         host.start()
         return
     text = injector.crash(host, other)
-    place = host.machine, host.client_port
+    old_address = host.machine, host.client_port
     host.move(other.machine, other.client_port)
-    other.move(*place)
+    other.move(*old_address)
     host.start()
     yield f"addresses swapped: {text}"
     other.start()
@@ -652,7 +674,7 @@ def address(injector: FaultInjector) -> Course:
 
 @fault(COPY, ended="stopped")
 def copied_directory(injector: FaultInjector) -> Course:
-    """A copy of one node's data directory is started on another machine, beside the original."""
+    """Start a copy of one node's data directory on another machine while the original runs."""
     host = injector.running(injector.victims)
     stop = injector.sim.start_copy(host)
     yield f"copied directory: {host.name}"
@@ -661,9 +683,10 @@ def copied_directory(injector: FaultInjector) -> Course:
 
 @fault("founder", ended="started with seeds", excludes=COPY)
 def second_cluster(injector: FaultInjector) -> Course:
-    """One node loses its disk, and restarts without a seed: it founds a cluster of its own.
+    """Wipe one node's disk and restart it without seeds, so that it founds a second cluster.
 
-    It ends as the error says: on an empty directory, with a seed.
+    The fault ends with the remedy that the node's error message recommends: a restart with an empty
+    directory and with seeds.
     """
     host = injector.running(each for each in injector.victims_in_place if each.config.seeds)
     seeds, expect = host.config.seeds, host.config.expect
@@ -680,7 +703,7 @@ def second_cluster(injector: FaultInjector) -> Course:
 
 @fault("older", ended="upgraded", excludes=COPY)
 def older_release(injector: FaultInjector) -> Course:
-    """One node is of an earlier release, until it is upgraded."""
+    """Run one node as an earlier release, and upgrade it again later."""
     host = injector.running()
     if host.level < LEVEL:
         return
@@ -696,7 +719,7 @@ def older_release(injector: FaultInjector) -> Course:
 
 @fault("machine", ended="started", excludes=COPY)
 def machine(injector: FaultInjector) -> Course:
-    """All nodes of one machine crash at the same moment, and restart later."""
+    """Crash all nodes of one machine simultaneously, and restart them later."""
     host = injector.running()
     crashed = [each for each in injector.hosts if each.is_running and each.shares_machine(host)]
     yield f"machine crash: {injector.crash(*crashed)}"

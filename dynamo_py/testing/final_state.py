@@ -1,7 +1,8 @@
-"""Reads the state of a whole cluster past its clients: keys, replicas, hints and ownership.
+"""Reads a cluster's state directly from its nodes, bypassing the client: keys, replicas, hints and
+token ownership.
 
-The value of a key is that of all running nodes' copies and hints, merged: what the cluster would
-come to if it had the time to repair itself.
+A key's value is the merge of the replicas and hints on all running nodes. The cluster would
+converge to this value if it had enough time to repair itself.
 """
 
 from __future__ import annotations
@@ -21,18 +22,19 @@ ROWS_MAX = 1000
 
 
 class FinalState:
-    """Reads keys from all running nodes of a simulation."""
+    """Reads keys directly from all running nodes of a simulation."""
 
     def __init__(self, sim: Simulation) -> None:
         self._sim = sim
 
     async def read(self, bucket: str, key: str) -> Fetched:
-        """The merged siblings of a key, with values as bytes. At least one node must run.
+        """Return a key's siblings, merged from all running nodes, with the values as bytes.
 
-        Strong keys are read as clients do: what is decided of them may not be in every copy yet.
+        At least one node must be running. Strong keys are read through a client instead, because a
+        decided value may not have reached every replica yet.
         """
         if bucket.startswith(STRONG):
-            # A new one, since all nodes may have moved while a client was idle.
+            # Use a new client, because all nodes may have moved while an existing client was idle.
             async with self._sim.client("final") as store:
                 return await store.bucket(bucket, codec="raw").get(key)
         nodes = list(self._sim.nodes.values())
@@ -49,7 +51,10 @@ class FinalState:
 
 
 def _held(node: Node, key: bytes) -> bytes | None:
-    """A node's copy and hint of a key, merged; None if there is neither, or one is damaged."""
+    """Return the merge of a node's replica and hint for a key.
+
+    Returns None if the node has neither, or if either is damaged.
+    """
     try:
         return node.replica.read(node.view.partition_of(key), key)[0]
     except Damaged:
@@ -57,7 +62,7 @@ def _held(node: Node, key: bytes) -> bytes | None:
 
 
 def replicas_of(sim: Simulation) -> list[Replicas]:
-    """The records of each partition's primaries that run."""
+    """Return the records on the running primaries of each partition."""
     nodes = {node.view.me: node for node in sim.nodes.values()}
     placement = next(iter(nodes.values())).view.placement
     return [
@@ -74,7 +79,7 @@ def replicas_of(sim: Simulation) -> list[Replicas]:
 
 
 def zones_of(sim: Simulation) -> dict[int, list[str]]:
-    """The zones of each partition's primaries that run."""
+    """Return the zones of the running primaries of each partition."""
     nodes = {node.view.me: node for node in sim.nodes.values()}
     placement = next(iter(nodes.values())).view.placement
     return {
@@ -88,17 +93,17 @@ def zones_of(sim: Simulation) -> dict[int, list[str]]:
 
 
 def hints_of(sim: Simulation) -> dict[str, int]:
-    """The number of hints that each running node keeps."""
+    """Return the number of hints on each running node."""
     return {node.config.name: node.stats().hints for node in sim.nodes.values()}
 
 
 def proposals_of(sim: Simulation) -> dict[str, int]:
-    """The number of strong keys that are undecided on each running node."""
+    """Return the number of strong keys with undecided Paxos proposals on each running node."""
     return {node.config.name: len(node.proposals.undecided()) for node in sim.nodes.values()}
 
 
 def ownership_of(sim: Simulation) -> dict[str, NodeOwnership]:
-    """What each running node reports of the ring."""
+    """Return each running node's view of token ownership."""
     found = {}
     for node in sim.nodes.values():
         view, background = node.view, node.background

@@ -1,6 +1,7 @@
-"""Nodes that are all started by one same line, and crash while they elect their founder.
+"""Starts a new cluster's nodes with identical command lines, and crashes them while they elect the
+founder.
 
-The network is slow meanwhile, so that elections overlap.
+The network is slow during this time, so that elections overlap.
 """
 
 from __future__ import annotations
@@ -13,17 +14,17 @@ from dynamo_py.testing.machines.hosts import Host
 from dynamo_py.testing.simulation import Simulation
 
 CRASHES_MAX = 3
-"""How often a node crashes before it stays up."""
+"""Maximum number of times that a node crashes before it stays up."""
 PAUSE_S = 2.0
-"""The longest pause before a start."""
+"""Maximum delay before each start of a node."""
 LIFE_S = 1.0
-"""How long a node that crashes has run, on average: about as long as an election takes."""
+"""Mean time that a node runs before it crashes. This is about as long as an election takes."""
 DELAY_S = 0.3
-"""The longest delay between two nodes."""
+"""Maximum network delay between two nodes."""
 
 
 async def start_with_crashes(sim: Simulation, generator: random.Random) -> None:
-    """Starts each host at a moment of its own, most of them after some crashes."""
+    """Start each host at a random time, and crash most of them a few times before they stay up."""
     names = [host.machine for host in sim.hosts]
     pairs = [(one, two) for one in names for two in names if one != two]
     end_delays = sim.network.slow({pair: generator.uniform(0, DELAY_S) for pair in pairs})

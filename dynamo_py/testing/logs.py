@@ -1,6 +1,7 @@
-"""The logs of simulated nodes: shown with virtual times, or switched off.
+"""Shows the logs of simulated nodes with virtual timestamps, or switches them off.
 
-They are off by default in the programs: a run with faults logs hundreds of warnings that are right.
+The simulator's commands switch the logs off by default, because a run with faults logs hundreds of
+expected warnings.
 """
 
 from __future__ import annotations
@@ -14,15 +15,15 @@ NEVER = logging.CRITICAL + 1
 
 
 def silence_logs() -> None:
-    """Switches off the logs of nodes, which also saves the time that logging takes."""
+    """Switch off the nodes' logs, which also saves the time that logging takes."""
     for name in LOGGERS:
         logging.getLogger(name).setLevel(NEVER)
 
 
 def show_logs(level: int = logging.INFO) -> None:
-    """Writes the logs of nodes to stderr, each line with its virtual time."""
+    """Write the nodes' logs to stderr, with the virtual time on each line."""
     handler = logging.StreamHandler()
-    handler.setFormatter(_Timed("%(message)s"))
+    handler.setFormatter(_VirtualTimeFormatter("%(message)s"))
     for name in LOGGERS:
         logger = logging.getLogger(name)
         logger.setLevel(level)
@@ -30,7 +31,7 @@ def show_logs(level: int = logging.INFO) -> None:
         logger.handlers = [handler]
 
 
-class _Timed(logging.Formatter):
+class _VirtualTimeFormatter(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         text = super().format(record)
         try:

@@ -1,6 +1,7 @@
-"""Carries out standard runs, each in a process of its own, so that none can affect another.
+"""Executes standard runs, each in a separate process, so that they cannot affect each other.
 
-An exception is a finding like a violation: a node has failed on a bug, or no task could go on.
+An exception is reported as a failed run, like a violation. It means that a node failed because of a
+bug, or that no task could make progress.
 """
 
 from __future__ import annotations
@@ -24,18 +25,22 @@ from dynamo_py.testing.report import RunResult, StandardRun
 from dynamo_py.testing.standard import run_standard
 
 OUTPUT_CHARACTERS_MAX = 4096
-"""How much is reported of what a process said that died."""
+"""Maximum amount of output that is reported for a process that died."""
 GC_ALLOCATIONS = 100_000
-"""Allocations between two garbage collections. With Python's default they take 5 % of a run."""
+"""Number of allocations between garbage collections. With Python's default, collections take 5 % of
+a run's time."""
 
 
 def carry_out(run: StandardRun) -> RunResult:
-    """Carries out ``run`` in this process. Raises nothing but `KeyboardInterrupt`."""
+    """Execute ``run`` in this process.
+
+    Any exception other than `KeyboardInterrupt` is reported in the result instead of being raised.
+    """
     wall_s, cpu_s = RealClock.monotonic(), _cpu_s()
     report, error = None, None
     try:
         report = run_standard(run)
-    except BaseException as bug:  # noqa: ASYNC103 - Ctrl-C goes on, and all else is a result
+    except BaseException as bug:  # noqa: ASYNC103 - only Ctrl-C is re-raised
         group = BaseExceptionGroup("", [bug])
         if group.subgroup(KeyboardInterrupt) is not None:
             raise KeyboardInterrupt from None
@@ -48,9 +53,10 @@ def carry_out(run: StandardRun) -> RunResult:
 def carry_out_each(
     runs: Iterable[StandardRun], *, processes: int, run_limit_s: float
 ) -> Iterator[RunResult]:
-    """Carries out each run in a fork of this process, and yields the results as they come.
+    """Execute each run in a fork of this process, and yield the results as the runs finish.
 
-    A run that takes longer than ``run_limit_s`` is ended, with the stacks of its threads.
+    A run that takes longer than ``run_limit_s`` is killed, and its result includes the stacks of
+    its threads.
     """
     waiting = iter(runs)
     children: dict[int, tuple[StandardRun, IO[bytes]]] = {}
@@ -60,7 +66,7 @@ def carry_out_each(
                 output = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115 - closed once read
                 child = os.fork()
                 if not child:
-                    _work(run, output, run_limit_s)
+                    _run_in_child(run, output, run_limit_s)
                 children[child] = run, output
             if not children:
                 return
@@ -72,8 +78,11 @@ def carry_out_each(
             os.waitpid(child, 0)
 
 
-def _work(run: StandardRun, output: IO[bytes], limit_s: float) -> NoReturn:
-    """Writes the result as the last line of ``output``, which has all else that is printed."""
+def _run_in_child(run: StandardRun, output: IO[bytes], limit_s: float) -> NoReturn:
+    """Execute ``run`` in a forked child, and exit.
+
+    ``output`` receives everything that the child prints, followed by the result as its last line.
+    """
     status = 1
     try:
         for stream in (sys.stdout, sys.stderr):
@@ -92,10 +101,10 @@ def _work(run: StandardRun, output: IO[bytes], limit_s: float) -> NoReturn:
 def _result_of(run: StandardRun, output: IO[bytes], status: int) -> RunResult:
     with output:
         output.seek(0)
-        said = output.read()
+        printed = output.read()
     if status == 0:
-        return msgspec.json.decode(said.rpartition(b"\n")[2], type=RunResult)
-    text = said.decode(errors="replace")[-OUTPUT_CHARACTERS_MAX:].rstrip()
+        return msgspec.json.decode(printed.rpartition(b"\n")[2], type=RunResult)
+    text = printed.decode(errors="replace")[-OUTPUT_CHARACTERS_MAX:].rstrip()
     why = "it took too long" if "Timeout (" in text else f"status {status}"
     return RunResult(run, "died", None, f"{text}\nthe process of the run ended: {why}")
 

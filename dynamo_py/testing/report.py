@@ -1,6 +1,6 @@
-"""A standard run, its report, and its result: what commands show of a run.
+"""The parameters, report and result of a standard run, as the simulator's commands show them.
 
-A `StandardRun` determines the `Report`: the same run gives the same report, in any process.
+A `StandardRun` determines its `Report`: the same parameters give the same report in any process.
 """
 
 from __future__ import annotations
@@ -11,12 +11,15 @@ from typing import Literal
 
 @dataclass(frozen=True, slots=True)
 class StandardRun:
-    """A cluster with clients and faults, all from one seed.
+    """The parameters of a standard run, in which built-in clients use a cluster under random
+    faults.
 
-    ``duration_s`` is virtual time. ``faults`` is "none", "bounded" (only what the store promises to
-    survive), "unbounded", or a list of kinds: "split,crash,pause". ``operations_per_s`` is the load
-    of all clients together, in virtual time. ``workloads`` is a mix of everything, "strong" buckets
-    and locks alone, pages "listed" by groups and fields, or the "bulk" of backups and imports.
+    - ``duration_s`` is in virtual time.
+    - ``faults`` is "none", "bounded" (only faults that the store promises to survive), "unbounded",
+      or a list of fault kinds such as "split,crash,pause".
+    - ``operations_per_s`` is the combined load of all clients, per virtual second.
+    - ``workloads`` is "standard" (a mix), "strong" (only strong buckets and locks), "listed"
+      (ordered scans and secondary index queries), or "bulk" (the requests of backups and imports).
     """
 
     seed: int
@@ -30,13 +33,15 @@ class StandardRun:
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """What a run did and found. It passed if there are no ``violations``.
+    """The events, stats and violations of a finished run. It passed if ``violations`` is empty.
 
-    ``timeline`` has the beginnings and ends of faults, with their virtual times in seconds.
-    ``trace`` is the hash of all ``events``, in hex. Of the ``operations``, ``acknowledged`` were
-    answered, ``degraded`` of these with a weaker promise; ``unknown`` may have happened, and
-    ``not_applied`` were refused. ``strong_calls`` of the operations were on strong buckets and
-    locks, and ``strong_unknown`` of those ended with the outcome unknown.
+    - ``timeline`` lists the starts and ends of faults, with their virtual times in seconds.
+    - ``trace`` is the hexadecimal hash of all events, and ``events`` is their number.
+    - ``operations`` is the sum of ``acknowledged`` (succeeded), ``unknown`` (may have taken effect)
+      and ``not_applied`` (rejected).
+    - ``degraded`` counts the acknowledged operations that had weaker guarantees.
+    - ``strong_calls`` counts the operations on strong buckets and locks, and ``strong_unknown``
+      counts those whose outcome was unknown.
     """
 
     run: StandardRun
@@ -56,10 +61,11 @@ class Report:
 
 @dataclass(frozen=True, slots=True)
 class RunResult:
-    """How a run ended, and the real seconds that it took.
+    """The verdict of a run, and the real time and CPU time that it took.
 
-    ``raised``: an exception ended it; ``died``: its process gave no answer. Then there is no
-    ``report``, and ``error`` says what is known.
+    The verdict ``raised`` means that an exception ended the run, and ``died`` means that its
+    process exited without a result. In both cases, ``report`` is None and ``error`` has the
+    details.
     """
 
     run: StandardRun
@@ -71,24 +77,24 @@ class RunResult:
 
     @property
     def is_passed(self) -> bool:
-        """Whether the run has no violations."""
+        """Whether the run finished without violations."""
         return self.verdict == "passed"
 
     @property
     def violations(self) -> tuple[str, ...]:
-        """The violations of the report; without a report, the last line of the error."""
+        """The report's violations, or the last line of the error if there is no report."""
         if self.report is not None:
             return self.report.violations
         return ((self.error or "nothing is known").rstrip().rpartition("\n")[2].strip(),)
 
     @property
     def trace(self) -> str | None:
-        """The hash of all events; None if the run did not finish."""
+        """The hash of all events, or None if the run did not finish."""
         return None if self.report is None else self.report.trace
 
 
 def replay_command(run: StandardRun) -> str:
-    """The command that repeats ``run``, if that has the default clients and load."""
+    """Return the command that reproduces ``run``, assuming the default clients and load."""
     others = "" if run.workloads == "standard" else f" WORKLOADS={run.workloads}"
     return (
         f"make sim SEED={run.seed} DURATION={run.duration_s:g} NODES={run.nodes}"

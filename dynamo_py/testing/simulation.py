@@ -1,8 +1,8 @@
-"""`Simulation`: a cluster in one process, in virtual time, from one seed.
+"""`Simulation` runs a whole cluster in one process, deterministically and in virtual time.
 
-The nodes run the production code, down to the bytes on their connections. Network, disks, clocks
-and the order of tasks are simulated and follow from the seed, so a test that fails fails again
-in the same way. Waiting costs nothing: a minute of the cluster's time takes a few seconds.
+The nodes run the production code, down to the bytes on their connections. The network, disks,
+clocks and task order are simulated and determined by the seed, so a failing test always fails in
+the same way. Waiting takes no real time, so a simulated minute takes only a few seconds.
 
     def test_a_cart_survives_a_split():
         async def main(sim):
@@ -12,8 +12,8 @@ in the same way. Waiting costs nothing: a minute of the cluster's time takes a f
 
         Simulation(seed=1, nodes=5).run(main)
 
-The test runs in trio. It must not use threads, real sockets or the real clock: virtual time does
-not wait for them.
+The test runs under trio. It must not use threads, real sockets or the real clock, because virtual
+time does not wait for them.
 """
 
 from __future__ import annotations
@@ -52,13 +52,28 @@ POLL_S = 0.05
 
 
 class Simulation:
-    """A cluster that exists while `run` runs. Nodes have the numbers 1 to ``nodes``.
+    """A simulated cluster for testing your program under crashes and network faults.
 
-    Use it as a client: `store`, `client`, `wait_converged`.
-    Break the network: `split`, `slow`, `heal`.
-    Break nodes: `crash`, `crash_machine` and `restart`, `pause` and `resume`.
-    Change the members: `add`; ``store.admin`` has `join`, `leave`, `remove` and `replace`.
-    Look inside: `now`, `nodes`, `host`.
+    The cluster exists while `run` is running. Its nodes are numbered from 1 to ``nodes``. The same
+    ``seed`` always produces the same sequence of events.
+
+    ``processes`` is the number of nodes per machine. With 2, nodes 1 and 2 share a machine, nodes 3
+    and 4 share the next, and so on. Machines are assigned to the ``zones`` in turn, including
+    machines that are added later. With ``is_encrypted``, all connections use TLS, and clients
+    authenticate as the admin. ``settings`` are further fields of `dynamo_py.config.NodeConfig`, and
+    apply to every node.
+
+    By default, node 1 founds the cluster. If you set ``expect``, all nodes start with the same seed
+    list and that ``expect`` setting, and elect the founder.
+
+    The main attributes and methods are:
+
+    - To use the cluster: `store`, `client` and `wait_converged`.
+    - To inject network faults: `split`, `slow` and `heal`.
+    - To inject node faults: `crash`, `crash_machine`, `restart`, `pause` and `resume`.
+    - To change the membership: `add`, and `join`, `leave`, `remove` and `replace` on
+      ``store.admin``.
+    - To inspect the simulation: `now`, `nodes` and `host`.
     """
 
     def __init__(
@@ -74,22 +89,15 @@ class Simulation:
         zones: Sequence[str] = (),
         **settings: Any,
     ) -> None:
-        """``settings`` are further fields of `dynamo_py.config.NodeConfig`, for every node.
+        """Configure the cluster. It does not start until you call `run`.
 
-        Each machine has as many nodes as ``processes``: with 2, nodes 1 and 2 share one, 3 and 4.
-        Machines take the ``zones`` in turn, including machines that are added later.
-        With ``is_encrypted`` all connections have TLS, and clients are the admin.
-
-        Node 1 founds the cluster. With ``expect`` all nodes are started by one same line instead,
-        and elect the one that founds it.
-
-        Raises `InvalidRequest` for settings that a node refuses.
+        Raises `InvalidRequest` if a setting is invalid.
         """
         self.seed = seed
         self.access = OPEN
-        """How clients connect from now on."""
+        """The security settings that new clients connect with."""
         if is_encrypted:
-            # Here, since it takes long to load.
+            # Import this only if needed, because it is slow to load.
             from dynamo_py.testing.machines import encryption
 
             settings["security"] = SecurityConfig(directory=str(encryption.directory()))
@@ -104,29 +112,31 @@ class Simulation:
                 msgspec.structs.replace(config, seeds=seeds, expect=expect).checked()
                 for config in self._configs
             ]
-        # `run` sets what follows.
+        # `run` sets the attributes that have no value yet.
         self.store: Store
-        """A client of the cluster, on a host of its own. `split` and `slow` do not affect it."""
+        """A client of the cluster, on a separate host. `split` and `slow` do not affect it."""
         self.trace: TraceHash
         self.network: Network
-        """Finer faults than `split` begin here."""
+        """The simulated network. Use it for faults that `split` and `slow` cannot express."""
         self.streams: Streams
         self.hosts: list[Host]
-        """The machine of node ``k`` is ``hosts[k - 1]``."""
+        """The hosts of all nodes. Node ``k`` runs on ``hosts[k - 1]``."""
         self.copies: list[Host]
-        """The machines on which copies of data directories were started."""
+        """The hosts that `start_copy` has created."""
         self.on_disk_change: list[Callable[[Host], None]] = []
-        """Called after a sync has changed what a host's disk holds, and at each start of a node."""
-        self.start_hosts: Callable[[Simulation], Awaitable[None]] = _start_at_once
-        """Starts the first nodes."""
+        """Callbacks that receive a host after a sync has changed its disk, and whenever its node
+        starts."""
+        self.start_hosts: Callable[[Simulation], Awaitable[None]] = _start_all
+        """The function that starts the initial nodes. By default, they all start simultaneously."""
         self._world: World
         self._nursery: trio.Nursery
 
     def run(self, main: Callable[[Simulation], Awaitable[T]]) -> T:
-        """Starts the cluster, waits until it has converged, and returns what ``main`` returns.
+        """Start the cluster, wait until it has converged, call ``main(sim)``, and return its
+        result.
 
-        Raises what ``main`` raises, and the exception of a node that fails on a bug. Call it
-        outside of trio: it is a trio program of its own.
+        If ``main`` raises an exception, or a node fails because of a bug, that exception is raised
+        here. Call this method outside of trio, because it starts its own trio run.
         """
 
         async def simulate(scheduler: Scheduler) -> T:
@@ -137,9 +147,10 @@ class Simulation:
     # --- faults and members -------------------------------------------------------------------
 
     def split(self, *sides: Iterable[int]) -> None:
-        """Cuts the network between nodes of different sides, until `heal`.
+        """Cut the network between groups of nodes, until you call `heal`.
 
-        Clients still reach all nodes.
+        Each side is a collection of node numbers, as in ``sim.split([1, 2], [3, 4, 5])``. Clients
+        can still reach all nodes.
         """
         names = [[self.host(k).machine for k in side] for side in sides]
         self.network.block(
@@ -152,13 +163,14 @@ class Simulation:
         )
 
     def heal(self) -> None:
-        """Ends every fault of the network."""
+        """End all network splits, delays and packet loss."""
         self.network.end_all()
 
     def slow(self, link: int | tuple[int, int], *, delay_s: float = 0.2) -> None:
-        """Delays what two nodes send each other, or one node and all others, until `heal`.
+        """Delay the traffic between nodes, until you call `heal`.
 
-        ``delay_s`` is added in each direction.
+        ``link`` is either a pair of node numbers, or a single node whose traffic with all other
+        nodes is delayed. ``delay_s`` is added in each direction.
         """
         if isinstance(link, tuple):
             node, peers = link[0], [self.host(link[1])]
@@ -170,36 +182,43 @@ class Simulation:
         self.network.slow(dict.fromkeys(pairs, delay_s))
 
     def crash(self, k: int, *, lose: Literal["all", "some"] = "some") -> None:
-        """Ends the process of node ``k`` at once.
+        """Kill the process of node ``k`` immediately.
 
-        Of what it had not synced to its disk, all is lost, or some, by chance.
+        With ``lose="all"``, the node loses all writes that it had not synced to disk. With
+        ``lose="some"``, it loses a random part of them.
         """
         self.host(k).crash(lose=lose)
 
     def crash_machine(self, k: int, *, lose: Literal["all", "some"] = "some") -> list[int]:
-        """Ends the processes of all nodes on the machine of node ``k``; returns their numbers."""
+        """Crash all nodes on the same machine as node ``k``, and return their numbers.
+
+        See `crash` for ``lose``.
+        """
         crashed = [n for n, host in enumerate(self.hosts, 1) if host.shares_machine(self.host(k))]
         for node in crashed:
             self.crash(node, lose=lose)
         return crashed
 
     def restart(self, k: int) -> None:
-        """Starts node ``k`` again, on the same disk."""
+        """Restart the crashed node ``k`` with its existing disk.
+
+        This has no effect if it is running.
+        """
         self.host(k).start()
 
     def pause(self, k: int) -> None:
-        """Stops the process of node ``k``, as SIGSTOP does. Its connections stay open."""
+        """Freeze the process of node ``k``, as SIGSTOP does. Its connections stay open."""
         self.host(k).pause()
 
     def resume(self, k: int) -> None:
-        """Continues the process of node ``k``."""
+        """Let the paused node ``k`` continue."""
         self.host(k).resume()
 
     def add(self, *, is_staged: bool = False) -> int:
-        """Starts another node, which joins the cluster, and returns its number.
+        """Start a new node that joins the cluster, and return its number.
 
-        With ``is_staged`` it waits, without tokens, until ``store.admin`` joins it or puts it in
-        another node's place.
+        With ``is_staged``, the node takes no tokens until you use ``store.admin`` to admit it, or
+        to replace another node with it.
         """
         k = len(self.hosts) + 1
         config = self._config_of(k)
@@ -212,16 +231,17 @@ class Simulation:
         return k
 
     def start_copy(self, host: Host) -> Callable[[], None]:
-        """Starts a copy of a host's data directory on another machine; returns what ends that.
+        """Start a second node from a copy of a host's data directory, on another machine.
 
-        If the copy has taken the member's place by then, the host goes on with its directory.
+        Returns a function that stops the copy. If most other members treat the copy as the real
+        member by then, the original host restarts with the copy's data.
         """
         machine = f"{host.name}-copy-{host.boots}"
         copy = Host(host.config, self._world, machine=machine)
         copy.name = machine
         copy.move(machine, CLIENT_PORT)
         copy.disk.roll_back(host.disk.snapshot())
-        host.disk.has_lost = True  # What one of the two stores, the other one lacks.
+        host.disk.has_lost = True  # Each of the two will miss the writes that the other stores.
         self.copies.append(copy)
         self._nursery.start_soon(copy.run)
         copy.start()
@@ -237,7 +257,7 @@ class Simulation:
         return end
 
     def _is_known_to_others(self, copy: Host) -> bool:
-        """Whether most other members know the member of which this is a copy at its address."""
+        """Return whether most other members have switched to the copy's address."""
         if copy.node is None:
             return False
         member, address = copy.node.view.me, copy.config.peer_listen
@@ -245,26 +265,26 @@ class Simulation:
         return 2 * sum(view.address_of(member) == address for view in others) > len(others)
 
     def host(self, k: int) -> Host:
-        """The machine of node ``k``. Raises `ValueError` if there is none."""
+        """Return the simulated host of node ``k``. Raise `ValueError` if there is no such node."""
         if not 1 <= k <= len(self.hosts):
             raise ValueError(f"there is no node {k}: nodes are 1 to {len(self.hosts)}")
         return self.hosts[k - 1]
 
     @property
     def overlaps(self) -> Network:
-        """An earlier name of `network`."""
+        """An alias of `network`."""
         return self.network
 
     @property
     def on_stored(self) -> list[Callable[[Host], None]]:
-        """The earlier name of `on_disk_change`."""
+        """An alias of `on_disk_change`."""
         return self.on_disk_change
 
     # --- clients and state ---------------------------------------------------------------------
 
     @property
     def now(self) -> float:
-        """Virtual seconds since the simulation began."""
+        """The virtual time in seconds since the simulation started."""
         return trio.current_time()
 
     @property
@@ -274,7 +294,10 @@ class Simulation:
 
     @asynccontextmanager
     async def client(self, name: str) -> AsyncIterator[Store]:
-        """Another client of the cluster, on a host of this name."""
+        """Open another client of the cluster, on a new host called ``name``.
+
+        Use it as ``async with sim.client("phone") as store``.
+        """
         transport = self.network.transport(name)
         environment = Environment(
             SimulatedClock(trio.current_time),
@@ -289,10 +312,12 @@ class Simulation:
             yield store
 
     async def wait_converged(self, *, timeout_s: float = CONVERGE_TIMEOUT_S) -> None:
-        """Waits until the running nodes agree on the ring, the members and who is up.
+        """Wait until the running nodes agree on the ring, the membership, and which nodes are up.
 
-        Each of them must also vote for all partitions that it holds, and have no token to give
-        away, or wait to be joined. Raises `trio.TooSlowError`.
+        Each running node must also have all its replicas in sync and, if all members are up, no
+        tokens left to hand over. A node that is waiting to be admitted is exempt from this.
+
+        Raises `trio.TooSlowError` after ``timeout_s`` virtual seconds.
         """
         with trio.fail_after(timeout_s):
             # The condition spans all nodes, so no single event marks it.
@@ -300,7 +325,7 @@ class Simulation:
                 await trio.sleep(POLL_S)
 
     def is_converged(self) -> bool:
-        """Whether the condition of `wait_converged` holds now."""
+        """Return whether the cluster has converged, as defined by `wait_converged`."""
         running = [host for host in self.hosts if host.is_running]
         nodes = [host.node for host in running if host.node is not None]
         if len(nodes) < len(running):
@@ -341,7 +366,8 @@ class Simulation:
                     await trio.sleep(POLL_S)
             for host in self.hosts:
                 if not host.config.expect:
-                    # A founder that loses its disk must join the others, not found another cluster.
+                    # Give every node seeds, so that a founder that loses its disk rejoins the
+                    # others instead of founding another cluster.
                     host.config = msgspec.structs.replace(host.config, seeds=self.seeds_of(host))
             async with self.client(USER) as self.store:
                 return await main(self)
@@ -354,7 +380,10 @@ class Simulation:
         return _config(k, settings, self._processes)
 
     def has_tokens_in_place(self) -> bool:
-        """Whether no node has tokens to give away: else a crash would leave copies incomplete."""
+        """Return whether all nodes have finished handing over tokens.
+
+        Until then, a crash would leave some replicas incomplete.
+        """
         return all(node.background.sender.is_settled for node in self.nodes.values())
 
     def _report_disk_change(self, host: Host) -> None:
@@ -362,11 +391,11 @@ class Simulation:
             callback(host)
 
     def seeds_of(self, host: Host) -> tuple[str, ...]:
-        """Seeds that lead to all other hosts."""
+        """Return the seed addresses of all hosts other than ``host``."""
         return tuple(seed_of(other.config) for other in self.hosts if other is not host)
 
     def _addresses_of(self, address: str) -> Sequence[str]:
-        """What a name server answers."""
+        """Resolve ``address`` as a DNS server would."""
         for host in self.hosts:
             if address == seed_of(host.config):
                 return (host.config.peer_listen or "",)
@@ -374,14 +403,15 @@ class Simulation:
 
 
 def seed_of(config: NodeConfig) -> str:
-    """A name that leads to this node's port for peers, wherever the node has moved."""
+    """Return a seed address that resolves to the node's peer port, even after the node moves."""
     return f"{config.name}.name:{PEER_PORT}"
 
 
 def _is_settled(node: Node) -> bool:
-    """Whether it votes for all that it holds, and gives no token away, or waits to be joined.
+    """Return whether a node's replicas are in sync and it has no tokens to hand over, or whether it
+    is waiting to be admitted.
 
-    While a member is down, tokens may have to stay where they are.
+    While a member is down, tokens may be unable to move, so pending handovers are ignored.
     """
     view = node.view
     member = view.members.get(view.me)
@@ -391,7 +421,7 @@ def _is_settled(node: Node) -> bool:
 
 
 def _config(k: int, settings: dict[str, Any], processes: int) -> NodeConfig:
-    """The configuration of node ``k``. Node 1 founds the cluster."""
+    """Return the configuration of node ``k``. Node 1 founds the cluster."""
     first = k - (k - 1) % processes
     return NodeConfig(
         name=f"n{k}",
@@ -404,12 +434,12 @@ def _config(k: int, settings: dict[str, Any], processes: int) -> NodeConfig:
     ).checked()
 
 
-async def _start_at_once(sim: Simulation) -> None:
+async def _start_all(sim: Simulation) -> None:
     for host in sim.hosts:
         host.start()
 
 
 async def _inline(work: Callable[[], T]) -> T:
-    """Does a client's work for threads in place: virtual time does not wait for threads."""
+    """Run a client's blocking work inline, because virtual time does not wait for threads."""
     await trio.lowlevel.checkpoint()
     return work()

@@ -1,7 +1,7 @@
-"""Bounds so small that the few keys of a run fill many pages, messages and ranges.
+"""Size limits that are so small that a run's few keys fill many pages, messages and ranges.
 
-Otherwise no copy of a run has more than one page, and no value is large. What real clusters do all
-the time would never meet a fault.
+With the normal limits, no replica in a run has more than one page, and no value counts as large.
+Code that real clusters execute constantly would then never be tested under faults.
 """
 
 from __future__ import annotations
@@ -43,9 +43,9 @@ SMALL_BOUNDS: dict[str, dict[str, int]] = {
     "strong.proposals": {"LOAD_ROWS": 2},
     "wire.peer.replicas": {"BATCH_BYTES_MAX": 200},
 }
-"""By module of `dynamo_py`."""
+"""The constants to override and their small values, by module within `dynamo_py`."""
 _IMPORTED = {"LARGE_VALUE_BYTES", "BATCH_BYTES_MAX", "RANGE_KEYS", "LARGE_COPY_KEYS", "RANGES_MAX"}
-"""Those that other modules import."""
+"""The constants that other modules import by name, so that they must be overridden there too."""
 
 
 @contextmanager

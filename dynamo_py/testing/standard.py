@@ -1,12 +1,13 @@
-"""The standard run: a cluster with clients and faults, whose promises are checked.
+"""The standard run: built-in clients use a cluster under random faults, and the store's guarantees
+are checked.
 
-1. The seed draws the conditions: latencies, zones, and perhaps a scenario, which plays first.
-2. Clients use the standard mix of workloads, while faults come and go.
+1. The seed selects the conditions: latencies, zones, and perhaps a scenario, which plays first.
+2. Clients run a mix of workloads, while faults start and end.
 3. All faults end, and the cluster has 30 s to converge and repair itself.
-4. The workloads check what clients did and saw against what the nodes hold in the end.
+4. The workloads check the clients' history against the final data on the nodes.
 
-At each fault and at the end the monitors report, and each node checks its own invariants. All of
-it follows from the `StandardRun`, so the same one gives the same `Report`.
+At each fault and at the end, the monitors report their violations, and each node checks its own
+invariants. The `StandardRun` determines everything, so the same parameters give the same `Report`.
 """
 
 from __future__ import annotations
@@ -68,51 +69,55 @@ UNBOUNDED = "unbounded"
 NONE = "none"
 
 SETTLE_S = 6.0
-"""An operation that began before the last fault ended has finished after this time."""
+"""Time after the last fault by which all earlier operations have finished."""
 HEALED_S = 30.0
-"""After this time without faults the nodes must agree, and replicas must be equal."""
+"""Maximum time after the last fault until the nodes must agree and the replicas must be equal."""
 POLL_S = 0.5
 SHOWN_MAX = 5
-"""The number of violations that one check may add to the report."""
+"""Maximum number of violations that one check adds to the report."""
 FORGET_AFTER_S = 5.0
-"""Much shorter than in production, so that tombstones are collected within a run."""
+"""The time for which tombstones are kept. It is much shorter than in production, so that they are
+collected within a run."""
 OUTDATED_S_MIN = 3.0
-"""Within bounds a disk is rolled back only to a copy that has been outdated for this long. What is
-younger the node has not reported to its peers, so nobody could notice its loss
-(docs/design/recovery.md)."""
+"""Under bounded faults, a disk is rolled back only to a snapshot that has been outdated for this
+long. The node may not have reported newer writes to its peers yet, so their loss could not be
+detected (docs/design/recovery.md)."""
 
 REPLICAS = 3
 PARTITIONS = 32
 QUORUM = majority(REPLICAS)
 ELECTED_SHARE = 0.3
-"""The share of runs, of those with `FOUNDING` among other faults, that begin with it."""
+"""The probability that a run starts with the `FOUNDING` fault, if it is one of several kinds."""
 
 MACHINE = "machine"
-"""Every machine has two nodes in runs with this fault, so only those that name it have it."""
+"""The fault that crashes a whole machine. It requires two nodes on every machine, so it is used
+only if a run names it explicitly."""
 OLDER = "older"
 HALF = 0.5
 FOUNDING = "founding"
-"""This fault happens before all others: the nodes are started by one same line, and crash."""
+"""The fault in which the nodes start with identical command lines, and crash while they elect the
+founder. It happens before all other faults."""
 
 TLS = "tls"
-"""No fault: all connections are encrypted in runs that name it."""
+"""A condition rather than a fault: runs that name it encrypt all connections."""
 
 SMALL = "small"
-"""No fault: runs that name it have `dynamo_py.testing.small_bounds`."""
+"""A condition rather than a fault: runs that name it use `dynamo_py.testing.small_bounds`."""
 
 FAULT_KINDS = (*KINDS, FOUNDING, TLS, SMALL, FAR, ZONES, *SCENARIOS)
-"""What ``faults`` of a `StandardRun` may name."""
+"""All names that `StandardRun.faults` may list."""
 NAMED_ONLY = (MACHINE, TLS, SMALL)
-"""The kinds that `BOUNDED` and `UNBOUNDED` leave out."""
+"""The kinds that the presets `BOUNDED` and `UNBOUNDED` do not include."""
 
 
 def run_standard(run: StandardRun) -> Report:
-    """Carries out ``run``.
+    """Execute ``run``, and return its report.
 
-    Raises `InvalidRequest` for unknown faults, and the exception of a node that fails on a bug.
+    Raises `InvalidRequest` for an unknown fault kind. If a node fails because of a bug, its
+    exception is raised here.
     """
     kinds = kinds_in(run.faults)
-    # Nodes of release 0.1 are refused once a value has a data type.
+    # Once a CRDT value exists, the cluster rejects nodes of release 0.1.
     has_data_types = OLDER not in kinds or Streams(run.seed).named("data types").random() < HALF
     uses_strong = run.workloads == "strong" or (run.workloads == "standard" and has_data_types)
     conditions = draw_conditions(
@@ -156,7 +161,10 @@ def _simulation(seed: int, kinds: Sequence[str], conditions: Conditions) -> Simu
 
 
 def kinds_in(faults: str) -> Sequence[str]:
-    """The kinds that ``faults`` of a `StandardRun` name. Raises `InvalidRequest` for others."""
+    """Return the fault kinds that ``faults`` selects, given a preset or a comma-separated list.
+
+    Raises `InvalidRequest` for an unknown kind.
+    """
     if faults == NONE:
         return ()
     if faults in (BOUNDED, UNBOUNDED):
@@ -171,7 +179,7 @@ def kinds_in(faults: str) -> Sequence[str]:
 
 @dataclass
 class _Execution:
-    """A standard run that is being carried out."""
+    """The state of a standard run in progress."""
 
     sim: Simulation
     run: StandardRun
@@ -192,18 +200,18 @@ class _Execution:
     async def run_all(self) -> Report:
         if self.sim.hosts[0].config.expect:
             crashes = sum(host.boots - 1 for host in self.sim.hosts)
-            self._note(f"founding: started by one same line, with {crashes} crashes")
+            self._record_event(f"founding: started by one same line, with {crashes} crashes")
         if self.conditions.distance is not None:
-            self._note(str(self.conditions.distance))
+            self._record_event(str(self.conditions.distance))
         if self.conditions.zones:
-            self._note(f"zones: {' '.join(self.conditions.zones)}")
+            self._record_event(f"zones: {' '.join(self.conditions.zones)}")
         if not await self._play_scenario():
             return self._report()
         self.workloads += [workload for _, workload in self.mix]
         self._start_monitors()
         async with AsyncExitStack() as stack:
             clients = [await self._client(f"c{k}", stack) for k in range(1, self.run.clients + 1)]
-            tasks = [partial(self._use, client) for client in clients]
+            tasks = [partial(self._run_client, client) for client in clients]
             if any(kind in KINDS for kind in self.kinds):
                 tasks.append(partial(self._schedule().run, self.conditions.duration_s))
             left = iter(tasks)
@@ -213,11 +221,11 @@ class _Execution:
         return self._report()
 
     async def _play_scenario(self) -> bool:
-        """Plays the scenario, if there is one. Returns False if it could not be completed."""
+        """Play the scenario, if there is one. Return False if it could not be completed."""
         if self.conditions.scenario is None:
             return True
         generator = self.sim.streams.named("scenario")
-        testbed = Testbed(self.sim, generator, self._note, self.workloads, self.violations)
+        testbed = Testbed(self.sim, generator, self._record_event, self.workloads, self.violations)
         try:
             await self.conditions.scenario.play(testbed)
             await testbed.converge()
@@ -229,7 +237,8 @@ class _Execution:
 
     def _start_monitors(self) -> None:
         self.monitors = [OwnershipMonitor(self.sim), ReserveMonitor(self.sim)]
-        # Without bounds all disks may be lost; with fewer nodes than replicas N changes.
+        # Unbounded faults may destroy all disks, and N changes if there are fewer nodes than
+        # replicas. These monitors cannot handle either case.
         if self.is_bounded and len(self.sim.nodes) >= REPLICAS:
             workloads = [
                 each
@@ -246,8 +255,8 @@ class _Execution:
         generator = self.sim.streams.named(f"workload {name}")
         return Client(name, store, generator, trio.current_time)
 
-    async def _use(self, client: Client) -> None:
-        """Takes steps at the client's share of the load, one at a time."""
+    async def _run_client(self, client: Client) -> None:
+        """Take steps one at a time, at random times, to produce this client's share of load."""
         end_s = trio.current_time() + self.conditions.duration_s
         rate = self.run.operations_per_s / self.run.clients
         next_s = trio.current_time()
@@ -266,7 +275,8 @@ class _Execution:
         if not self.is_bounded:
             victims = hosts
         else:
-            # An acknowledged write is on two disks, so one may be lost, unless there is only one.
+            # An acknowledged write is on two disks, so one disk may be destroyed, unless the
+            # cluster has only one node.
             victims = [generator.choice(hosts)] if len(hosts) > 1 else []
         injector = FaultInjector(
             self.sim,
@@ -276,9 +286,9 @@ class _Execution:
             outdated_s_min=OUTDATED_S_MIN if self.is_bounded else 0.0,
         )
         kinds = [kind for kind in self.kinds if kind in KINDS]
-        return FaultSchedule(injector, kinds, note=self._note)
+        return FaultSchedule(injector, kinds, note=self._record_event)
 
-    def _note(self, text: str) -> None:
+    def _record_event(self, text: str) -> None:
         self.timeline.append((self.sim.now, text))
         self.sim.trace.note("fault", text)
         self._check_nodes()
@@ -289,10 +299,10 @@ class _Execution:
         for monitor in self.monitors:
             self.violations += monitor.check()[:SHOWN_MAX]
 
-    # --- the end ----------------------------------------------------------------------------------
+    # --- final checks -----------------------------------------------------------------------------
 
     async def _heal(self) -> None:
-        """Ends all faults, and waits until the cluster has recovered."""
+        """End all faults, and wait until the cluster has recovered."""
         self.sim.heal()
         for host in self.sim.hosts:
             host.clock.correct()
@@ -301,14 +311,14 @@ class _Execution:
         end_s = trio.current_time() + HEALED_S
         await trio.sleep(SETTLE_S)
         # The condition spans all nodes, so no single event marks it.
-        while (missing := self._missing()) and trio.current_time() < end_s:  # noqa: ASYNC110
+        while (missing := self._recovery_problems()) and trio.current_time() < end_s:  # noqa: ASYNC110
             await trio.sleep(POLL_S)
         late = f"{HEALED_S:g} s after the end of all faults"
         self.violations += [f"{late}: {what}" for what in missing[:SHOWN_MAX]]
         self._check_nodes()
 
-    def _missing(self) -> list[str]:
-        """What the cluster still lacks to have recovered."""
+    def _recovery_problems(self) -> list[str]:
+        """Return the reasons why the cluster has not recovered yet, or an empty list if it has."""
         if not self.sim.is_converged():
             ended = [host for host in self.sim.hosts if host.is_running and host.exit_error]
             return [f"{h.name} does not start: {h.exit_error}" for h in ended] or ["not converged"]

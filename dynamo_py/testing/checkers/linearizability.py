@@ -69,8 +69,7 @@ class _Operation:
 
 
 class _State(NamedTuple):
-    """A possible value of the key, and the open operations that can no longer take effect in this
-    state."""
+    """A possible value of the key, and the open operations that are already over in this state."""
 
     value: Names
     over: frozenset[_Operation] = frozenset()
@@ -125,8 +124,7 @@ class _Walk:
         return possible if first is None else [first]
 
     def _close(self, operation: _Operation) -> None:
-        """Close ``operation``, and any write with an unknown outcome that is over in every
-        state."""
+        """Close ``operation``, and writes of unknown outcome that are over in all states."""
         over = [each for each in self.open if all(each in state.over for state in self.states)]
         for each in over:
             if each is operation or not each.is_certain:

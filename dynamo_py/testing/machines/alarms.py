@@ -1,7 +1,8 @@
-"""Waiting for a moment of trio's clock, without a cancel scope.
+"""Timers on trio's clock that do not need a cancel scope.
 
-A cancel scope with a deadline ends a wait by an exception, which takes a tenth of a simulated run's
-time. An alarm is kept by trio among its deadlines just the same, but only makes a call.
+A cancel scope with a deadline ends a wait by raising an exception, and these exceptions would take
+a tenth of a simulated run's time. Trio keeps an `Alarm` in the same heap of deadlines, but an alarm
+only calls a function.
 """
 
 from __future__ import annotations
@@ -18,25 +19,26 @@ from dynamo_py.runtime.loop.signal import Latch
 if TYPE_CHECKING:
     from trio import CancelScope
 
-# A run in virtual time puts `sleep` in its place.
+# Keep the original, because a run in virtual time replaces `trio.sleep` with `sleep` below.
 _SLEEP = trio.sleep
 
 
 class Alarm:
-    """Makes one call when trio's clock has reached a moment, which may be moved until then.
+    """A timer that calls ``action`` once, when trio's clock reaches the time that was last set.
 
-    The call is made by trio's loop, not by a task: it may wake tasks, and must not raise.
+    The action is called by trio's run loop, not by a task. It may wake tasks, and must not raise.
     """
 
     __slots__ = ("_action", "_registered_deadline")
 
     def __init__(self, action: Callable[[], None]) -> None:
         self._action = action
-        # Trio reads this: an entry of its heap that names another moment is outdated.
+        # Trio reads this attribute, and ignores any heap entry whose deadline differs from it.
         self._registered_deadline = inf
 
     def set(self, due: float) -> None:
-        """Make the call at ``due``, in place of the moment that was set before; `inf`: never."""
+        """Schedule the call for the time ``due``, replacing any earlier schedule. `inf`
+        cancels it."""
         deadlines = _run.GLOBAL_RUN_CONTEXT.runner.deadlines
         itself = cast("CancelScope", self)
         if self._registered_deadline != inf:
@@ -46,15 +48,15 @@ class Alarm:
             deadlines.add(due, itself)
 
     def _cancel(self, _reason: object = None) -> None:
-        """Trio calls this when the moment has come, as it does for a cancel scope."""
+        """Run the action. Trio calls this method at the deadline, as it does for a cancel scope."""
         self.set(inf)
         self._action()
 
-    cancel = _cancel  # Older versions of trio call it so.
+    cancel = _cancel  # Older versions of trio use this name.
 
 
 async def sleep_until(due: float) -> None:
-    """Like `trio.sleep_until`."""
+    """See `trio.sleep_until`."""
     is_due = Latch()
     alarm = Alarm(is_due.set)
     alarm.set(due)
@@ -63,13 +65,13 @@ async def sleep_until(due: float) -> None:
     except trio.Cancelled:
         alarm.set(inf)
         raise
-    # The task may belong to a host that was paused, and be cancelled since.
+    # The task's host may have been paused, and the task cancelled after the alarm fired.
     await trio.lowlevel.checkpoint_if_cancelled()
 
 
 async def sleep(seconds: float) -> None:
-    """Like `trio.sleep`."""
+    """See `trio.sleep`."""
     if seconds > 0:
         await sleep_until(trio.current_time() + seconds)
     else:
-        await _SLEEP(seconds)  # Refuses what is no time.
+        await _SLEEP(seconds)  # Let trio reject invalid durations.

@@ -1,10 +1,10 @@
-"""A host's clocks in virtual time, with the faults that real clocks have.
+"""A host's clocks in virtual time, with the faults of real clocks.
 
-The monotonic clock runs too fast or too slow; the wall clock also jumps, forward or back.
+Both clocks can run too fast or too slow. The wall clock can also jump forwards or backwards.
 
-Each reading advances the clock by `READING_S`. Otherwise a task could hang that sleeps until a
-deadline of a slow clock: it sleeps for what is left, finds that less is left, sleeps again, and in
-the end for a time so short that trio's clock does not move.
+Each reading advances the clock by `READING_S`. Otherwise, a task that sleeps until a deadline on a
+slow clock could hang. It would sleep for the remaining time, find that a little time still remains,
+and sleep again, until the sleep is too short to advance trio's clock.
 """
 
 from __future__ import annotations
@@ -15,12 +15,15 @@ from collections.abc import Callable
 from dynamo_py.cluster.cluster_clock import TOLERATED_MS
 
 EPOCH_MS = 1_800_000_000_000
-"""The wall clock's time at the start of every simulation: 15 January 2027."""
+"""The wall-clock time at the start of every simulation: 15 January 2027."""
 READING_S = 1e-8
 
 
 class SimulatedClock:
-    """The clocks of one host: a `dynamo_py.runtime.environment.Clock`."""
+    """The monotonic clock and the wall clock of one simulated host.
+
+    This implements `dynamo_py.runtime.environment.Clock`.
+    """
 
     def __init__(self, now: Callable[[], float]) -> None:
         """``now`` returns the true virtual time, in seconds."""
@@ -29,16 +32,16 @@ class SimulatedClock:
         self._elapsed = 0.0
         self._rate = 1.0
         self._stepped_s = now()
-        """What is added to the monotonic clock, which starts with the host, for the right time."""
+        """The offset from the monotonic clock, which starts with the host, to true virtual time."""
         self._jumped_s = 0.0
 
     def monotonic(self) -> float:
-        """Seconds by this host's clock; never goes back."""
+        """Return the seconds on this host's monotonic clock, which never goes backwards."""
         self._elapsed += READING_S
         return self._elapsed + (self._now() - self._since) * self._rate
 
     def wall_ms(self) -> int:
-        """Milliseconds since 1970 by this host's clock."""
+        """Return the milliseconds since 1970 according to this host's wall clock."""
         since_epoch_s = self.monotonic() + self._stepped_s + self._jumped_s
         return EPOCH_MS + math.floor(since_epoch_s * 1000)
 
@@ -49,29 +52,30 @@ class SimulatedClock:
 
     @property
     def is_far_off(self) -> bool:
-        """Whether the wall clock was set wrong by more than nodes tolerate."""
+        """Whether jumps have moved the wall clock further than nodes tolerate."""
         return abs(self._jumped_s) * 1000 > TOLERATED_MS
 
     def jump(self, seconds: float) -> None:
-        """Sets the wall clock forward by ``seconds``, or back if that is negative."""
+        """Move the wall clock forwards by ``seconds``, or backwards if ``seconds`` is negative."""
         self._jumped_s += seconds
 
     def drift(self, rate: float) -> None:
-        """From now on the clocks count ``rate`` seconds in each second. 1.0 is right."""
+        """Make the clocks advance ``rate`` seconds per virtual second. The correct rate is 1.0."""
         assert rate > 0
         self._elapsed = self.monotonic()
         self._since = self._now()
         self._rate = rate
 
     def end_drift(self) -> None:
-        """Runs the clocks at the right rate, and takes the drift off the wall clock in one step.
+        """Restore the correct rate, and remove the accumulated drift from the wall clock in one
+        step.
 
-        What `jump` has changed stays.
+        Offsets from `jump` remain.
         """
         self.drift(1.0)
         self._stepped_s = self._now() - self.monotonic()
 
     def correct(self) -> None:
-        """Ends drift and jumps: the clocks run at the right rate, and the wall clock is right."""
+        """Undo all drift and jumps, so that the rate and the wall-clock time are correct again."""
         self.end_drift()
         self._jumped_s = 0.0

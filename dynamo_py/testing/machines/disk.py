@@ -1,24 +1,28 @@
-"""A machine's disk, simulated in memory: what its process sees, and what a crash leaves.
+"""A disk that is simulated in memory, including which data survives a crash.
 
-`Disk` outlives the processes. `DiskFiles` is the file system as one process sees it, behind the
-interface of `dynamo_py.storage.durable_files`.
+A `Disk` outlives the processes that use it. `DiskFiles` is the file system as one process sees it,
+and implements the interface of `dynamo_py.storage.durable_files`.
 
-Each file, file of rows and directory has a synced state and a list of unsynced changes, each of
-which is on disk as a whole or not at all:
+Each file, row file and directory has a synced state and a list of unsynced changes. Each change
+reaches the disk completely or not at all:
 
     write, create, rename --> unsynced --a sync succeeds--> synced
-                                 |-------a crash----------> some first changes stay, or none
-                                 +-------a sync fails-----> no later sync of this process proves
-                                                            anything; some first changes turn out
-                                                            to be on disk when the process ends
+                                 |-------a crash----------> a prefix of the changes survives,
+                                 |                          possibly an empty one
+                                 +-------a sync fails-----> later syncs of this process guarantee
+                                                            nothing; a prefix of the changes is
+                                                            on disk when the process ends
 
-The last case is that of Rebello et al. 2020, "Can Applications Recover from fsync Failures?"
-A file and the directory that names it are synced separately: a file whose name was not synced can
-be lost with its content, and a name can survive whose content was not synced.
+The last case follows Rebello et al. 2020, "Can Applications Recover from fsync Failures?" A file
+and its directory are synced separately. If the name was not synced, the file can be lost with its
+contents. If the contents were not synced, the name can survive without them.
 
-Invariants: synced data is lost only by `Disk.wipe`, `Disk.roll_back` and corruption. A batch of
-rows is on disk as a whole or not at all. Once a process has ended, none of its calls changes
-anything and none fails, except that it finds no file to read.
+Invariants:
+
+- Synced data is lost only through `Disk.wipe`, `Disk.roll_back` and corruption.
+- A batch of rows reaches the disk completely or not at all.
+- After a process has ended, its calls change nothing and do not fail, except that reading a file
+  reports that the file does not exist.
 """
 
 from __future__ import annotations
@@ -42,14 +46,17 @@ S = TypeVar("S")
 C = TypeVar("C")
 
 SECTOR_BYTES = 64
-"""A crash can tear a write between sectors. They are small because the node's files are."""
+"""A crash can tear a write between sectors.
+
+Sectors are small because the node's files are small.
+"""
 RESERVE_BYTES_MIN = 1024
-"""A full disk that has no more left has room for nothing."""
+"""A full disk whose reserve is this size or smaller reports that it has no space for deletes."""
 LOGGED_MAX = 100
-"""With more batches in the commit log, they are moved into the tables."""
+"""Maximum number of batches in the commit log before a checkpoint moves them into the tables."""
 
 
-# --- what is stored -----------------------------------------------------------------------------
+# --- stored data ----------------------------------------------------------------------------------
 
 
 class Corrupt(bytes):
@@ -57,31 +64,34 @@ class Corrupt(bytes):
 
 
 class Contents(Generic[S, C]):
-    """A synced state, and the unsynced changes since."""
+    """The contents of a file or directory: a synced state, and the changes made since that sync."""
 
     def __init__(self, synced: S) -> None:
         self.synced = synced
         self.unsynced: list[C] = []
         self.has_failed_sync = False
-        """After a failed sync nobody knows which of the unsynced changes are on disk."""
+        """Whether a sync has failed. If so, it is unknown which unsynced changes are on disk."""
 
     def copied(self, state: S) -> S:
-        """A copy of ``state``."""
+        """Return a copy of ``state``."""
         raise NotImplementedError
 
     def apply(self, state: S, change: C) -> None:
-        """Applies ``change`` to ``state``, in place."""
+        """Apply ``change`` to ``state`` in place."""
         raise NotImplementedError
 
     def current(self) -> S:
-        """What a process reads. O(state)."""
+        """Return the state that a process reads, including unsynced changes.
+
+        The cost is O(state).
+        """
         state = self.copied(self.synced)
         for change in self.unsynced:
             self.apply(state, change)
         return state
 
     def keep(self, count: int) -> None:
-        """The first ``count`` unsynced changes are on disk from now on; the rest is lost."""
+        """Make the first ``count`` unsynced changes durable, and discard the others."""
         for change in self.unsynced[:count]:
             self.apply(self.synced, change)
         self.unsynced.clear()
@@ -89,7 +99,7 @@ class Contents(Generic[S, C]):
 
 
 class File(Contents[bytearray, bytes | None]):
-    """Bytes. A change appends some, or empties the file where it is None."""
+    """A file of bytes. A change appends bytes, or truncates the file if the change is None."""
 
     def copied(self, state: bytearray) -> bytearray:
         return bytearray(state)
@@ -102,14 +112,14 @@ class File(Contents[bytearray, bytes | None]):
 
 
 class RowFile(Contents[dict[Address, bytes], Batch]):
-    """The rows of an engine. A change is a batch."""
+    """The file that holds a storage engine's rows. Each change is a batch of rows."""
 
     in_memory: MemoryEngine | None = None
-    """What the process that has the file open reads."""
+    """The in-memory rows that the process reads while it has the file open."""
     synced_sequence = 0
-    """How many batches the synced state consists of."""
+    """The number of batches in the synced state."""
     is_damaged = False
-    """Whether no engine can open it."""
+    """Whether the file is so damaged that no engine can open it."""
 
     def __init__(self, synced: dict[Address, bytes]) -> None:
         super().__init__(synced)
@@ -117,7 +127,7 @@ class RowFile(Contents[dict[Address, bytes], Batch]):
 
     @property
     def sequence(self) -> int:
-        """How many batches the current state consists of. Empty batches do not count."""
+        """The number of non-empty batches in the current state, including unsynced batches."""
         return self.synced_sequence + sum(1 for batch in self.unsynced if batch)
 
     def keep(self, count: int) -> None:
@@ -129,12 +139,15 @@ class RowFile(Contents[dict[Address, bytes], Batch]):
             self._checkpoint()
 
     def _checkpoint(self) -> None:
-        """Moves the commit log into the tables."""
+        """Move the batches of the commit log into the tables."""
         self._tables = dict(self.synced)
         self._log: list[Batch] = []
 
     def needed(self) -> list[int]:
-        """The numbers of the batches in the commit log with a record that no later one replaces."""
+        """Return the numbers of the batches in the commit log that are still needed.
+
+        A batch is needed if it contains a record that no later batch replaces.
+        """
         seen: set[Address] = set()
         numbers = []
         for before, batch in enumerate(reversed(self._log)):
@@ -145,9 +158,9 @@ class RowFile(Contents[dict[Address, bytes], Batch]):
         return numbers[::-1]
 
     def lose(self, number: int) -> None:
-        """Damages a batch of the commit log. The batches behind it stay.
+        """Destroy batch ``number`` of the commit log, and keep the later batches.
 
-        The file has then come no further than to the batch before, as in
+        The file's sequence number falls back to the preceding batch, as it does in
         `dynamo_py.storage.engines.logged`.
         """
         index = number - 1 - (self.synced_sequence - len(self._log))
@@ -158,7 +171,7 @@ class RowFile(Contents[dict[Address, bytes], Batch]):
         self.synced_sequence = number - 1
 
     def damage(self) -> None:
-        """Makes the file unreadable as a whole."""
+        """Make the whole file unreadable."""
         self.synced.clear()
         self.is_damaged = True
 
@@ -174,7 +187,7 @@ class RowFile(Contents[dict[Address, bytes], Batch]):
                 state[address] = row.value
 
     def open(self) -> MemoryEngine:
-        """Loads the rows for a new process. O(rows log rows)."""
+        """Load the rows into memory for a new process. The cost is O(rows log rows)."""
         self.in_memory = MemoryEngine()
         self.in_memory.apply(
             [RowChange(*address, value) for address, value in self.current().items()]
@@ -182,7 +195,10 @@ class RowFile(Contents[dict[Address, bytes], Batch]):
         return self.in_memory
 
     def corrupt(self, address: Address) -> bool:
-        """Corrupts all versions of a row that a crash may leave. Returns False if there is none."""
+        """Corrupt every version of a row that could survive a crash.
+
+        Returns False if the row does not exist.
+        """
         if address not in self.current():
             return False
         if address in self.synced:
@@ -198,7 +214,7 @@ class RowFile(Contents[dict[Address, bytes], Batch]):
 
 
 class Directory(Contents["dict[str, Entry]", "Mapping[str, Entry | None]"]):
-    """Names. A change sets some of them at once, or removes those that are None."""
+    """A directory. A change atomically sets some names, and removes the names that map to None."""
 
     def copied(self, state: dict[str, Entry]) -> dict[str, Entry]:
         return dict(state)
@@ -215,9 +231,9 @@ Entry: TypeAlias = File | RowFile | Directory
 
 
 def descendants(entry: Entry) -> Iterator[Entry]:
-    """``entry``, then everything below it.
+    """Yield ``entry`` and then, recursively, everything that it contains.
 
-    A directory is read only after the caller has handled it, since that may remove names.
+    A directory is listed only after the caller has handled it, because the caller may remove names.
     """
     yield entry
     if isinstance(entry, Directory):
@@ -226,7 +242,7 @@ def descendants(entry: Entry) -> Iterator[Entry]:
 
 
 def synced_copy(directory: Directory) -> Directory:
-    """A copy of what is synced in ``directory`` and below it."""
+    """Return a deep copy of the synced state of ``directory``."""
     copies: dict[str, Entry] = {}
     for name, entry in directory.synced.items():
         if isinstance(entry, Directory):
@@ -251,16 +267,17 @@ def _corrupted_at(address: Address, change: RowChange) -> RowChange:
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """What was synced on a disk at some moment. It never changes."""
+    """An immutable copy of a disk's synced data."""
 
     _root: Directory
 
 
 class Disk:
-    """One machine's disk. At most one process uses it at a time, from `boot` on.
+    """The simulated disk of one machine. A process gets access with `boot`, and only one process
+    may use the disk at a time.
 
-    ``random_`` decides what a crash leaves; ``name`` identifies the disk in the trace.
-    ``on_change`` is called after each sync that has changed what is on disk.
+    ``random_`` determines which unsynced changes survive a crash. ``name`` identifies the disk in
+    the trace. ``on_change`` is called after each sync that changes the data on disk.
     """
 
     def __init__(
@@ -275,11 +292,14 @@ class Disk:
         self.full = False
         """Whether writes fail with ENOSPC."""
         self.reserve_bytes = 0
-        """What a full disk still has room for, once a write has found it full (`fill`)."""
+        """The space that remains usable on a full disk after the first write has failed.
+
+        See `fill`.
+        """
         self.in_reserve: list[Batch] = []
-        """The batches that were written there."""
+        """The batches that were written into the reserve."""
         self.has_lost = False
-        """Whether synced data was ever lost: by a wipe, a rollback or corruption."""
+        """Whether synced data was ever lost through a wipe, a rollback or corruption."""
         self._boots = 0
         self._random = random_
         self._trace = trace
@@ -292,10 +312,10 @@ class Disk:
     # --- processes ------------------------------------------------------------------------
 
     def boot(self) -> DiskFiles:
-        """The file system for a new process. The one before must have ended."""
+        """Return the file system for a new process. The previous process must have ended."""
         assert self._process is None, "one process at a time"
         self._boots += 1
-        self._note("boot", self._boots)
+        self._record_event("boot", self._boots)
         for entry in descendants(self._root):
             if entry.has_failed_sync:
                 self._lose(entry, "some")
@@ -303,12 +323,12 @@ class Disk:
         return self._process
 
     def crash(self, *, lose: Literal["all", "some"]) -> None:
-        """Ends the process, and loses unsynced changes.
+        """End the process that uses the disk, and lose unsynced changes.
 
-        With "all", every unsynced change is lost. With "some", the first ones of each file and
-        directory stay; how many is drawn.
+        With ``lose="all"``, every unsynced change is lost. With ``lose="some"``, each file and
+        directory keeps a prefix of its unsynced changes, of random length.
         """
-        self._note("crash", lose)
+        self._record_event("crash", lose)
         if self._process is not None:
             self._process.close()
         for entry in descendants(self._root):
@@ -318,59 +338,65 @@ class Disk:
         changes = len(entry.unsynced)
         if changes:
             kept = self._random.randint(0, changes) if lose == "some" else 0
-            self._note("lost", changes - kept, changes)
+            self._record_event("lost", changes - kept, changes)
             entry.keep(kept)
         entry.has_failed_sync = False
 
     # --- faults ---------------------------------------------------------------------------
 
     def fill(self, *, reserve_bytes: int) -> None:
-        """Fills the disk. The next write fails; those after it find ``reserve_bytes`` in all."""
+        """Make the disk full.
+
+        The next write fails. Later batches of rows may use a total of ``reserve_bytes``.
+        """
         self.full, self.reserve_bytes = True, reserve_bytes
         self._is_found_full = False
 
     def empty(self) -> None:
-        """Ends what `fill` began: there is room again."""
+        """Undo `fill`, so that the disk has free space again."""
         self.full, self.reserve_bytes = False, 0
 
     def fail_next_sync(self) -> None:
-        """The running process's next sync, of any file or directory, fails with EIO."""
+        """Make the running process's next sync of any file or directory fail with EIO."""
         self._is_next_sync_failing = True
 
     def rows(self, path: Path) -> RowFile:
-        """The file of rows at ``path``; an empty one if there is none."""
+        """Return the row file at ``path``, or an empty row file if there is none."""
         entry = self._at(path)
         return entry if isinstance(entry, RowFile) else RowFile({})
 
-    def damaged(self, path: Path, what: str, *facts: str | int | bytes) -> RowFile:
-        """As `rows`, for who is about to destroy something that is synced there."""
-        self._note(what, str(path), *facts)
+    def damaged(self, path: Path, what: str, *details: str | int | bytes) -> RowFile:
+        """Return the row file at ``path`` to a caller that is about to destroy synced data in it.
+
+        This records the event in the trace, and sets `has_lost`.
+        """
+        self._record_event(what, str(path), *details)
         self.has_lost = True
         return self.rows(path)
 
     def corrupt_row(self, path: Path, address: Address) -> bool:
-        """Corrupts a row until it is written again. Returns False if there is none."""
+        """Corrupt a row until it is written again. Return False if the row does not exist."""
         return self.damaged(path, "corrupt row", *address).corrupt(address)
 
     def addresses(self, path: Path, space: Space) -> list[Address]:
-        """The addresses of a space's rows, sorted. O(rows log rows)."""
+        """Return the sorted addresses of the rows in ``space``. The cost is O(rows log rows)."""
         return sorted(address for address in self.rows(path).current() if address[0] is space)
 
     def wipe(self) -> None:
-        """Removes everything, as if the disk were new. No process may be running."""
+        """Erase everything, as if the disk were new. No process may be running."""
         assert self._process is None, "a process runs"
-        self._note("wipe")
+        self._record_event("wipe")
         self.has_lost = True
         self._root = Directory({})
 
     def snapshot(self) -> Snapshot:
-        """A copy of what is synced now."""
+        """Return a copy of the data that is currently synced."""
         return Snapshot(synced_copy(self._root))
 
     def roll_back(self, snapshot: Snapshot) -> None:
-        """Restores what was synced at the time of ``snapshot``. No process may be running."""
+        """Replace the disk's contents with ``snapshot``. No process may be running."""
         assert self._process is None, "a process runs"
-        self._note("roll back")
+        self._record_event("roll back")
         self.has_lost = True
         self._root = synced_copy(snapshot._root)
 
@@ -378,7 +404,7 @@ class Disk:
 
     def _at(self, path: Path) -> Entry | None:
         entry: Entry | None = self._root
-        for part in path.parts[1:]:  # Without the root.
+        for part in path.parts[1:]:  # Skip the root.
             if not isinstance(entry, Directory):
                 return None
             entry = entry.current().get(part)
@@ -397,7 +423,7 @@ class Disk:
             raise _failure(errno.ENOSPC, path)
 
     def _check_space_for(self, batch: Batch) -> None:
-        """As `_check_space`, but the batch may go into the reserve."""
+        """Raise ENOSPC if the disk is full, unless ``batch`` can be written into the reserve."""
         size_bytes = sum(len(change.key) + len(change.value or b"") for change in batch)
         if self.full and self._is_found_full and size_bytes < self.reserve_bytes:
             self.reserve_bytes -= size_bytes
@@ -407,7 +433,7 @@ class Disk:
             self._check_space()
 
     def _sync(self, entry: Entry) -> None:
-        self._note("sync", len(entry.unsynced))
+        self._record_event("sync", len(entry.unsynced))
         if self._is_next_sync_failing:
             self._is_next_sync_failing = False
             entry.has_failed_sync = True
@@ -418,8 +444,8 @@ class Disk:
             if is_changed:
                 self._on_change()
 
-    def _note(self, what: str, *facts: str | int | bytes) -> None:
-        self._trace.note("disk", self.name, what, *facts)
+    def _record_event(self, what: str, *details: str | int | bytes) -> None:
+        self._trace.note("disk", self.name, what, *details)
 
     def _end(self, process: DiskFiles) -> None:
         assert process is self._process
@@ -431,17 +457,21 @@ class Disk:
 
 
 class DiskFiles:
-    """The file system of a `Disk` as one process sees it. Once that has ended, calls do nothing."""
+    """The file system of a `Disk` as one process sees it. Calls have no effect after that process
+    has ended."""
 
     def __init__(self, disk: Disk, number: int) -> None:
-        """For `Disk.boot` alone. ``number`` is the process id in lock files."""
+        """Only `Disk.boot` calls this. ``number`` is the process ID that lock files contain."""
         self._disk = disk
         self._number = number
         self.has_ended = False
         self._locked: set[Path] = set()
 
     def close(self) -> None:
-        """Ends the process. What it wrote stays, synced or not. Safe to call more than once."""
+        """End the process, keeping all its writes, whether synced or not.
+
+        It is safe to call this more than once.
+        """
         if not self.has_ended:
             self.has_ended = True
             self._disk._end(self)
@@ -449,11 +479,11 @@ class DiskFiles:
     # --- `dynamo_py.storage.durable_files.Files` ------------------------------------------
 
     def is_directory(self, path: Path) -> bool:
-        # True after the end of the process, so that it does not try to make one.
+        # Return True after the process has ended, so that it does not try to create the directory.
         return self.has_ended or isinstance(self._disk._at(path), Directory)
 
     def make_private(self, path: Path, beginnings: tuple[str, ...]) -> None:
-        """Do nothing: there is one user."""
+        """Do nothing, because the simulated disk has only one user."""
 
     def make_directory(self, path: Path) -> None:
         if self.has_ended:
@@ -479,9 +509,9 @@ class DiskFiles:
     @contextmanager
     def writing(self, path: Path) -> Iterator[WritableFile]:
         if self.has_ended:
-            yield _Writing(self, File(bytearray()))
+            yield _OpenFile(self, File(bytearray()))
             return
-        yield _Writing(self, self._emptied(path))
+        yield _OpenFile(self, self._emptied(path))
 
     def _emptied(self, path: Path) -> File:
         file = self._disk._at(path)
@@ -491,7 +521,7 @@ class DiskFiles:
         elif not isinstance(file, File):
             raise _failure(errno.EISDIR, path)
         if file.has_failed_sync:
-            # The whole file is written again, so that its next sync proves something again.
+            # The whole file is rewritten, so its next sync can be trusted again.
             self._disk._lose(file, "some")
         file.unsynced.append(None)
         return file
@@ -504,7 +534,7 @@ class DiskFiles:
         entry = directory.current().get(path.name)
         if entry is None:
             raise _failure(errno.ENOENT, path)
-        self._disk._note("rename", str(path), str(new_path))
+        self._disk._record_event("rename", str(path), str(new_path))
         directory.unsynced.append({path.name: None, new_path.name: entry})
 
     def sync_directory(self, path: Path) -> None:
@@ -516,7 +546,7 @@ class DiskFiles:
             return _ignore
         if path in self._locked:
             raise _failure(errno.EAGAIN, path)
-        # Even a full disk has room to overwrite a few bytes.
+        # Overwriting a few bytes succeeds even on a full disk.
         self._emptied(path).unsynced.append(b"%d\n" % self._number)
         self._locked.add(path)
         return lambda: self._locked.discard(path)
@@ -524,7 +554,7 @@ class DiskFiles:
     # --- for an engine --------------------------------------------------------------------
 
     def open_rows(self, path: Path) -> RowFile:
-        """A file of rows. Creates it if there is none, without syncing its name."""
+        """Return the row file at ``path``. If it is missing, create it without syncing its name."""
         if self.has_ended:
             return RowFile({})
         file = self._disk._at(path)
@@ -537,7 +567,7 @@ class DiskFiles:
         return file
 
     def disk_space(self) -> DiskSpace:
-        """What the disk has room for."""
+        """Return which kinds of writes the disk has space for."""
         if self.has_ended or not self._disk.full:
             return DiskSpace.ALL
         return (
@@ -545,19 +575,19 @@ class DiskFiles:
         )
 
     def write_rows(self, file: RowFile, batch: Batch) -> None:
-        """Writes a batch, unsynced. Raises `OSError` with ENOSPC on a full disk."""
+        """Write a batch without syncing it. Raise `OSError` with ENOSPC if the disk is full."""
         if not self.has_ended:
             self._disk._check_space_for(batch)
             file.unsynced.append(batch)
 
     def sync_rows(self, file: RowFile) -> None:
-        """Syncs the batches so far. Raises `OSError` with EIO if the sync fails."""
+        """Sync all batches written so far. Raise `OSError` with EIO if the sync fails."""
         if not self.has_ended:
             self._disk._sync(file)
 
 
-class _Writing:
-    """A file that a process is writing."""
+class _OpenFile:
+    """A file that a process has opened for writing."""
 
     def __init__(self, files: DiskFiles, file: File) -> None:
         self._files = files
@@ -576,9 +606,9 @@ class _Writing:
 
 
 def _failure(number: int, path: Path | None = None) -> OSError:
-    """The exception that the operating system raises for this errno."""
+    """Return the exception that the operating system would raise for this errno."""
     return OSError(number, os.strerror(number), None if path is None else str(path))
 
 
 def _ignore() -> None:
-    """Does nothing."""
+    """Do nothing."""

@@ -1,8 +1,8 @@
-"""Certificates for simulated nodes, so that a simulation runs with TLS.
+"""Certificates for simulated nodes, so that a simulation can use TLS.
 
-OpenSSL takes its random numbers from the machine. So the same run sends other bytes each time, but
-as many: keys are of Ed25519, whose signatures have one length. `WithoutContents` leaves the bytes
-out of the trace.
+OpenSSL takes its random numbers from the real machine, so repeating a run sends different bytes.
+The number of bytes stays the same, because the keys are Ed25519 keys, whose signatures have a fixed
+length. `WithoutContents` keeps the bytes themselves out of the trace.
 """
 
 from __future__ import annotations
@@ -24,17 +24,21 @@ from dynamo_py.security.private_files import write_private
 ADMIN = "admin"
 NODE_NAME = "spiffe://simulation/node"
 NODES_MAX = 24
-"""Members that a run may have had."""
+"""Maximum number of nodes in a run, including former members. The certificate lists them all."""
 COPIES_MAX = 30
-"""How often a node may start before a copy of its directory does, whose machine has that number."""
+"""Maximum boot count of a node whose data directory is copied. The name of the copy's machine
+contains that count, and the certificate must list the name."""
 
 
 @cache
 def directory() -> Path:
-    """A directory for all simulated nodes of this process, which removes it at its end."""
+    """Return the directory of keys and certificates that all simulated nodes in this process share.
+
+    The first call creates it, and it is removed when the process exits.
+    """
     path = Path(tempfile.mkdtemp(prefix="dynamo-py-"))
     atexit.register(shutil.rmtree, path, ignore_errors=True)
-    # OpenSSL compares with the machine's time, not with the simulated one.
+    # OpenSSL checks validity against the real time, not the simulated time.
     now = datetime.fromtimestamp(path.stat().st_mtime, UTC)
     authority = Authority.create("simulation", now, key=Ed25519PrivateKey.generate())
     names = [f"n{k}" for k in range(1, NODES_MAX + 1)]
@@ -57,5 +61,5 @@ def directory() -> Path:
 
 @cache
 def admins_access() -> ClientSecurity:
-    """How the first admin connects to these nodes."""
+    """Return the security settings with which the first admin connects to the simulated nodes."""
     return access_of(f"cert:{directory() / 'admin.pem'}", str(directory() / "ca.crt"))

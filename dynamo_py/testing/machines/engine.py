@@ -1,10 +1,10 @@
-"""A storage engine on the simulated disk, with the promises of `LoggedEngine` and no others.
+"""A storage engine on the simulated disk, with exactly the guarantees of `LoggedEngine`.
 
-The rows are in memory for reading, and in a file of rows. A batch is written to the file, synced if
-the durability says so, and only then applied in memory. So a batch whose sync failed is not read,
-but may be there when the engine is opened again.
+The rows are stored in a row file, and kept in memory for reading. A batch is written to the file,
+synced if the durability setting requires it, and only then applied in memory. So a batch whose sync
+failed is not visible to reads, but may appear when the engine is reopened.
 
-After the end of its process an engine still reads what it had in memory, and changes nothing.
+After its process has ended, an engine still serves reads from memory, and ignores writes.
 """
 
 from __future__ import annotations
@@ -32,14 +32,15 @@ from dynamo_py.testing.machines.disk import Corrupt, DiskFiles
 
 
 class SimulatedEngine:
-    """An engine over one file of rows, which it creates if there is none.
+    """A storage engine that keeps its rows in one simulated row file, and creates the file if
+    needed.
 
-    Raises `DamagedStore` if the file is damaged, and another `StorageError` if it cannot be opened:
-    `DiskFull` too, since opening writes.
+    Raises `DamagedStore` if the file is damaged, and another `StorageError` if it cannot be opened.
+    That includes `DiskFull`, because opening the engine writes to the disk.
     """
 
     log_bytes = 0
-    """This engine has no log."""
+    """Always 0, because this engine has no log."""
 
     def __init__(self, files: DiskFiles, path: Path, durability: Durability = "commit") -> None:
         self._files = files
@@ -133,7 +134,7 @@ class SimulatedEngine:
         return StorageError(f"{self._path} could not be read or written ({error.strerror})")
 
     def checkpoint(self, rows: int = STEP_ROWS) -> bool:
-        """Does nothing: there is no log."""
+        """Do nothing, because this engine has no log."""
         return False
 
     def close(self) -> None:
@@ -144,7 +145,7 @@ class SimulatedEngine:
             self._file.in_memory = None
 
     def _check(self) -> None:
-        """Asserts that the rows in memory are those of the file. O(rows)."""
+        """Assert that the rows in memory match the file. The cost is O(rows)."""
         self._rows._check()
         if self._file.in_memory is self._rows and not self._file.has_failed_sync:
             on_disk = self._file.current()

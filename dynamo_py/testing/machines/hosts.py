@@ -1,10 +1,10 @@
-"""One host of a simulated cluster: a disk and clocks, and a node's process.
+"""One host of a simulated cluster: a disk, clocks, and the process of one node.
 
-Each host has a name of its own in the network, also where several nodes share a machine.
+Each host has its own name in the network, even if several nodes are configured to share a machine.
 
-The process runs the production node. From the moment of a crash nothing that it still does, for
-example in a ``finally``, reaches the disk or the network. A process that ends by itself, because it
-cannot read its disk say, is started again a second later, as a service manager does.
+The process runs the production node. After a crash, nothing that the process still does, for
+example in a ``finally`` block, reaches the disk or the network. If a process exits by itself, for
+example because it cannot read its disk, it is restarted a second later, as by a service manager.
 """
 
 from __future__ import annotations
@@ -45,47 +45,51 @@ COMMIT_S = 0.0005
 """The mean duration of a commit."""
 RESTART_DELAY_S = 1.0
 COPIES_MAX = 4
-"""How many copies of a disk are kept: the latest."""
+"""Maximum number of disk snapshots that a host keeps. The oldest is dropped first."""
 PROGRESS_MAX = 512
-"""For how many changes of a disk it is known when they came."""
+"""Maximum number of entries in `Host.progress`."""
 
 
 @dataclass(frozen=True, slots=True)
 class World:
-    """What the hosts of a simulation share."""
+    """The objects that all hosts of a simulation share."""
 
     scheduler: Scheduler
     streams: Streams
     trace: TraceHash
     network: Network
     on_disk_change: Callable[[Host], None]
-    """Called after a sync has changed a host's disk, and at each start of its process."""
+    """Called after a sync has changed a host's disk, and whenever the host's process starts."""
 
 
 @dataclass(slots=True)
 class DiskCopy:
-    """A copy of a disk, taken at the virtual time ``taken_s``."""
+    """A snapshot of a disk, taken at the virtual time ``taken_s``."""
 
     taken_s: float
     snapshot: Snapshot
     node: bytes | None
-    """The id of the node that ran then."""
+    """The ID of the node that was running when the snapshot was taken."""
     outdated_s: float = math.inf
-    """When the disk changed for the first time since."""
+    """The time of the disk's first change after the snapshot."""
 
 
 class Host:
-    """A machine. `run` runs its process, from each `start` to the next `crash`."""
+    """The simulated machine of one node, with its disk, clocks and CPU.
+
+    `start` starts the node's process and `crash` ends it. The process runs only while a task is
+    executing `run`.
+    """
 
     def __init__(self, config: NodeConfig, world: World, *, machine: str = "") -> None:
-        """``machine`` is the machine's name in the network, by default that of the node."""
+        """``machine`` is the host's name in the network. It defaults to the node's name."""
         self.name = config.name
         self.machine = machine or config.name
         self.config = config
         self.processor = Processor()
         self.clock = SimulatedClock(self.processor.now)
         self.database = Path(config.data_dir) / DATABASE_FILE
-        """Where the node's rows are on `disk`."""
+        """The path of the node's row file on `disk`."""
         self.disk = Disk(
             world.streams.named(f"disk {config.name}"),
             world.trace,
@@ -93,25 +97,31 @@ class Host:
             on_change=self._on_disk_change,
         )
         self.disk_delays_s: list[float] = []
-        """Each commit takes longer by the sum of these."""
+        """Extra delays. Their sum is added to the duration of each commit."""
         self.node: Node | None = None
-        """The running node; None until it has started."""
+        """The running node, or None while it is down or still starting."""
         self.exit_error: DynamoError | None = None
-        """Why the last process ended by itself. None again once a node runs."""
+        """The error with which the last process exited by itself.
+
+        Reset to None once a node runs.
+        """
         self.copies: deque[DiskCopy] = deque(maxlen=COPIES_MAX)
-        """Copies of the disk, oldest first."""
+        """Snapshots of the disk, oldest first."""
         self.progress: deque[tuple[float, int]] = deque(maxlen=PROGRESS_MAX)
-        """How many batches the disk had, and since when."""
+        """The disk's recent history, as (time, number of batches synced by then)."""
         self.level = LEVEL
-        """Its processes are of the release that had this level, from the next one on."""
+        """The protocol level of the release to run. A change takes effect at the next start."""
         self.boots = 0
-        """How many processes have been started."""
+        """The number of processes that have been started."""
         self.booted_s = 0.0
-        """When the last one was."""
+        """The virtual time at which the latest process started."""
         self.is_retired = False
-        """Whether its node has left the cluster or was removed from it. It never starts again."""
+        """Whether the node has left the cluster or was removed.
+
+        A retired host never starts again.
+        """
         self.is_declared_dead = False
-        """Whether an operator removes or replaces its node: its disk counts as lost."""
+        """Whether an operator is removing or replacing the node, so its disk counts as lost."""
         self._world = world
         self._latency = world.streams.named(f"commits {config.name}")
         self._is_wanted = False
@@ -121,15 +131,15 @@ class Host:
     # --- faults -------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Starts the node's process, unless it runs or the host is retired."""
+        """Start the node's process, unless it is already running or the host is retired."""
         self._is_wanted = not self.is_retired
         self._wake_run()
 
     def crash(self, *, lose: Literal["all", "some"] = "some", silently: bool = False) -> None:
-        """Ends the process at once, and loses all or some of the writes that were not synced.
+        """Kill the process immediately, and lose all or some of its unsynced writes.
 
-        With ``silently`` the machine loses power: its connections are not reset, and it answers
-        nobody. Has no effect on a host that has crashed.
+        With ``silently``, the machine loses power: its connections are not reset, and it stops
+        responding. This has no effect if the host has already crashed.
         """
         if not self._is_wanted:
             return
@@ -137,56 +147,60 @@ class Host:
         self.node = None
         self._world.network.cut_off(self.machine, silently=silently)
         self.disk.crash(lose=lose)
-        self._world.scheduler.resume(self.name)  # A paused process could not end.
+        self._world.scheduler.resume(self.name)  # A paused process could not exit.
         self._process.cancel()
         self._wake_run()
 
     def pause(self) -> None:
-        """Stops the process, as SIGSTOP does. Its connections stay open."""
+        """Freeze the process, as SIGSTOP does. Its connections stay open."""
         self._world.scheduler.pause(self.name)
 
     def resume(self) -> None:
-        """Continues the process, as SIGCONT does."""
+        """Let a paused process continue, as SIGCONT does."""
         self._world.scheduler.resume(self.name)
 
     @property
     def has_lost(self) -> bool:
-        """Whether synced data of this host was lost, or its whole disk."""
+        """Whether this host has lost synced data, or its whole disk counts as lost."""
         return self.is_declared_dead or self.disk.has_lost
 
     def shares_machine(self, other: Host) -> bool:
-        """Whether the nodes of both hosts are configured to be on one machine."""
+        """Return whether the nodes of both hosts are configured to be on the same machine."""
         ours, theirs = self.config, other.config
         return (ours.machine or ours.name) == (theirs.machine or theirs.name)
 
     @property
     def is_member(self) -> bool:
-        """Whether its node runs, and is a member of the cluster that the other hosts have."""
+        """Whether the node is running and belongs to the same cluster as the other hosts."""
         return self.node is not None and self.node.has_cluster and bool(self.config.seeds)
 
     @property
     def is_paused(self) -> bool:
-        """Whether its process is paused."""
+        """Whether the process is paused."""
         return self._world.scheduler.is_paused(self.name)
 
     @property
     def is_running(self) -> bool:
-        """Whether it has a process, or is about to start one."""
+        """Whether the host has a process, or is about to start one."""
         return self._is_wanted
 
     def is_running_since(self, boot: int) -> bool:
-        """Whether the process with this number runs. A crash ends the faults of a process."""
+        """Return whether the process with the boot number ``boot`` is still running.
+
+        Faults of a process use this check, because a crash ends them.
+        """
         return self._is_wanted and self.boots == boot
 
     def copy_disk(self) -> None:
-        """Takes a copy of the disk, for `roll_back`."""
+        """Take a snapshot of the disk, which `roll_back` can restore later."""
         self.copies.append(DiskCopy(trio.current_time(), self.disk.snapshot(), self._node_id))
 
     def copy_outdated_since(self, moment_s: float) -> DiskCopy | None:
-        """The latest copy that was outdated at ``moment_s``, if there is one.
+        """Return the latest snapshot that was already outdated at ``moment_s``, or None.
 
-        Copies of a former node are left out: a machine that joins again gets another id. There is
-        none if the process began after that, as for `lose_a_batch`.
+        Snapshots of a former node are skipped, because a machine that rejoins gets a new node ID.
+        The result is None if the process started after ``moment_s``, for the reason given in
+        `lose_a_batch`.
         """
         node = self._node_id
         if node is None or self.booted_s > moment_s:
@@ -203,24 +217,27 @@ class Host:
         return None if self.node is None else self.node.view.me
 
     def roll_back(self, copy: DiskCopy) -> None:
-        """Restores a copy of the disk. No process may be running."""
+        """Restore a snapshot of the disk. No process may be running."""
         self.disk.roll_back(copy.snapshot)
         while self.copies[-1] is not copy:
-            self.copies.pop()  # Later copies are not part of this disk's history any more.
+            self.copies.pop()  # Later snapshots are no longer part of this disk's history.
 
     def retire(self) -> None:
-        """Ends the process for ever."""
+        """End the process permanently."""
         self.crash()
         self.is_retired = True
         self._wake_run()
 
     @property
     def client_port(self) -> int:
-        """The port for clients."""
+        """The port on which the node listens for clients."""
         return int((self.config.listen or "").rpartition(":")[2])
 
     def move(self, machine: str, port: int) -> None:
-        """Gives the node other addresses, from its next start on: ``port`` and the one after it."""
+        """Change the node's addresses, with effect from its next start.
+
+        The node will listen on ``machine``, at ``port`` for clients and at ``port + 1`` for peers.
+        """
         self.machine = machine
         self.config = msgspec.structs.replace(
             self.config, listen=f"{machine}:{port}", peer_listen=f"{machine}:{port + 1}"
@@ -228,13 +245,13 @@ class Host:
 
     @property
     def rows(self) -> RowFile:
-        """The node's rows, as they are on the disk."""
+        """The node's row file on the disk."""
         return self.disk.rows(self.database)
 
     def _on_disk_change(self) -> None:
         sequence = self.rows.synced_sequence
         while self.progress and self.progress[-1][1] > sequence:
-            self.progress.pop()  # The store is a new or an older one, and goes on from here.
+            self.progress.pop()  # The store was wiped or rolled back, and continues from here.
         if not self.progress or self.progress[-1][1] != sequence:
             self.progress.append((trio.current_time(), sequence))
         for copy in self.copies:
@@ -242,7 +259,7 @@ class Host:
         self._world.on_disk_change(self)
 
     def corrupt_a_row(self, generator: random.Random) -> Address | None:
-        """Corrupts one row on the disk, and returns its address; None if there is no row."""
+        """Corrupt a random row on the disk. Return its address, or None if there are no rows."""
         addresses = sorted(self.rows.current())
         if not addresses:
             return None
@@ -251,10 +268,12 @@ class Host:
         return address
 
     def lose_a_batch(self, generator: random.Random, *, before_s: float) -> int | None:
-        """Damages a batch of the commit log that was on disk at ``before_s``, and not the last one.
+        """Destroy a random batch of the commit log that was on disk at ``before_s``, other than the
+        last batch. No process may be running.
 
-        Returns its number; None if none is needed, or if the last process began after that: what an
-        earlier one wrote just before its end, others have not heard of. No process may be running.
+        Returns the batch's number, or None if no such batch holds a record that is still needed.
+        Also returns None if the latest process started after ``before_s``, because other nodes have
+        not heard about the writes that an earlier process made just before it ended.
         """
         if self.booted_s > before_s:
             return None
@@ -268,31 +287,32 @@ class Host:
         return number
 
     def damage_store(self) -> None:
-        """Makes the store unreadable. No process may be running."""
+        """Make the node's store unreadable. No process may be running."""
         self.disk.damaged(self.database, "damage").damage()
 
     # --- the process --------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Runs the node's processes, one after the other, until the host is retired or cancelled.
+        """Run the node's successive processes, until the host is retired or the task is cancelled.
 
-        Raises the exception of a node that fails on a bug.
+        If the node fails because of a bug, this raises the node's exception.
         """
         while not self.is_retired:
             while not self._is_wanted:
                 await self._changed.wait()
             self._process = trio.CancelScope()
             with self._world.scheduler.belonging_to(self.name):
-                # In a task of its own: this task does not belong to the host, and is never paused.
+                # Use a separate task, because the current task does not belong to the host and is
+                # never paused.
                 async with trio.open_nursery() as nursery:  # noqa: ASYNC112
                     nursery.start_soon(self._boot)
             if not self._process.cancel_called:
                 await trio.sleep(RESTART_DELAY_S)
 
     async def _boot(self) -> None:
-        """Runs one process, from its start to its end."""
+        """Run one process from start to exit."""
         if self._process.cancel_called:
-            return  # It has crashed before its first step.
+            return  # The process crashed before its first step.
         self.boots += 1
         self.booted_s = trio.current_time()
         generator = self._world.streams.named(f"node {self.name}, boot {self.boots}")
@@ -321,9 +341,9 @@ class Host:
                 ) as storage,
             ):
                 starting = node_type(self.config, environment, storage)
-                starting.unexpected_errors.are_fatal = True  # So that the run fails.
+                starting.unexpected_errors.are_fatal = True  # A bug must fail the run.
                 async with starting.running() as node:
-                    # It may have crashed in the last step of its start.
+                    # The host may have crashed during the last step of the node's startup.
                     await trio.lowlevel.checkpoint_if_cancelled()
                     self.node, self.exit_error = node, None
                     await node.removal.left.wait()
@@ -331,17 +351,17 @@ class Host:
                 self._retire()
         except NodeRemoved as error:
             if not self._process.cancel_called:
-                self._note_exit(error)
+                self._record_exit(error)
                 self._retire()
         except DynamoError as error:
-            # An error during a crash is an effect of the crash.
+            # Ignore an error during a crash, because the crash caused it.
             if not self._process.cancel_called:
-                self._note_exit(error)
+                self._record_exit(error)
         finally:
             files.close()
 
-    def _note_exit(self, error: DynamoError) -> None:
-        """Records that the process has ended by itself, and closes its connections."""
+    def _record_exit(self, error: DynamoError) -> None:
+        """Record that the process exited by itself, and close its connections."""
         self.node, self.exit_error = None, error
         self._world.trace.note("exit", self.name, error.message)
         self._world.network.cut_off(self.machine, silently=False)
@@ -352,13 +372,14 @@ class Host:
         self._world.network.cut_off(self.machine, silently=False)
 
     async def _offload(self, work: Callable[[], T]) -> T:
-        """Does the disk's work at some point of a commit's duration: a crash may precede it."""
+        """Run disk ``work`` at a random point within a simulated commit's duration, so that a crash
+        can come before or after it."""
         takes_s = self._latency.expovariate(1 / COMMIT_S) + sum(self.disk_delays_s)
-        begins_s = takes_s * self._latency.random()
+        starts_s = takes_s * self._latency.random()
         with trio.CancelScope(shield=True):
-            await trio.sleep(begins_s)
+            await trio.sleep(starts_s)
             result = work()
-            await trio.sleep(takes_s - begins_s)
+            await trio.sleep(takes_s - starts_s)
         return result
 
     def _wake_run(self) -> None:

@@ -1,7 +1,7 @@
-"""The simulated network: machines, the routes between them, connections, and faults.
+"""The simulated network: machines, the routes between them, TCP-like connections, and faults.
 
-Each boot of a machine gets a `SimulatedTransport`. What one end of a connection sends goes through
-its `Pipe`, along the `NetworkPath` to the other machine:
+Each process (a "boot") of a machine gets a `SimulatedTransport`. The data that one end of a
+connection sends goes through its `Pipe`, along the `NetworkPath` to the other machine:
 
     put --> in flight --(due, route open)--> delivered
               |  ^
@@ -9,20 +9,23 @@ its `Pipe`, along the `NetworkPath` to the other machine:
               v  |
             stopped ----(after `UNACKED_S`)--> given up
 
-The kernels work without the processes: they establish connections, and receive bytes up to the
-window. A stopped pipe retransmits as Linux does: after 0.2 s, then after twice as long each time.
-So it goes on some time after its route has opened. What is lost by chance is sent again at the same
-times, and holds up what is behind it. Acknowledgements and window updates are not modelled. A side
-that closes with unread bytes resets the connection, and bytes that arrived before a reset can still
-be read.
+The simulated kernels work independently of the processes: they establish connections, and receive
+bytes until the window is full. A stopped pipe retransmits as Linux does, after 0.2 s and then with
+exponential backoff. So it resumes only some time after its route has reopened. A segment that is
+lost at random is retransmitted on the same schedule, and delays the segments behind it.
+Acknowledgements and window updates are not modelled. Closing a connection with unread bytes resets
+it. Bytes that arrived before a reset can still be read.
 
-Once a boot is cut off, its sockets are silent for ever: sends vanish, receives and connects wait
-until they are cancelled, and nothing raises. So what a crashed node does in a ``finally`` reaches
-nobody.
+Once a process is cut off, its sockets are permanently silent. Sent data vanishes, receives and
+connects wait until they are cancelled, and no call raises. So nothing that a crashed node does in a
+``finally`` block reaches another machine.
 
-Invariants: a pipe delivers what was put, in order, and nothing twice. The bytes in flight and
-unread in one direction are at most `WINDOW_BYTES`. A machine has at most one living boot. All
-chance comes from one generator.
+Invariants:
+
+- A pipe delivers its segments in order, and never twice.
+- At most `WINDOW_BYTES` are in flight or unread in each direction.
+- A machine has at most one live process.
+- All randomness comes from one generator.
 """
 
 from __future__ import annotations
@@ -54,58 +57,62 @@ from dynamo_py.testing.machines.processor import Processor
 
 T = TypeVar("T")
 Pair = tuple[str, str]
-"""A direction: from the first host to the second."""
+"""One direction of a link, as (source host, target host)."""
 
 GRID_PER_S = 10_000
-"""Deliveries happen at multiples of 0.1 ms, so that it is common for several to coincide."""
+"""Delivery times are rounded up to multiples of 0.1 ms, so that deliveries often coincide."""
 RETRANSMISSION_FIRST_S = 0.2
 RETRANSMISSION_MAX_S = 120.0
-"""The pause between two retransmissions doubles up to this."""
+"""Maximum interval between retransmissions, which doubles each time."""
 LOSSES_MAX = 3
-"""One segment is lost at most this often, which delays it by 1.4 s: less than `UNACKED_S`."""
+"""Maximum number of times that one segment is lost.
+
+This delays it by 1.4 s, which is less than `UNACKED_S`.
+"""
 WINDOW_BYTES = 1024 * 1024
 EPHEMERAL_FIRST, EPHEMERAL_LAST = 32_768, 60_999
 BACKLOG = 128
 SYN_RETRY_S = 1.0
-"""The pause before the second SYN. It doubles with each further one."""
+"""Delay before the second SYN. The delay doubles with each further SYN."""
 
 
 class Trace(Protocol):
-    """Gets all events of the network (`dynamo_py.testing.machines.trace_hash.TraceHash`)."""
+    """A recorder of network events, such as `dynamo_py.testing.machines.trace_hash.TraceHash`."""
 
-    def note(self, kind: str, *facts: str | int | float | bytes) -> None:
-        """An event happens now."""
+    def note(self, kind: str, *details: str | int | float | bytes) -> None:
+        """Record an event at the current time."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class LinkDelay:
-    """How long segments take, in seconds."""
+    """The distribution of a segment's travel time, in seconds."""
 
     base_s: float = 0.000_2
-    """The least time that a segment takes. Positive."""
+    """The minimum travel time. It must be positive."""
     jitter_s: float = 0.000_3
-    """The mean of an exponentially distributed addition. 0 for none."""
+    """The mean of an exponentially distributed extra delay, or 0 for no jitter."""
     spike_share: float = 0.002
-    """The share of segments, 0 to 1, that take up to ``spike_s`` longer."""
+    """The share of segments, from 0 to 1, that are delayed by up to ``spike_s`` more."""
     spike_s: float = 0.008
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class _Fault:
-    """A fault that is in force, with its effect on each direction."""
+    """An active network fault, with its effect on each direction."""
 
     delays_s: Mapping[Pair, float]
-    """By direction, the delay that the fault adds, which may be 0."""
+    """The affected directions, each with the delay that the fault adds, which may be 0."""
     is_blocked: bool = False
     lost_share: float = 0.0
 
 
 class Network:
-    """Machines by name, such as ``n1`` in the address ``n1:7700``, and the faults between them.
+    """A simulated network of named machines, with methods that inject faults between them.
 
-    Faults may overlap: each direction suffers from all that are in force. A call that begins one
-    returns a function that ends it, which may be called more than once.
+    A machine's name is the host part of its addresses, such as ``n1`` in ``n1:7700``. Faults may
+    overlap, and each direction is affected by all of its active faults. `block`, `slow` and `lose`
+    each return a function that ends the fault. It is safe to call that function more than once.
     """
 
     def __init__(
@@ -116,10 +123,13 @@ class Network:
         self.random = random_
         self.latency = latency or LinkDelay()
         self.addresses_of: Callable[[str], Sequence[str]] = lambda address: (address,)
-        """Where ``host:port`` leads now; nowhere if its host is a name that is not known."""
+        """Resolves ``host:port`` to its current addresses.
+
+        The result is empty for an unknown name.
+        """
         self.distance_s: Callable[[str, str], float] = lambda source, target: 0.0
-        """The permanent one-way latency between two machines, which no fault ends. Set it before
-        the machines boot: each route asks once."""
+        """Returns the permanent one-way latency between two machines, which healing does not
+        remove. Set it before the machines boot, because each route calls it only once."""
         self._machines: dict[str, Machine] = {}
         self._routes: dict[Pair, NetworkPath] = {}
         self._faults: list[_Fault] = []
@@ -137,19 +147,19 @@ class Network:
         return SimulatedTransport(self, machine.boot)
 
     async def look_up(self, address: str) -> Sequence[str]:
-        """As `dynamo_py.runtime.environment.LookUp`."""
+        """See `dynamo_py.runtime.environment.LookUp`."""
         found = self.addresses_of(address)
         if not found:
             await trio.lowlevel.checkpoint()
             raise NodeUnavailable("name or service not known")
-        return [address if each == address else _Place(address, each) for each in found]
+        return [address if each == address else _ResolvedAddress(address, each) for each in found]
 
     def machine(self, name: str) -> Machine:
-        """The machine of this name, which may never have booted."""
+        """Return the machine with this name, even if it has never booted."""
         return self._machines.setdefault(name, Machine(name))
 
     def route(self, source: str, target: str) -> NetworkPath:
-        """The route from ``source`` to ``target``."""
+        """Return the route from ``source`` to ``target``."""
         found = self._routes.get((source, target))
         if found is None:
             found = NetworkPath(self, self.machine(source), self.machine(target))
@@ -159,23 +169,34 @@ class Network:
     # --- faults --------------------------------------------------------------------------------
 
     def block(self, pairs: Iterable[Pair]) -> Callable[[], None]:
-        """Blocks these directions. What waits arrives with the first retransmission after it."""
-        return self._begin(_Fault(dict.fromkeys(pairs, 0.0), is_blocked=True))
+        """Block traffic in each (source, target) direction. Return a function that unblocks it.
+
+        Pending segments arrive with the first retransmission after the block ends.
+        """
+        return self._start_fault(_Fault(dict.fromkeys(pairs, 0.0), is_blocked=True))
 
     def slow(self, delays_s: Mapping[Pair, float]) -> Callable[[], None]:
-        """Delays what is sent in each direction by its own time. Several delays add up."""
-        return self._begin(_Fault(dict(delays_s)))
+        """Add a delay to each (source, target) direction. Return a function that removes the
+        delays.
+
+        The delays of overlapping faults add up.
+        """
+        return self._start_fault(_Fault(dict(delays_s)))
 
     def lose(self, pairs: Iterable[Pair], share: float) -> Callable[[], None]:
-        """Loses a share of the segments, 0 to below 1. Of several shares the largest counts."""
-        return self._begin(_Fault(dict.fromkeys(pairs, 0.0), lost_share=share))
+        """Lose a ``share`` of the segments in each (source, target) direction. Return a function
+        that ends the loss.
+
+        ``share`` must be at least 0 and less than 1. If faults overlap, the largest share applies.
+        """
+        return self._start_fault(_Fault(dict.fromkeys(pairs, 0.0), lost_share=share))
 
     def end_all(self) -> None:
-        """Ends all these faults."""
+        """End all faults that were started with `block`, `slow` or `lose`."""
         for fault in list(self._faults):
             self._end(fault)
 
-    def _begin(self, fault: _Fault) -> Callable[[], None]:
+    def _start_fault(self, fault: _Fault) -> Callable[[], None]:
         self._faults.append(fault)
         self._update(fault.delays_s)
         return partial(self._end, fault)
@@ -186,7 +207,7 @@ class Network:
             self._update(fault.delays_s)
 
     def _update(self, pairs: Iterable[Pair]) -> None:
-        """Sets up the routes for the faults that are in force."""
+        """Update the routes of ``pairs`` to reflect the active faults."""
         for pair in pairs:
             route = self.route(*pair)
             faults = [fault for fault in self._faults if pair in fault.delays_s]
@@ -202,9 +223,10 @@ class Network:
             route.is_blocked, route.lost_share, route.delay_s = is_blocked, lost_share, delay_s
 
     def forget_connections(self, one: str, other: str) -> None:
-        """Drops, from now on, what is sent on the connections that two hosts have.
+        """Silently drop all further traffic on the existing connections between two hosts.
 
-        As a firewall does that has lost its table. New connections are not affected.
+        This simulates a firewall that has lost its connection table. New connections are not
+        affected.
         """
         self.trace.note("forget connections", one, other)
         for host, remote in ((one, other), (other, one)):
@@ -214,11 +236,12 @@ class Network:
                     connection.pipe.is_forgotten = True
 
     def cut_off(self, host: str, *, silently: bool) -> None:
-        """Ends the boot of ``host``: its connections are gone, and its `Transport` is dead.
+        """Disconnect the current process of ``host``: its connections are gone, and its `Transport`
+        stops working.
 
-        Of the segments that it had in flight only some first ones arrive, by chance. Its kernel
-        resets the connections of its peers, and refuses new ones. With ``silently`` the machine
-        loses power instead: it answers nobody until it boots again.
+        Only a random prefix of the segments in flight still arrives. The host's kernel resets its
+        peers' connections, and refuses new connections. With ``silently``, the machine loses power
+        instead, and does not respond at all until it boots again.
         """
         machine = self.machine(host)
         boot, connections = machine.boot, []
@@ -232,7 +255,7 @@ class Network:
         if silently and machine.is_up:
             machine.is_up = False
             for route in self._routes.values():
-                if route.source is machine:  # Its kernel sends no more.
+                if route.source is machine:  # Its kernel stops retransmitting.
                     for pipe in list(route.stopped):
                         pipe.truncate(0)
         for connection in connections:
@@ -252,20 +275,21 @@ class Network:
                     connection._check()
 
 
-class _Place(Endpoint):
-    """An address of a name. It may have another port than the name was given with."""
+class _ResolvedAddress(Endpoint):
+    """An address that a name resolved to. Its port may differ from the port in the lookup."""
 
     @property
     def numeric_address(self) -> str:
-        """The address, whole."""
+        """The complete address, including the port."""
         return self.numeric_host
 
 
 class Events:
-    """Calls at later moments. Equal ones are made in the order in which they were added.
+    """A queue of scheduled calls. Calls that are due at the same time run in the order in which
+    they were added.
 
-    Trio's loop makes them: to wake a task for each would take a sixth of a simulated run's time. So
-    they may wake tasks, and must neither await nor raise.
+    Trio's run loop makes the calls directly, because waking a task for each call would take a sixth
+    of a simulated run's time. So a call may wake tasks, but must neither await nor raise.
     """
 
     def __init__(self) -> None:
@@ -273,10 +297,10 @@ class Events:
         self._number = 0
         self._alarm = Alarm(self._make_due_calls)
         self._alarm_at = inf
-        """No call that is due later needs another alarm."""
+        """The time for which the alarm is set. Adding a later call does not need to change it."""
 
     def add(self, due: float, action: Callable[[T], None], argument: T) -> None:
-        """Calls ``action(argument)`` at ``due``, or as soon as possible if that is past."""
+        """Call ``action(argument)`` at ``due``, or as soon as possible if that has passed."""
         self._number += 1
         heappush(self._entries, (due, self._number, action, argument))
         if due < self._alarm_at:
@@ -288,7 +312,7 @@ class Events:
 
     def _make_due_calls(self) -> None:
         now, entries = trio.current_time(), self._entries
-        self._alarm_at = -inf  # What the calls add is seen below.
+        self._alarm_at = -inf  # The calls may add entries. The alarm is set for them below.
         while entries and entries[0][0] <= now:
             _, _, action, argument = heappop(entries)
             action(argument)
@@ -297,17 +321,17 @@ class Events:
 
 @dataclass(slots=True, eq=False)
 class Machine:
-    """A machine with its kernel."""
+    """The network state of a machine's kernel."""
 
     name: str
     boot: Boot | None = None
-    """The latest boot, if there was one."""
+    """The machine's latest process, or None if it has never booted."""
     is_up: bool = False
-    """Whether the kernel answers: there was a boot, and the machine has not lost power since."""
+    """Whether the kernel responds, meaning that the machine has booted and still has power."""
     last_port: int = EPHEMERAL_LAST
 
     def new_address(self) -> str:
-        """An address of this machine with a free port."""
+        """Return an address of this machine with an unused ephemeral port."""
         taken = self.boot.listenings if self.boot is not None else {}
         while True:
             self.last_port += 1
@@ -333,7 +357,7 @@ class Boot:
 
 
 class NetworkPath:
-    """The way from one machine to another."""
+    """The one-way route from one machine to another."""
 
     def __init__(self, network: Network, source: Machine, target: Machine) -> None:
         self.source = source
@@ -342,20 +366,20 @@ class NetworkPath:
         self.delay_s = 0.0
         self.lost_share = 0.0
         self.stopped: dict[Pipe, None] = {}
-        """The pipes that found the route closed, and have not retransmitted since it opened."""
+        """The pipes that found the route closed, and have not yet retransmitted successfully."""
         self._latency = network.latency
         self._least_s = network.latency.base_s + network.distance_s(source.name, target.name)
         self._random = network.random
 
     @property
     def is_open(self) -> bool:
-        """Whether segments arrive: the route is not blocked, and the target's kernel answers."""
+        """Whether segments arrive: the route is not blocked, and the target's kernel responds."""
         return self.target.is_up and not self.is_blocked
 
     def arrival(self, leaves_in_s: float = 0.0) -> float:
         """Draw the arrival time of a segment that leaves ``leaves_in_s`` from now.
 
-        The time is on the grid, and later than now.
+        The time is later than now, and is rounded up to a multiple of 0.1 ms.
         """
         latency, draw = self._latency, self._random
         due = trio.current_time() + leaves_in_s + self._least_s + self.delay_s
@@ -371,17 +395,17 @@ class NetworkPath:
 
 
 class Control(Enum):
-    """Segments without data."""
+    """The kinds of segments that carry no data."""
 
     ESTABLISHED = "established"
-    """The first segment of a connection: the server may accept it."""
+    """The first segment of a connection. Once it arrives, the server can accept the connection."""
     END = "end"
     RESET = "reset"
 
 
 @dataclass(slots=True, eq=False)
 class Segment:
-    """A segment in flight. Compared by identity: a retransmission is another segment."""
+    """A segment in flight. Segments compare by identity, so a retransmission is a new segment."""
 
     due: float
     what: bytes | Control
@@ -398,22 +422,23 @@ class Pipe:
         deliver: Callable[[bytes | Control], None],
         give_up: Callable[[], None],
     ) -> None:
-        """``deliver`` gets each segment that arrives; ``give_up`` is called after `UNACKED_S`."""
+        """``deliver`` is called with each segment that arrives. ``give_up`` is called if the pipe
+        has been stopped for `UNACKED_S`."""
         self.route = route
         self.in_flight: deque[Segment] = deque()
-        """Those that were put first are due first."""
+        """The segments in sending order, which is also their order of arrival."""
         self.is_forgotten = False
-        """Whether a firewall on the way has forgotten the connection, and drops its segments."""
+        """Whether a firewall has lost track of the connection, and drops its segments."""
         self.is_stopped = False
         self._events = events
         self._deliver = deliver
         self._give_up = give_up
-        self._arrive = self._arrived  # Bound once instead of for each segment.
+        self._arrive = self._arrived  # Bind the method once, not for each segment.
         self._last_due = 0.0
         self._stops = 0
         self._stopped_s = 0.0
         self._pause_s = 0.0
-        """The pause before the next retransmission."""
+        """The delay before the next retransmission."""
 
     def put(self, what: bytes | Control, leaves_in_s: float = 0.0) -> None:
         """Send ``what`` in ``leaves_in_s`` seconds, after everything that was put before."""
@@ -425,7 +450,7 @@ class Pipe:
         self._send(Segment(due, what))
 
     def truncate(self, count: int) -> None:
-        """Drops all but the first ``count`` segments in flight."""
+        """Drop all segments in flight except the first ``count``."""
         while len(self.in_flight) > count:
             self.in_flight.pop()
         if self.is_stopped and not self.in_flight:
@@ -443,7 +468,7 @@ class Pipe:
     def _arrived(self, segment: Segment) -> None:
         in_flight = self.in_flight
         if not in_flight or in_flight[0] is not segment:
-            return  # It was dropped, or replaced by a retransmission.
+            return  # The segment was dropped, or replaced by a retransmission.
         if not self._is_passable:
             self._stop()
             return
@@ -460,7 +485,7 @@ class Pipe:
             self._wait_to_retransmit()
 
     def _wait_to_retransmit(self) -> None:
-        # The kernel's last pause ends when it gives up.
+        # Shorten the last delay, so that it ends when the kernel gives up.
         due = min(trio.current_time() + self._pause_s, self._stopped_s + UNACKED_S)
         self._events.add(due, self._retransmit, self._stops)
 
@@ -477,7 +502,7 @@ class Pipe:
             self._wait_to_retransmit()
 
     def _resume(self) -> None:
-        """Sends everything in flight again."""
+        """Retransmit all segments in flight."""
         del self.route.stopped[self]
         self.is_stopped = False
         due = self.route.arrival()
@@ -499,7 +524,7 @@ class Pipe:
 
 
 class SimulatedConnection:
-    """One end of a connection."""
+    """One end of a simulated TCP connection."""
 
     is_encrypted = False
     certificate: Certificate | None = None
@@ -515,7 +540,7 @@ class SimulatedConnection:
         self._reader: Reader | None = None
         """Set while `receive_each` runs."""
         self._local = local
-        self._peer = self  # Until `connect_to`.
+        self._peer = self  # A placeholder until `connect_to` is called.
         self._listening: SimulatedListening | None = None
         self._inbox = bytearray()
         self._unread_bytes = 0
@@ -523,10 +548,10 @@ class SimulatedConnection:
         self._is_closed = False
         self._has_ended = False
         self._arrived = Signal()
-        self._has_room = Signal()
+        self._window_opened = Signal()
 
     def connect_to(self, peer: SimulatedConnection, listening: SimulatedListening) -> None:
-        """Connects this end, the client's, with ``peer``, which ``listening`` is to accept."""
+        """Connect this client end to the server end ``peer``, which ``listening`` will accept."""
         self._peer, peer._peer = peer, self
         peer._listening = listening
         self._boot.connections[self] = None
@@ -535,7 +560,7 @@ class SimulatedConnection:
     # --- for the process -----------------------------------------------------------------------
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
-        """Sends ``data`` as one segment. If the window is full, waits and sends it in pieces."""
+        """Send ``data`` as one segment, or wait and send it in pieces if the window is full."""
         size = len(data)
         if not (self._is_open and self._unread_bytes + size <= WINDOW_BYTES):
             await self._send_in_pieces(memoryview(data))
@@ -549,12 +574,12 @@ class SimulatedConnection:
                 return
             if not self._is_open:
                 raise self._loss()
-            room = WINDOW_BYTES - self._unread_bytes
-            if room:
-                piece, rest = bytes(rest[:room]), rest[room:]
+            free_bytes = WINDOW_BYTES - self._unread_bytes
+            if free_bytes:
+                piece, rest = bytes(rest[:free_bytes]), rest[free_bytes:]
                 self._put(piece)
             else:
-                await self._has_room.wait()
+                await self._window_opened.wait()
 
     def _put(self, data: bytes) -> None:
         processor = self._loop.processor
@@ -563,7 +588,7 @@ class SimulatedConnection:
         self.pipe.put(data, processor.backlog_s)
 
     async def receive_some(self, max_bytes: int) -> bytes:
-        """Returns some bytes, or ``b""`` at the end. Always a checkpoint."""
+        """Return some bytes, or ``b""`` at the end of the stream. This is always a checkpoint."""
         if self._is_readable:
             await trio.lowlevel.checkpoint()
         while not self._is_readable:
@@ -573,7 +598,7 @@ class SimulatedConnection:
         return self._receive(max_bytes)
 
     async def receive_each(self, take: Callable[[bytes], None], max_bytes: int) -> None:
-        """Have the read phase call ``take`` with the bytes that have arrived, until the end."""
+        """Make the read phase pass incoming bytes to ``take``, until the stream ends."""
 
         def read() -> bool:
             if not self._boot.is_alive or not self._is_readable:
@@ -617,25 +642,26 @@ class SimulatedConnection:
         return size
 
     def receive_now(self, max_bytes: int) -> bytes:
-        """Nothing, so that the caller waits."""
+        """Return no bytes, so that the caller waits for input in the usual way."""
         return b""
 
     def unacknowledged_bytes(self) -> int:
-        """The bytes in flight."""
+        """Return the number of bytes in flight."""
         return sum(len(s.what) for s in self.pipe.in_flight if isinstance(s.what, bytes))
 
     def gather(self, size_bytes: int) -> None:
-        """Changes nothing: each piece is received by itself."""
+        """Ignore the request to wait for more bytes. Input is reported as soon as it arrives."""
 
     def may_hold(self, text: bytes) -> bool:
-        """Return True, which is always allowed."""
+        """Return True, which means that the unread input may or may not contain ``text``."""
         return True
 
     def end_sending(self) -> None:
-        """Changes nothing: the other side learns of the end when this one closes."""
+        """Do nothing. The other side sees the end of the stream only when this side closes."""
 
     async def aclose(self) -> None:
-        """Closes at once. What was sent still arrives, and after it the end."""
+        """Close immediately. Data that was already sent still arrives, followed by the end of the
+        stream, or by a reset if there was unread input."""
         if self._boot.is_alive and not self._is_closed:
             self._is_closed = True
             if self._is_open:
@@ -645,31 +671,35 @@ class SimulatedConnection:
     # --- the kernel ------------------------------------------------------------------------------
 
     def reset(self) -> None:
-        """Resets the connection: this end is lost at once, the other when the reset arrives."""
+        """Reset the connection.
+
+        This end fails immediately, and the other when the reset arrives.
+        """
         self.lose()
-        self._refuse()
+        self._send_reset()
 
     def lose(self) -> None:
-        """The connection is lost at this end. What has arrived can still be read."""
+        """Mark this end of the connection as lost. Bytes that have arrived can still be read."""
         self.pipe.truncate(0)
         if self._is_open:
             self._trace.note("connection lost", self._local, self.remote)
             self._shut()
 
     def cut_off(self, *, survivors: int, silently: bool) -> None:
-        """The boot has ended. Its first ``survivors`` segments in flight still arrive.
+        """Shut this end down because its process has ended.
 
-        After them comes a reset, unless ``silently``.
+        The first ``survivors`` segments in flight still arrive. A reset follows them, unless
+        ``silently`` is true.
         """
         self._is_open = False
         self.pipe.truncate(survivors)
         if silently:
             self._peer._probe()
         else:
-            self._refuse()
+            self._send_reset()
 
     def _probe(self) -> None:
-        """Sends a window probe if the window is full and the peer has gone silent."""
+        """Send a window probe if the window is full and the peer has gone silent."""
         is_full = self._is_open and self._unread_bytes == WINDOW_BYTES
         if is_full and not (self._peer._is_open or self.pipe.in_flight):
             self.pipe.put(b"")
@@ -680,7 +710,7 @@ class SimulatedConnection:
             self._inbox.clear()
         self._boot.connections.pop(self, None)
         self._report_input()
-        self._has_room.set()
+        self._window_opened.set()
 
     def _report_input(self) -> None:
         if self._reader is None:
@@ -689,17 +719,17 @@ class SimulatedConnection:
             self._loop.report_input(self._reader)
 
     def _deliver(self, what: bytes | Control) -> None:
-        """Hands a segment that has arrived to the other end."""
-        self._peer._take_in(what)
+        """Pass a segment that has arrived to the other end."""
+        self._peer._handle_segment(what)
 
-    def _take_in(self, what: bytes | Control) -> None:
+    def _handle_segment(self, what: bytes | Control) -> None:
         if isinstance(what, bytes):
             self._trace.note("segment", self.remote, self._local, crc32(what), len(what))
             if self._is_open:
                 self._inbox += what
                 self._report_input()
             else:
-                self._refuse()
+                self._send_reset()
             return
         self._trace.note(what.value, self.remote, self._local)
         if what is Control.RESET:
@@ -709,21 +739,21 @@ class SimulatedConnection:
             self._report_input()
         elif not self._boot.is_alive:
             self._is_open = False
-            self._refuse()
+            self._send_reset()
         elif self._listening is not None and self._listening.take(self):
             self._boot.connections[self] = None
         else:
             self.reset()
 
-    def _refuse(self) -> None:
-        """Sends a reset, unless one is in flight."""
+    def _send_reset(self) -> None:
+        """Send a reset, unless a reset is already in flight."""
         in_flight = self.pipe.in_flight
         if not (in_flight and in_flight[-1].what is Control.RESET):
             self.pipe.put(Control.RESET)
 
     def _was_read(self, size: int) -> None:
         if self._unread_bytes == WINDOW_BYTES:
-            self._has_room.set()
+            self._window_opened.set()
         self._unread_bytes -= size
 
     def _loss(self) -> NodeUnavailable:
@@ -738,7 +768,7 @@ class SimulatedConnection:
 
 
 class SimulatedListening:
-    """A bound listener. Its backlog fills without the help of the task that accepts."""
+    """A listening socket. The simulated kernel fills its backlog, even if no task is accepting."""
 
     def __init__(self, boot: Boot, address: str) -> None:
         self.address = address
@@ -748,7 +778,10 @@ class SimulatedListening:
         self._is_closed = False
 
     async def accept(self) -> Connection:
-        """Waits for the next connection. Raises `trio.ClosedResourceError` once this is closed."""
+        """Wait for the next connection.
+
+        Raise `trio.ClosedResourceError` if the listener is closed.
+        """
         if self._backlog or self._is_closed:
             await trio.lowlevel.checkpoint()
         while self._boot.is_alive and not (self._backlog or self._is_closed):
@@ -760,7 +793,7 @@ class SimulatedListening:
         return self._backlog.popleft()
 
     async def aclose(self) -> None:
-        """Stops listening, and resets the connections that were not accepted."""
+        """Stop listening, and reset the connections that were not accepted."""
         if self._boot.is_alive and not self._is_closed:
             self._is_closed = True
             del self._boot.listenings[self.address]
@@ -774,7 +807,7 @@ class SimulatedListening:
         return len(self._backlog) >= BACKLOG
 
     def take(self, connection: SimulatedConnection) -> bool:
-        """Adds ``connection`` to the backlog. Returns False if this is closed or full."""
+        """Add ``connection`` to the backlog. Return False if the listener is closed or full."""
         if self._is_closed or self.is_full:
             return False
         self._backlog.append(connection)
@@ -783,9 +816,9 @@ class SimulatedListening:
 
 
 class SimulatedTransport:
-    """Opens and accepts connections for one boot of a machine.
+    """Opens and accepts connections for one process of a simulated machine.
 
-    Errors are those of `dynamo_py.net.tcp.real_environment`.
+    It raises the same errors as `dynamo_py.net.tcp.real_environment`.
     """
 
     def __init__(self, network: Network, boot: Boot) -> None:
@@ -797,13 +830,16 @@ class SimulatedTransport:
         return self._boot.loop.phases
 
     async def connect(self, address: str) -> Connection:
-        """Connects to ``host:port``. Raises `NodeUnavailable`."""
+        """Connect to ``host:port``. Raise `NodeUnavailable` if that fails."""
         if not self._boot.is_alive:
             await trio.sleep_forever()
         return await _Attempt(self._network, self._boot, numeric_address(address)).wait()
 
     async def listen(self, address: str) -> Listening:
-        """Listens on ``host:port``; port 0 takes any free one. Raises `WrongState`."""
+        """Listen on ``host:port``, or on any free port if the port is 0.
+
+        Raises `WrongState` if the address is in use or belongs to another machine.
+        """
         if not self._boot.is_alive:
             await trio.sleep_forever()
         name, port = split_address(address)
@@ -819,10 +855,10 @@ class SimulatedTransport:
 
 
 class _Attempt:
-    """An attempt to connect: a SYN to the server, and its answer.
+    """An attempt to connect, which consists of a SYN to the server and its reply.
 
-    If either finds its route closed, or the server its backlog full, the next SYN tries again:
-    after 1 s, then after twice as long each time, until `CONNECT_S` has passed.
+    If the route is closed in either direction, or the server's backlog is full, the SYN is retried
+    after 1 s and then with exponential backoff, until `CONNECT_S` has passed.
     """
 
     def __init__(self, network: Network, boot: Boot, address: str) -> None:
@@ -832,21 +868,21 @@ class _Attempt:
         self._address = address
         self._target_address = f"{name}:{port}"
         self._target = network.machine(name)
-        self._there = network.route(boot.machine.name, name)
-        self._back = network.route(name, boot.machine.name)
+        self._route_out = network.route(boot.machine.name, name)
+        self._route_back = network.route(name, boot.machine.name)
         self._local = boot.machine.new_address()
         self._settled = Latch()
         self._result: Connection | NodeUnavailable | None = None
 
     async def wait(self) -> Connection:
-        """Waits for the connection. Raises `NodeUnavailable`."""
+        """Wait for the connection. Raise `NodeUnavailable` if it is refused or times out."""
         too_late = f"no answer within {CONNECT_S:g} s"
         self._network.events.add(trio.current_time() + CONNECT_S, self._fail, too_late)
         self._send_syn(SYN_RETRY_S)
         try:
             await self._settled.wait()
         finally:
-            self._settled.set()  # After a cancellation this makes later answers void.
+            self._settled.set()  # After a cancellation, this makes later replies have no effect.
         if not self._boot.is_alive or self._result is None:
             await trio.sleep_forever()
         if isinstance(self._result, NodeUnavailable):
@@ -858,13 +894,13 @@ class _Attempt:
         return self._boot.is_alive and not self._settled.is_set
 
     def _send_syn(self, pause_s: float) -> None:
-        """Sends a SYN, and the next one after ``pause_s``."""
+        """Send a SYN, and schedule the next one for ``pause_s`` later."""
         if self._is_pending:
-            self._send(self._there, self._reach_target)
+            self._send(self._route_out, self._reach_target)
             self._network.events.add(trio.current_time() + pause_s, self._send_syn, 2 * pause_s)
 
     def _send(self, route: NetworkPath, on_arrival: Callable[[], None]) -> None:
-        """Calls ``on_arrival`` after the time that a segment takes, if the route is open then."""
+        """Call ``on_arrival`` after a segment's travel time, if the route is open at that time."""
 
         def arrive(_: None) -> None:
             if route.is_open and self._is_pending:
@@ -876,10 +912,11 @@ class _Attempt:
         boot = self._target.boot
         listening = None if boot is None else boot.listenings.get(self._target_address)
         if boot is None or listening is None:
-            self._send(self._back, partial(self._fail, _text(ECONNREFUSED)))
+            self._send(self._route_back, partial(self._fail, _text(ECONNREFUSED)))
         elif not listening.is_full:
-            # Another boot may run when the answer arrives.
-            self._send(self._back, partial(self._establish, boot, listening))
+            # The server may have restarted by the time the reply arrives, so pass its current
+            # process.
+            self._send(self._route_back, partial(self._establish, boot, listening))
 
     def _establish(self, boot: Boot, listening: SimulatedListening) -> None:
         network, local, target = self._network, self._local, self._target_address
@@ -898,5 +935,5 @@ class _Attempt:
 
 
 def _text(number: int) -> str:
-    """The text of an errno, as `dynamo_py.net.tcp.real_environment` writes it."""
+    """Return the message for an errno, as `dynamo_py.net.tcp.real_environment` words it."""
     return os.strerror(number).lower()

@@ -1,9 +1,9 @@
-"""A node of an earlier release, as far as others can tell: it knows a lower level of messages.
+"""A node that appears to other nodes to run an earlier release, with a lower protocol level.
 
-It runs the code of today. But it states its own level in its handshakes, takes others for no newer,
-and publishes it to members, so all sides have to treat it as `dynamo_py.wire.levels` says. Its
-gossip has hybrid timestamps, which never go back. What its release could not read is a bug of the
-sender, and ends the simulation.
+The node runs the current code. But it announces the lower level in its handshakes and to other
+members, and treats its peers as being no newer. So both sides must follow the compatibility rules
+in `dynamo_py.wire.levels`. Its gossip carries hybrid timestamps, which never go backwards. If it
+receives a message that its release could not read, the sender has a bug, and the simulation fails.
 """
 
 from __future__ import annotations
@@ -29,15 +29,17 @@ from dynamo_py.wire.frames import FRAME_BYTES_MAX, Frame, FrameDecoder, encode_f
 from dynamo_py.wire.levels import release_of, terms_at
 from dynamo_py.wire.messages import DECLARED, Hello, Welcome
 
-_PROMISE = b"ballot"  # Names on disk: they do not change.
+_PROMISE = b"ballot"  # These names are stored on disk, so they never change.
 _PROPOSAL = b"proposal/"
 """The key of a promise and the prefix of proposals in `Space.META`, as release 0.3 stores them."""
 
 
 class EngineWithoutBallots(SimulatedEngine):
-    """The engine of a release without strong buckets, which never reads promises or proposals.
+    """The storage engine of a release without strong buckets, which never sees Paxos promises or
+    proposals.
 
-    The rows stay on the disk, so the node neither hands them over nor deletes them.
+    Those rows stay on the disk, but are hidden from the node, so it neither transfers nor deletes
+    them.
     """
 
     def get(self, space: Space, partition: int, key: bytes) -> bytes | None:
@@ -58,10 +60,11 @@ def _is_hidden(space: Space, partition: int, key: bytes) -> bool:
 
 
 class OlderClock(HybridClock):
-    """A hybrid clock that never goes back, and is sent in place of the machine's clock."""
+    """A hybrid logical clock that never goes backwards. An older node sends its timestamps instead
+    of the machine's time."""
 
     def now(self) -> int:
-        """A timestamp higher than all before."""
+        """Return a timestamp that is higher than all earlier ones."""
         self._last = max(timestamp_at(self._own_wall_ms()), self._last + 1)
         return self._last
 
@@ -69,7 +72,7 @@ class OlderClock(HybridClock):
 
 
 class OlderNode(Node):
-    """A node of the release that had ``level``."""
+    """A node that behaves like the earlier release whose protocol level is ``level``."""
 
     clock_type = OlderClock
 
@@ -82,7 +85,7 @@ class OlderNode(Node):
 
 
 class _Older:
-    """Does all that ``inner`` does, and something more."""
+    """The base class of wrappers that delegate to ``inner`` whatever they do not override."""
 
     def __init__(self, inner: Any, level: int) -> None:
         self._inner = inner
@@ -93,14 +96,14 @@ class _Older:
 
 
 class OlderTransport(_Older):
-    """The transport of such a node."""
+    """A transport whose connections negotiate the protocol level of an earlier release."""
 
     async def connect(self, address: str) -> Any:
-        """As `Transport.connect`."""
+        """See `Transport.connect`."""
         return _OlderConnection(await self._inner.connect(address), self._level)
 
     async def listen(self, address: str) -> Any:
-        """As `Transport.listen`."""
+        """See `Transport.listen`."""
         return _OlderListening(await self._inner.listen(address), self._level)
 
 
@@ -110,7 +113,8 @@ class _OlderListening(_Older):
 
 
 class _OlderConnection(_Older):
-    """Lowers the level in both messages of the handshake, and checks what comes after them."""
+    """A connection that lowers the protocol level in both handshake messages, and checks that all
+    later incoming messages are valid at that level."""
 
     def __init__(self, inner: Any, level: int) -> None:
         super().__init__(inner, level)
@@ -146,7 +150,10 @@ class _OlderConnection(_Older):
 
 
 def _at_level(data: bytes, level: int) -> bytes:
-    """A message of the handshake as the release of ``level`` sends it; other data as it is."""
+    """Rewrite a handshake message as the release with protocol ``level`` would send it.
+
+    Other data is returned unchanged.
+    """
     frames = FrameDecoder(frame_bytes_max=FRAME_BYTES_MAX).feed(data)
     if not frames:
         return data
@@ -171,15 +178,15 @@ def _at_level(data: bytes, level: int) -> bytes:
 
 
 def check_known(frame: Frame, level: int) -> None:
-    """Asserts that the release of ``level`` can read a message."""
+    """Assert that the release with protocol ``level`` can read the message in ``frame``."""
     message = decode_body(frame.number, frame.body)
     name, release = type(message).__name__, release_of(level)
     since = DECLARED[type(message)].since
     assert since <= level, f"release {release} was sent {name}, which it does not know"
-    # The sender may be of a yet earlier release.
+    # The sender may run an even earlier release.
     known = []
     for each in range(since, level + 1):
-        with suppress(ProtocolError):  # That release cannot express it: a strong key, for example.
+        with suppress(ProtocolError):  # That release cannot encode it, e.g. for a strong key.
             known.append(encode_body(message, level=each)[1])
     sent = frame.body.joined() if isinstance(frame.body, Segments) else frame.body
     assert sent in known, f"release {release} was sent fields of {name} that it does not know"

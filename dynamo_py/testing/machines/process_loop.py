@@ -35,7 +35,7 @@ class _TimedPhases(PhaseQueues):
 
 
 class ProcessLoop:
-    """Drives the phases of one process, in a task that starts when there first is work.
+    """Drives the event loop phases of one process, in a task that starts when work first arrives.
 
     That task belongs to the same host as the task that creates this object, so pausing the host
     pauses the loop.
@@ -52,7 +52,7 @@ class ProcessLoop:
         self._is_stopped = False
 
     def report_input(self, reader: Reader) -> None:
-        """Have the read phase call ``reader`` once."""
+        """Make the read phase call ``reader`` once."""
         self._with_input[reader] = None
         self._wake()
 
@@ -63,7 +63,7 @@ class ProcessLoop:
         return self.phases.send_later(call)
 
     def stop(self) -> None:
-        """Run no further iteration, because the process has ended."""
+        """Stop the loop, because its process has ended."""
         self._is_stopped = True
         self._has_work.set()
 

@@ -22,7 +22,7 @@ BYTE_S = 5e-9
 
 
 class Processor:
-    """The CPU of one host. Work takes no time until a slowdown is added."""
+    """The simulated CPU of one host. Work takes no time while `slowdowns` is empty."""
 
     def __init__(self) -> None:
         self.slowdowns: list[float] = []
@@ -36,7 +36,7 @@ class Processor:
 
     @property
     def backlog_s(self) -> float:
-        """How long the processor is still busy."""
+        """The seconds until the processor has finished the work that was charged so far."""
         return self.now() - trio.current_time()
 
     def charge_batch(self) -> None:

@@ -1,7 +1,7 @@
-"""One seed, many independent generators: one for each part of a simulation, by name.
+"""Derives independent random generators from one seed, one for each named part of a simulation.
 
-The sequence of a generator depends only on the seed and the name, in every process. So a part that
-draws more often than before does not change what the other parts draw.
+A generator's sequence depends only on the seed and the name, and is the same in every process. So
+if a code change makes one part draw more numbers, the other parts are not affected.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import random
 
 
 class Streams:
-    """The random streams of one seed."""
+    """A factory of named random generators that all derive from one seed."""
 
     __slots__ = ("seed",)
 
@@ -18,9 +18,9 @@ class Streams:
         self.seed = seed
 
     def named(self, name: str) -> random.Random:
-        """A new generator at the beginning of this name's sequence.
+        """Return a new generator at the start of the sequence for ``name``.
 
-        A second call with the same name starts the same sequence again: keep what it returns.
+        A second call with the same name restarts the same sequence, so keep the returned generator.
         """
-        # Seeded by a string, `random.Random` takes SHA-512 of it, never the salted `hash`.
+        # `random.Random` hashes a string seed with SHA-512, not with the per-process salted `hash`.
         return random.Random(f"{self.seed}/{name}")

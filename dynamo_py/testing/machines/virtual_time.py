@@ -1,34 +1,36 @@
-"""Runs trio in virtual time, in an order that a seed decides, with hosts that can be paused.
+"""Runs trio in virtual time, with a task order that a seed determines, and with pausable hosts.
 
-Only this module and `alarms` use trio's private names.
-A host is here just a name that tasks belong to.
+Only this module and `alarms` use trio's private names. In this module, a host is just a name that a
+group of tasks belongs to.
 
-Trio runs its tasks in batches: every task that is ready takes one step, up to its next wait.
-Invariants:
+Trio runs its tasks in batches: every task that is ready takes one step, up to its next wait. This
+module maintains the following invariants:
 
-- The order of steps depends on the program and the seed alone: not on addresses, on
-  ``PYTHONHASHSEED`` or on what ran in this process before. Each batch is sorted by the age of its
-  tasks, then shuffled by the run's own generator.
-- Time stands still while a task is ready. Then it jumps to the next deadline.
-- Between `Scheduler.pause` and `Scheduler.resume` no task of the host takes a step.
-- After a run, however it ended, trio is as it was. Importing this module changes nothing.
+- The order of steps depends only on the program and the seed. It does not depend on memory
+  addresses, on ``PYTHONHASHSEED``, or on anything that ran earlier in the process. Each batch is
+  sorted by the age of its tasks, and then shuffled by the run's own generator.
+- Time stands still while any task is ready. Otherwise, it jumps to the next deadline.
+- No task of a host takes a step between `Scheduler.pause` and `Scheduler.resume`.
+- Trio is restored after a run, however the run ended. Importing this module changes nothing.
 
-Where trio iterates over a set of tasks, the order could differ between two processes:
+If trio iterates over a set of tasks, the order could differ between two processes:
 
-| set | why the order of steps is the same nevertheless |
+| set | why the order of steps is still the same |
 |---|---|
-| waiters of an ``Event`` or a channel | all become ready at once, and the batch is sorted |
+| waiters of an ``Event`` or a channel | all become ready together, and the batch is sorted |
 | equal deadlines | trio orders them by ``id``; here they are ordered by when they were set |
 | children of a nursery | trio never iterates over them |
 | tasks and scopes below a cancelled scope | not the same: abort functions run in address order |
 
-The last one cannot be observed while the abort functions of tasks that are cancelled together
-commute. All of trio's do (each removes its own task from a list of waiters), and those of
-`dynamo_py.runtime.loop.signal` must.
+The last difference cannot be observed as long as the abort functions of tasks that are cancelled
+together commute. Trio's own abort functions do, because each only removes its task from a list of
+waiters. The abort functions in `dynamo_py.runtime.loop.signal` must commute too.
 
-A program that is to run here must avoid threads and sockets, for which virtual time does not wait,
-async generators that are left to the garbage collector, and the text of ``Cancelled`` and of a
-task's ``repr``, which contain addresses.
+A program that runs in virtual time must avoid:
+
+- threads and sockets, because virtual time does not wait for them;
+- async generators that are left to the garbage collector;
+- the text of ``Cancelled`` and of a task's ``repr``, which contain memory addresses.
 """
 
 from __future__ import annotations
@@ -61,14 +63,14 @@ T = TypeVar("T")
 
 NAMES_SHOWN_MAX = 20
 TURNS_PER_POLL = 64
-"""The kernel is polled for events in one of this many turns of trio's loop."""
+"""The real kernel is polled for events only once in this many turns of trio's loop."""
 
 
 class Stuck(Exception):
-    """No task can take a step any more: all of them wait, and no deadline is set.
+    """The simulation is deadlocked: all tasks are waiting, and no deadline is set.
 
-    ``waiting`` has the names of all tasks but trio's own, oldest first; ``paused`` the names of
-    the paused hosts, sorted; ``at_s`` is the virtual time in seconds.
+    ``waiting`` holds the names of all tasks except trio's own, oldest first. ``paused`` holds the
+    sorted names of the paused hosts. ``at_s`` is the virtual time in seconds.
     """
 
     def __init__(self, *, waiting: tuple[str, ...], paused: tuple[str, ...], at_s: float) -> None:
@@ -83,15 +85,15 @@ class Stuck(Exception):
 
 
 def run_in_virtual_time(main: Callable[[Scheduler], Awaitable[T]], *, seed: int) -> T:
-    """Runs ``main(scheduler)`` in a trio run of its own, and returns what it returns.
+    """Run ``main(scheduler)`` in a new trio run with virtual time, and return its result.
 
-    Time begins at 0, and waiting costs nothing. Only one such run at a time is possible in a
-    process, because some of trio's order is global.
+    Time starts at 0, and waiting takes no real time. A process can have only one such run at a
+    time, because some of trio's scheduling state is global.
 
-    Raises what ``main`` raises, as `trio.run` does. Raises `Stuck` when no task can take a step
-    any more; ``main`` is cancelled before that, and if it still does not end, all shields are
-    opened. Raises `RuntimeError`, and runs nothing, inside another trio run or beside another run
-    in virtual time.
+    Exceptions from ``main`` propagate, as with `trio.run`. Raises `Stuck` if no task can make
+    progress. Before that, ``main`` is cancelled, and if it still does not end, the shields of all
+    cancel scopes are removed. Raises `RuntimeError` without running anything if it is called inside
+    a trio run, or while another run in virtual time is active.
     """
     if in_trio():
         raise RuntimeError("a run in virtual time cannot start inside a trio run")
@@ -116,13 +118,17 @@ def run_in_virtual_time(main: Callable[[Scheduler], Awaitable[T]], *, seed: int)
 
 
 class Scheduler:
-    """Assigns tasks to hosts, and pauses hosts. A run in virtual time passes it to its ``main``."""
+    """Assigns tasks to hosts, and pauses and resumes hosts.
+
+    `run_in_virtual_time` passes the scheduler to its ``main`` function.
+    """
 
     def __init__(self, clock: MockClock, generator: random.Random) -> None:
-        """For `run_in_virtual_time` alone."""
+        """Only `run_in_virtual_time` calls this."""
         self._clock = clock
         self._queue = _RunQueue(generator)
-        # By paused host, the tasks that would be ready, in the order in which they became ready.
+        # For each paused host, the tasks that are ready to run, in the order in which they became
+        # ready.
         self._withheld: dict[str, dict[Task, _Interception | None]] = {}
         self._main_scope = trio.CancelScope()
         self._stuck: Stuck | None = None
@@ -130,9 +136,10 @@ class Scheduler:
 
     @contextmanager
     def belonging_to(self, host: str) -> Iterator[None]:
-        """Tasks that are spawned inside, and their descendants, belong to ``host``.
+        """Assign the tasks that are spawned inside the block, and their descendants, to ``host``.
 
-        The task that enters does not belong to it, and neither do trio's system tasks.
+        The task that enters the block does not belong to the host, and neither do trio's system
+        tasks.
         """
         opener = trio.lowlevel.current_task()._counter
         token = _BELONGING.set(_Belonging(host, opener, _BELONGING.get()))
@@ -142,17 +149,20 @@ class Scheduler:
             _BELONGING.reset(token)
 
     def is_paused(self, host: str) -> bool:
-        """Whether ``host`` is paused."""
+        """Return whether ``host`` is paused."""
         return host in self._withheld
 
     def pause(self, host: str) -> None:
-        """Stops all tasks of ``host``, as SIGSTOP does. Has no effect if they are stopped.
+        """Freeze all tasks of ``host``, as SIGSTOP does. This has no effect if it is already
+        paused.
 
-        Time goes on: deadlines pass, events are set, tasks may be cancelled and spawned. The
-        host's tasks notice at `resume`. A task that pauses its own host runs on to its next wait.
+        Time continues: deadlines pass, events are set, and tasks may be cancelled or spawned. The
+        host's tasks notice this after `resume`. A task that pauses its own host keeps running until
+        its next wait.
 
-        All hosts are resumed when ``main`` has ended, and when a nursery that a paused host was
-        started in is cancelled and nothing else can happen. So a run that fails can end.
+        So that a failing run can finish, all hosts are resumed automatically in two cases: when
+        ``main`` has ended, and when the nursery in which a paused host was started is cancelled and
+        no other task can make progress.
         """
         if host in self._withheld:
             return
@@ -167,17 +177,20 @@ class Scheduler:
                 withheld[task] = _Interception(task)
 
     def resume(self, host: str) -> None:
-        """Continues all tasks of ``host``. Has no effect if it is not paused."""
+        """Let the tasks of ``host`` continue. This has no effect if it is not paused."""
         withheld = self._withheld.pop(host, {})
         if not self._withheld:
-            # Back to deque's own append, so that pausing costs nothing while no host is paused.
+            # Restore deque's own `append`, so that there is no overhead while no host is paused.
             vars(self._queue).pop("append", None)
         for task, interception in withheld.items():
             if interception is None or interception.undo():
                 self._queue.append(task)
 
     def _append_unless_withheld(self, task: Task) -> None:
-        """Takes the place of `_RunQueue.append` while a host is paused."""
+        """Queue a ready task, or withhold it if its host is paused.
+
+        This replaces `_RunQueue.append` while any host is paused.
+        """
         host = _host_of(task)
         withheld = None if host is None else self._withheld.get(host)
         if withheld is None:
@@ -190,7 +203,7 @@ class Scheduler:
             self.resume(host)
 
     async def _main(self, main: Callable[[Scheduler], Awaitable[T]]) -> T:
-        """The run's main task: installs this scheduler, then runs ``main``."""
+        """Install this scheduler, then run ``main``. This is the main task of the trio run."""
         self._install()
         try:
             with self._main_scope:
@@ -208,20 +221,24 @@ class Scheduler:
         self._queue.extend(runner.runq)
         runner.runq = self._queue
         vars(self._clock)["_autojump"] = self._jump
-        # The clock only jumps, so reading it need not read the real clock.
+        # The clock advances only by jumps, so reading it does not require the real clock.
         vars(self._clock)["current_time"] = partial(getattr, self._clock, "_virtual_base")
         io_manager = _SeldomPolled(runner.io_manager, self._jump_if_idle)
         runner.io_manager = io_manager  # type: ignore[assignment]  # It delegates the rest.
 
     def _jump(self) -> None:
-        """Jumps to the next deadline, or ends the run. Trio calls this when nothing is ready."""
+        """Jump to the next deadline, or end the run if there is none.
+
+        Trio calls this when no task is ready.
+        """
         if not self._jump_if_idle():
             self._end_stuck_run()
 
     def _jump_if_idle(self) -> bool:
-        """Jumps to the next deadline if no task is ready. Returns False if there is no deadline.
+        """Jump to the next deadline if no task is ready. Return False if the run is stuck, with no
+        ready task and no deadline.
 
-        Called in each turn of trio's loop, which by itself would jump one turn later.
+        This is called in each turn of trio's loop, because trio itself would jump one turn later.
         """
         runner = _run.GLOBAL_RUN_CONTEXT.runner
         if self._queue or runner.waiting_for_idle:
@@ -233,10 +250,11 @@ class Scheduler:
         return True
 
     def _end_stuck_run(self) -> None:
-        """Makes the run end, one means after the other. No task is ready, no deadline is set.
+        """Try to end a run in which no task is ready and no deadline is set.
 
-        If a paused host's task was cancelled from outside the host, the run is already ending and
-        waits for that task: then it is enough to resume all hosts.
+        Each call uses a more forceful method than the previous call. If a paused host's task was
+        cancelled from outside the host, the run is already ending and is only waiting for that
+        task. In that case, it is enough to resume all hosts.
         """
         is_ending = any(
             _is_cancelled_from_outside(task, host)
@@ -265,11 +283,12 @@ class Scheduler:
 
 
 class _SeldomPolled:
-    """Trio's I/O manager, which polls the kernel in one of `TURNS_PER_POLL` turns only.
+    """A wrapper of trio's I/O manager that polls the kernel only once in `TURNS_PER_POLL` turns.
 
-    There are no sockets in virtual time. The kernel can only report Ctrl-C or the end of a thread,
-    which can wait for some turns, or until nothing else can happen. The exception is a call from
-    ``run_sync_soon``, which trio signals through the kernel: it must run before time moves on.
+    There are no real sockets in virtual time. The kernel can report only Ctrl-C or the end of a
+    thread, and these can wait for a few turns, or until nothing else can happen. The exception is a
+    call from ``run_sync_soon``, which trio signals through the kernel. It must run before time
+    advances.
     """
 
     def __init__(self, manager: Any, prepare: Callable[[], bool]) -> None:
@@ -279,7 +298,7 @@ class _SeldomPolled:
         self.process_events = manager.process_events
 
     def get_events(self, timeout: float) -> Any:
-        """Polls the kernel if it is time to; otherwise returns no events."""
+        """Poll the kernel if a poll is due, and otherwise return no events."""
         if _run.GLOBAL_RUN_CONTEXT.runner.entry_queue.queue:
             return self._manager.get_events(0)
         self._turns += 1
@@ -292,41 +311,43 @@ class _SeldomPolled:
 
 
 class _RunQueue(deque[Task]):
-    """The tasks that are ready. Iterating, which trio's loop alone does, gives the seeded order.
+    """The queue of ready tasks. Iterating over it, which only trio's loop does, yields the tasks in
+    the order that the seed determines.
 
-    Deque's own length and ``append`` stay fast, since trio uses them at every step. While a host
-    is paused, the scheduler replaces ``append``.
+    It keeps deque's fast ``len`` and ``append``, because trio calls them at every step. The
+    scheduler replaces ``append`` while a host is paused.
     """
 
     def __init__(self, generator: random.Random) -> None:
         super().__init__()
         self._draw = generator.random
         self.batch: list[Task] = []
-        """The current batch, or the last one."""
+        """The batch that is running, or the most recent batch."""
 
     def __iter__(self) -> Iterator[Task]:
         batch = list(_IN_QUEUE(self))
         if len(batch) > 1:
             draw = self._draw
             batch.sort(key=_SPAWNED)
-            # Not `shuffle`, whose draws may differ between versions of Python.
+            # Avoid `shuffle`, whose use of random numbers may differ between Python versions.
             batch.sort(key=lambda _: draw())
         self.batch = batch
         return iter(batch)
 
     def take_all(self) -> list[Task]:
-        """Empties the queue, and returns what was in it."""
+        """Remove all tasks from the queue, and return them."""
         tasks = list(_IN_QUEUE(self))
         self.clear()
         return tasks
 
 
 class _Interception:
-    """Takes the place of a task's step if its host is paused while the task is in the batch.
+    """A stand-in for a task's next step, used if its host is paused while the task is in the
+    current batch.
 
-    Trio keeps the batch in a local variable, so the task cannot be removed from it. Instead trio
-    calls this object, which keeps the value that was meant for the step and reports that the task
-    waits. A cancellation takes effect at the task's next checkpoint, as for every ready task.
+    Trio keeps the batch in a local variable, so the task cannot be removed from it. Instead, trio
+    calls this object, which saves the value that was meant for the step and reports that the task
+    is waiting. As for any ready task, a cancellation takes effect at the task's next checkpoint.
     """
 
     __slots__ = ("_send", "_step", "_task", "_was_called")
@@ -344,17 +365,18 @@ class _Interception:
         return WaitTaskRescheduled(lambda _: Abort.FAILED)
 
     def undo(self) -> bool:
-        """Gives the task its step back. Returns whether its turn in the batch has passed."""
+        """Restore the task's real step. Return whether its turn in the batch has already passed."""
         task = self._task
         task._next_send_fn = self._step
         if self._was_called:
-            task._next_send = self._send  # type: ignore[assignment]  # What trio had passed.
+            task._next_send = self._send  # type: ignore[assignment]  # The value from trio.
             task._abort_func = None
         return self._was_called
 
 
 class _OrderedDeadlines(_run.Deadlines):
-    """Deadlines. Equal ones pass in the order in which they were set, not in address order."""
+    """A heap of deadlines in which equal deadlines expire in the order in which they were set,
+    rather than in the order of memory addresses."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -366,7 +388,8 @@ class _OrderedDeadlines(_run.Deadlines):
 
 
 class _NeverReverses(random.Random):
-    """Replaces the generator by which trio decides whether to reverse a batch: it never does."""
+    """A replacement for the generator that trio uses to reverse batches at random. It makes trio
+    never reverse a batch."""
 
     def random(self) -> float:
         return 0.75
@@ -374,10 +397,12 @@ class _NeverReverses(random.Random):
 
 @dataclass(frozen=True, slots=True)
 class _Belonging:
-    """The host of all tasks that have this in their context, except for the opener."""
+    """A context value that assigns tasks to ``host``. It applies to every task that has it in its
+    context, except the task that set it."""
 
     host: str
-    # The number of the task that entered `Scheduler.belonging_to`, not to keep the task alive.
+    # The task that entered `Scheduler.belonging_to`. Storing only its number avoids keeping the
+    # task alive.
     opener: int
     outer: _Belonging | None
 
@@ -386,7 +411,7 @@ _BELONGING: ContextVar[_Belonging | None] = ContextVar("belonging", default=None
 
 _SPAWNED = attrgetter("_counter")
 
-# Cheaper than `super` in each batch.
+# Cheaper than calling `super` for each batch.
 _IN_QUEUE = deque.__iter__
 
 
@@ -398,7 +423,10 @@ def _host_of(task: Task) -> str | None:
 
 
 def _is_cancelled_from_outside(task: Task, host: str) -> bool:
-    """Whether the nursery that ``host`` was started in is cancelled; ``task`` is the host's."""
+    """Return whether the nursery in which ``host`` was started is cancelled.
+
+    ``task`` is any task of that host.
+    """
     nursery = task.parent_nursery
     while nursery is not None and _host_of(nursery.parent_task) == host:
         nursery = nursery.parent_task.parent_nursery
@@ -410,7 +438,7 @@ def _all_tasks() -> list[Task]:
 
 
 def _open_shields() -> None:
-    """Removes all shields, so that the cancellation of ``main`` reaches every task."""
+    """Remove the shields of all cancel scopes, so that cancelling ``main`` reaches every task."""
     for task in _all_tasks():
         status: _run.CancelStatus | None = task._cancel_status
         while status is not None:
@@ -421,7 +449,7 @@ def _open_shields() -> None:
 
 @contextmanager
 def _replaced(module: ModuleType, name: str, value: object) -> Iterator[None]:
-    """Sets ``module.name`` to ``value`` while the body runs."""
+    """Set the attribute ``name`` of ``module`` to ``value`` while the body runs."""
     before = getattr(module, name)
     setattr(module, name, value)
     try:

@@ -131,8 +131,7 @@ class DurabilityMonitor:
         return self._keys[self._numbers[workload.name, key]].partition
 
     def on_disk(self, host: str, workload: HistoryWorkload, key: str) -> Held | None:
-        """Return the writes whose values a host's disk holds for a key, or None if they are
-        corrupt."""
+        """Return the writes whose values a host's disk holds for a key, or None if corrupt."""
         return self._held.get((host, self._numbers[workload.name, key]), NOTHING)
 
     def _on_disk_change(self, host: Host) -> None:

@@ -78,8 +78,7 @@ async def _repeat(client: Client, step: Callable[[], Awaitable[None]]) -> None:
 
 
 async def _throughput(workloads: Sequence[Workload]) -> dict[Workload, int]:
-    """Wait for `WINDOW_S`, and return the number of successful operations of each workload in that
-    time."""
+    """Wait for `WINDOW_S`, and return each workload's successful operations in that time."""
     before = {each: each.statistics.acknowledged for each in workloads}
     await trio.sleep(WINDOW_S)
     return {each: each.statistics.acknowledged - count for each, count in before.items()}

@@ -34,8 +34,7 @@ COLLECTED_S = 8.0
 
 
 async def grow(testbed: Testbed) -> None:
-    """Grow a cluster that has fewer nodes than replicas, usually on both sides of a network
-    split."""
+    """Grow a cluster that has fewer nodes than replicas, usually on both sides of a split."""
     ordinary = testbed.add(Registers("growing", keys_count=KEYS))
     registers = testbed.add(StrongRegisters(f"{STRONG}growing", keys_count=KEYS))
     counters = testbed.add(StrongCounters(f"{STRONG}growing counters", keys_count=KEYS))

@@ -40,8 +40,10 @@ class Testbed:
     """The scenario's workloads. The run checks them at its end, together with its own."""
     violations: list[str] = field(default_factory=list)
     _names: Iterator[str] = field(default_factory=lambda: (f"s{k}" for k in itertools.count(1)))
-    """Yields client names. A name is never reused, because a client's write IDs are derived from
-    it."""
+    """Yields client names.
+
+    A name is never reused, because a client's write IDs are derived from it.
+    """
 
     @property
     def hosts(self) -> list[Host]:

@@ -37,8 +37,10 @@ __all__ = [
 
 
 class Weighted(NamedTuple):
-    """A workload and its weight. Clients choose each step's workload in proportion to the
-    weights."""
+    """A workload and its weight.
+
+    Clients choose each step's workload in proportion to the weights.
+    """
 
     weight: int
     workload: Workload

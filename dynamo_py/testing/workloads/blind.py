@@ -1,5 +1,7 @@
-"""A workload of blind puts, which have no context. Siblings accumulate until a client merges
-them."""
+"""A workload of blind puts, which have no context.
+
+Siblings accumulate until a client merges them.
+"""
 
 from __future__ import annotations
 

@@ -68,8 +68,7 @@ class BackedUp(Listed):
 
 @dataclass(slots=True)
 class _NewKey:
-    """The values that were written to a key, the outcome of that write, and the key's final
-    values."""
+    """The values written to a key, the outcome of that write, and the key's final values."""
 
     values: list[bytes]
     outcome: Outcome = Outcome.UNKNOWN
@@ -127,8 +126,7 @@ class NewKeys(Workload):
             each.final = await _final_values(read, self.name, key)
 
     def violations(self, checkers: Iterable[Checker], *, is_lossless: bool) -> list[str]:
-        """Return violations for values that were lost, duplicated, or stored despite being
-        rejected."""
+        """Return violations for values that were lost, duplicated, or stored although rejected."""
         found = []
         for key, each in self._keys.items():
             may_be_there = each.outcome is not Outcome.NOT_APPLIED
@@ -143,8 +141,7 @@ class NewKeys(Workload):
 
 @dataclass(slots=True)
 class _Replaced:
-    """The expected and final state of a key that a single client writes and drops, one call at a
-    time."""
+    """The expected and final state of a key that a single client writes and drops sequentially."""
 
     wanted: list[bytes] = field(default_factory=list)
     """The values that the last call wrote, if it succeeded."""

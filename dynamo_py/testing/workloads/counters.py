@@ -39,8 +39,7 @@ def larger_cells(values: Sequence[Cells]) -> Cells:
 
 
 class MergedCounters(MergeableWorkload):
-    """A workload of increments, bulk writes and gets on counters that the clients merge
-    themselves."""
+    """A workload of increments, bulk writes and gets on counters that clients merge."""
 
     def __init__(self, name: str = "counters", *, keys_count: int = 2) -> None:
         super().__init__(name, larger_cells)

@@ -48,7 +48,6 @@ class ExpectedValues:
             found.expected[put] = degraded
 
     def of(self, key: str) -> Mapping[str, bool]:
-        """Return the puts whose values ``key`` must hold, each mapped to whether it was
-        degraded."""
+        """Return the puts whose values ``key`` must hold, and whether each was degraded."""
         found = self._keys.get(key)
         return {} if found is None else found.expected

@@ -55,8 +55,10 @@ class Seen:
 
 
 class HistoryWorkload(Workload):
-    """A workload that records its gets, puts and deletes in a history. Subclasses implement
-    `step`."""
+    """A workload that records its gets, puts and deletes in a history.
+
+    Subclasses implement `step`.
+    """
 
     codec: str | None = None
     """The codec that the client uses, or None for the bucket's own codec. The workload's values are
@@ -193,8 +195,7 @@ class HistoryWorkload(Workload):
 
 
 def value_of(write: str, *, padding_bytes: int = 0) -> bytes:
-    """Return the value that ``write`` stores: its ID, optionally followed by length-prefixed
-    padding."""
+    """Return the value that ``write`` stores: its ID, plus optional length-prefixed padding."""
     if not padding_bytes:
         return write.encode()
     head = END_OF_ID + b"%d" % padding_bytes + END_OF_ID

@@ -26,8 +26,10 @@ not counted."""
 
 
 class MergeableWorkload(Workload):
-    """A workload that updates mergeable JSON values. Subclasses implement `step` and
-    `violations`."""
+    """A workload that updates mergeable JSON values.
+
+    Subclasses implement `step` and `violations`.
+    """
 
     def __init__(self, name: str, resolve: Resolver) -> None:
         """``name`` is also the name of the bucket. ``resolve`` merges a list of siblings, which is

@@ -18,8 +18,7 @@ from dynamo_py.testing.workloads.keys import numbered, uniform
 from dynamo_py.testing.workloads.workload import Client
 
 OWNER_READS_SHARE = 0.25
-"""The probability that an owner reads a random key instead of taking the next step on its own
-key."""
+"""The probability that an owner reads a random key instead of working on its own key."""
 LEFT_ALONE_SHARE = 0.5
 """The share of deletes after which the key is not written for a while."""
 
@@ -30,8 +29,7 @@ class Recreate(HistoryWorkload):
     def __init__(
         self, name: str = "recreate", *, keys_count: int = 3, left_alone_s_max: float = 0.0
     ) -> None:
-        """After some deletes, the key is not written for up to ``left_alone_s_max`` virtual
-        seconds."""
+        """A deleted key may stay unwritten for up to ``left_alone_s_max`` virtual seconds."""
         super().__init__(name, numbered("recreate", keys_count))
         self._choose = uniform(self.keys)
         self._left_alone_s_max = left_alone_s_max

@@ -87,8 +87,10 @@ class StrongRegisters(Registers):
 
 
 class StrongCounters(Workload):
-    """A workload that increments and reads strong counters. Each increment must return a unique
-    number."""
+    """A workload that increments and reads strong counters.
+
+    Each increment must return a unique number.
+    """
 
     def __init__(self, name: str = f"{STRONG}counters", *, keys_count: int = 2) -> None:
         super().__init__(name)
@@ -131,8 +133,7 @@ class StrongCounters(Workload):
             self._final[key] = (await read(self.name, key)).one(0)
 
     def violations(self, checkers: Iterable[Checker], *, is_lossless: bool) -> list[str]:
-        """Return violations for counters whose history is not linearizable, and for lost
-        additions."""
+        """Return violations for counters that are not linearizable, and for lost additions."""
         if not is_lossless:
             return []
         additions = {

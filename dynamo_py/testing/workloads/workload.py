@@ -27,8 +27,10 @@ cluster, as bytes."""
 
 @dataclass(frozen=True, slots=True)
 class Client:
-    """A simulated client. ``now`` returns the virtual time in seconds, which is the same for all
-    clients."""
+    """A simulated client.
+
+    ``now`` returns the virtual time in seconds, which is the same for all clients.
+    """
 
     name: str
     store: Store
@@ -56,8 +58,10 @@ class Statistics:
         return self.acknowledged + self.unknown + self.not_applied
 
     def count(self, outcome: Outcome, *, operations: int = 1, degraded: bool = False) -> None:
-        """Count ``operations`` with this outcome. ``degraded`` is ignored unless they were
-        acknowledged."""
+        """Count ``operations`` with this outcome.
+
+        ``degraded`` is ignored unless they were acknowledged.
+        """
         name = outcome.name.lower()
         setattr(self, name, getattr(self, name) + operations)
         if degraded and outcome is Outcome.ACKNOWLEDGED:
