@@ -23,7 +23,7 @@ import trio
 from dynamo_py.client.backends.on_trio import repeat_in
 from dynamo_py.client.backends.trio_waits import TrioWakeup, run_to_end
 from dynamo_py.client.bucket import Store
-from dynamo_py.client.foreign_names import OF_A_NODE, answers
+from dynamo_py.client.foreign_names import NODE_SUGGESTIONS, answers
 from dynamo_py.client.routing.requests import Step, Task, opened_before_fork, store_closed
 from dynamo_py.config import config_from_mapping
 from dynamo_py.errors import InvalidRequest, NodeUnavailable, WrongState
@@ -42,7 +42,7 @@ from dynamo_py.wire.client.cluster import Ring
 from dynamo_py.wire.messages import Message
 
 
-@answers(OF_A_NODE)
+@answers(NODE_SUGGESTIONS)
 @dataclass(frozen=True, slots=True)
 class EmbeddedNode:
     """A node that runs inside your process. Use its ``store`` to read and write data."""

@@ -75,12 +75,12 @@ def instrument(tracer_provider: trace.TracerProvider | None = None) -> None:
 
     ``tracer_provider`` defaults to OpenTelemetry's global tracer provider.
     """
-    tracing.record_by(_Recorder(trace.get_tracer("dynamo_py", tracer_provider=tracer_provider)))
+    tracing.set_recorder(_Recorder(trace.get_tracer("dynamo_py", tracer_provider=tracer_provider)))
 
 
 def uninstrument() -> None:
     """Disable tracing for stores and nodes that are opened from now on."""
-    tracing.record_by(tracing.Recorder())
+    tracing.set_recorder(tracing.Recorder())
 
 
 class Instrumentor:

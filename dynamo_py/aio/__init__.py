@@ -23,7 +23,7 @@ from dynamo_py.client.admin import Admin
 from dynamo_py.client.arguments import checked_access
 from dynamo_py.client.backends.on_asyncio import AsyncioRequests
 from dynamo_py.client.bucket import Bucket
-from dynamo_py.client.foreign_names import OPENING, answers, answers_to
+from dynamo_py.client.foreign_names import OPENING, answers, suggests_keywords
 from dynamo_py.client.scans.scanned import Scanned
 from dynamo_py.errors import WrongState
 from dynamo_py.runtime.loop.real_clock import clock_and_random
@@ -133,7 +133,7 @@ def _check_loop() -> None:
         ) from None
 
 
-@answers_to(OPENING)
+@suggests_keywords(OPENING)
 def connect(
     *addresses: str,
     cluster: str | None = None,

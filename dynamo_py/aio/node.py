@@ -11,14 +11,14 @@ from typing import Any, Self
 from dynamo_py.aio import Opening, Store, connected
 from dynamo_py.client.arguments import OPEN
 from dynamo_py.client.backends.on_asyncio import AsyncioRequests
-from dynamo_py.client.foreign_names import OF_A_NODE, answers
+from dynamo_py.client.foreign_names import NODE_SUGGESTIONS, answers
 from dynamo_py.embedded import NodeThread, of_one_node
 from dynamo_py.runtime.environment import as_given
 from dynamo_py.runtime.loop.real_clock import clock_and_random
 from dynamo_py.wire.client.cluster import Ring
 
 
-@answers(OF_A_NODE)
+@answers(NODE_SUGGESTIONS)
 class EmbeddedNode:
     """A node that runs in its own thread of your process. Use its ``store`` to read and write."""
 

@@ -60,7 +60,7 @@ def youngest(attempts: Iterable[bytes]) -> tuple[bytes, ...]:
     return tuple(sorted(attempts)[-ATTEMPTS_MAX:])
 
 
-def with_one_more(memory: tuple[bytes, ...], attempt: bytes) -> tuple[bytes, ...]:
+def with_attempt(memory: tuple[bytes, ...], attempt: bytes) -> tuple[bytes, ...]:
     """Return ``memory`` with a new ``attempt`` added, keeping only the newest `ATTEMPTS_MAX`."""
     if memory and attempt < memory[-1]:
         return youngest((*memory, attempt))

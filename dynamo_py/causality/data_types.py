@@ -45,7 +45,7 @@ TYPE_FIELD = "type"
 """Name of the sibling field that stores the value's data type."""
 AMOUNT_MAX = 2**63 - 1
 """Maximum absolute value of the net amount that one actor adds to a counter."""
-WITHIN = "\0"
+PATH_SEPARATOR = "\0"
 """Separates a nested map's name from the name of a field in it: ``address`` NUL ``street``."""
 PARTS_MAX = 8
 """Maximum number of per-actor parts that a state can have before `TypeState.folded` combines
@@ -220,7 +220,7 @@ class TypeState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
         has a different type.
         """
         for name in change.names:
-            if WITHIN in name:
+            if PATH_SEPARATOR in name:
                 _check_path(name)
         parts = {
             each: part.without(change, self._seen_until(each, change.seen))
@@ -284,7 +284,7 @@ class TypeState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
         for name in names:
             for each in (name, *_enclosing_maps(name)):
                 if len(types.get(each, ())) > 1:
-                    shown = each.replace(WITHIN, ".")
+                    shown = each.replace(PATH_SEPARATOR, ".")
                     raise WrongState(f"the field {shown!r} is of another type: remove it first")
 
     def emptied(self) -> TypeState:
@@ -314,7 +314,7 @@ class TypeState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
             for data_type, names in part.by_type:
                 for name in names:
                     found.setdefault(name, set()).add(data_type)
-        for name in [name for name in found if WITHIN in name]:
+        for name in [name for name in found if PATH_SEPARATOR in name]:
             for enclosing in _enclosing_maps(name):
                 found.setdefault(enclosing, set()).add("map")
         return found
@@ -387,23 +387,23 @@ def _is_dropped(name: str, change: Operation) -> bool:
     """Return whether ``change`` drops the field ``name`` or a map that contains it."""
     if name in change.dropped:
         return True
-    return WITHIN in name and any(
+    return PATH_SEPARATOR in name and any(
         enclosing in change.dropped for enclosing in _enclosing_maps(name)
     )
 
 
 def _check_path(name: str) -> None:
     """Raise `InvalidRequest` if a field is nested too deeply or its path has an empty name."""
-    if name.count(WITHIN) >= DEPTH_MAX:
+    if name.count(PATH_SEPARATOR) >= DEPTH_MAX:
         raise InvalidRequest(f"a field can have at most {DEPTH_MAX - 1} maps around it")
-    if not all(name.split(WITHIN)):
+    if not all(name.split(PATH_SEPARATOR)):
         raise InvalidRequest("a field's name is empty")
 
 
 def _enclosing_maps(name: str) -> Iterator[str]:
     """Yield the names of the maps that contain a field, from the innermost to the outermost."""
-    while WITHIN in name:
-        name = name.rpartition(WITHIN)[0]
+    while PATH_SEPARATOR in name:
+        name = name.rpartition(PATH_SEPARATOR)[0]
         yield name
 
 

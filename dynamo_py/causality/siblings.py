@@ -56,7 +56,7 @@ from dynamo_py.causality.attempts import (
     last_of_lanes,
     repeated_in,
     timestamp_of,
-    with_one_more,
+    with_attempt,
     without_earlier_of_lane,
     write_ids_of,
     youngest,
@@ -136,7 +136,7 @@ class Context(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_field
         return Context(
             self.vector.with_dot(sibling.dot),
             max(self.timestamp, sibling.timestamp),
-            self.seen if attempt in self.seen else with_one_more(self.seen, attempt),
+            self.seen if attempt in self.seen else with_attempt(self.seen, attempt),
         )
 
     def before(self, write_id: bytes) -> Context:
@@ -214,7 +214,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
             retired = retired if oldest in retired else tuple(sorted((*retired, oldest)))
         return Record(vector, (write,), retired, memory)
 
-    def left_by(self, context: Context) -> list[Sibling]:
+    def siblings_surviving(self, context: Context) -> list[Sibling]:
         """Return the siblings that would survive an `update` with ``context``."""
         covered_ids = self._covered_ids(context)
         return [sibling for sibling in self.siblings if sibling.write_id not in covered_ids]
@@ -270,7 +270,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
         return (
             len(gone) == 1
             and not gone[0].retried
-            and with_one_more(self.superseded, gone[0].attempt) == memory
+            and with_attempt(self.superseded, gone[0].attempt) == memory
         )
 
     def descends(self, other: Record) -> bool:
@@ -294,13 +294,13 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
             or has_attempt_of((*self.superseded, *self.retired), write_id)
         )
 
-    def may_lack_since(self, timestamp: int) -> bool:
+    def may_have_evicted_since(self, timestamp: int) -> bool:
         """Return whether attempts made since ``timestamp`` may have been evicted from the
         record."""
         is_full = len(self.superseded) == ATTEMPTS_MAX
         return is_full and timestamp_of(self.superseded[0]) > timestamp
 
-    def may_lack_lanes(self) -> bool:
+    def may_have_evicted_lanes(self) -> bool:
         """Return whether the last write of some client's lane may have been evicted."""
         return len(self.retired) >= LANES_MAX
 
@@ -311,7 +311,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
     def context(self) -> Context:
         """Return a context that covers every write that this record has seen."""
         if len(self.siblings) == 1:
-            seen = with_one_more(self.superseded, self.siblings[0].attempt)
+            seen = with_attempt(self.superseded, self.siblings[0].attempt)
         else:
             seen = youngest({*self.superseded, *(s.attempt for s in self.siblings)})
         return Context(self.vector, timestamp_of(seen[-1]) if seen else 0, seen)

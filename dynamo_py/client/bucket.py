@@ -19,12 +19,12 @@ from dynamo_py.client import strong
 from dynamo_py.client.admin import Admin
 from dynamo_py.client.data_types import Counter, MapOf, SetOf, TypedKey
 from dynamo_py.client.foreign_names import (
-    OF_A_BUCKET,
-    OF_A_STORE,
+    BUCKET_SUGGESTIONS,
     SCANNING,
+    STORE_SUGGESTIONS,
     WRITING,
     answers,
-    answers_to,
+    suggests_keywords,
 )
 from dynamo_py.client.locks import ClaimAges, Lease
 from dynamo_py.client.low_level import LowLevelClient, too_large
@@ -77,7 +77,7 @@ mapping with `Key` keys."""
 R = TypeVar("R")
 
 
-@answers(OF_A_STORE)
+@answers(STORE_SUGGESTIONS)
 class Store:
     """A connection to a cluster or to an embedded node. Call `bucket` to read and write keys.
 
@@ -160,7 +160,7 @@ class Store:
         )
 
 
-@answers(OF_A_BUCKET)
+@answers(BUCKET_SUGGESTIONS)
 class Bucket:
     """A named collection of keys and their values. You get a bucket from `Store.bucket`.
 
@@ -273,7 +273,7 @@ class Bucket:
         is_last_write_wins = self._is_last_write_wins(self._properties())
         return fetched(key, answer, bytes, is_last_write_wins=is_last_write_wins)
 
-    @answers_to(WRITING)
+    @suggests_keywords(WRITING)
     async def put(
         self,
         key: Key,
@@ -355,7 +355,7 @@ class Bucket:
             context = found
         return await self._write(key, None, context_bytes(context), quorum, left())
 
-    @answers_to(WRITING)
+    @suggests_keywords(WRITING)
     async def overwrite(
         self, key: Key, value: Any, *, ttl: TtlLike = None, timeout: float = TIMEOUT_S
     ) -> Stored:
@@ -387,7 +387,7 @@ class Bucket:
             earlier=earlier,
         )
 
-    @answers_to(WRITING)
+    @suggests_keywords(WRITING)
     async def update(
         self,
         key: Key,
@@ -459,7 +459,7 @@ class Bucket:
     def _typed_key(self, key: Key, data_type: DataType) -> TypedKey:
         return TypedKey(self._requests, self._key(key), data_type, partial(self.get, key))
 
-    @answers_to(SCANNING)
+    @suggests_keywords(SCANNING)
     def scan(
         self,
         prefix: Key = "",
@@ -500,7 +500,7 @@ class Bucket:
             self._requests, asked, show=show, limit=limit, cursor=cursor, timeout_s=timeout
         )
 
-    @answers_to(SCANNING)
+    @suggests_keywords(SCANNING)
     def find(
         self,
         field: str,
@@ -554,7 +554,7 @@ class Bucket:
 
         return await self._for_each(keys, get, timeout)
 
-    @answers_to(WRITING)
+    @suggests_keywords(WRITING)
     async def overwrite_many(
         self, values: Values, *, ttl: TtlLike = None, timeout: float | None = None
     ) -> dict[Key, Stored]:

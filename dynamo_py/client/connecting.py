@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from dynamo_py.client.arguments import OPEN, ClientSecurity, checked_access
 from dynamo_py.client.backends.on_trio import TrioRequests
 from dynamo_py.client.bucket import Store
-from dynamo_py.client.foreign_names import OPENING, answers_to
+from dynamo_py.client.foreign_names import OPENING, suggests_keywords
 from dynamo_py.client.routing.node_stats import NodeStats, of_this_event_loop
 from dynamo_py.net.tcp.real_environment import real_environment
 from dynamo_py.runtime.environment import Environment
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     import ssl
 
 
-@answers_to(OPENING)
+@suggests_keywords(OPENING)
 @for_trio
 async def connect(
     *addresses: str,

@@ -15,7 +15,7 @@ import msgspec
 
 from dynamo_py.causality.data_types import (
     AMOUNT_MAX,
-    WITHIN,
+    PATH_SEPARATOR,
     DataType,
     Operation,
     encode_change,
@@ -227,7 +227,11 @@ class _Changes:
         """Remove a field, and discard the changes collected for it and for its nested fields."""
         self.dropped.add(name)
         for fields in (self.amounts, self.members, self.values, self.flags):
-            for each in [each for each in fields if f"{each}{WITHIN}".startswith(name + WITHIN)]:
+            for each in [
+                each
+                for each in fields
+                if f"{each}{PATH_SEPARATOR}".startswith(name + PATH_SEPARATOR)
+            ]:
                 del fields[each]
 
     def to_operation(self) -> Operation:
@@ -276,7 +280,7 @@ class MapField:
 
     def map(self, name: str) -> MapField:
         """Return the nested map ``name``. A nested map exists as long as it has a field."""
-        return MapField(self._changes, self._field(name) + WITHIN)
+        return MapField(self._changes, self._field(name) + PATH_SEPARATOR)
 
     def remove(self, name: str) -> None:
         """Remove the field ``name``, whatever its type."""
@@ -288,7 +292,7 @@ class MapField:
                 "this change would not be sent: make it inside of `with ...change() as fields:`, in"
                 " asyncio and trio `async with`"
             )
-        if not isinstance(name, str) or not name or WITHIN in name:
+        if not isinstance(name, str) or not name or PATH_SEPARATOR in name:
             raise InvalidRequest(
                 f"a field's name is a text that is not empty and has no NUL, not {name!r}"
             )

@@ -12,7 +12,7 @@ from functools import wraps
 from inspect import iscoroutinefunction
 from typing import Any, NoReturn, ParamSpec, TypeVar, cast
 
-OF_A_BUCKET = {
+BUCKET_SUGGESTIONS = {
     "set setex add store save put_item insert_one replace_one": "overwrite(key, value, ttl=None)",
     "setnx setdefault create": "put(key, value, if_absent=True)",
     "exists has contains": "get(key).exists",
@@ -40,14 +40,14 @@ OF_A_BUCKET = {
     "__contains__": "get(key).exists",
     "__iter__": "scan()",
 }
-OF_A_RESULT = {
+RESULT_SUGGESTIONS = {
     "value data decode get result __getitem__ __iter__": "one()",
     "version revision vclock etag": "context",
 }
-OF_A_NODE = {"bucket": 'store.bucket("carts")'}
-OF_A_STORE = {
+NODE_SUGGESTIONS = {"bucket": 'store.bucket("carts")'}
+STORE_SUGGESTIONS = {
     **dict.fromkeys(
-        ("get set put overwrite update delete scan", *OF_A_BUCKET),
+        ("get set put overwrite update delete scan", *BUCKET_SUGGESTIONS),
         'bucket("carts"), which has the keys',
     ),
     "collection table database keyspace db": 'bucket("carts")',
@@ -127,7 +127,7 @@ def _by_name(suggestions: Mapping[str, str]) -> dict[str, str]:
     return {name: instead for names, instead in suggestions.items() for name in names.split()}
 
 
-def answers_to(suggestions: Mapping[str, str]) -> Callable[[Callable[P, T]], Callable[P, T]]:
+def suggests_keywords(suggestions: Mapping[str, str]) -> Callable[[Callable[P, T]], Callable[P, T]]:
     """Return a decorator that suggests an alternative when a call passes a foreign keyword."""
     instead_of = _by_name(suggestions)
 

@@ -12,7 +12,7 @@ from dynamo_py.causality import Sibling as RecordSibling
 from dynamo_py.causality.data_types import data_type_of, merged_state
 from dynamo_py.causality.hlc import milliseconds
 from dynamo_py.causality.write_ids import CHANGE
-from dynamo_py.client.foreign_names import OF_A_RESULT, answers
+from dynamo_py.client.foreign_names import RESULT_SUGGESTIONS, answers
 from dynamo_py.client.values.codecs import value_of
 from dynamo_py.errors import InvalidRequest, SiblingsFound
 from dynamo_py.wire.client import values as wire
@@ -51,7 +51,7 @@ class Sibling(msgspec.Struct, frozen=True):
     """The seconds from the read until the value expires, or None if it never expires."""
 
 
-@answers(OF_A_RESULT)
+@answers(RESULT_SUGGESTIONS)
 class Fetched(msgspec.Struct, frozen=True):
     """The result of a read. Call `one` to get the value."""
 

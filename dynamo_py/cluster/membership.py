@@ -36,7 +36,7 @@ from dynamo_py.observability.log import get_logger
 from dynamo_py.runtime.environment import Environment
 from dynamo_py.runtime.loop.signal import Signal
 from dynamo_py.runtime.subscribers import Subscribers
-from dynamo_py.wire.levels import LEVEL_WITH_FORGETTING, UNKNOWN_LEVEL
+from dynamo_py.wire.levels import LEVEL_WITH_PURGING, UNKNOWN_LEVEL
 from dynamo_py.wire.peer.membership import GetTable, Gossip, Table
 
 FETCH_S = 5.0
@@ -363,11 +363,11 @@ class Membership:
             differing = self._nodes_with_other_state()
             for name, address in differing:
                 await self._synchronise_with(name, address)
-            await self.drop_gone()
+            await self.purge_deleted()
             with trio.move_on_after(RETRY_S if differing else math.inf):
                 await self._work.wait()
 
-    async def drop_gone(self) -> None:
+    async def purge_deleted(self) -> None:
         """Purge the entries of deleted users, rights and bucket properties, if that is safe.
 
         Only one node does this: of the members that are up and support purging, the member with the
@@ -376,15 +376,15 @@ class Membership:
         """
         view = self.view
         levels = {node: seen.level for node, seen in view.nodes.items()}
-        can_purge = (node for node in view.up if levels[node] >= LEVEL_WITH_FORGETTING)
+        can_purge = (node for node in view.up if levels[node] >= LEVEL_WITH_PURGING)
         if min(can_purge, default=None) != self._me:
             return
-        is_mixed = any(0 <= level < LEVEL_WITH_FORGETTING for level in levels.values())
+        is_mixed = any(0 <= level < LEVEL_WITH_PURGING for level in levels.values())
         is_known_to_all = len(view.up) == len(levels) and self.is_converged
         if not (is_mixed or is_known_to_all):
             return
         try:
-            await self.state.drop_gone(is_allowed=not is_mixed)
+            await self.state.purge_deleted(is_allowed=not is_mixed)
         except StorageError as error:
             log.debug("entries of what is gone are not dropped yet", reason=error.message)
 

@@ -129,7 +129,7 @@ class ClusterState:
         self.merge((), (), spreads_over_zones=True)
         await self.decide()
 
-    async def drop_gone(self, *, is_allowed: bool) -> None:
+    async def purge_deleted(self, *, is_allowed: bool) -> None:
         """Purge the entries of deleted users, rights and bucket properties, if there are many.
 
         All members must have exactly this state. Pass ``is_allowed=False`` if a member's release

@@ -272,7 +272,7 @@ class ClusterView:
             self.placement.digest(partition),
         )
 
-    def lacking_hints(self, prefix: bytes) -> frozenset[bytes]:
+    def nodes_with_pending_hints(self, prefix: bytes) -> frozenset[bytes]:
         """Return the nodes that may be missing writes under ``prefix`` because of pending hints.
 
         The result is empty for strong buckets, which never use hints.
@@ -308,7 +308,7 @@ class ClusterView:
         """Return whether ``node`` is one of the primaries of ``partition``."""
         return node in self.placement.preference_list(partition).primaries
 
-    def shared_places(self) -> list[str]:
+    def placement_warnings(self) -> list[str]:
         """Return warnings if several replicas of a key are on the same machine or in the same
         zone."""
         ring = self.ring

@@ -63,7 +63,7 @@ COUNT = Bounds(1, words="{} or more")
 LABEL = Bounds(0, ZONE_CHARACTERS_MAX, "at most {1} characters")
 SECONDS = Bounds(0, words="{} or more seconds")
 
-AT_ONCE = Changeable("now")
+AT_RUNTIME = Changeable("now")
 AT_START = Changeable("restart")
 """The default: a change to the setting takes effect when the node restarts."""
 SINCE_FOUNDING = Changeable("never", "the cluster was founded: it stays")
@@ -75,10 +75,10 @@ SINCE_JOINING = Changeable(
 class CoordinatorConfig(msgspec.Struct, frozen=True, kw_only=True):
     """Timeouts for the coordinator of a request while it waits for replicas."""
 
-    replica_budget_s: Annotated[float, SECONDS, AT_ONCE] = 0.5
+    replica_budget_s: Annotated[float, SECONDS, AT_RUNTIME] = 0.5
     """Seconds to wait for a replica's reply before the request goes to a fallback, the next node on
     the ring. Increase it if the nodes are far apart."""
-    hedge_s: Annotated[float, SECONDS, AT_ONCE] = 0.05
+    hedge_s: Annotated[float, SECONDS, AT_RUNTIME] = 0.05
     """Seconds that a read waits for a reply before it also asks one more replica (a hedged read).
     Once the node has measured the replicas' latency, it uses the measurement instead."""
 
@@ -86,10 +86,10 @@ class CoordinatorConfig(msgspec.Struct, frozen=True, kw_only=True):
 class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
     """Limits on the number of concurrent client requests and connections."""
 
-    client_requests_max: Annotated[int, COUNT, AT_ONCE] = 4096
+    client_requests_max: Annotated[int, COUNT, AT_RUNTIME] = 4096
     """Maximum number of client requests in flight. Further requests are rejected with
     `Overloaded`."""
-    client_connections_max: Annotated[int, COUNT, AT_ONCE] = 4096
+    client_connections_max: Annotated[int, COUNT, AT_RUNTIME] = 4096
     """Maximum number of client connections; further connections are rejected with `Overloaded`.
     Increase it if more programs use the store, and allow one file descriptor per connection
     (``ulimit -n``)."""
@@ -98,18 +98,18 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
 class HttpConfig(msgspec.Struct, frozen=True, kw_only=True):
     """Access rules for the HTTP interface."""
 
-    writable: Annotated[bool, AT_ONCE] = False
+    writable: Annotated[bool, AT_RUNTIME] = False
     """Allow other machines to write over HTTP while the cluster has no users, so that anyone who
     can reach the port can write. The node's own machine does not need this setting, and neither
     does a client of a proxy on that machine."""
-    read_only: Annotated[bool, AT_ONCE] = False
+    read_only: Annotated[bool, AT_RUNTIME] = False
     """Reject all writes over HTTP, even from the node's own machine and from authenticated users.
     Set it if a proxy runs on the node's machine, because proxied requests look like local requests.
     """
-    open_health: Annotated[bool, AT_ONCE] = True
+    open_health: Annotated[bool, AT_RUNTIME] = True
     """Serve ``/health…`` and ``/metrics`` without a credential, even if all other routes require
     one."""
-    names: Annotated[tuple[str, ...], AT_ONCE] = ()
+    names: Annotated[tuple[str, ...], AT_RUNTIME] = ()
     """Additional host names, such as ``db1.example.com``, under which the node accepts HTTP
     requests without TLS. You need not list its IP addresses, its machine's names, or names that
     cannot be registered, such as names without a dot."""
@@ -121,17 +121,17 @@ class SecurityConfig(msgspec.Struct, frozen=True, kw_only=True):
     directory: Annotated[str | None, "--security"] = None
     """Directory with the node's TLS certificates; if it is set, all connections require TLS by
     default. Without it, anyone who can reach a port can read and write all data."""
-    failed_logins_max: Annotated[int, COUNT, AT_ONCE] = 10
+    failed_logins_max: Annotated[int, COUNT, AT_RUNTIME] = 10
     """Maximum number of failed logins per minute for one user from one host, after which further
     logins are rejected immediately. The limit for all users together is ten times as high."""
-    trust_s: Annotated[float, SECONDS, AT_ONCE] = 3600.0
+    trust_s: Annotated[float, SECONDS, AT_RUNTIME] = 3600.0
     """Seconds for which a node that cannot reach half of the members still trusts the users and
     permissions that it knows, before it starts to reject clients. Decrease it if revoking a
     permission must take effect everywhere, and increase it if reads and writes must continue."""
-    node_names: Annotated[tuple[str, ...], AT_ONCE] = ()
+    node_names: Annotated[tuple[str, ...], AT_RUNTIME] = ()
     """Names (URIs, host names or IP addresses) that identify a certificate as a node's certificate.
     A node's certificate must contain at least one of them."""
-    mode: Annotated[Literal["off", "optional", "required"] | None, AT_ONCE] = None
+    mode: Annotated[Literal["off", "optional", "required"] | None, AT_RUNTIME] = None
     """Whether connections must use TLS. The default is ``required`` if ``security.directory`` is
     set; otherwise the node behaves as with ``off``, but logs warnings."""
 
@@ -215,20 +215,20 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     """When a write reaches the disk: before it is acknowledged (``commit``), within a second
     (``interval``), or when the operating system flushes it (``none``). Use ``interval`` if you can
     afford to lose a second of writes when all nodes lose power together."""
-    hint_bytes: Annotated[int, Bounds(1024**2, words="at least {}"), AT_ONCE] = HINT_BYTES_MAX
+    hint_bytes: Annotated[int, Bounds(1024**2, words="at least {}"), AT_RUNTIME] = HINT_BYTES_MAX
     """Maximum total size in bytes of the hints that this node stores, which are writes held for
     nodes that are down. Increase it if nodes stay down for a long time under a heavy write load."""
-    exchange_interval_s: Annotated[float, Bounds(0.1, 86_400), AT_ONCE, "--exchange-interval"] = (
-        10.0
-    )
+    exchange_interval_s: Annotated[
+        float, Bounds(0.1, 86_400), AT_RUNTIME, "--exchange-interval"
+    ] = 10.0
     """Seconds before anti-entropy compares two replicas again after it has found them equal.
     Increase it if many idle nodes share one machine."""
-    forget_after_s: Annotated[float, Bounds(0, 31_536_000), AT_ONCE, "--forget-after"] = 60.0
+    forget_after_s: Annotated[float, Bounds(0, 31_536_000), AT_RUNTIME, "--forget-after"] = 60.0
     """Minimum number of seconds to keep a tombstone, the record of a deleted key. It must be longer
     than the time for which any client retries one request."""
-    log_level: Annotated[Level, AT_ONCE] = "info"
+    log_level: Annotated[Level, AT_RUNTIME] = "info"
     """Lowest severity of the messages that are logged."""
-    log_format: Annotated[Format, AT_ONCE] = "text"
+    log_format: Annotated[Format, AT_RUNTIME] = "text"
     """Format of log lines; use ``json`` for log collectors. With `open_node`, your program chooses
     the format."""
     coordinator: CoordinatorConfig = CoordinatorConfig()

@@ -262,21 +262,21 @@ class Coordinator:
         *,
         deadline: float,
         is_forwarded: bool = False,
-        was_begun: bool = False,
+        was_started: bool = False,
         is_local: bool = False,
     ) -> Message:
         """Run a get, put or scan and return its reply. Restart it if its outcome is a `Retry`.
 
-        ``is_forwarded`` means that another node forwarded the request. ``was_begun`` means that
+        ``is_forwarded`` means that another node forwarded the request. ``was_started`` means that
         `begin` may already have stored the write. ``is_local`` means that the caller cannot retry
         on another node.
         """
-        began_s, tries_left = self._monotonic(), STARTS_MAX - was_begun
+        began_s, tries_left = self._monotonic(), STARTS_MAX - was_started
         successor: bytes | None = None
         while True:
-            if isinstance(message, Put) and (was_begun or message.attempt):
+            if isinstance(message, Put) and (was_started or message.attempt):
                 now_s = self._monotonic()
-                message, began_s = repeated(message, was_begun, now_s - began_s), now_s
+                message, began_s = repeated(message, was_started, now_s - began_s), now_s
             try:
                 if successor is not None:
                     return await self._forwarding.ask_coordinator(successor, message, deadline)
@@ -286,7 +286,7 @@ class Coordinator:
                 is_gone = successor is not None and isinstance(error, NodeUnavailable)
                 if not (tries_left and (is_gone or isinstance(error, Retry))):
                     raise _final(error, message) from None
-                was_begun, successor = error.outcome == "unknown", None
+                was_started, successor = error.outcome == "unknown", None
                 if isinstance(error, OtherCoordinator):
                     is_forwarded = False  # The sender may be unable to reach that primary.
                     # Normal forwarding would skip later primaries, and time out on slow primaries.

@@ -149,7 +149,7 @@ class _Pages:
         self.placement_changed |= isinstance(reply, OtherPlacement)
         if isinstance(reply, Page):
             self.by_node[node] = reply
-            is_hinted = node in self._view.lacking_hints(self._message.prefix)
+            is_hinted = node in self._view.nodes_with_pending_hints(self._message.prefix)
             self.votes += reply.complete and not is_hinted
         self.ask_for_quorum()
 

@@ -5,7 +5,7 @@ docs/METRICS.md explains how to react to each metric.
 
 from __future__ import annotations
 
-from dynamo_py.server.admin.metrics import EARLIER_NAMES
+from dynamo_py.server.admin.metrics import LEGACY_NAMES
 
 METRIC_TEXTS = {
     "authority_expires_timestamp_seconds": (
@@ -97,6 +97,6 @@ METRIC_TEXTS = {
     ),
     "trimmed_total": "Keys that still have a value, but had obsolete metadata removed.",
     "unexpected_errors_total": "Requests that triggered a bug. The log has the tracebacks.",
-    **{old: f"An earlier name of dynamo_{new}." for old, new in EARLIER_NAMES.items()},
+    **{old: f"An earlier name of dynamo_{new}." for old, new in LEGACY_NAMES.items()},
 }
 """Maps the name of each metric, without the ``dynamo_`` prefix, to its HELP text."""

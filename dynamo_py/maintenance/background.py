@@ -34,7 +34,7 @@ from dynamo_py.maintenance.ownership_transfer.zone_switch import switch_when_due
 from dynamo_py.maintenance.recovery.bootstrap import Bootstrap
 from dynamo_py.maintenance.recovery.discard import discard_all
 from dynamo_py.maintenance.recovery.progress import OwnProgress
-from dynamo_py.maintenance.recovery.proposals import ProposalCopies
+from dynamo_py.maintenance.recovery.proposals import ProposalHandover
 from dynamo_py.maintenance.recovery.rollback_detection import RollbackDetection
 from dynamo_py.maintenance.supervise import Supervisor
 from dynamo_py.maintenance.throttle import Throttle
@@ -42,7 +42,7 @@ from dynamo_py.maintenance.tombstones.collector import TombstoneCollector
 from dynamo_py.net.links.links import Links
 from dynamo_py.observability.unexpected_errors import OnUnexpected
 from dynamo_py.replica.stored_copies import StoredCopies
-from dynamo_py.replica.voting import VotingCopies
+from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.runtime.environment import Clock, Environment
 from dynamo_py.strong.proposals import Proposals
 from dynamo_py.wire.client.cluster import Transfers
@@ -56,7 +56,7 @@ class Background:
         config: NodeConfig,
         copies: StoredCopies,
         proposals: Proposals,
-        voting_copies: VotingCopies,
+        in_sync_replicas: InSyncReplicas,
         peers: Peers,
         membership: Membership,
         links: Links,
@@ -85,11 +85,11 @@ class Background:
         self.hint_delivery = HintDelivery(
             replica, peers, throttle, self._view, publish_targets=membership.publish_hint_targets
         )
-        self._handover = handover = ProposalCopies(proposals, peers, self._view)
+        self._handover = handover = ProposalHandover(proposals, peers, self._view)
         self.receiver = TransferReceiver(self.anti_entropy, copies.store, handover)
         self.cleanup = Cleanup(self.anti_entropy, self.receiver, handover)
         self.regrouping = Regrouping(copies, throttle, self._view)
-        self.bootstrap = Bootstrap(voting_copies, self.anti_entropy, self.receiver, handover)
+        self.bootstrap = Bootstrap(in_sync_replicas, self.anti_entropy, self.receiver, handover)
         self.exchange_scheduler = ExchangeScheduler(
             self.anti_entropy, self.bootstrap, interval_s=config.exchange_interval_s
         )
@@ -100,12 +100,12 @@ class Background:
             after_s=config.forget_after_s,
         )
         self.target_ring = TargetRing(membership, environment.offload, monotonic=clock.monotonic)
-        self.sender = self._sender(self.target_ring, voting_copies)
+        self.sender = self._sender(self.target_ring, in_sync_replicas)
         self._takeover = Takeover(membership, self.target_ring, answering_at)
         self._departure = Departure(membership, links, is_empty=self._is_empty, on_left=on_left)
         self.rollback_detection = RollbackDetection(
             progress,
-            voting_copies,
+            in_sync_replicas,
             membership,
             peers,
             restart_bootstrap=self.bootstrap.restart_all,
@@ -115,12 +115,12 @@ class Background:
     def _is_empty(self) -> bool:
         return self._copies.is_empty() and self._handover.is_empty()
 
-    def _sender(self, target_ring: TargetRing, voting_copies: VotingCopies) -> TransferSender:
+    def _sender(self, target_ring: TargetRing, in_sync_replicas: InSyncReplicas) -> TransferSender:
         return TransferSender(
             self._membership,
             target_ring,
             self.anti_entropy,
-            voting_copies,
+            in_sync_replicas,
             is_empty=self._is_empty,
             on_replaced=self.cleanup.on_replaced,
         )

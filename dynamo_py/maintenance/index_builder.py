@@ -80,7 +80,7 @@ class IndexBuilder:
         """Index one partition of the bucket ``name``, or of all buckets if ``name`` is empty."""
         copies, index = self._copies, self._copies.index
         if partition >= self._view().ring.partitions:
-            self._parts.note_built(name, partition, COMPLETE)
+            self._parts.mark_built(name, partition, COMPLETE)
             log.info("index built", bucket=name or "all")
             return
         read = partial(copies.replica.scan, partition, limit=PAGE_ROWS, within=_key_range_of(name))
@@ -90,7 +90,7 @@ class IndexBuilder:
                 await commit(copies.store, lacking)
         # If a field was added meanwhile, the pages that were already read lack its entries.
         if not self._changed.is_set():
-            self._parts.note_built(name, partition, partition + 1)
+            self._parts.mark_built(name, partition, partition + 1)
 
     async def _permit_to_build(self) -> None:
         if self._parts.is_waited_for:
@@ -122,11 +122,11 @@ class IndexBuilder:
             if changes:
                 await commit(copies.store, changes)
         if not self._changed.is_set():
-            self._parts.note_swept()
+            self._parts.mark_swept()
 
     def _expected_entries(self, key: bytes, earlier: _ExpectedEntries | None) -> _ExpectedEntries:
         """Return a key's correct index entries, reusing ``earlier`` if the record is unchanged."""
-        record = self._copies.replica.copy_or_nothing(self._view().partition_of(key), key)
+        record = self._copies.replica.record_or_none(self._view().partition_of(key), key)
         digest = 0 if record is None else digest_of(key, record)
         if earlier is not None and earlier.digest == digest:
             return earlier

@@ -30,7 +30,7 @@ checks allow, because rejecting a request before decoding it is cheapest."""
 SHORT_WAIT_S = 0.02
 """No request is rejected for an expected wait up to this long, which an ordinary burst can
 cause."""
-PILED_UP_BYTES = 32 * 1024
+BACKLOG_BYTES = 32 * 1024
 """A socket read of at least this size means that this process has a backlog. Requests that a slow
 network has delayed arrive in smaller reads, and are still served."""
 OPERATORS_SHARE = 2
@@ -122,7 +122,7 @@ def after_socket_wait(
     that contained it. Requests with large values are never rejected here.
     """
     is_small = size_bytes < LARGE_VALUE_BYTES  # The upload quota has admitted a large value.
-    is_backlog = read_bytes >= PILED_UP_BYTES
+    is_backlog = read_bytes >= BACKLOG_BYTES
     return HELD_UP if 2 * waited_ms > timeout_ms and is_small and is_backlog else None
 
 

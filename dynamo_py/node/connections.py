@@ -93,7 +93,7 @@ class Connections:
             # This probe is answered from memory, so it adds no work to an overloaded node.
             probe=AskProgress(storage.node_id),
             on_welcome=self.handshakes.on_welcome,
-            shows_node=self.security.shows_node,
+            has_node_certificate=self.security.has_node_certificate,
             on_unexpected=on_unexpected,
             on_stale_ring=lambda: None,
         )
@@ -232,19 +232,19 @@ class Connections:
             self._listeners[CLIENT].close_unless(self.access_control.is_valid, reason)
 
     def _bound_periodically(self) -> None:
-        self.bound_bytes()
+        self.limit_buffered_bytes()
         self._timers.set(BUFFER_CHECK_S, self._bound_periodically)
 
-    def bound_bytes(self, *, is_short: bool = False) -> None:
+    def limit_buffered_bytes(self, *, is_short: bool = False) -> None:
         """Close connections that buffer too much data.
 
         If ``is_short`` is set, the node is low on memory, and a lower limit applies.
         """
         bytes_max = HELD_BYTES_MAX_SHORT if is_short else HELD_BYTES_MAX
         for listener in self._listeners.values():
-            listener.bound_bytes(bytes_max)
+            listener.limit_buffered_bytes(bytes_max)
         if self.http_server is not None:
-            self.http_server.bound_bytes(bytes_max)
+            self.http_server.limit_buffered_bytes(bytes_max)
 
     # --- reports ----------------------------------------------------------------------------------
 

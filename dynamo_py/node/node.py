@@ -48,12 +48,12 @@ from dynamo_py.observability.log import get_logger, set_logging
 from dynamo_py.observability.tracing import recorder
 from dynamo_py.observability.unexpected_errors import UnexpectedErrors
 from dynamo_py.replica.stored_copies import StoredCopies
-from dynamo_py.replica.voting import VotingCopies
+from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.runtime.environment import Environment, Listening
 from dynamo_py.runtime.lifetimes import background, in_parallel
 from dynamo_py.runtime.loop.timers import Timers
 from dynamo_py.server.admin.config_requests import RunningConfig
-from dynamo_py.server.admin.metrics import with_earlier_names
+from dynamo_py.server.admin.metrics import with_legacy_names
 from dynamo_py.server.clients.activity import ActivityMeter
 from dynamo_py.server.peers.replica_requests import ReplicaRequests, not_serving_yet
 from dynamo_py.storage.engine import with_prefix
@@ -85,7 +85,7 @@ class Node:
     # These parts are constructed once the cluster state is known.
     membership: Membership
     proposals: Proposals
-    voting_copies: VotingCopies
+    in_sync_replicas: InSyncReplicas
     background: Background
     coordinators: Coordinators
     client_service: ClientService
@@ -218,14 +218,14 @@ class Node:
             remembered=book.addresses,
         )
         self._second_cluster = SecondCluster(config, self.committer, lambda: self.view)
-        self.voting_copies = VotingCopies(self.committer, state.partitions)
+        self.in_sync_replicas = InSyncReplicas(self.committer, state.partitions)
         self.proposals = self._open_proposals(state.partitions)
         peers = Peers(recorder().links(self.links), state, self._answer_here)
         self.background = Background(
             config,
             self.copies,
             self.proposals,
-            self.voting_copies,
+            self.in_sync_replicas,
             peers,
             self.membership,
             self.links,
@@ -241,7 +241,7 @@ class Node:
             config,
             self.membership,
             self.copies,
-            self.voting_copies,
+            self.in_sync_replicas,
             connections,
             self.background,
             warnings=warnings,
@@ -312,7 +312,7 @@ class Node:
             stats=reports.stats,
             activity=self.client_service.activity,
             on_forwarded=self.requests.handle_forwarded,
-            bootstrapping=self.voting_copies.incomplete,
+            bootstrapping=self.in_sync_replicas.incomplete,
             is_serving=self._is_serving,
             on_unexpected=on_unexpected,
         )
@@ -321,7 +321,7 @@ class Node:
         self, dependencies: CoordinatorDependencies
     ) -> tuple[ReplicaRequests, Coordinators]:
         """Return the handlers for the local replicas, and the coordinators that use them."""
-        membership, is_voting = self.membership, self.voting_copies.is_voting
+        membership, is_voting = self.membership, self.in_sync_replicas.is_voting
 
         def view() -> ClusterView:
             return membership.view
@@ -331,7 +331,7 @@ class Node:
         )
         replicas = replica_requests(
             self.copies,
-            self.voting_copies,
+            self.in_sync_replicas,
             self.proposals,
             acceptors,
             self.background,
@@ -357,7 +357,7 @@ class Node:
 
     def _is_serving(self) -> bool:
         """Return whether the data directory is known to be current, rather than rolled back."""
-        return not self.voting_copies.is_suspended
+        return not self.in_sync_replicas.is_suspended
 
     def _open_proposals(self, partitions: int) -> Proposals:
         copies = self.copies
@@ -425,14 +425,14 @@ class Node:
     def _on_wait(self, reason: str) -> None:
         self._why_waiting = f"this node waits for a seed: {reason}"
 
-    def note_shortage(self, reason: str) -> None:
+    def set_memory_shortage(self, reason: str) -> None:
         """Enter or leave low-memory mode, in which the node saves memory and rejects new requests.
 
         ``reason`` describes the shortage. An empty string means that the shortage is over.
         """
         self.committer.save_memory(is_short=bool(reason))
         if self.has_cluster:
-            self.requests.note_shortage(reason)
+            self.requests.set_memory_shortage(reason)
 
     # --- interface for the HTTP server, the process and embedded stores ---------------------------
 
@@ -455,7 +455,7 @@ class Node:
         """
         if not self.has_cluster:
             return False
-        is_voting = self._is_serving() and not self.voting_copies.non_voting()
+        is_voting = self._is_serving() and not self.in_sync_replicas.non_voting()
         return is_voting and not self._why_without_tokens()
 
     def _why_without_tokens(self) -> str:
@@ -482,7 +482,7 @@ class Node:
             return f"the disk takes no writes: {self.committer.disk.why_broken}"
         if not self._is_serving():
             return not_serving_yet(self.view).message
-        copies = self.voting_copies
+        copies = self.in_sync_replicas
         if 0 < len(copies.incomplete()) == len(copies.held()):
             return "this node has no complete copy yet: it is being filled"
         return self._why_without_tokens()
@@ -556,7 +556,7 @@ class Node:
             **self.connections.metrics(),
             "event_loop_lag_seconds": self.timers.lag.largest_s(self.environment.clock.monotonic()),
         }
-        return with_earlier_names(metrics)
+        return with_legacy_names(metrics)
 
     def histograms(self) -> dict[str, dict[str, Histogram]]:
         """Return the latency histograms since the node started, by metric name and operation.

@@ -21,7 +21,7 @@ from dynamo_py.observability.tracing import recorder
 from dynamo_py.observability.unexpected_errors import OnUnexpected
 from dynamo_py.replica.stored_copies import StoredCopies
 from dynamo_py.replica.tombstones.watermarks import Watermarks
-from dynamo_py.replica.voting import VotingCopies
+from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.server.admin.config_requests import RunningConfig
 from dynamo_py.server.peers.exchange_requests import ExchangeRequests
 from dynamo_py.server.peers.peer_requests import PeerRequests
@@ -40,7 +40,7 @@ from dynamo_py.wire.peer.membership import GetNodeFacts, Join, NodeFacts
 
 def replica_requests(
     copies: StoredCopies,
-    voting_copies: VotingCopies,
+    in_sync_replicas: InSyncReplicas,
     proposals: Proposals,
     acceptors: AcceptorRequests,
     background: Background,
@@ -54,7 +54,7 @@ def replica_requests(
     replica, trees = copies.replica, copies.trees
     return ReplicaRequests(
         replica,
-        voting_copies,
+        in_sync_replicas,
         view,
         is_durable=is_durable,
         exchanges=ExchangeRequests(
@@ -73,7 +73,7 @@ def replica_requests(
             sequence=lambda: progress.now,
         ),
         transfers=TransferRequests(
-            background.receiver, trees, voting_copies.held, background.transfers
+            background.receiver, trees, in_sync_replicas.held, background.transfers
         ),
         ballots=acceptors,
         index=copies.index,
@@ -129,7 +129,7 @@ class PeerService:
             on_latency=background.throttle.record_latency,
             incoming_links=connections.incoming_links,
             on_time=clock.compare,
-            shows_node=connections.security.shows_node,
+            has_node_certificate=connections.security.has_node_certificate,
             on_audited=_ignore if control is None else control.audit.add_lines,
         )
 

@@ -29,8 +29,8 @@ from dynamo_py.runtime.loop.event_loop import NODE_TRIO_DELAY_S, event_loop, run
 from dynamo_py.runtime.loop.garbage import (
     collect_all,
     collect_young_objects_only,
-    give_back_free_memory,
-    give_back_large_blocks,
+    release_free_memory,
+    release_large_blocks,
 )
 from dynamo_py.runtime.loop.timers import Timers
 from dynamo_py.runtime.memory_limits import MemoryLimits
@@ -73,7 +73,7 @@ def run(config: NodeConfig) -> None:
     """
     with StopSignals() as signals:
         allow_all_files()
-        give_back_large_blocks()
+        release_large_blocks()
         sys.setswitchinterval(SWITCH_INTERVAL_S)
         # Do this before the commit log is read, which creates very many objects.
         collect_young_objects_only()
@@ -235,7 +235,7 @@ async def _give_back_memory_periodically() -> None:
     while True:
         await trio.sleep(MEMORY_RELEASE_S)
         # Use a thread, because this takes 0.2 ms per MB and would otherwise delay requests.
-        await trio.to_thread.run_sync(give_back_free_memory)
+        await trio.to_thread.run_sync(release_free_memory)
 
 
 async def _enforce_memory_limit(node: Node, limits: MemoryLimits) -> None:
@@ -253,13 +253,13 @@ async def _enforce_memory_limit(node: Node, limits: MemoryLimits) -> None:
             log.error("new requests are refused", reason=reason)
         elif is_short and not reason:
             log.info("new requests are taken again")
-            node.note_shortage("")
+            node.set_memory_shortage("")
         is_short = bool(reason)
         if is_short and trio.current_time() >= saved_s + SHORTAGE_RELEASE_S:
             saved_s = trio.current_time()
-            node.note_shortage(reason)
-            node.connections.bound_bytes(is_short=True)
-            await in_thread(give_back_free_memory)
+            node.set_memory_shortage(reason)
+            node.connections.limit_buffered_bytes(is_short=True)
+            await in_thread(release_free_memory)
 
 
 async def _write_repeated_lines_periodically() -> None:

@@ -12,7 +12,7 @@ from dynamo_py.config import NodeConfig
 from dynamo_py.maintenance.background import Background
 from dynamo_py.node.connections import Connections
 from dynamo_py.replica.stored_copies import StoredCopies
-from dynamo_py.replica.voting import VotingCopies
+from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.server.admin.cluster_status import spare_warning
 from dynamo_py.server.admin.metrics import metrics_of
 from dynamo_py.wire.peer.membership import NodeFacts
@@ -26,7 +26,7 @@ class NodeReports:
         config: NodeConfig,
         membership: Membership,
         copies: StoredCopies,
-        voting_copies: VotingCopies,
+        in_sync_replicas: InSyncReplicas,
         connections: Connections,
         background: Background,
         *,
@@ -37,7 +37,7 @@ class NodeReports:
         self._name, self._data_dir = config.name, config.data_dir
         self._membership = membership
         self._copies = copies
-        self._voting_copies = voting_copies
+        self._in_sync_replicas = in_sync_replicas
         self._connections = connections
         self._background = background
         self._warnings = warnings
@@ -68,9 +68,9 @@ class NodeReports:
             stored.bytes,
             stored.records,
             stored.hints,
-            self._voting_copies.non_voting(),
+            self._in_sync_replicas.non_voting(),
             self._background.tombstone_collector.blocked(),
-            self._voting_copies.is_suspended,
+            self._in_sync_replicas.is_suspended,
             self._background.blocked_transfers(),
             store.disk.is_full,
             [

@@ -57,6 +57,6 @@ def recorder() -> Recorder:
     return _Current.recorder
 
 
-def record_by(another: Recorder) -> None:
+def set_recorder(another: Recorder) -> None:
     """Use the recorder ``another`` for all components that are constructed from now on."""
     _Current.recorder = another

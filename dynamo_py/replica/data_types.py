@@ -103,7 +103,7 @@ def joined(held: Record, context: Context, data_type: str, state: bytes) -> byte
     Those changes are the siblings that the client's ``context`` does not cover. Returns None if
     there are no such siblings, or if any of them is not of type ``data_type``.
     """
-    concurrent = held.left_by(context)
+    concurrent = held.siblings_surviving(context)
     if not concurrent or any(data_type_of(sibling) != data_type for sibling in concurrent):
         return None
     return encode_state(merged_state(concurrent, data_type).merge(decode_state(state)))
@@ -117,7 +117,7 @@ def reject_sibling_of_data_type(held: Record, context: Context) -> None:
     for sibling in held.siblings:
         if type(sibling) is SiblingWithFields:
             found = data_type_of(sibling)
-            if found and sibling in held.left_by(context):
+            if found and sibling in held.siblings_surviving(context):
                 raise WrongState(f"this key holds a {found}: change it as such, or overwrite it")
 
 

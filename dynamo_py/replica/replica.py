@@ -53,7 +53,7 @@ from dynamo_py.wire.peer.replicas import ReplicaPut
 LOOKED_UP_TOGETHER = 8
 """Minimum number of keys for which one bulk query checks which keys exist before they are read."""
 
-Place = tuple[int, bytes]
+KeyAddress = tuple[int, bytes]
 """A key's address in the store: its partition and the key."""
 
 OnChange = Callable[[int, bytes, bytes | None, bytes | None, int], None]
@@ -224,10 +224,10 @@ class Replica:
             self._store_changes(changes, on_commit)
         return outcomes
 
-    def _read_records(self, addresses: Sequence[Place]) -> dict[Place, bytes | None]:
+    def _read_records(self, addresses: Sequence[KeyAddress]) -> dict[KeyAddress, bytes | None]:
         """Return each key's stored record or None, omitting keys whose records are damaged."""
-        found: dict[Place, bytes | None] = dict.fromkeys(addresses)
-        wanted: Sequence[Place] = list(found)
+        found: dict[KeyAddress, bytes | None] = dict.fromkeys(addresses)
+        wanted: Sequence[KeyAddress] = list(found)
         if len(wanted) >= LOOKED_UP_TOGETHER:
             wanted = self._possibly_stored(wanted)
         for address in wanted:
@@ -238,7 +238,7 @@ class Replica:
                 del found[address]
         return found
 
-    def _possibly_stored(self, addresses: Sequence[Place]) -> Sequence[Place]:
+    def _possibly_stored(self, addresses: Sequence[KeyAddress]) -> Sequence[KeyAddress]:
         """Filter out keys that certainly have no record, if enough keys share a partition."""
         if len(addresses) < LOOKED_UP_TOGETHER * len({partition for partition, _ in addresses}):
             return addresses
@@ -333,7 +333,7 @@ class Replica:
         Only the tombstone collector may call this, after it has shown that no member holds an older
         version of the key. Store errors propagate.
         """
-        held = self.copy_or_nothing(partition, key)
+        held = self.record_or_none(partition, key)
         if held is None or digest_of(key, held) != digest:
             return False
         record = decode_record(held)
@@ -375,7 +375,7 @@ class Replica:
             self._on_record(partition, key, None)
         return len(keys)
 
-    def copy_or_nothing(self, partition: int, key: bytes) -> bytes | None:
+    def record_or_none(self, partition: int, key: bytes) -> bytes | None:
         """Return the key's encoded record, or None if the record is missing or damaged."""
         try:
             return self.get(partition, key)

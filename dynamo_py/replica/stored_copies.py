@@ -74,7 +74,7 @@ class StoredCopies:
             before_fields=storage.allow_fields,
         )
         self.replica.records.is_alone = True  # Until the node learns of another member.
-        self.lease_ages = LeaseAges(environment.clock.monotonic, self.replica.copy_or_nothing)
+        self.lease_ages = LeaseAges(environment.clock.monotonic, self.replica.record_or_none)
         self.replica.on_strong.subscribe(self._time_lock)
         self.inspections = Inspections(
             self.store, self.replica.hints, storage.engine.get, wall_ms=wall_ms

@@ -7,7 +7,7 @@ bootstrapping, the replica stores writes and answers reads, but its replies say 
 sync.
 
 The stored status can itself be out of date, if the data directory was rolled back. All replicas are
-therefore treated as not in sync until a rollback has been ruled out (`VotingCopies.suspend`).
+therefore treated as not in sync until a rollback has been ruled out (`InSyncReplicas.suspend`).
 
 Each partition's status is a row in the same store as its records, so anything that wipes or rolls
 back the records does the same to the status. This module knows nothing about the ring. The caller
@@ -30,7 +30,7 @@ _encode = msgspec.msgpack.Encoder().encode
 _decoder = msgspec.msgpack.Decoder(tuple[bytes, ...])
 
 
-class VotingCopies:
+class InSyncReplicas:
     """Tracks, for each replica on this node, the nodes that it still has to bootstrap from.
 
     A replica with no remaining sources is in sync, and counts towards read quorums.

@@ -33,7 +33,7 @@ from dynamo_py.causality import (
     timestamp_at,
     with_fields,
 )
-from dynamo_py.causality.attempts import attempt_of, with_one_more
+from dynamo_py.causality.attempts import attempt_of, with_attempt
 from dynamo_py.causality.data_types import END, TYPE_FIELD
 from dynamo_py.config import LARGE_VALUE_BYTES, SIBLINGS_BYTES_MAX, SIBLINGS_MAX, SIBLINGS_WARNING
 from dynamo_py.errors import ConditionFailed, DeadlineExceeded, InvalidRequest, TooManySiblings
@@ -59,7 +59,7 @@ class Write(msgspec.Struct, frozen=True, gc=False):
     write_id: bytes
     retried: bool
     expires_ms: int
-    begun_ms: int = 0
+    first_attempt_ms: int = 0
     """For a retry, the time of the first attempt in milliseconds since 1970, or 0 if unknown."""
     is_last_alone: bool = False
     """Whether the last write wins, so that this write replaces all versions on this node."""
@@ -164,7 +164,7 @@ class RecordMaker:
             record = held
             sibling = held.sibling_of(write.write_id)
         else:
-            if write.if_unchanged and held.left_by(seen):
+            if write.if_unchanged and held.siblings_surviving(seen):
                 raise ConditionFailed("the key has been written since it was read")
             if write.data_type:
                 write = self._applied(partition, held, write)
@@ -239,7 +239,7 @@ class RecordMaker:
         record = held.overwritten(sibling, seen.seen)
         if self.is_alone:
             record = self._trimmed(record)
-        attempts = with_one_more(seen.seen, attempt_of(timestamp, write_id))
+        attempts = with_attempt(seen.seen, attempt_of(timestamp, write_id))
         context = Context(record.vector, timestamp, attempts)
         return Written(record, encode_record(record), context, digest_of(key, copy))
 
@@ -280,7 +280,7 @@ class RecordMaker:
         available_bytes = SIBLINGS_BYTES_MAX - len(write.value)
         if len(held.siblings) < SIBLINGS_MAX and _size_bytes(held.siblings) <= available_bytes:
             return
-        left = held.left_by(context)
+        left = held.siblings_surviving(context)
         count = 1 + len({sibling.write_id for sibling in left})
         if count > SIBLINGS_MAX:
             detail = f", at most {SIBLINGS_MAX} are allowed"
@@ -357,9 +357,9 @@ def _size_bytes(siblings: Iterable[Sibling]) -> int:
 
 def _reject_late_retry(held: Record, write: Write) -> None:
     """Reject a retry if its first attempt may have been applied, replaced and then purged."""
-    if write.is_in_lane and not held.may_lack_lanes():
+    if write.is_in_lane and not held.may_have_evicted_lanes():
         return
-    if write.begun_ms and held.may_lack_since(timestamp_at(write.begun_ms)):
+    if write.first_attempt_ms and held.may_have_evicted_since(timestamp_at(write.first_attempt_ms)):
         raise cannot_retry()
 
 

@@ -110,7 +110,7 @@ class Connection(Protocol):
         """
         ...
 
-    def may_hold(self, text: bytes) -> bool:
+    def may_contain(self, text: bytes) -> bool:
         """Return whether ``text`` may be among the bytes that have arrived but are still unread.
 
         Return True if that cannot be determined.

@@ -76,7 +76,7 @@ class RevocationLists(NamedTuple):
         ]
 
 
-def read_shown(certificates: list[bytes]) -> tuple[Certificate, Validity]:
+def read_presented(certificates: list[bytes]) -> tuple[Certificate, Validity]:
     """Parse the certificate chain that a peer presented, and return its identity and validity.
 
     The first certificate is the peer's own. The remaining certificates lead to a trusted CA.

@@ -158,7 +158,7 @@ class NodeSecurity:
                 " renew makes one that does, or security.node_names says which names count"
             )
 
-    def shows_node(self, connection: Connection) -> bool:
+    def has_node_certificate(self, connection: Connection) -> bool:
         """Return whether the other side presented a valid certificate of a node of this cluster."""
         if self._keys is None:
             return False
@@ -215,9 +215,9 @@ class NodeSecurity:
         The first certificate is the other side's own, and the rest lead to a trusted CA. A client
         certificate that expires soon is remembered for `warnings`.
         """
-        from dynamo_py.security.certificates import read_shown
+        from dynamo_py.security.certificates import read_presented
 
-        shown, validity = read_shown(certificates)
+        shown, validity = read_presented(certificates)
         self._expiring.pop(shown.name, None)
         if not shown.is_node and validity.days_left(self._wall_ms() / 1000) < WARNED_DAYS[0]:
             self._expiring[shown.name] = validity

@@ -130,7 +130,7 @@ class SystemFiles:
         with suppress(OSError), os.scandir(path) as entries:
             for entry in entries:
                 if entry.name.startswith(prefixes) and entry.is_file():
-                    take_from_others(entry.path)
+                    restrict_to_owner(entry.path)
 
     def names(self, path: Path) -> list[str]:
         return os.listdir(path)
@@ -163,7 +163,7 @@ def create_private(path: Path) -> None:
     os.close(_open_private(path, os.O_RDWR | os.O_CREAT))
 
 
-def take_from_others(file: str | int) -> None:
+def restrict_to_owner(file: str | int) -> None:
     """Remove group and other permissions from a file path or descriptor. Raises `OSError`."""
     mode = stat.S_IMODE(os.stat(file).st_mode)
     if mode & (stat.S_IRWXG | stat.S_IRWXO):

@@ -38,7 +38,7 @@ from dynamo_py.errors import (
     without_frames,
 )
 from dynamo_py.net.links.awaited_reply import AwaitedReply
-from dynamo_py.replica.replica import Place, Replica
+from dynamo_py.replica.replica import KeyAddress, Replica
 from dynamo_py.replica.writes import Write
 from dynamo_py.runtime.process_limits import refusal_of
 from dynamo_py.strong.proposals import Proposals
@@ -101,7 +101,7 @@ class StrongCoordinator:
         self._timestamps = timestamps
         self._is_voting = is_voting
         self._context = RoundContext(terms.on_refusal, set(), dependencies.clock.wall_ms)
-        self._chosen: dict[bytes, dict[Place, ChosenRecord]] = {}
+        self._chosen: dict[bytes, dict[KeyAddress, ChosenRecord]] = {}
         """For each other primary, the chosen records that it has not been told about yet."""
 
     def can_begin(self, view: ClusterView, partition: int) -> bool:
@@ -126,7 +126,7 @@ class StrongCoordinator:
         self, request: StrongRequest, *, deadline: float, unable: Collection[bytes]
     ) -> Message:
         """See `Consensus.carry_out`."""
-        begun_ms, rounds_left = self._dependencies.clock.wall_ms(), STARTS_MAX
+        first_attempt_ms, rounds_left = self._dependencies.clock.wall_ms(), STARTS_MAX
         while True:
             write, reply = request.write, AwaitedReply()
             try:
@@ -140,7 +140,11 @@ class StrongCoordinator:
                     is_retried = write is not None and write.retried
                     raise with_final_outcome(error, has_earlier_attempt=is_retried) from None
                 if write is not None and error.outcome == "unknown":
-                    write = replace(write, retried=True, begun_ms=write.begun_ms or begun_ms)
+                    write = replace(
+                        write,
+                        retried=True,
+                        first_attempt_ms=write.first_attempt_ms or first_attempt_ms,
+                    )
                     request = request._replace(write=write)
 
     # --- admit ----------------------------------------------------------------------------------
@@ -166,7 +170,7 @@ class StrongCoordinator:
         # incomplete as long as there is such a member.
         if not sequence or limits.has_older_members:
             return True
-        delay_ms = (write.begun_ms or limits.now_ms) - sequence // TICKS_PER_MS
+        delay_ms = (write.first_attempt_ms or limits.now_ms) - sequence // TICKS_PER_MS
         if delay_ms > 1000 * max(wait_s, LATE_S_MIN):
             return False
         floor = self._proposals.floor
@@ -190,7 +194,7 @@ class StrongCoordinator:
         """Start the next round of each operation."""
         wait_s, proposals = deadline - self._monotonic(), self._proposals
         reads: list[tuple[_Operation, PlannedStep, bytes | None]] = []
-        changes: dict[Place, tuple[bytes | None, list[_Operation]]] = {}
+        changes: dict[KeyAddress, tuple[bytes | None, list[_Operation]]] = {}
         for operation in operations:
             (partition, key, write, answer), proposer, _ = operation
             if wait_s <= 0:
@@ -302,7 +306,7 @@ class StrongCoordinator:
     def _propose(
         self,
         view: ClusterView,
-        changes: dict[Place, tuple[bytes | None, list[_Operation]]],
+        changes: dict[KeyAddress, tuple[bytes | None, list[_Operation]]],
         wait_s: float,
     ) -> None:
         batch, limits = Batch(self._dependencies, view, wait_s), self._limits(view)
@@ -402,7 +406,7 @@ class StrongCoordinator:
         ``get`` reads a key through its current coordinator, which forces a decision on the
         proposal. Until then, the proposed record is neither listed nor repaired.
         """
-        earlier: set[Place] = set()
+        earlier: set[KeyAddress] = set()
         while True:
             await trio.sleep(SETTLE_S)
             undecided = set(self._proposals.undecided())

@@ -17,7 +17,7 @@ import msgspec
 from dynamo_py.causality import has_fields
 from dynamo_py.causality.codec import number_of
 from dynamo_py.errors import Damaged, DynamoError, StorageError
-from dynamo_py.replica.replica import Place, Replica
+from dynamo_py.replica.replica import KeyAddress, Replica
 from dynamo_py.replica.store import PROPOSAL, OnCommit, RowStore
 from dynamo_py.replica.trees.hash_tree import digest_of
 from dynamo_py.storage.engine import KeyRange, RowChange, Space
@@ -99,7 +99,7 @@ class Proposals:
         return acceptor
 
     def _copy_number(self, partition: int, key: bytes) -> int:
-        return number_of(self._replica.copy_or_nothing(partition, key))
+        return number_of(self._replica.record_or_none(partition, key))
 
     # --- reading --------------------------------------------------------------------------------
 
@@ -132,7 +132,7 @@ class Proposals:
         """Return whether this node holds a proposal for any key of ``partition``."""
         return bool(self._acceptors[partition].proposals)
 
-    def undecided(self) -> list[Place]:
+    def undecided(self) -> list[KeyAddress]:
         """Return the partition and the key of each proposal."""
         return [(at, key) for at, each in enumerate(self._acceptors) for key in each.proposals]
 
@@ -157,7 +157,7 @@ class Proposals:
         """Return the key's proposed record if it has any, and otherwise its regular record."""
         proposal = self._acceptors[partition].proposals.get(key)
         if proposal is None:
-            return self._replica.copy_or_nothing(partition, key)
+            return self._replica.record_or_none(partition, key)
         return proposal.record
 
     @property
@@ -266,7 +266,7 @@ class Proposals:
             is_known = partition < self._partitions
             proposal = self._acceptors[partition].chosen(key, number) if is_known else None
             if proposal is not None:
-                copy = self._replica.copy_or_nothing(partition, key)
+                copy = self._replica.record_or_none(partition, key)
                 base = 0 if copy is None else digest_of(key, copy)
                 puts.append(ReplicaPut(partition, key, 0, proposal.record, base=base))
         if puts:

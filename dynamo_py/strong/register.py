@@ -208,7 +208,9 @@ class StrongRegister:
             return False
         if seen.seen and _is_conditional(write) and self._matches(seen):
             return False  # Nothing has been written since the client's read.
-        return self._record.may_lack_since(timestamp_at(write.begun_ms - AGE_ERROR_MS))
+        return self._record.may_have_evicted_since(
+            timestamp_at(write.first_attempt_ms - AGE_ERROR_MS)
+        )
 
     def _make_void(self, write: Write, refusal: DynamoError) -> DynamoError:
         self._receipts.add(WriteReceipt(write.write_id, timestamp_at(self._limits.now_ms)))

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Self
 from dynamo_py.client.arguments import checked_access
 from dynamo_py.client.backends.on_threads import Runner, ThreadedRequests
 from dynamo_py.client.bucket import Store as AsyncStore
-from dynamo_py.client.foreign_names import OPENING, answers_to
+from dynamo_py.client.foreign_names import OPENING, suggests_keywords
 from dynamo_py.runtime.loop.real_clock import clock_and_random
 from dynamo_py.sync import calls
 from dynamo_py.sync.calls import Admin, Bucket, Scanned
@@ -58,7 +58,7 @@ class Store(calls.Store):
         self.close()
 
 
-@answers_to(OPENING)
+@suggests_keywords(OPENING)
 def connect(
     *addresses: str,
     cluster: str | None = None,

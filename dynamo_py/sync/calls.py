@@ -22,12 +22,12 @@ from dynamo_py.client.data_types import MapChange as AsyncMapChange
 from dynamo_py.client.data_types import MapOf as AsyncMapOf
 from dynamo_py.client.data_types import SetOf as AsyncSetOf
 from dynamo_py.client.foreign_names import (
-    OF_A_BUCKET,
-    OF_A_STORE,
+    BUCKET_SUGGESTIONS,
     SCANNING,
+    STORE_SUGGESTIONS,
     WRITING,
     answers,
-    answers_to,
+    suggests_keywords,
 )
 from dynamo_py.client.locks import Lease as AsyncLease
 from dynamo_py.client.low_level import NO_FIELDS
@@ -51,7 +51,8 @@ from dynamo_py.wire.client.settings import Config
 
 
 class Admin:
-    """Inspects the cluster, and manages its members, buckets and users. Available as `Store.admin`.
+    """Inspects the cluster, and manages its members, buckets and users. Available as
+    ``store.admin``.
 
     You refer to nodes by name. Any node can serve these calls, and each ``timeout`` is in seconds.
 
@@ -684,7 +685,7 @@ class LowLevelClient:
         return self._runner.run(self._calls.pause(seconds_max))
 
 
-@answers(OF_A_STORE)
+@answers(STORE_SUGGESTIONS)
 class Store:
     """A connection to a cluster or to an embedded node. Call `bucket` to read and write keys.
 
@@ -738,7 +739,7 @@ class Store:
         return Lease(self._calls.lock(name, ttl=ttl, wait=wait, renew=renew), self._runner)
 
 
-@answers(OF_A_BUCKET)
+@answers(BUCKET_SUGGESTIONS)
 class Bucket:
     """A named collection of keys and their values. You get a bucket from `Store.bucket`.
 
@@ -788,7 +789,7 @@ class Bucket:
         """
         return self._runner.run(self._calls.get(key, r=r, pr=pr, node=node, timeout=timeout))
 
-    @answers_to(WRITING)
+    @suggests_keywords(WRITING)
     def put(
         self,
         key: Key,
@@ -857,7 +858,7 @@ class Bucket:
             self._calls.delete(key, context=context, w=w, dw=dw, pw=pw, timeout=timeout)
         )
 
-    @answers_to(WRITING)
+    @suggests_keywords(WRITING)
     def overwrite(
         self, key: Key, value: Any, *, ttl: TtlLike = None, timeout: float = TIMEOUT_S
     ) -> Stored:
@@ -872,7 +873,7 @@ class Bucket:
         """
         return self._runner.run(self._calls.overwrite(key, value, ttl=ttl, timeout=timeout))
 
-    @answers_to(WRITING)
+    @suggests_keywords(WRITING)
     def update(
         self,
         key: Key,
@@ -915,7 +916,7 @@ class Bucket:
         """Return a handle for the map (a CRDT) stored under ``key``. This sends no request."""
         return MapOf(self._calls.map(key), self._runner)
 
-    @answers_to(SCANNING)
+    @suggests_keywords(SCANNING)
     def scan(
         self,
         prefix: Key = "",
@@ -964,7 +965,7 @@ class Bucket:
             self._runner,
         )
 
-    @answers_to(SCANNING)
+    @suggests_keywords(SCANNING)
     def find(
         self,
         field: str,
@@ -1006,7 +1007,7 @@ class Bucket:
         """
         return self._runner.run(self._calls.get_many(original(keys), r=r, timeout=timeout))
 
-    @answers_to(WRITING)
+    @suggests_keywords(WRITING)
     def overwrite_many(
         self, values: Values, *, ttl: TtlLike = None, timeout: float | None = None
     ) -> dict[Key, Stored]:

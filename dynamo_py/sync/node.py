@@ -9,7 +9,7 @@ from typing import Any, Self
 from dynamo_py.client.arguments import OPEN
 from dynamo_py.client.backends.on_threads import ThreadedRequests
 from dynamo_py.client.bucket import Store as AsyncStore
-from dynamo_py.client.foreign_names import OF_A_NODE, answers
+from dynamo_py.client.foreign_names import NODE_SUGGESTIONS, answers
 from dynamo_py.client.routing.requests import ClosedLinks
 from dynamo_py.embedded import NodeThread, of_one_node
 from dynamo_py.errors import WrongState
@@ -19,7 +19,7 @@ from dynamo_py.sync import Store, connected
 from dynamo_py.wire.client.cluster import Ring
 
 
-@answers(OF_A_NODE)
+@answers(NODE_SUGGESTIONS)
 class EmbeddedNode:
     """A node that runs in its own thread of your process. Use its ``store`` to read and write."""
 

@@ -416,10 +416,10 @@ def short_memory(injector: FaultInjector) -> Course:
     node = host.node
     if node is None or not node.has_cluster or node.requests.why_closed:
         return
-    node.note_shortage("this node is short of memory")
+    node.set_memory_shortage("this node is short of memory")
     yield f"short of memory: {host.name}"
     if host.node is node:
-        node.note_shortage("")
+        node.set_memory_shortage("")
 
 
 @fault("crash", ended="started", excludes=COPY)

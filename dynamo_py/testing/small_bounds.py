@@ -35,7 +35,7 @@ SMALL_BOUNDS: dict[str, dict[str, int]] = {
     "replica.trees.hash_tree": {"STEP_BYTES": 1024},
     "replica.hints": {"COUNT_ROWS": 2},
     "replica.index.index": {"ENTRIES_MAX": 1, "OVERSIZED_KEYS_MAX": 4, "OVERSIZED_BYTES_MAX": 400},
-    "replica.trees.range_digests": {"RANGE_KEYS": 2, "LARGE_COPY_KEYS": 6, "RANGES_MAX": 3},
+    "replica.trees.range_digests": {"RANGE_KEYS": 2, "LARGE_REPLICA_KEYS": 6, "RANGES_MAX": 3},
     "replica.replica": {"LOOKED_UP_TOGETHER": 2},
     "replica.trees.trees": {"PAGE_ROWS": 3},
     "server.peers.exchange_requests": {"RECORDS_BYTES_MAX": 100},
@@ -44,7 +44,13 @@ SMALL_BOUNDS: dict[str, dict[str, int]] = {
     "wire.peer.replicas": {"BATCH_BYTES_MAX": 200},
 }
 """The constants to override and their small values, by module within `dynamo_py`."""
-_IMPORTED = {"LARGE_VALUE_BYTES", "BATCH_BYTES_MAX", "RANGE_KEYS", "LARGE_COPY_KEYS", "RANGES_MAX"}
+_IMPORTED = {
+    "LARGE_VALUE_BYTES",
+    "BATCH_BYTES_MAX",
+    "RANGE_KEYS",
+    "LARGE_REPLICA_KEYS",
+    "RANGES_MAX",
+}
 """The constants that other modules import by name, so that they must be overridden there too."""
 
 

@@ -37,7 +37,7 @@ LEVEL_WITH_MACHINES = 1
 """The first level at which members take machine names into account when they place replicas."""
 LEVEL_WITH_ACCESS = 1
 """The first level at which members support users and rights."""
-LEVEL_WITH_FORGETTING = 2
+LEVEL_WITH_PURGING = 2
 """The first level at which members purge unset bucket properties and revoked rights."""
 LEVEL_WITH_AUDITED = 2
 """The first level at which members accept audit log lines from other members."""

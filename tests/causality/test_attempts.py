@@ -12,7 +12,7 @@ from dynamo_py.causality.attempts import (
     is_memory,
     repeated_in,
     timestamp_of,
-    with_one_more,
+    with_attempt,
     write_ids_of,
     youngest,
 )
@@ -50,7 +50,7 @@ def test_the_memory_of_a_union_is_the_same_in_any_order_of_its_parts(one, two, t
 @given(histories, attempts)
 def test_one_more_attempt_is_inserted_by_age(history, attempt):
     memory = youngest(history - {attempt})
-    assert with_one_more(memory, attempt) == youngest({*memory, attempt})
+    assert with_attempt(memory, attempt) == youngest({*memory, attempt})
 
 
 @given(histories, write_ids)

@@ -246,7 +246,9 @@ def test_a_concurrent_write_survives_the_superseding_of_another():
     other = write(4, timestamp=2)
     record = record_of(FIRST, other).update(seen(FIRST), NEXT)
     assert ids(record.merge(record_of(UNMARKED))) == {b"cheese", other.write_id}
-    assert [sibling.write_id for sibling in record.left_by(seen(other))] == [NEXT.write_id]
+    assert [sibling.write_id for sibling in record.siblings_surviving(seen(other))] == [
+        NEXT.write_id
+    ]
 
 
 def test_a_write_that_its_client_has_seen_may_be_stored_again():

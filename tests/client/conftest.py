@@ -299,7 +299,7 @@ class MemoryRequests:
             case wire.Put():
                 if message.if_unchanged and self.knows_conditions:
                     held = self.records.get(message.key, EMPTY)
-                    if held.left_by(decode_context(message.context)):
+                    if held.siblings_surviving(decode_context(message.context)):
                         raise ConditionFailed("the key has been written since it was read")
                 context = message.context
                 if message.replaces_all:
@@ -316,7 +316,9 @@ class MemoryRequests:
     def _put_strong(self, put: wire.Put) -> wire.Stored:
         """Refuse what a majority of replicas would refuse."""
         held = self.records.get(put.key, EMPTY)
-        newer = held.left_by(decode_context(put.context)) if put.context else held.values(0)
+        newer = (
+            held.siblings_surviving(decode_context(put.context)) if put.context else held.values(0)
+        )
         if newer and not put.replaces_all:
             record = base64.b64encode(encode_record(held)).decode()
             raise ConditionFailed("written since", record=record, now_ms=1)

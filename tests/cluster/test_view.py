@@ -113,6 +113,6 @@ def test_replicas_that_have_to_share_machines_or_zones_are_reported(machines, zo
     labels = [dict(zip(NODES, kind, strict=False)) for kind in (machines, zones)]
     placement = placed(owners, machines=labels[0], zones=labels[1])
     view = ClusterView(NODES[0], "c", b"c" * 16, placement, MemberMap(), {})
-    reported = " ".join(view.shared_places())
+    reported = " ".join(view.placement_warnings())
     assert reported.startswith(f"the 3 replicas of each key are on {places}:" if places else "")
     assert bool(reported) == bool(places)

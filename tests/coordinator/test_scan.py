@@ -214,7 +214,7 @@ class TwoReplicas:
         self.placement = SimpleNamespace(digest=lambda partition: 1)
         self.ring = SimpleNamespace(partitions=1)
         self.buckets = NO_BUCKETS
-        self.lacking_hints = lambda prefix: frozenset()
+        self.nodes_with_pending_hints = lambda prefix: frozenset()
 
     def ask(self, view, node, message, *, wait_s, on_reply):
         left = sorted(key for key in self.held[node] if key > message.start)

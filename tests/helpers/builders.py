@@ -45,7 +45,7 @@ def build_links(*args: Any, **given: Any) -> Links:
         "on_stale_ring": ignore,
         "node_at": ignore,
         "on_welcome": ignore,
-        "shows_node": lambda connection: True,
+        "has_node_certificate": lambda connection: True,
         "probe": None,
     }
     return Links(*args, **stand_ins | given)

@@ -32,7 +32,7 @@ from dynamo_py.maintenance.anti_entropy.tree_builder import TreeBuilder
 from dynamo_py.maintenance.throttle import Throttle
 from dynamo_py.net.links.link import OnReply
 from dynamo_py.replica.trees.trees import Trees
-from dynamo_py.replica.voting import VotingCopies
+from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.replica.writes import Write, Written
 from dynamo_py.ring import Ring
 from dynamo_py.server.peers.exchange_requests import ExchangeRequests
@@ -90,7 +90,7 @@ class Side:
         self.view = _view(self.node)
         self.requests = build_replica_requests(
             self.replica,
-            VotingCopies(self.committer, 1),
+            InSyncReplicas(self.committer, 1),
             lambda: self.view,
             is_durable=True,
             exchanges=ExchangeRequests(

@@ -23,7 +23,7 @@ from dynamo_py.maintenance.ownership_transfer.sender import TransferSender
 from dynamo_py.maintenance.ownership_transfer.target_ring import TargetRing
 from dynamo_py.maintenance.throttle import Throttle
 from dynamo_py.replica.trees.trees import Trees
-from dynamo_py.replica.voting import VotingCopies
+from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.storage.engines.memory import MemoryEngine
 from dynamo_py.wire.peer.membership import MemberEntry, TableEntry
 from dynamo_py.wire.peer.replicas import ReplicaAcks
@@ -253,7 +253,7 @@ class Owner:
         self.trees = Trees(home.committer, on_damage=lambda partition: None)
         tree_builder = TreeBuilder(self.trees, Throttle())
         nursery.start_soon(tree_builder.run)
-        self.voting_copies = VotingCopies(home.committer, membership.view.ring.partitions)
+        self.in_sync_replicas = InSyncReplicas(home.committer, membership.view.ring.partitions)
         anti_entropy = SimpleNamespace(
             peers=self.receivers,
             view=lambda: membership.view,
@@ -268,7 +268,7 @@ class Owner:
             cast(Any, membership),
             cast(Any, self.target_ring),
             cast(Any, anti_entropy),
-            self.voting_copies,
+            self.in_sync_replicas,
             is_empty=lambda: self.is_empty,
             on_replaced=self.replaced.append,
         )

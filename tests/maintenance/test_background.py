@@ -17,7 +17,7 @@ from dynamo_py.maintenance.recovery.progress import OwnProgress
 from dynamo_py.observability.unexpected_errors import raise_again
 from dynamo_py.replica.tombstones.collection_candidates import CollectionCandidates
 from dynamo_py.replica.trees.trees import Trees
-from dynamo_py.replica.voting import VotingCopies
+from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.runtime.loop.signal import Signal
 from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.storage.engine import Space
@@ -55,7 +55,7 @@ class World:
         store, replica = home.committer, home.replica
         self.trees = Trees(store, on_damage=lambda partition: None)
         replica._on_change = self.trees.note
-        self.voting_copies = VotingCopies(store, PARTITIONS)
+        self.in_sync_replicas = InSyncReplicas(store, PARTITIONS)
         self.copies = copies = SimpleNamespace(
             store=store,
             replica=replica,
@@ -70,7 +70,7 @@ class World:
             NodeConfig(name="n0", data_dir="nowhere"),
             cast(Any, copies),
             NO_PROPOSALS,
-            self.voting_copies,
+            self.in_sync_replicas,
             cast(Any, SimpleNamespace(in_flight=InFlight())),
             cast(Any, Members(home)),
             cast(Any, None),
@@ -81,7 +81,7 @@ class World:
             on_left=lambda: None,
             on_unexpected=raise_again,
         )
-        self.voting_copies.resume()
+        self.in_sync_replicas.resume()
 
     async def fill(self, target: bytes) -> None:
         replica = self.home.replica
@@ -108,7 +108,7 @@ class World:
 async def world(make_home, node_id, autojump_clock) -> World:
     made = World(make_home([0, 1, 2, 3]))
     for partition in range(PARTITIONS):
-        made.voting_copies.hold(partition, [node_id(1)])
+        made.in_sync_replicas.hold(partition, [node_id(1)])
     await made.fill(node_id(2))
     return made
 
@@ -176,7 +176,7 @@ def confirm_for_next_placement(world) -> None:
 async def test_a_confirmed_copy_votes_at_once_and_its_confirmation_is_used_up(world, background):
     confirm_for_next_placement(world)
     gain(world)
-    assert world.voting_copies.is_voting(1)
+    assert world.in_sync_replicas.is_voting(1)
     assert background.receiver._confirmed == {}
     assert not background.receiver.is_receiving(1)
 
@@ -185,7 +185,7 @@ async def test_a_copy_confirmed_for_another_placement_begins_without_a_vote(
     world, background, node_id
 ):
     gain(world)
-    assert world.voting_copies.sources(1) == (node_id(1), node_id(2))
+    assert world.in_sync_replicas.sources(1) == (node_id(1), node_id(2))
 
 
 @pytest.mark.parametrize("loss", ["record", "commit"])
@@ -198,7 +198,7 @@ async def test_a_copy_that_lost_records_after_its_confirmation_begins_without_a_
     else:
         background.commit_failed()
     gain(world)
-    assert world.voting_copies.sources(1) == (node_id(1), node_id(2))
+    assert world.in_sync_replicas.sources(1) == (node_id(1), node_id(2))
 
 
 async def test_a_copy_is_cleaned_up_only_after_its_transfer_was_abandoned(world, background):

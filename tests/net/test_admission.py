@@ -8,7 +8,7 @@ from dynamo_py.config import LARGE_VALUE_BYTES
 from dynamo_py.errors import DynamoError
 from dynamo_py.net.admission import (
     ANY_TIMEOUT_MS,
-    PILED_UP_BYTES,
+    BACKLOG_BYTES,
     Admission,
     after_queue_wait,
     after_socket_wait,
@@ -82,10 +82,10 @@ def test_on_arrival_the_state_and_the_load_decide_for_each_kind(state, in_flight
 @pytest.mark.parametrize(
     ("waited_ms", "size_bytes", "read_bytes", "expected"),
     [
-        (501, 100, PILED_UP_BYTES, HELD_UP),
-        (500, 100, PILED_UP_BYTES, ADMITTED),
-        (501, 100, PILED_UP_BYTES - 1, ADMITTED),
-        (501, LARGE_VALUE_BYTES, PILED_UP_BYTES, ADMITTED),
+        (501, 100, BACKLOG_BYTES, HELD_UP),
+        (500, 100, BACKLOG_BYTES, ADMITTED),
+        (501, 100, BACKLOG_BYTES - 1, ADMITTED),
+        (501, LARGE_VALUE_BYTES, BACKLOG_BYTES, ADMITTED),
     ],
 )
 def test_a_small_request_is_rejected_after_half_of_its_timeout_in_a_backlog(

@@ -20,7 +20,7 @@ async def test_a_single_node_founds_a_cluster_and_serves_requests(cluster):
     await cluster.start_many(1)
     node = cluster["n1"]
     assert len(node.view.ring.tokens_of(node.view.me)) == 32
-    assert (len(node.voting_copies.held()), node.voting_copies.non_voting()) == (32, 0)
+    assert (len(node.in_sync_replicas.held()), node.in_sync_replicas.non_voting()) == (32, 0)
     async with cluster.store_at("n1") as store:
         done = await store.bucket(BUCKET).put("k", b"v")
         assert (done.acked, done.degraded) == (("n1",), False)
@@ -32,7 +32,7 @@ async def test_new_nodes_get_their_share_of_tokens_and_copies_that_may_vote(clus
     owned = [len(n.view.ring.tokens_of(n.view.me)) for n in cluster.nodes]
     assert sorted(owned) == [10, 11, 11]
     for node in cluster.nodes:
-        assert (len(node.voting_copies.held()), node.voting_copies.non_voting()) == (32, 0)
+        assert (len(node.in_sync_replicas.held()), node.in_sync_replicas.non_voting()) == (32, 0)
 
 
 async def test_a_value_that_is_put_at_one_node_is_read_at_another(cluster):
@@ -104,7 +104,7 @@ async def test_a_node_has_kept_its_data_after_a_restart(cluster):
     await cluster.start("n2")
     await cluster.wait_settled()
     assert cluster["n2"].committer.stats().records == held
-    assert cluster["n2"].voting_copies.non_voting() == 0
+    assert cluster["n2"].in_sync_replicas.non_voting() == 0
     async with cluster.store_at("n2") as store:
         for key in keys:
             found = await store.bucket(BUCKET).get(key, node="n2")
@@ -129,12 +129,12 @@ async def test_a_node_that_lost_its_directory_gets_its_id_and_its_data_back(clus
     assert returned.view.me == node
     assert len(returned.view.nodes) == 3
     await cluster.wait_for(
-        lambda: {returned.voting_copies.sources(p) for p in range(32)} == {(n3,)}
+        lambda: {returned.in_sync_replicas.sources(p) for p in range(32)} == {(n3,)}
     )
     assert not returned.is_ready, "what n3 alone may have is missing"
     await cluster.start("n3")
     await cluster.wait_settled()
-    assert returned.voting_copies.non_voting() == 0
+    assert returned.in_sync_replicas.non_voting() == 0
     async with cluster.store_at("n2") as store:
         for key in keys:
             assert (await store.bucket(BUCKET).get(key, node="n2")).values == (key.encode(),)

@@ -56,8 +56,8 @@ async def test_a_member_that_lost_its_disk_is_readmitted_by_a_node_that_is_not_c
     node = await cluster.start("n1")
     assert not node.is_ready
     await cluster.start("n2", seeds=cluster.seeds("n1"))
-    await cluster.wait_for(lambda: not node.voting_copies.is_suspended)
-    await cluster.wait_for(lambda: not cluster["n2"].voting_copies.is_suspended)
+    await cluster.wait_for(lambda: not node.in_sync_replicas.is_suspended)
+    await cluster.wait_for(lambda: not cluster["n2"].in_sync_replicas.is_suspended)
     async with cluster.store_at("n2") as store:
         assert (await store.bucket(BUCKET).get("k")).values == (b"v",)
 
@@ -120,5 +120,5 @@ async def test_a_rolled_back_directory_is_noticed_once_and_refilled(cluster, tmp
     await cluster.crash("n2")
     again = await cluster.start("n2")
     await cluster.wait_settled()
-    assert (len(again.voting_copies.held()), again.voting_copies.non_voting()) == (32, 0)
+    assert (len(again.in_sync_replicas.held()), again.in_sync_replicas.non_voting()) == (32, 0)
     assert caplog.text.count("rolled back: ") == 1

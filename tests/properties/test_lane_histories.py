@@ -166,7 +166,7 @@ def test_the_number_of_lanes_is_bounded(seed: int, monkeypatch) -> None:
         assert lanes_in(replicas.records[lane % 2]) <= 4
     record = replicas.converge(merges)
     assert lanes_in(record) == 4
-    assert record.may_lack_lanes()
+    assert record.may_have_evicted_lanes()
 
 
 @pytest.mark.parametrize(("actors", "is_kept"), [(1, False), (UNNEEDED_MAX + 2, True)])

@@ -54,12 +54,12 @@ class FakeCoordinator:
         self.batches.append(list(requests))
 
     async def carry_out(
-        self, message, *, deadline, is_forwarded=False, was_begun=False, is_local=False
+        self, message, *, deadline, is_forwarded=False, was_started=False, is_local=False
     ):
         if isinstance(message, Scan):
             await trio.sleep(PAGE_S)
             return Done()
-        self.calls.append((message, deadline, (is_forwarded, was_begun)))
+        self.calls.append((message, deadline, (is_forwarded, was_started)))
         await self.gate.wait()
         if self.error is not None:
             raise self.error

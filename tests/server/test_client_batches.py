@@ -89,8 +89,8 @@ async def test_a_put_that_meets_another_placement_is_repeated_with_a_task(door, 
     door.coordinator.gate.set()
     door.coordinator.batches[0][0].answer(PlacementChanged())
     await door.answered(1)
-    ((repeated, _, (_, was_begun)),) = door.coordinator.calls
-    assert (was_begun, repeated.age_ms) == (True, 250)
+    ((repeated, _, (_, was_started)),) = door.coordinator.calls
+    assert (was_started, repeated.age_ms) == (True, 250)
 
 
 @pytest.mark.parametrize("first", [PlacementChanged(), STORED], ids=["changed", "stored"])

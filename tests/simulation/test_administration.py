@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from dynamo_py.server.admin.metrics import EARLIER_NAMES
+from dynamo_py.server.admin.metrics import LEGACY_NAMES
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.client.cluster import GetRing, Ring
 from dynamo_py.wire.keys import routing_key
@@ -71,7 +71,7 @@ def test_every_metric_is_explained_in_the_operators_manual():
     async def main(sim: Simulation) -> set[str]:
         await sim.store.bucket(BUCKET).put("k", b"v")
         await sim.nodes[1].background.throttle.permit()
-        return sim.nodes[1].metrics().keys() - EARLIER_NAMES.keys()
+        return sim.nodes[1].metrics().keys() - LEGACY_NAMES.keys()
 
     metrics = Simulation(seed=1, nodes=1).run(main)
     document = (Path(__file__).parents[2] / "docs" / "METRICS.md").read_text(encoding="utf-8")

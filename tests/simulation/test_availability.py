@@ -107,11 +107,11 @@ def test_a_copy_that_lost_a_record_votes_again_once_all_sources_have_answered():
         lost = RowChange(Space.RECORDS, partition, ROUTING, None)
         loser.committer.submit((lost,), lambda error: None)
         loser.background.bootstrap.on_damage(partition)
-        await wait_until(lambda: loser.voting_copies.sources(partition) == (down,))
-        assert not loser.voting_copies.is_voting(partition)
+        await wait_until(lambda: loser.in_sync_replicas.sources(partition) == (down,))
+        assert not loser.in_sync_replicas.is_voting(partition)
         assert (await bucket.get(KEY)).degraded
         sim.restart(3)
-        await wait_until(lambda: loser.voting_copies.is_voting(partition))
+        await wait_until(lambda: loser.in_sync_replicas.is_voting(partition))
         assert (await bucket.get(KEY, node="n2")).values == (b"v",)
 
     Simulation(seed=1, nodes=3).run(main)

@@ -11,7 +11,7 @@ import trio
 from dynamo_py import BucketProperties
 from dynamo_py.causality import decode_record
 from dynamo_py.client.bucket import Store
-from dynamo_py.cluster.maps.versioned_map import GONE_MAX
+from dynamo_py.cluster.maps.versioned_map import DELETED_MAX
 from dynamo_py.errors import SiblingsFound
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.client.buckets import SetBucket
@@ -67,7 +67,7 @@ def test_buckets_without_properties_are_forgotten_once_all_members_know_of_them(
         return [len(node.view.buckets.entries) for node in sim.nodes.values()]
 
     async def main(sim: Simulation) -> None:
-        names = [f"test-{number}" for number in range(2 * GONE_MAX)]
+        names = [f"test-{number}" for number in range(2 * DELETED_MAX)]
         for name in names:
             await set_properties(sim, name, r=1)
         sim.crash(3)

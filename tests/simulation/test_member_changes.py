@@ -278,7 +278,7 @@ def test_a_node_beyond_the_partitions_serves_and_gets_a_token_when_another_leave
         assert any(line.startswith(f"n{spare}: gets no token") for line in status.warnings)
         await sim.store.admin.leave("n1")
         with trio.fail_after(30):
-            while not sim.nodes[spare].voting_copies.held():
+            while not sim.nodes[spare].in_sync_replicas.held():
                 await sim.nodes[spare].membership.changed.wait()
         assert not any("token" in line for line in (await sim.store.admin.status()).warnings)
 

@@ -66,7 +66,7 @@ async def get_at(sim: Simulation, node: int, key: bytes) -> Fetched:
 
 
 def is_filled_from(node: Node, source: Node, partition: int) -> bool:
-    copies = node.voting_copies
+    copies = node.in_sync_replicas
     return copies.is_held(partition) and source.view.me not in copies.sources(partition)
 
 
@@ -290,12 +290,12 @@ def test_keys_are_served_while_their_first_primary_is_being_filled() -> None:
         partition = first.view.partition_of(routing_key(SEATS, key))
         await seats.put(key, b"ann")
         first.background.bootstrap._reachable_sources = list  # Filling takes long.
-        first.voting_copies.hold(partition, [sim.nodes[2].view.me])
+        first.in_sync_replicas.hold(partition, [sim.nodes[2].view.me])
         first.coordinators.strong.terms.end_all()
         assert (await seats.get(key)).one() == b"ann"
         await seats.update(key, lambda name: name + b"a")
         assert (await seats.get(key)).one() == b"anna"
-        assert not first.voting_copies.is_voting(partition)
+        assert not first.in_sync_replicas.is_voting(partition)
 
     Simulation(nodes=3).run(main)
 

@@ -407,7 +407,7 @@ class World:
     # --- bootstrap and membership ---------------------------------------------------------------
 
     def inherit(self, node: Node, source: Node) -> None:
-        """`ProposalCopies.take_over`. The source commits before it answers."""
+        """`ProposalHandover.take_over`. The source commits before it answers."""
         node.acceptor.apply(node.acceptor.inherit(source.acceptor.promise.ballot, source.page()))
         self.commit(source)
         self.commit(node)
@@ -434,7 +434,7 @@ class World:
 
     def change(self, after: tuple[bytes, ...]) -> None:
         before = self.placements[-1]
-        for name in sorted(self.nodes.keys() - set(before)):  # `ProposalCopies.drop`
+        for name in sorted(self.nodes.keys() - set(before)):  # `ProposalHandover.drop`
             node = self.nodes[name]
             node.copy = None
             node.acceptor.proposals.clear()

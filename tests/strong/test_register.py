@@ -103,8 +103,8 @@ def add_one(write_id: bytes) -> Write:
     return change(write_id, "counter", amounts={"": 1})
 
 
-def retry(write: Write, begun_ms: int = NOW_MS) -> Write:
-    return replace(write, retried=True, begun_ms=begun_ms)
+def retry(write: Write, first_attempt_ms: int = NOW_MS) -> Write:
+    return replace(write, retried=True, first_attempt_ms=first_attempt_ms)
 
 
 def settling(write_id: bytes) -> Write:

@@ -24,7 +24,7 @@ from typing import NamedTuple, TypeVar
 import click
 
 from dyn_cli.files.riak.answers import (
-    BadAnswer,
+    BadResponse,
     body_pieces,
     listed_keys,
     read_body,
@@ -120,7 +120,7 @@ def _damaged(random: Random, data: bytes) -> bytes:
 def _unless_refused(read: Callable[[bytes], T], response: bytes) -> T | None:
     try:
         return read(response)
-    except (BadAnswer, ConnectionError):
+    except (BadResponse, ConnectionError):
         return None
 
 

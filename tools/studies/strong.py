@@ -32,7 +32,7 @@ from dynamo_py.client.bucket import Store
 from dynamo_py.client.connecting import connect
 from dynamo_py.client.results import Fetched
 from dynamo_py.errors import ConditionFailed, DynamoError, QuorumNotMet, WriteExpired
-from dynamo_py.observability.tracing import Recorder, record_by
+from dynamo_py.observability.tracing import Recorder, set_recorder
 from dynamo_py.runtime.lifetimes import background
 from dynamo_py.testing.workloads.locks import Locks
 from dynamo_py.testing.workloads.strong import StrongRegisters
@@ -182,7 +182,7 @@ async def _load(
 
 async def _study(minutes: float, directory: Path | None) -> tuple[Objective, ...]:
     answers, failures = Answers(), list[NodeFailure]()
-    record_by(answers)
+    set_recorder(answers)
     registers = StrongRegisters(keys_count=KEYS)
     workloads = (registers, Locks())
     async with temporary_cluster(parent=directory) as cluster:

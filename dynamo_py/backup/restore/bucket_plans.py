@@ -24,8 +24,8 @@ from dynamo_py.cluster.maps.buckets import NO_BUCKETS, check_index
 from dynamo_py.config import REPLICAS_MAX
 from dynamo_py.errors import InvalidRequest
 from dynamo_py.wire.client.buckets import (
-    FIRST_PROPERTIES,
     INDEX,
+    INITIAL_PROPERTIES,
     NO_PROPERTIES,
     TYPE_END,
     BucketProperties,
@@ -66,10 +66,10 @@ class Planner:
     def __init__(
         self, saved: SavedSettings, current: Mapping[str, BucketProperties], *, replicas: int
     ) -> None:
-        known = {**FIRST_PROPERTIES, **current}
+        known = {**INITIAL_PROPERTIES, **current}
         self._current = {name: split(each) for name, each in known.items()}
         self._replicas = replicas
-        self._saved = {name: split(each) for name, each in FIRST_PROPERTIES.items()}
+        self._saved = {name: split(each) for name, each in INITIAL_PROPERTIES.items()}
         self._unreadable: dict[str, dict[str, str]] = {}
         """For each bucket, the saved properties that cannot be parsed, with the reason."""
         for each in saved.buckets:
@@ -144,7 +144,7 @@ class Planner:
 
     def _is_set(self, name: str) -> bool:
         """Return whether a bucket's properties differ from the defaults of a new cluster."""
-        return self._current.get(name, {}) != split(FIRST_PROPERTIES.get(name, NO_PROPERTIES))
+        return self._current.get(name, {}) != split(INITIAL_PROPERTIES.get(name, NO_PROPERTIES))
 
     def _unreadable_lines(self, source: str, bucket: str) -> list[str]:
         return [

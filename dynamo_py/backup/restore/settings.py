@@ -13,8 +13,8 @@ from dynamo_py.client.scans.whole_buckets import count_buckets
 from dynamo_py.errors import InvalidRequest, PermissionDenied, ProtocolError, WrongState
 from dynamo_py.wire.client.backups import GetAccess
 from dynamo_py.wire.client.buckets import (
-    FIRST_PROPERTIES,
     INDEX,
+    INITIAL_PROPERTIES,
     NO_PROPERTIES,
     BucketEntry,
     BucketProperties,
@@ -70,7 +70,7 @@ async def saved_settings(requests: Requests, scope: Scope) -> tuple[SavedSetting
     wanted = [
         BucketSettings(name, {key: value for key, value in each._asdict().items() if value})
         for name, each in known.items()
-        if each != FIRST_PROPERTIES.get(name, NO_PROPERTIES) and (not named or name in named)
+        if each != INITIAL_PROPERTIES.get(name, NO_PROPERTIES) and (not named or name in named)
     ]
     if scope.buckets or scope.prefix:
         return SavedSettings(wanted), False

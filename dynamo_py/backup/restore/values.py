@@ -16,7 +16,7 @@ from dynamo_py.causality.data_types import (
 from dynamo_py.config import LAST_WRITE_WINS
 from dynamo_py.errors import DynamoError
 from dynamo_py.wire.client.backups import SavedValue
-from dynamo_py.wire.client.buckets import FIRST_PROPERTIES, is_strong, type_of
+from dynamo_py.wire.client.buckets import INITIAL_PROPERTIES, is_strong, type_of
 
 
 class ValueChooser:
@@ -25,7 +25,7 @@ class ValueChooser:
 
     def __init__(self, settings: SavedSettings, now_ms: int) -> None:
         self._now_ms = now_ms
-        self._resolvers = {name: each.resolver for name, each in FIRST_PROPERTIES.items()} | {
+        self._resolvers = {name: each.resolver for name, each in INITIAL_PROPERTIES.items()} | {
             each.bucket: each.properties.get("resolver", "") for each in settings.buckets
         }
 

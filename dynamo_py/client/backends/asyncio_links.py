@@ -21,7 +21,7 @@ from dynamo_py.net.tcp.sockets import (
     CONNECT_S,
     LOOK_UP_S,
     Endpoint,
-    find_silence,
+    enable_keepalive,
     not_found_in_time,
     places,
     split_address,
@@ -55,7 +55,7 @@ async def connect_tcp(address: str) -> socket.socket:
             raise NodeUnavailable(f"no answer within {CONNECT_S:g} s") from None
         on_failure.pop_all()
     connecting.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    find_silence(connecting)
+    enable_keepalive(connecting)
     return connecting
 
 

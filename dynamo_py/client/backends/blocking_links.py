@@ -27,7 +27,7 @@ from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.net.links.dialing import Dialer
 from dynamo_py.net.links.handshake import Handshake, Incoming, no_handshake
 from dynamo_py.net.links.link import SILENCE_STEP_S, LinkCore, LinkOwner, OnReply
-from dynamo_py.net.links.outgoing_links import PROBED_S, no_connection
+from dynamo_py.net.links.outgoing_links import PROBE_GRACE_S, no_connection
 from dynamo_py.net.tcp.sockets import CONNECT_S, LOOK_UP_S, Endpoint
 from dynamo_py.runtime.environment import ClockAndRandom
 from dynamo_py.wire.client.cluster import GetRing
@@ -421,6 +421,6 @@ class Pool:
             with suppress(NodeUnavailable):
                 self.give_back(address, self.dial(address, CONNECT_S))
                 unacknowledged = link.connection.unacknowledged_bytes()
-                self.closing.wait(PROBED_S)
+                self.closing.wait(PROBE_GRACE_S)
                 if link.is_silent_since(received, unacknowledged):
                     shut_down(link.connection.socket)

@@ -16,7 +16,7 @@ from dynamo_py.net.links.handshake import Handshake, Incoming
 from dynamo_py.net.tcp.sockets import (
     CLIENT_READ_BYTES,
     Endpoint,
-    find_silence,
+    enable_keepalive,
     not_found_in_time,
     places,
     split_address,
@@ -65,7 +65,7 @@ def connect_tcp(endpoint: Endpoint, timeout_s: float) -> socket.socket:
         except TimeoutError:
             raise NodeUnavailable(f"no answer within {timeout_s:g} s") from None
     connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    find_silence(connected)
+    enable_keepalive(connected)
     return connected
 
 

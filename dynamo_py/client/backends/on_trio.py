@@ -82,7 +82,7 @@ class TrioRequests(RemoteRequests):
             probe=GetRing(),
             on_made=lambda address: None,
             node_at=lambda address: None,
-            shows_node=lambda connection: True,
+            has_node_certificate=lambda connection: True,
         )
         self._links = self._open_links = recorder().links(links)
 

@@ -97,7 +97,7 @@ Step = Callable[[], Coroutine[Any, Any, float | None]]
 """One round of background work. Returns the seconds until the next round, or None to stop."""
 
 
-class Asking(Protocol):
+class RequestSender(Protocol):
     """The subset of `Requests` that scans need: sending requests, and locating partitions."""
 
     @property
@@ -142,7 +142,7 @@ class Wakeup(Protocol):
         ...
 
 
-class Requests(Asking, Protocol):
+class Requests(RequestSender, Protocol):
     """The interface through which a `Store` sends requests to a cluster or an embedded node."""
 
     writes: Writes
@@ -207,7 +207,7 @@ class Requests(Asking, Protocol):
 class Countdown:
     """A callable that returns the seconds left of a call's timeout, for use in its next request."""
 
-    def __init__(self, requests: Asking, timeout_s: float | None) -> None:
+    def __init__(self, requests: RequestSender, timeout_s: float | None) -> None:
         """If ``timeout_s`` is None, the call has no limit, and each request gets `TIMEOUT_S`."""
         self._monotonic = requests.monotonic
         try:
@@ -219,7 +219,7 @@ class Countdown:
         return TIMEOUT_S if self._deadline is None else max(0.0, self._deadline - self._monotonic())
 
 
-async def ask_for(requests: Asking, message: Request[M], *, timeout_s: float) -> M:
+async def ask_for(requests: RequestSender, message: Request[M], *, timeout_s: float) -> M:
     """Send ``message`` and return its reply. Raises `ProtocolError` if it has the wrong type."""
     kind = cast(type[M], DECLARED[type(message)].answer)
     return expected(kind, await requests.ask(message, timeout_s=timeout_s), message)
@@ -357,7 +357,7 @@ class RemoteRequests:
         raise NotImplementedError
 
     async def in_parallel(self, task: Task, count: int) -> None:
-        """See `Asking.in_parallel`."""
+        """See `RequestSender.in_parallel`."""
         raise NotImplementedError
 
     def __reduce__(self) -> NoReturn:

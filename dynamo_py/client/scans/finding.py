@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import msgspec
 
-from dynamo_py.client.routing.requests import Asking, Countdown, ask_for
+from dynamo_py.client.routing.requests import Countdown, RequestSender, ask_for
 from dynamo_py.client.scans.scanned import Found, Scanned
 from dynamo_py.errors import InvalidRequest
 from dynamo_py.wire.client.finding import Find
@@ -70,7 +70,7 @@ class Finding(Scanned):
 
     def __init__(
         self,
-        requests: Asking,
+        requests: RequestSender,
         asked: Find,
         *,
         show: Callable[[Found], Any],

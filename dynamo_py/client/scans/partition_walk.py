@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from dynamo_py.client.routing.requests import Asking
+from dynamo_py.client.routing.requests import RequestSender
 
 CONCURRENT_PARTITIONS = 8
 
@@ -49,7 +49,7 @@ class PartitionWalk:
 
     def __init__(
         self,
-        requests: Asking,
+        requests: RequestSender,
         prefixes: Sequence[bytes],
         *,
         concurrency: int = CONCURRENT_PARTITIONS,

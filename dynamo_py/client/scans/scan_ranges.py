@@ -13,7 +13,7 @@ from typing import Annotated, NamedTuple
 
 import msgspec
 
-from dynamo_py.client.routing.requests import Asking
+from dynamo_py.client.routing.requests import RequestSender
 from dynamo_py.errors import InvalidRequest
 from dynamo_py.ring import is_sorted
 from dynamo_py.wire.keys import SEPARATOR, key_bytes, text_or_bytes
@@ -124,7 +124,7 @@ def _shown(key: bytes) -> str:
 # --- cursors --------------------------------------------------------------------------------------
 
 
-def cursor_after(requests: Asking, asked: ScanRange, last: bytes) -> str:
+def cursor_after(requests: RequestSender, asked: ScanRange, last: bytes) -> str:
     """Return a cursor that resumes a scan after the routing key ``last``, or at its start if empty.
 
     The cursor is URL-safe. It stays valid even if that key is deleted or the cluster's nodes
@@ -134,7 +134,7 @@ def cursor_after(requests: Asking, asked: ScanRange, last: bytes) -> str:
     return base64.urlsafe_b64encode(packed).rstrip(b"=").decode()
 
 
-def read_cursor(requests: Asking, asked: ScanRange, cursor: str) -> tuple[int, bytes]:
+def read_cursor(requests: RequestSender, asked: ScanRange, cursor: str) -> tuple[int, bytes]:
     """Return the position at which a scan resumes: a partition, and the last routing key returned.
 
     An empty key stands for the start of the partition. Raises `InvalidRequest` if ``cursor`` does

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from dynamo_py.client.foreign_names import needs_async
-from dynamo_py.client.routing.requests import Asking
+from dynamo_py.client.routing.requests import RequestSender
 from dynamo_py.errors import InvalidRequest
 from dynamo_py.wire.keys import text_or_bytes
 
@@ -42,7 +42,7 @@ class Scanned(ABC):
 
     def __init__(
         self,
-        requests: Asking,
+        requests: RequestSender,
         *,
         show: Callable[[Found], Any] | None,
         limit: int | None,

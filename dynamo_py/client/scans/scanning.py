@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from dynamo_py.client.routing.requests import Asking, Countdown, ask_for
+from dynamo_py.client.routing.requests import Countdown, RequestSender, ask_for
 from dynamo_py.client.scans.scan_ranges import ScanRange, cursor_after, read_cursor
 from dynamo_py.client.scans.scanned import Found, Scanned
 from dynamo_py.client.scans.whole_buckets import RECORDS_PAGE_S, records_in
@@ -40,7 +40,7 @@ class BucketScan(Scanned):
 
     def __init__(
         self,
-        requests: Asking,
+        requests: RequestSender,
         asked: ScanRange,
         *,
         show: Callable[[Found], Any] | None = None,

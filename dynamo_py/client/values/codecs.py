@@ -12,7 +12,7 @@ from typing import Any
 import cbor2
 import msgspec
 
-from dynamo_py.causality.data_types import WITHIN, TypeState
+from dynamo_py.causality.data_types import PATH_SEPARATOR, TypeState
 from dynamo_py.client.values.refused_values import reason_and_advice
 from dynamo_py.config import CBOR_DEPTH_MAX
 from dynamo_py.errors import InvalidRequest
@@ -180,7 +180,7 @@ def value_of(data_type: str, state: TypeState) -> Any:
         return _members_of(state, "")
     found: dict[str, Any] = {}
     for name, types in sorted(state.types.items()):  # Sorting puts each map before its fields.
-        *maps, last = name.split(WITHIN)
+        *maps, last = name.split(PATH_SEPARATOR)
         inner = found
         for each in maps:
             inner = _map_in(inner[each])

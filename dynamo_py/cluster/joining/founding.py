@@ -33,7 +33,7 @@ from dynamo_py.errors import Damaged, InvalidRequest, StorageError, WrongState
 from dynamo_py.net.links.links import Links
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.store import RowStore
-from dynamo_py.replica.voting import VotingCopies
+from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.storage.engine import Space
 from dynamo_py.storage.node_storage import NodeStorage
 from dynamo_py.wire.peer.membership import Join, MemberEntry, Table
@@ -140,9 +140,9 @@ def _found_cluster(
     config: NodeConfig, storage: NodeStorage, store: RowStore, random_: random.Random
 ) -> Table:
     """Found a cluster in which this node owns all partitions, and return its state."""
-    voting_copies = VotingCopies(store, config.partitions)
+    in_sync_replicas = InSyncReplicas(store, config.partitions)
     for partition in range(config.partitions):
-        voting_copies.hold(partition, ())
+        in_sync_replicas.hold(partition, ())
     cluster_id = random_.getrandbits(128).to_bytes(16, "big")
     directory = Path(config.data_dir).absolute()
     log.info(

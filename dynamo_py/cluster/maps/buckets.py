@@ -20,9 +20,9 @@ from dynamo_py.cluster.maps.versioned_map import Limit, VersionedMap
 from dynamo_py.config import BUCKET_CODECS, BUCKET_RESOLVERS, BUCKETS_MAX, LAST_WRITE_WINS
 from dynamo_py.errors import InvalidRequest
 from dynamo_py.wire.client.buckets import (
-    FIRST_PROPERTIES,
-    LAST_ALONE,
+    INITIAL_PROPERTIES,
     NO_PROPERTIES,
+    NO_SIBLINGS,
     TYPE_END,
     BucketEntry,
     BucketProperties,
@@ -42,7 +42,7 @@ HTTP_PROPERTIES_BYTES_MAX = 1024
 """Maximum size of a bucket's properties that only HTTP clients use. It is limited because every
 `Ring` message contains these properties for all buckets."""
 _TYPE_END = TYPE_END.encode()
-_LAST_ALONE = LAST_ALONE.encode()
+_NO_SIBLINGS = NO_SIBLINGS.encode()
 _QUORUMS = ("r", "w", "dw", "pr", "pw")
 _NAMES = {"resolver": BUCKET_RESOLVERS, "codec": BUCKET_CODECS}
 
@@ -116,7 +116,7 @@ class BucketMap(VersionedMap[str, BucketEntry]):
 
     def properties_of_key(self, key: bytes) -> BucketProperties:
         """Return the properties of the bucket that a routing key or key prefix belongs to."""
-        if not self._by_key and key[: len(_LAST_ALONE)] != _LAST_ALONE:
+        if not self._by_key and key[: len(_NO_SIBLINGS)] != _NO_SIBLINGS:
             return NO_PROPERTIES  # Fast path for the usual case, because every request calls this.
         name, separator, _ = key.partition(SEPARATOR)
         if not separator:
@@ -149,7 +149,7 @@ class BucketMap(VersionedMap[str, BucketEntry]):
         or value, and `WrongState` if too many buckets have properties.
         """
         bucket_prefix(change.bucket)  # Raises if the bucket name is invalid.
-        first = FIRST_PROPERTIES.get(change.bucket, NO_PROPERTIES)
+        first = INITIAL_PROPERTIES.get(change.bucket, NO_PROPERTIES)
         current = self._by_key.get(change.bucket) or BucketEntry(change.bucket, 0, first)
         given = {
             name: value

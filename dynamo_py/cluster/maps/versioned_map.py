@@ -23,7 +23,7 @@ from typing import Any, Generic, NamedTuple, Protocol, Self, TypeVar
 from dynamo_py.errors import WrongState
 from dynamo_py.wire.rights import EVERYTHING, Scopes
 
-GONE_MAX = 50
+DELETED_MAX = 50
 """Maximum number of deleted entries that a map keeps before they are due to be purged."""
 
 
@@ -162,7 +162,7 @@ class VersionedMap(Generic[Key, E]):
         same object if there are too few entries to purge, or if there is no floor to reset.
         """
         kept = [entry for entry in self.entries if not (is_raised and self._is_deleted(entry))]
-        if len(self.entries) - len(kept) <= GONE_MAX if is_raised else not self.floor:
+        if len(self.entries) - len(kept) <= DELETED_MAX if is_raised else not self.floor:
             return self
         until = self._next_version() - 1 if is_raised else 0
         version = self._by_key[self.FLOOR].version + 1 if self.FLOOR in self._by_key else 1

@@ -175,12 +175,12 @@ class BulkWriter:
             coordinator.view, partition, put, answers[0]
         )
         retried, expires_ms = template.retried, template.expires_ms
-        begun_ms, is_last = template.begun_ms, template.is_last_alone
+        first_attempt_ms, is_last = template.first_attempt_ms, template.is_last_alone
         return [
             PutRequest(
                 partition,
                 key,
-                Write(context, data, write_id, retried, expires_ms, begun_ms, is_last),
+                Write(context, data, write_id, retried, expires_ms, first_attempt_ms, is_last),
                 quorum,
                 answer,
             )

@@ -67,7 +67,7 @@ class _Answers:
     def __init__(self, view: ClusterView, bucket: bytes, required: int) -> None:
         """``required`` is the number of replicas of each partition that have to answer."""
         self._view = view
-        self._hinted = view.lacking_hints(bucket)
+        self._hinted = view.nodes_with_pending_hints(bucket)
         self._required = required
         self._waiting = 0
         self._votes = [0] * view.ring.partitions

@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from dynamo_py.causality.data_types import WITHIN, DataType, Operation, TypeState
+from dynamo_py.causality.data_types import PATH_SEPARATOR, DataType, Operation, TypeState
 from dynamo_py.errors import InvalidRequest
 from dynamo_py.http.riak.operations import context_of, seen_in, text_of
 
@@ -40,7 +40,7 @@ class Step(msgspec.Struct, forbid_unknown_fields=True):
         """Convert this edit to an `Operation`. Raises `InvalidRequest` if the edit is invalid."""
         if not all(self.field) or (self.data_type == "map") != bool(self.field):
             raise InvalidRequest("a field of a map needs a name")
-        name = WITHIN.join(self.field)
+        name = PATH_SEPARATOR.join(self.field)
         return Operation(
             frozenset([name] if self.drop else []),
             {} if self.amount is None else {name: self.amount},
@@ -66,7 +66,7 @@ def _parts(state: TypeState, data_type: str) -> dict[str, Any]:
     root = _part(state, "", "map")
     maps = {"": root["fields"]}
     for path, types in sorted(state.types.items()):  # Sorting puts a map before its fields.
-        parent, _, name = path.rpartition(WITHIN)
+        parent, _, name = path.rpartition(PATH_SEPARATOR)
         for each in sorted(types):  # Concurrent writes can give a field several types.
             part = {"name": name, **_part(state, path, each)}
             maps[parent].append(part)

@@ -407,7 +407,7 @@ class HttpConnection:
         # No timeout that starts after this call can expire before the next sweep.
         self.sweep_at_s = now_s + (TRICKLE_CHECK_S if self._is_trickling else HEAD_S)
         # Headers and chunked bodies end with a newline, so the request may be complete now.
-        if self._is_trickling and self.connection.may_hold(b"\n"):
+        if self._is_trickling and self.connection.may_contain(b"\n"):
             self._is_trickling = False
             self.connection.gather(1)
         if self.is_idle and not self._waits_for_quota:

@@ -1,7 +1,7 @@
 """Riak's bucket types: the route ``/types/T/props``, and the data type of a type's buckets.
 
 A bucket type exists once it has properties, which are stored under the bucket name ``T/`` (see
-`dynamo_py.wire.buckets`). The types in `FIRST_TYPES` are built in. A type cannot be removed,
+`dynamo_py.wire.buckets`). The types in `BUILT_IN_TYPES` are built in. A type cannot be removed,
 because its buckets may contain keys.
 """
 
@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from dynamo_py.cluster.maps.buckets import BucketMap
 from dynamo_py.http.protocol.exchange import HttpError, HttpRequest, HttpResponse, json_response
-from dynamo_py.http.riak.names import DEFAULT_TYPE, FIRST_TYPES, bucket_of, require_type, view_of
+from dynamo_py.http.riak.names import BUILT_IN_TYPES, DEFAULT_TYPE, bucket_of, require_type, view_of
 from dynamo_py.http.riak.operations import IN_STORE
 from dynamo_py.http.riak.properties import change_of, document_of, kept_in, wanted_in
 from dynamo_py.http.serving.descriptions import DONE, PROPERTIES, SET_PROPERTIES
@@ -53,7 +53,7 @@ class BucketTypes(Resource):
         check_as(SetBucket(bucket), self.node, request)
         entry = view.buckets.get(bucket)
         held = view.buckets.properties_of(bucket) if entry is None else entry.properties
-        is_new = entry is None and name not in FIRST_TYPES
+        is_new = entry is None and name not in BUILT_IN_TYPES
         _check(wanted, kept_in(view.buckets, bucket), is_new=is_new)
         # Storing `active` in the `http` property ensures that the type gets an entry, and so
         # exists.

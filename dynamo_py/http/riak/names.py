@@ -16,13 +16,16 @@ from dynamo_py.errors import InvalidRequest, NodeUnavailable
 from dynamo_py.http.protocol.exchange import HttpError, HttpRequest
 from dynamo_py.http.serving.node_api import NodeApi
 from dynamo_py.http.serving.rights import check_bucket
-from dynamo_py.wire.client.buckets import LAST_ALONE, SORTED, STRONG, TYPE_END
+from dynamo_py.wire.client.buckets import NO_SIBLINGS, SORTED, STRONG, TYPE_END
 from dynamo_py.wire.keys import bucket_prefix, routing_key
 
 DEFAULT_TYPE = "default"
 DATA_TYPES = {"counters": "counter", "gsets": "gset", "maps": "map", "sets": "set"}
 """The built-in bucket types for CRDTs, and the data type that each one holds."""
-FIRST_TYPES = (*DATA_TYPES, *(each.removesuffix(TYPE_END) for each in (LAST_ALONE, STRONG, SORTED)))
+BUILT_IN_TYPES = (
+    *DATA_TYPES,
+    *(each.removesuffix(TYPE_END) for each in (NO_SIBLINGS, STRONG, SORTED)),
+)
 """All built-in bucket types except the default type."""
 
 
@@ -96,7 +99,7 @@ def require_type(node: NodeApi, request: HttpRequest, bucket_type: str) -> None:
     cannot find out whether the type exists.
     """
     view = view_of(node)
-    if bucket_type in (DEFAULT_TYPE, *FIRST_TYPES):
+    if bucket_type in (DEFAULT_TYPE, *BUILT_IN_TYPES):
         return
     check_bucket(bucket_type + TYPE_END, node, request)
     if view.buckets.get(bucket_type + TYPE_END) is None:
@@ -106,7 +109,7 @@ def require_type(node: NodeApi, request: HttpRequest, bucket_type: str) -> None:
 def types_in(view: ClusterView) -> set[str]:
     """Return the names of all bucket types except the default type, each with a trailing slash."""
     created = {entry.bucket for entry in view.buckets.entries if entry.bucket.endswith(TYPE_END)}
-    return created | {name + TYPE_END for name in FIRST_TYPES}
+    return created | {name + TYPE_END for name in BUILT_IN_TYPES}
 
 
 def view_of(node: NodeApi) -> ClusterView:

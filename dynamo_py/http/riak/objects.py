@@ -285,7 +285,7 @@ class Objects(Resource):
 
     def _conflict(self, status: int, reason: str) -> HttpError:
         """Count a failed write condition in the metrics, and return the error to raise."""
-        self.node.requests.note_conflict()
+        self.node.requests.record_conflict()
         return HttpError(status, f"nothing is changed: {reason}")
 
 

@@ -14,7 +14,13 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from dynamo_py.causality.data_types import AMOUNT_MAX, DEPTH_MAX, WITHIN, Operation, TypeState
+from dynamo_py.causality.data_types import (
+    AMOUNT_MAX,
+    DEPTH_MAX,
+    PATH_SEPARATOR,
+    Operation,
+    TypeState,
+)
 from dynamo_py.errors import UNREADABLE
 from dynamo_py.http.protocol.exchange import HttpError
 
@@ -108,9 +114,9 @@ class _OperationBuilder:
         removed = [removed] if isinstance(removed, str) else removed
         if not isinstance(updates, dict) or not isinstance(removed, list):
             raise _not_an_operation(operation, "map: an object to update, a list to remove")
-        if name.count(WITHIN) >= DEPTH_MAX - 1:
+        if name.count(PATH_SEPARATOR) >= DEPTH_MAX - 1:
             raise HttpError(400, f"a field can have at most {DEPTH_MAX - 1} maps around it")
-        prefix = name + WITHIN if name else ""
+        prefix = name + PATH_SEPARATOR if name else ""
         self._dropped.update(prefix + _field_of(field)[0] for field in removed)
         for field, inner in updates.items():
             its_name, its_type = _field_of(field)
@@ -137,7 +143,7 @@ def _amount_in(operation: Any) -> int:
 def _field_of(field: Any) -> tuple[str, str]:
     """Split a Riak map field such as ``visits_counter`` into its name and type."""
     name, _, its_type = field.rpartition("_") if isinstance(field, str) else ("", "", "")
-    if not name or WITHIN in name or its_type not in _FIELD_TYPES:
+    if not name or PATH_SEPARATOR in name or its_type not in _FIELD_TYPES:
         ends = ", ".join(f"_{each}" for each in _FIELD_TYPES)
         raise HttpError(400, f"{_abbreviated(field)}: a field is a name that ends in one of {ends}")
     return name, its_type
@@ -186,7 +192,7 @@ def _value_of(state: TypeState, data_type: str) -> Any:
         return _members_of(state, "")
     found: dict[str, Any] = {}
     for name, types in sorted(state.types.items()):  # Sorting puts a map before its fields.
-        *maps, last = name.split(WITHIN)
+        *maps, last = name.split(PATH_SEPARATOR)
         inner = found
         for each in maps:
             inner = inner[f"{each}_map"]

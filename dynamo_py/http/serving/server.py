@@ -107,7 +107,7 @@ class HttpServer:
             "http_connections_closed_total": self._closed,
         }
 
-    def bound_bytes(self, bytes_max: int) -> None:
+    def limit_buffered_bytes(self, bytes_max: int) -> None:
         """Close the connections with the largest buffers until the total is within
         ``bytes_max``."""
         held_bytes = sum(each.held_bytes for each in self._open)

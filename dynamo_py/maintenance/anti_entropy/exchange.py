@@ -49,7 +49,7 @@ from dynamo_py.replica.commits import Commits
 from dynamo_py.replica.replica import Replica
 from dynamo_py.replica.trees.hash_tree import FANOUT, LEAVES, digest_of
 from dynamo_py.replica.trees.range_digests import (
-    LARGE_COPY_KEYS,
+    LARGE_REPLICA_KEYS,
     RANGES_MAX,
     KeysAfter,
     adjoined,
@@ -301,7 +301,7 @@ class _Exchange:
             elif records <= SMALL_RECORDS:
                 if not (self._is_settling and await self._becomes_equal(size_bytes)):
                     await self._repair_leaves([])
-            elif records >= LARGE_COPY_KEYS and self._peer_level >= LEVEL_WITH_RANGE_SUMS:
+            elif records >= LARGE_REPLICA_KEYS and self._peer_level >= LEVEL_WITH_RANGE_SUMS:
                 await self._repair_ranges(roots)
             else:
                 inner = await self._differing_children(0, [0])

@@ -22,7 +22,7 @@ from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.maintenance.anti_entropy.exchange import AntiEntropy
 from dynamo_py.maintenance.ownership_transfer.receiver import TransferReceiver
 from dynamo_py.maintenance.pages import Pages
-from dynamo_py.maintenance.recovery.proposals import ProposalCopies
+from dynamo_py.maintenance.recovery.proposals import ProposalHandover
 from dynamo_py.observability.log import get_logger
 from dynamo_py.runtime.loop.signal import Signal
 
@@ -42,7 +42,7 @@ class Cleanup:
     """The background loop that deletes the replicas that this node no longer needs."""
 
     def __init__(
-        self, anti_entropy: AntiEntropy, receiver: TransferReceiver, proposals: ProposalCopies
+        self, anti_entropy: AntiEntropy, receiver: TransferReceiver, proposals: ProposalHandover
     ) -> None:
         self._anti_entropy = anti_entropy
         self._trees = anti_entropy.tree_builder.trees

@@ -25,7 +25,7 @@ import trio
 
 from dynamo_py.errors import DynamoError, NodeUnavailable, Overloaded
 from dynamo_py.maintenance.anti_entropy.exchange import AntiEntropy
-from dynamo_py.maintenance.recovery.proposals import ProposalCopies
+from dynamo_py.maintenance.recovery.proposals import ProposalHandover
 from dynamo_py.net.links.link import OnReply
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.commits import commit
@@ -94,7 +94,7 @@ class TransferReceiver:
     """Copies the partitions that are being transferred to this node, and answers their senders."""
 
     def __init__(
-        self, anti_entropy: AntiEntropy, store: RowStore, proposals: ProposalCopies
+        self, anti_entropy: AntiEntropy, store: RowStore, proposals: ProposalHandover
     ) -> None:
         self._anti_entropy = anti_entropy
         self._trees = anti_entropy.tree_builder.trees

@@ -40,7 +40,7 @@ from dynamo_py.maintenance.ownership_transfer.target_ring import TargetRing
 from dynamo_py.maintenance.peer_calls import ask
 from dynamo_py.net.links.link import OnReply
 from dynamo_py.observability.log import get_logger
-from dynamo_py.replica.voting import VotingCopies
+from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.runtime.lifetimes import for_each, in_parallel
 from dynamo_py.wire.peer.membership import TableEntry
 from dynamo_py.wire.peer.replicas import ReplicaPut, ReplicaPuts
@@ -97,7 +97,7 @@ class TransferSender:
         membership: Membership,
         target_ring: TargetRing,
         anti_entropy: AntiEntropy,
-        voting_copies: VotingCopies,
+        in_sync_replicas: InSyncReplicas,
         *,
         is_empty: Callable[[], bool],
         on_replaced: Callable[[int], None],
@@ -112,7 +112,7 @@ class TransferSender:
         self._peers = anti_entropy.peers
         self._tree_builder = anti_entropy.tree_builder
         self._throttle = anti_entropy.throttle
-        self._voting_copies = voting_copies
+        self._in_sync_replicas = in_sync_replicas
         self._mirror = anti_entropy.replica.mirror
         self._is_empty = is_empty
         self._on_replaced = on_replaced
@@ -160,7 +160,7 @@ class TransferSender:
         self._blocked = {token: why for token, why in self._blocked.items() if token in tokens}
         if not tokens or target is None:
             return
-        if self._is_empty() and not self._voting_copies.incomplete():
+        if self._is_empty() and not self._in_sync_replicas.incomplete():
             me = self._membership.view.me
             table = self._state.table
             await self._store([table.transferred(token, me, target[token]) for token in tokens])
@@ -244,7 +244,7 @@ class TransferSender:
         """Ask ``receiver`` to copy the partition, and repeat the request until it has finished."""
         while True:
             view = self._membership.view
-            if self._voting_copies.sources(partition):
+            if self._in_sync_replicas.sources(partition):
                 raise NodeUnavailable("its own copy is not complete yet")
             if view.is_primary(partition, receiver):
                 return  # The transfer of another token has already moved this partition there.
@@ -326,7 +326,7 @@ class TransferSender:
                 for _, request in requests
             ):
                 raise NodeUnavailable("the ring is changing")
-            if any(self._voting_copies.sources(request.partition) for _, request in requests):
+            if any(self._in_sync_replicas.sources(request.partition) for _, request in requests):
                 raise NodeUnavailable("its own copy is not complete yet")
             session.is_committing = True
             await self._store(entries)
@@ -344,7 +344,7 @@ class TransferSender:
             # among the primaries. This node and its successor must not both count as the same
             # replica, so this node bootstraps like a new primary.
             holders = {*before.route(partition).primaries, *view.route(partition).primaries}
-            self._voting_copies.hold(partition, holders - {view.me})
+            self._in_sync_replicas.hold(partition, holders - {view.me})
 
     def _send_mirrored(
         self, receiver: bytes, partition: int, key: bytes, record: bytes, on_reply: OnReply

@@ -27,10 +27,10 @@ from dynamo_py.cluster.view import Placement
 from dynamo_py.errors import DynamoError
 from dynamo_py.maintenance.anti_entropy.exchange import AntiEntropy
 from dynamo_py.maintenance.ownership_transfer.receiver import TransferReceiver
-from dynamo_py.maintenance.recovery.proposals import ProposalCopies
+from dynamo_py.maintenance.recovery.proposals import ProposalHandover
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.commits import Commits
-from dynamo_py.replica.voting import VotingCopies
+from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.runtime.lifetimes import for_each
 from dynamo_py.runtime.loop.signal import Signal
 
@@ -47,13 +47,13 @@ class Bootstrap:
 
     def __init__(
         self,
-        voting_copies: VotingCopies,
+        in_sync_replicas: InSyncReplicas,
         anti_entropy: AntiEntropy,
         receiver: TransferReceiver,
-        proposals: ProposalCopies,
+        proposals: ProposalHandover,
     ) -> None:
         """``receiver`` knows which replicas an ownership transfer has already copied completely."""
-        self._voting_copies = voting_copies
+        self._in_sync_replicas = in_sync_replicas
         self._anti_entropy = anti_entropy
         self._view = anti_entropy.view
         self._receiver = receiver
@@ -71,13 +71,13 @@ class Bootstrap:
             was, now = old.primaries, new.primaries
             if view.me in now and view.me not in was:
                 if self._inherits_vote(partition, was, after):
-                    self._voting_copies.hold(partition, ())
+                    self._in_sync_replicas.hold(partition, ())
                 else:
                     self._start(partition, (*was, *now))
             elif view.me not in now:
-                self._voting_copies.drop(partition)
+                self._in_sync_replicas.drop(partition)
             elif must_catch_up(len(was), len(now)):
-                self._wait_for(partition, (*was, *now, *self._voting_copies.sources(partition)))
+                self._wait_for(partition, (*was, *now, *self._in_sync_replicas.sources(partition)))
             else:
                 self._add_sources(partition, [node for node in now if node not in was])
 
@@ -95,30 +95,30 @@ class Bootstrap:
         node can be that far behind if it has lost its disk, and so started with an old ownership
         table.
         """
-        sources = self._voting_copies.sources(partition)
+        sources = self._in_sync_replicas.sources(partition)
         if sources and gaining:
-            self._voting_copies.hold(partition, (*sources, *gaining))
+            self._in_sync_replicas.hold(partition, (*sources, *gaining))
             self._work.set()
 
     def on_damage(self, partition: int) -> None:
         """Handle a lost record by bootstrapping its replica again from the other primaries."""
-        voting_copies = self._voting_copies
-        if voting_copies.is_held(partition) and not voting_copies.sources(partition):
+        in_sync_replicas = self._in_sync_replicas
+        if in_sync_replicas.is_held(partition) and not in_sync_replicas.sources(partition):
             log.error("damaged record", partition=partition)
             self._start(partition, self._view().preference_list(partition).primaries)
 
     def restart_all(self) -> None:
         """Bootstrap all replicas from the other primaries, after the data was rolled back."""
-        for partition in self._voting_copies.held():
+        for partition in self._in_sync_replicas.held():
             primaries = self._view().preference_list(partition).primaries
-            self._start(partition, (*primaries, *self._voting_copies.sources(partition)))
+            self._start(partition, (*primaries, *self._in_sync_replicas.sources(partition)))
 
     def start_missing(self) -> None:
         """At startup, bootstrap each of this node's partitions that has no recorded replica."""
         view = self._view()
         for partition in range(view.ring.partitions):
             primaries = view.preference_list(partition).primaries
-            if view.me in primaries and not self._voting_copies.is_held(partition):
+            if view.me in primaries and not self._in_sync_replicas.is_held(partition):
                 self._start(partition, primaries)
 
     def _start(self, partition: int, holders: tuple[bytes, ...]) -> None:
@@ -129,7 +129,7 @@ class Bootstrap:
         """Mark the replica as not in sync until it has had an exchange with each of ``holders``."""
         view = self._view()
         others = [node for node in holders if node != view.me and not view.members.is_removed(node)]
-        self._voting_copies.hold(partition, others)
+        self._in_sync_replicas.hold(partition, others)
         self._work.set()
 
     def notify(self) -> None:
@@ -139,7 +139,7 @@ class Bootstrap:
     def is_bootstrapping(self, partition: int) -> bool:
         """Return whether this node's replica of ``partition`` still needs a source that is up."""
         view = self._view()
-        return any(view.is_up(source) for source in self._voting_copies.sources(partition))
+        return any(view.is_up(source) for source in self._in_sync_replicas.sources(partition))
 
     async def run(self) -> None:
         """Bootstrap replicas from the sources that are up, and wait for more, until cancelled."""
@@ -159,20 +159,20 @@ class Bootstrap:
     async def _drop_removed_sources(self) -> None:
         """Stop waiting for sources that have been removed from the cluster."""
         view = self._view()
-        for partition in self._voting_copies.incomplete():
-            for source in self._voting_copies.sources(partition):
+        for partition in self._in_sync_replicas.incomplete():
+            for source in self._in_sync_replicas.sources(partition):
                 if view.members.is_removed(source):
                     log.info("source removed", partition=partition, source=source.hex())
                     await self._record_exchanged(
-                        source, {partition: self._voting_copies.sources(partition)}
+                        source, {partition: self._in_sync_replicas.sources(partition)}
                     )
 
     def _reachable_sources(self) -> list[bytes]:
         view = self._view()
         sources = {
             source
-            for partition in self._voting_copies.incomplete()
-            for source in self._voting_copies.sources(partition)
+            for partition in self._in_sync_replicas.incomplete()
+            for source in self._in_sync_replicas.sources(partition)
         }
         return sorted(source for source in sources if view.is_up(source))
 
@@ -180,8 +180,8 @@ class Bootstrap:
         """Run an exchange with ``source`` for each partition that still needs it as a source."""
         wanted = {
             partition: sources
-            for partition in self._voting_copies.incomplete()
-            if source in (sources := self._voting_copies.sources(partition))
+            for partition in self._in_sync_replicas.incomplete()
+            if source in (sources := self._in_sync_replicas.sources(partition))
         }
         taken = await self._proposals.take_over(source, wanted.keys())
         wanted = {partition: wanted[partition] for partition in taken}
@@ -212,6 +212,6 @@ class Bootstrap:
         """
         commits = Commits()
         for partition, sources in exchanged.items():
-            if self._voting_copies.sources(partition) is sources:
-                self._voting_copies.done(partition, source, commits.add())
+            if self._in_sync_replicas.sources(partition) is sources:
+                self._in_sync_replicas.done(partition, source, commits.add())
         await commits.wait()

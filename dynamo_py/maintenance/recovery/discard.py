@@ -46,7 +46,7 @@ async def discard_all(
                     proposals.drop(partition)
                     discarded += await _discard(copies.store, space, partition)
     finally:
-        copies.index.parts.note_left()
+        copies.index.parts.mark_stale()
         copies.trees.mark_all_dirty()
         copies.replica.hints.recount()
     return discarded

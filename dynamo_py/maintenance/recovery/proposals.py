@@ -24,7 +24,7 @@ from dynamo_py.wire.peer.anti_entropy import PartitionPlacement
 from dynamo_py.wire.peer.ballots import AskPromise, GetBallots
 
 
-class ProposalCopies:
+class ProposalHandover:
     """Takes over Paxos promises and proposals from other nodes."""
 
     def __init__(

@@ -41,7 +41,7 @@ from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.maintenance.recovery.progress import OwnProgress
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.commits import Commits
-from dynamo_py.replica.voting import VotingCopies
+from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.membership import AskProgress, GetTable, Progress, Table
 from dynamo_py.wire.peer.tombstones import AskWatermark, Watermark
@@ -67,7 +67,7 @@ class RollbackDetection:
     def __init__(
         self,
         progress: OwnProgress,
-        voting_copies: VotingCopies,
+        in_sync_replicas: InSyncReplicas,
         membership: Membership,
         peers: Peers,
         *,
@@ -82,7 +82,7 @@ class RollbackDetection:
         Raises `DynamoError`.
         """
         self._progress = progress
-        self._voting_copies = voting_copies
+        self._in_sync_replicas = in_sync_replicas
         self._membership = membership
         self._peers = peers
         self._restart_bootstrap = restart_bootstrap
@@ -101,11 +101,11 @@ class RollbackDetection:
         # have disappeared since.
         if len(self._view.nodes) > 1 or progress.is_unconfirmed:
             progress.mark_unconfirmed()
-            voting_copies.suspend()
+            in_sync_replicas.suspend()
 
     async def run(self) -> None:
         """Check for a rollback if necessary, then report the store's progress until cancelled."""
-        if self._voting_copies.is_suspended:
+        if self._in_sync_replicas.is_suspended:
             await self._ask_until_known()
             await self._recover_and_resume()
         self.confirmed.set()
@@ -116,7 +116,7 @@ class RollbackDetection:
     def report(self) -> None:
         """Report the store's progress, if the check has finished and the number has changed."""
         now = self._progress.now
-        if not self._voting_copies.is_suspended and now != self._reported:
+        if not self._in_sync_replicas.is_suspended and now != self._reported:
             self._reported = now
             self._membership.publish_progress(now)
 
@@ -215,7 +215,7 @@ class RollbackDetection:
 
         Waits until enough members have answered or been removed to be sure.
         """
-        copies, is_reported = self._voting_copies, False
+        copies, is_reported = self._in_sync_replicas, False
         # Use the sources as they are now. A node that later takes over a removed member's token
         # starts without any data.
         left = {partition: copies.sources(partition) for partition in copies.held()}
@@ -266,4 +266,4 @@ class RollbackDetection:
         # This is submitted after the replicas' new states, so they reach the disk no later.
         self._progress.confirm(recorded if recorded > found else 0, commits.add())
         await commits.wait()
-        self._voting_copies.resume()
+        self._in_sync_replicas.resume()

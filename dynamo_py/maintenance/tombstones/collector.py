@@ -175,7 +175,7 @@ class TombstoneCollector:
             while True:
                 if not await self._collect_due():
                     await trio.sleep(self._poll_s)
-                if self._candidates.has_overflowed and not self._candidates.is_crowded:
+                if self._candidates.has_overflowed and not self._candidates.is_half_full:
                     # Some candidates were dropped because the list was full. It has space again
                     # now.
                     self._scan_wanted.set()
@@ -281,7 +281,7 @@ class TombstoneCollector:
         """Return the retry floor that collecting ``row`` requires, or None if it has to wait."""
         if not is_strong(row.key):
             return 0
-        copy = self._replica.copy_or_nothing(partition, row.key)
+        copy = self._replica.record_or_none(partition, row.key)
         if copy is None or digest_of(row.key, copy) != row.digest:
             return None
         floor = floor_after_collection(decode_record(copy), is_dropped=row.is_dropped)

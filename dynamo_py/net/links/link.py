@@ -22,7 +22,7 @@ nodes and the trio client use. The sync and asyncio clients (`dynamo_py.client`)
 tasks.
 
 A connection can die without notice. The kernel detects this if the other host stops acknowledging
-data (`dynamo_py.net.tcp.sockets.find_silence`). But a host can also acknowledge data and never
+data (`dynamo_py.net.tcp.sockets.enable_keepalive`). But a host can also acknowledge data and never
 reply, for example if it is a proxy whose onward connection is dead. `sweep` detects that case by
 measuring how long nothing has arrived while requests are pending:
 
@@ -476,7 +476,7 @@ class LinkCore:
         """
         self.received += 1
         self._last_read_bytes, self._last_delay_ms = len(data), 0
-        if len(data) < admission.PILED_UP_BYTES or not self._owner.sheds_load:
+        if len(data) < admission.BACKLOG_BYTES or not self._owner.sheds_load:
             self._receive_part(data)
             return
         # Handle a backlog in parts, so that the state after one part decides whether the next part

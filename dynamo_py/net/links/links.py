@@ -49,7 +49,7 @@ class Links(OutgoingLinks[Link]):
         on_stale_ring: Callable[[], None],
         node_at: Callable[[str], bytes | None],
         on_welcome: Callable[[str, Welcome], None],
-        shows_node: Callable[[Connection], bool],
+        has_node_certificate: Callable[[Connection], bool],
         probe: Message | None,
         on_unexpected: OnUnexpected = raise_again,
     ) -> None:
@@ -59,7 +59,7 @@ class Links(OutgoingLinks[Link]):
         - ``on_welcome`` is called with that node's reply, and may raise an error to reject it.
         - ``node_at`` returns the id of the node that must answer at an address, or None if it is
           unknown. This check is needed because an address can be reassigned to another node.
-        - ``shows_node`` returns whether the other side of a connection has presented the
+        - ``has_node_certificate`` returns whether the other side of a connection has presented the
           certificate of a node of this cluster.
 
         See `OutgoingLinks` and `LinkOwner` for the other arguments.
@@ -84,7 +84,7 @@ class Links(OutgoingLinks[Link]):
         self._hello = hello
         self._node_at = node_at
         self._on_welcome = on_welcome
-        self._shows_node = shows_node
+        self._has_node_certificate = has_node_certificate
         self._nursery: trio.Nursery | None = None
         """The nursery that `run` opens."""
         self._unstarted: list[Callable[[], Coroutine[Any, Any, None]]] = []
@@ -108,7 +108,7 @@ class Links(OutgoingLinks[Link]):
         """Return whether a link to ``address`` is open, but its peer showed no node certificate."""
         found = self._destinations.get(address)
         link = None if found is None else found.link
-        return link is not None and not self._shows_node(link.connection)
+        return link is not None and not self._has_node_certificate(link.connection)
 
     def close_refused(self, check: Callable[[Connection], None]) -> None:
         """Close and redial each link for whose connection ``check`` raises an error.

@@ -125,7 +125,7 @@ class Listener:
             metrics["client_requests_held_up_total"] = held_up
         return metrics
 
-    def bound_bytes(self, bytes_max: int) -> None:
+    def limit_buffered_bytes(self, bytes_max: int) -> None:
         """Close the links with the largest buffers until the total is at most ``bytes_max``."""
         held_bytes = self._held_bytes()
         while held_bytes > bytes_max:

@@ -27,7 +27,7 @@ from dynamo_py.wire.messages import Message
 SWEEP_S = 0.02
 """Minimum pause between two checks for timeouts, so a timeout can fire this much too late. Checking
 more often would cost CPU time."""
-PROBED_S = 0.2
+PROBE_GRACE_S = 0.2
 """How long a silent link still has to answer its probe, after a new connection to the same node has
 completed its handshake."""
 LINKS_MAX = 1024
@@ -360,7 +360,7 @@ class OutgoingLinks(Generic[L]):
         try:
             self._discard((await self._dial(destination))[0])
             unacknowledged_bytes = link.connection.unacknowledged_bytes()
-            await self._wait(self._event(), PROBED_S)
+            await self._wait(self._event(), PROBE_GRACE_S)
             if link.is_silent_since(received, unacknowledged_bytes):
                 link.close(NodeUnavailable(f"{destination.address} answers new connections only"))
         except DynamoError:

@@ -21,7 +21,7 @@ from dynamo_py.net.tcp.sockets import (
     CONNECT_S,
     LOOK_UP_S,
     Endpoint,
-    find_silence,
+    enable_keepalive,
     not_found_in_time,
     places,
     reason_of,
@@ -52,7 +52,7 @@ FILES_RESERVED = 64
 process's limit. They are reserved because a node that cannot open its own files cannot accept
 writes."""
 PEEKED_BYTES = 256
-"""Maximum number of unread bytes that `TcpConnection.may_hold` inspects."""
+"""Maximum number of unread bytes that `TcpConnection.may_contain` inspects."""
 ACCEPTS_PER_TURN = 4
 """The number of connections to accept in a row before their tasks get a turn. Requests that are
 waiting on other connections are answered before each accept."""
@@ -142,7 +142,7 @@ class TcpConnection:
         self._socket = connected
         connected.setblocking(False)
         _set_low_latency(connected)
-        find_silence(connected)
+        enable_keepalive(connected)
         self._remote = remote
         self._event_loop = event_loop()
         self.send_later = self._event_loop.phases.send_later
@@ -187,8 +187,8 @@ class TcpConnection:
         with suppress(OSError):  # The connection is lost, and the next read will report that.
             self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, size_bytes)
 
-    def may_hold(self, text: bytes) -> bool:
-        """See `dynamo_py.runtime.environment.Connection.may_hold`."""
+    def may_contain(self, text: bytes) -> bool:
+        """See `dynamo_py.runtime.environment.Connection.may_contain`."""
         try:
             unread = self._socket.recv(PEEKED_BYTES, socket.MSG_PEEK)
         except BlockingIOError:

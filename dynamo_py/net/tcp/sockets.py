@@ -125,7 +125,7 @@ def unacknowledged_bytes(connected: socket.socket) -> int:
         return 0
 
 
-def find_silence(connected: socket.socket) -> None:
+def enable_keepalive(connected: socket.socket) -> None:
     """Set keepalive and timeout options, so that the kernel detects if the other host vanishes."""
     options = {
         "TCP_KEEPIDLE": KEEPALIVE_S,

@@ -233,7 +233,7 @@ class TlsConnection:
         bytes."""
         self._carrier.gather(size_bytes)
 
-    def may_hold(self, text: bytes) -> bool:
+    def may_contain(self, text: bytes) -> bool:
         """Return True, because encrypted bytes cannot be searched for ``text``."""
         return True
 
@@ -337,9 +337,9 @@ class AcceptedConnection:
         """See `dynamo_py.runtime.environment.Connection.end_sending`."""
         self._actual.end_sending()
 
-    def may_hold(self, text: bytes) -> bool:
-        """See `dynamo_py.runtime.environment.Connection.may_hold`."""
-        return self._actual.may_hold(text)
+    def may_contain(self, text: bytes) -> bool:
+        """See `dynamo_py.runtime.environment.Connection.may_contain`."""
+        return self._actual.may_contain(text)
 
     def receive_now(self, max_bytes: int) -> bytes:
         """See `dynamo_py.runtime.environment.Connection.receive_now`."""

@@ -267,7 +267,7 @@ class Index:
         missing = wanted - {entry for entry in candidates if self._is_stored(entry)}
         if marker_of(key) in missing:
             _log_oversized(key)
-            self.parts.note_left()  # It may have entries from when fewer fields were indexed.
+            self.parts.mark_stale()  # It may have entries from when fewer fields were indexed.
         return [RowChange(Space.META, ENTRIES, entry, b"") for entry in missing]
 
     def _is_stored(self, entry: bytes) -> bool:

@@ -30,7 +30,7 @@ _BATCH = b"index-batch-2"
 
 PartId: TypeAlias = tuple[str, str]
 """A bucket name and a field name, which together identify one part of the index."""
-OF_HEADERS: Final[PartId] = ("", "")
+HEADER_PART: Final[PartId] = ("", "")
 """The id of the part that covers the HTTP index headers of all buckets."""
 T = TypeVar("T")
 
@@ -58,7 +58,7 @@ class _Row(msgspec.Struct, frozen=True, array_like=True):
 _encode = msgspec.msgpack.Encoder().encode
 _rows = msgspec.msgpack.Decoder(_Row)
 _numbers = msgspec.msgpack.Decoder(int)
-_WITHOUT_FIELDS = {OF_HEADERS: Part(built=COMPLETE)}
+_WITHOUT_FIELDS = {HEADER_PART: Part(built=COMPLETE)}
 
 
 class IndexParts:
@@ -121,20 +121,20 @@ class IndexParts:
         ]
         return min(incomplete)[::-1] if incomplete else None
 
-    def note_built(self, name: str, partition: int, built: int) -> None:
+    def mark_built(self, name: str, partition: int, built: int) -> None:
         """Record that bucket ``name`` is indexed in ``partition``, and that ``built`` is next."""
         for part_id, part in self.parts.items():
             if part_id[0] == name and part.built == partition:
                 self.parts[part_id] = Part(part.codec, built)
         self.save()
 
-    def note_left(self) -> None:
+    def mark_stale(self) -> None:
         """Record that the index may contain stale entries, which no longer match their records."""
         if self.is_stored:
             self.is_swept = False
             self.save()
 
-    def note_swept(self) -> None:
+    def mark_swept(self) -> None:
         """Record that all stale entries have been removed from the index."""
         self.is_swept = True
         self.save()
@@ -145,7 +145,7 @@ class IndexParts:
         ``codecs`` maps each bucket and field to the codec of the bucket's values. Parts for all
         other fields are dropped.
         """
-        self._wanted = wanted = {OF_HEADERS: "", **codecs}
+        self._wanted = wanted = {HEADER_PART: "", **codecs}
         parts = {
             part_id: part
             for part_id, part in self.parts.items()

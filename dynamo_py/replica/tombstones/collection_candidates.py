@@ -165,7 +165,7 @@ class CollectionCandidates:
         self.has_overflowed = True
 
     @property
-    def is_crowded(self) -> bool:
+    def is_half_full(self) -> bool:
         """Whether the table of candidates is more than half full."""
         return self.count > self._candidates_max // 2
 

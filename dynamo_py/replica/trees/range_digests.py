@@ -24,7 +24,7 @@ from dynamo_py.replica.trees.hash_tree import digest_of, leaf_of
 RANGE_KEYS = 256
 """Average number of keys in a range, about two scan pages. It must divide the number of leaves."""
 
-LARGE_COPY_KEYS = 8192
+LARGE_REPLICA_KEYS = 8192
 """Minimum number of keys for a replica to be compared by ranges. Smaller replicas are compared by
 their Merkle tree leaves, because scanning them takes less than a second."""
 

@@ -31,7 +31,7 @@ from dynamo_py.config import LARGE_VALUE_BYTES
 from dynamo_py.replica.store import RowStore
 from dynamo_py.replica.trees.hash_tree import DigestInSteps, HashTree
 from dynamo_py.replica.trees.range_digests import (
-    LARGE_COPY_KEYS,
+    LARGE_REPLICA_KEYS,
     RANGE_KEYS,
     RangeDigest,
     RangeDigests,
@@ -239,7 +239,7 @@ class Trees:
         replicas are never compared by ranges.
         """
         tree = self._trees.get(partition)
-        if tree is None or tree.keys < LARGE_COPY_KEYS or not self._is_complete(partition, tree):
+        if tree is None or tree.keys < LARGE_REPLICA_KEYS or not self._is_complete(partition, tree):
             return False
         unread = tree.ranges.next_unknown()
         if unread is None:

@@ -87,7 +87,7 @@ def collect_all() -> None:
     gc.collect()
 
 
-def give_back_large_blocks() -> None:
+def release_large_blocks() -> None:
     """Make the C library return large blocks to the operating system as soon as they are freed.
 
     By default, glibc does so only until the first large block is freed. It then allocates blocks of
@@ -100,7 +100,7 @@ def give_back_large_blocks() -> None:
         set_option(_M_TRIM_THRESHOLD, KEPT_BYTES)
 
 
-def give_back_free_memory() -> None:
+def release_free_memory() -> None:
     """Return the C library's unused memory to the operating system. This takes 0.2 ms per MB."""
     trim = getattr(ctypes.CDLL(None), "malloc_trim", None)  # Only glibc has it.
     if trim is not None:

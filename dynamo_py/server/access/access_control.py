@@ -40,7 +40,7 @@ from dynamo_py.server.access.authentication import OWNER, Authentication
 from dynamo_py.server.access.authorization import NEEDS_CREDENTIAL, is_own_password, shown
 from dynamo_py.storage.node_storage import NodeStorage
 from dynamo_py.wire.client.backups import Access, RestoreAccess, RestoreUsers
-from dynamo_py.wire.client.buckets import reads_some
+from dynamo_py.wire.client.buckets import may_read_any
 from dynamo_py.wire.client.settings import SetConfig
 from dynamo_py.wire.client.users import ChangeGrant, ChangeUser
 from dynamo_py.wire.client.values import Scan
@@ -228,7 +228,7 @@ class AccessControl:
     def check_bucket(self, user: str | None, bucket: str) -> None:
         """Raise `PermissionDenied` unless the user may read part of a bucket or bucket type."""
         is_known = user is not None and user != OWNER
-        if is_known and not reads_some(self.users.now.rights(str(user)), bucket):
+        if is_known and not may_read_any(self.users.now.rights(str(user)), bucket):
             raise PermissionDenied(f"{user} may read nothing in bucket {bucket!r}")
 
     def administers(self, user: str | None) -> Scopes:

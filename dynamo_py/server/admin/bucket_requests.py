@@ -41,7 +41,7 @@ class BucketRequests:
         ):
             if is_asked:
                 self._membership.view.check_level(level, "these properties")
-        await self._membership.drop_gone()  # Purging old entries may free space for this one.
+        await self._membership.purge_deleted()  # Purging old entries may free space for this one.
         # Serialize changes, because only one of two changes with the same version would survive.
         async with self._lock:
             known = self._state.buckets

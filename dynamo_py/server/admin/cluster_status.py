@@ -55,7 +55,7 @@ class ClusterStatus:
             view.ring.partitions,
             view.ring.replicas,
             release_of(view.level),
-            view.shared_places()
+            view.placement_warnings()
             + [f"{found.name}: {warning}" for found in known for warning in found.warnings],
         )
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dynamo_py.storage.committer import CommitterStatistics
 from dynamo_py.wire.peer.membership import NodeFacts
 
-EARLIER_NAMES = {
+LEGACY_NAMES = {
     "background_slices_per_second": "background_permits_per_second",
     "background_slices_total": "background_permits_total",
     "client_greetings_failed_total": "client_handshakes_failed_total",
@@ -24,9 +24,9 @@ EARLIER_NAMES = {
 because existing dashboards and alerts use them."""
 
 
-def with_earlier_names(metrics: dict[str, float]) -> dict[str, float]:
+def with_legacy_names(metrics: dict[str, float]) -> dict[str, float]:
     """Return ``metrics`` with each renamed metric also included under its old name."""
-    return metrics | {old: metrics[new] for old, new in EARLIER_NAMES.items() if new in metrics}
+    return metrics | {old: metrics[new] for old, new in LEGACY_NAMES.items() if new in metrics}
 
 
 def metrics_of(

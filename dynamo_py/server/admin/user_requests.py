@@ -129,7 +129,7 @@ class UserRequests:
         cannot be stored.
         """
         control = self._control()
-        await self._membership.drop_gone()  # Purging old entries may free space for this one.
+        await self._membership.purge_deleted()  # Purging old entries may free space for this one.
         self._refuse_older_nodes()
         hashed = ""
         if isinstance(message, ChangeUser) and message.password:

@@ -130,7 +130,7 @@ class _Job(msgspec.Struct, gc=False):
     """The ticket under which the request is registered in `InFlight`."""
     partition: int | None = None
     """The partition of the request's key while it is part of a batch, and None otherwise."""
-    was_begun: bool = False
+    was_started: bool = False
     """Whether this put may already have been stored by a batch that ended with a `Retry`."""
 
 
@@ -231,7 +231,7 @@ class ClientRequests:
             while self._count > 1:  # noqa: ASYNC110  Once in the life of a node.
                 await trio.sleep(0.01)
 
-    def note_shortage(self, reason: str) -> None:
+    def set_memory_shortage(self, reason: str) -> None:
         """Reject clients' requests about keys because memory is short, with ``reason`` as the
         message.
 
@@ -480,7 +480,7 @@ class ClientRequests:
         elif not self._workers.is_running:
             self._end(job, NodeUnavailable("this node is stopping: ask another one"))
         else:
-            job.was_begun = outcome.outcome == "unknown" and isinstance(job.message, Put)
+            job.was_started = outcome.outcome == "unknown" and isinstance(job.message, Put)
             self._workers.start([job])
 
     # --- requests that run in a task --------------------------------------------------------------
@@ -509,7 +509,7 @@ class ClientRequests:
         The new age includes the transit delay and the time that the write has waited on this node.
         """
         message = job.message
-        if isinstance(message, AGED) and (message.attempt or job.was_begun):
+        if isinstance(message, AGED) and (message.attempt or job.was_started):
             return repeated(message, 0, job.delay_ms / 1000 + self._monotonic() - job.started_s)
         return message
 
@@ -523,7 +523,7 @@ class ClientRequests:
                     message,
                     deadline=deadline,
                     is_forwarded=job.is_forwarded,
-                    was_begun=job.was_begun,
+                    was_started=job.was_started,
                     is_local=job.is_local,
                 )
             case OverwriteMany():
@@ -580,7 +580,7 @@ class ClientRequests:
     def _drop(self, job: _Job, why: DynamoError) -> None:
         """Abandon a request. A remote client gets no reply, and a local caller gets the error."""
         if job.is_local:
-            job.reply(with_final_outcome(why, has_earlier_attempt=job.was_begun))
+            job.reply(with_final_outcome(why, has_earlier_attempt=job.was_started))
         self._finished(job)
 
     def _finished(self, job: _Job) -> None:
@@ -600,7 +600,7 @@ class ClientRequests:
             self._count_error(asked, reply)
         on_reply(reply)
 
-    def note_conflict(self) -> None:
+    def record_conflict(self) -> None:
         """Count a conditional write that the HTTP interface rejected because its condition
         failed."""
         self._conflicts += 1

@@ -60,7 +60,7 @@ class PeerRequests:
     - ``on_latency`` receives the seconds that each get or put of a coordinator took here.
     - ``incoming_links`` tracks the links that other nodes have opened.
     - ``on_time`` receives the sender's id and the timestamp of each gossip message.
-    - ``shows_node`` returns whether a connection's peer has presented a node certificate.
+    - ``has_node_certificate`` returns whether a connection's peer has presented a node certificate.
     - ``on_audited`` receives lines for the audit log.
     """
 
@@ -78,7 +78,7 @@ class PeerRequests:
         on_latency: Callable[[float], object],
         incoming_links: IncomingLinks,
         on_time: Callable[[bytes, int], None],
-        shows_node: Callable[[Connection], bool],
+        has_node_certificate: Callable[[Connection], bool],
         on_audited: Callable[[list[bytes]], None],
     ) -> None:
         self._replicas = replicas
@@ -89,7 +89,7 @@ class PeerRequests:
         self._on_latency = on_latency
         self._incoming_links = incoming_links
         self._on_time = on_time
-        self._shows_node = shows_node
+        self._has_node_certificate = has_node_certificate
         self._on_audited = on_audited
         self._reports: dict[type[Message], Report] = {
             **reports,
@@ -148,12 +148,12 @@ class PeerRequests:
         self._membership.receive(gossip.payload)
 
     def _table(self, link: Link, frame: Frame, table: Table) -> None:
-        is_authenticated = self._shows_node(link.connection)
+        is_authenticated = self._has_node_certificate(link.connection)
         self._membership.receive_table(table, is_authenticated=is_authenticated)
         link.reply(frame, Done())
 
     def _audited(self, link: Link, frame: Frame, audited: Audited) -> None:
-        if self._shows_node(link.connection):
+        if self._has_node_certificate(link.connection):
             self._on_audited(audited.lines)
         link.reply(frame, Done())
 
@@ -168,7 +168,7 @@ class PeerRequests:
 
     def _answer_config(self, link: Link, frame: Frame, asked: GetConfig | SetConfig) -> None:
         try:
-            link.reply(frame, self._config(asked, not self._shows_node(link.connection)))
+            link.reply(frame, self._config(asked, not self._has_node_certificate(link.connection)))
         except DynamoError as error:
             link.reply(frame, to_message(error))
 

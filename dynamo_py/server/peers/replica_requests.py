@@ -30,10 +30,10 @@ from dynamo_py.errors import (
 )
 from dynamo_py.net.links.link import OnReply
 from dynamo_py.replica.index.index import Index
-from dynamo_py.replica.index.index_parts import OF_HEADERS
+from dynamo_py.replica.index.index_parts import HEADER_PART
 from dynamo_py.replica.paging import count_keys, keys_of, read_page
 from dynamo_py.replica.replica import Replica
-from dynamo_py.replica.voting import VotingCopies
+from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.runtime.process_limits import refusal_of
 from dynamo_py.server.dispatch import NodeHandler, NodeHandlers, one_table
 from dynamo_py.server.peers.exchange_requests import ExchangeRequests
@@ -94,7 +94,7 @@ class ReplicaRequests:
     def __init__(
         self,
         replica: Replica,
-        voting_copies: VotingCopies,
+        in_sync_replicas: InSyncReplicas,
         view: Callable[[], ClusterView],
         *,
         is_durable: bool,
@@ -107,7 +107,7 @@ class ReplicaRequests:
         """``exchanges``, ``tombstones``, ``transfers``, ``ballots`` and ``index`` each handle one
         family of requests. If one of them is None, its requests are rejected."""
         self._replica = replica
-        self._voting_copies = voting_copies
+        self._in_sync_replicas = in_sync_replicas
         self._view = view
         self._is_durable = is_durable
         self._exchanges = exchanges
@@ -140,7 +140,7 @@ class ReplicaRequests:
         and any writes that it accepted might have to be discarded.
         """
         try:
-            if self._voting_copies.is_suspended and not isinstance(message, AskWatermark):
+            if self._in_sync_replicas.is_suspended and not isinstance(message, AskWatermark):
                 raise not_serving_yet(self._view())
             handler = self.handlers.get(type(message))
             if handler is None:
@@ -173,7 +173,7 @@ class ReplicaRequests:
             except Damaged:
                 records.append(None)
                 continue
-            is_voting = self._voting_copies.is_voting(get.partition)
+            is_voting = self._in_sync_replicas.is_voting(get.partition)
             records.append(ReplicaRecord(record, is_voting, list(targets)))
             size_bytes += len(record or b"")
         return ReplicaRecords(records)
@@ -190,7 +190,7 @@ class ReplicaRequests:
             return
 
         def on_commit(error: StorageError | None) -> None:
-            is_voting = self._voting_copies.is_voting
+            is_voting = self._in_sync_replicas.is_voting
             non_voting = [at for at, put in enumerate(puts) if not is_voting(put.partition)]
             reply(error or ReplicaAcks(self._is_durable, non_voting))
 
@@ -235,7 +235,7 @@ class ReplicaRequests:
         if other is not None:
             return other
         page = read_page(self._replica, get)
-        is_voting = self._voting_copies.is_voting(get.partition) and not page.damaged_keys
+        is_voting = self._in_sync_replicas.is_voting(get.partition) and not page.damaged_keys
         keys = keys_of(get).after(get.start).until(page.next_start)
         undecided = [(key, each.number) for key, each in self._proposed(keys, get.partition)]
         return Page(list(page.rows), page.next_start, list(page.damaged_keys), is_voting, undecided)
@@ -252,24 +252,24 @@ class ReplicaRequests:
         proposed = self._proposed(with_prefix(asked.bucket), None)
         view = self._view()
         oversized = self._index.oversized(
-            asked.bucket, lambda key: self._replica.copy_or_nothing(view.partition_of(key), key)
+            asked.bucket, lambda key: self._replica.record_or_none(view.partition_of(key), key)
         )
         unindexed = [*oversized.records, *((key, each.record) for key, each in proposed)]
         page = self._index.page(asked, unindexed)
         unsearched = set(map(view.partition_of, oversized.unread))
 
         def is_counted(partition: int) -> bool:
-            return partition not in unsearched and self._voting_copies.is_voting(partition)
+            return partition not in unsearched and self._in_sync_replicas.is_voting(partition)
 
         voting: list[tuple[int, int]] | None = None
         if asked.placement != view.placement.whole_digest or not all(
             map(is_counted, view.placement.partitions_of(view.me))
         ):
-            held = filter(is_counted, self._voting_copies.held())
+            held = filter(is_counted, self._in_sync_replicas.held())
             voting = [(partition, view.placement.digest(partition)) for partition in held]
         bucket = asked.bucket.rstrip(SEPARATOR).decode(errors="replace")
         is_header = asked.field.startswith(HEADER_INDEX)
-        place = OF_HEADERS if is_header else (bucket, asked.field)
+        place = HEADER_PART if is_header else (bucket, asked.field)
         built = self._index.parts.built(place) if oversized.is_complete else 0
         reply(Entries([key for key, _ in page.rows], page.next_start, built, voting))
 
@@ -281,7 +281,7 @@ class ReplicaRequests:
             asked,
             has_one_winner=lambda key: is_last_write_wins(buckets.properties_of_key(key)),
         )
-        is_voting = self._voting_copies.is_voting(asked.partition)
+        is_voting = self._in_sync_replicas.is_voting(asked.partition)
         return msgspec.structs.replace(counted, complete=is_voting)
 
     def _roots(self, asked: GetRoots, reply: OnReply) -> None:

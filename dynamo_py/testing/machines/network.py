@@ -652,7 +652,7 @@ class SimulatedConnection:
     def gather(self, size_bytes: int) -> None:
         """Ignore the request to wait for more bytes. Input is reported as soon as it arrives."""
 
-    def may_hold(self, text: bytes) -> bool:
+    def may_contain(self, text: bytes) -> bool:
         """Return True, which means that the unread input may or may not contain ``text``."""
         return True
 

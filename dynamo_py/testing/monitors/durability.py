@@ -200,7 +200,7 @@ class DurabilityMonitor:
                 continue
             held = self._held.get((node.config.name, number), NOTHING)
             # A node that cannot read its row does not count towards the quorum.
-            if held is not None and node.voting_copies.is_voting(key.partition):
+            if held is not None and node.in_sync_replicas.is_voting(key.partition):
                 placement_digest = view.placement.digest(key.partition)
                 by_placement.setdefault(placement_digest, {})[node.config.name] = held
         return by_placement.values()

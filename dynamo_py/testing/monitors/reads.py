@@ -115,7 +115,7 @@ class ReadMonitor:
         for node in self._sim.nodes.values():
             done = node.committer.statistics()
             if not done.pending_changes and node.config.name not in copied:
-                is_in_sync = node.voting_copies.is_voting(partition)
+                is_in_sync = node.in_sync_replicas.is_voting(partition)
                 idle[node.config.name] = _Idle(node, done.commits, done.failures, is_in_sync)
         return idle
 

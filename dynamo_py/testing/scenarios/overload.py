@@ -23,7 +23,7 @@ SLOWDOWN = 60.0
 BOUNDS = {
     "server.clients.client_requests": {"BATCH_MAX": 2},
     "net.links.link": {"PART_BYTES": 256},
-    "net.admission": {"PILED_UP_BYTES": 1024},
+    "net.admission": {"BACKLOG_BYTES": 1024},
 }
 """Batches and backlogs are scaled down with the load, so that several batches queue up."""
 CLIENTS = 4

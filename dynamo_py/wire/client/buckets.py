@@ -103,7 +103,7 @@ class BucketEntry(NamedTuple):
 
 TYPE_END = "/"
 """The character that ends the name of a bucket type, as in ``maps/``."""
-LAST_ALONE = "no_siblings/"
+NO_SIBLINGS = "no_siblings/"
 """The built-in bucket type in which the last write wins. Riak clients expect it to exist."""
 STRONG = "strong/"
 """The built-in type of linearizable buckets. A majority of a key's replicas must agree on each
@@ -112,13 +112,13 @@ SORTED = "sorted/"
 """The built-in bucket type for ordered scans. Keys with the same text before their first ``/`` form
 a *group*, which is stored in key order in a single partition. ``strong/sorted/…`` buckets have
 groups too."""
-FIRST_PROPERTIES = {LAST_ALONE: BucketProperties(resolver=LAST_WRITE_WINS)}
+INITIAL_PROPERTIES = {NO_SIBLINGS: BucketProperties(resolver=LAST_WRITE_WINS)}
 """The initial properties of the built-in bucket types, which apply until they are changed."""
 
 
 def properties_by_bucket(entries: Iterable[BucketEntry]) -> dict[str, BucketProperties]:
     """Return the properties of each bucket and type in ``entries``, including inherited ones."""
-    own = FIRST_PROPERTIES | {entry.bucket: entry.properties for entry in entries}
+    own = INITIAL_PROPERTIES | {entry.bucket: entry.properties for entry in entries}
     return {name: _inherit(held, own.get(type_of(name))) for name, held in own.items()}
 
 
@@ -153,7 +153,7 @@ def _inherit(own: BucketProperties, of_type: BucketProperties | None) -> BucketP
     return of_type._replace(http="")._replace(**given)
 
 
-def reads_some(rights: Rights, bucket: str) -> bool:
+def may_read_any(rights: Rights, bucket: str) -> bool:
     """Return whether ``rights`` allow reading any key in this bucket or bucket type.
 
     Such a user must be able to see the bucket's properties, because clients need the codec and the
@@ -165,7 +165,7 @@ def reads_some(rights: Rights, bucket: str) -> bool:
 
 def entries_for(rights: Rights, entries: list[BucketEntry]) -> list[BucketEntry]:
     """Return the entries of the buckets in which the user may read at least one key."""
-    return [each for each in entries if reads_some(rights, each.bucket)]
+    return [each for each in entries if may_read_any(rights, each.bucket)]
 
 
 def _prefix(bucket: str) -> bytes:

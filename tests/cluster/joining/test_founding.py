@@ -29,7 +29,7 @@ from dynamo_py.errors import (
     StorageError,
     WrongState,
 )
-from dynamo_py.replica.voting import VotingCopies
+from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.runtime.environment import as_given
 from dynamo_py.storage.engine import Space
 from dynamo_py.wire.handshake import removed_error
@@ -105,8 +105,8 @@ async def test_a_node_without_seeds_founds_a_cluster_and_owns_all_of_it(store):
     (founder,) = state.members.entries
     assert (founder.name, founder.weight, founder.zone) == ("n1", 2, "z")
     assert directory.cluster_id == state.cluster_id
-    voting_copies = VotingCopies(store, 8)
-    assert (len(voting_copies.held()), voting_copies.non_voting()) == (8, 0)
+    in_sync_replicas = InSyncReplicas(store, 8)
+    assert (len(in_sync_replicas.held()), in_sync_replicas.non_voting()) == (8, 0)
     assert load(store.restarted()) == state.message()
 
 
@@ -226,7 +226,7 @@ async def test_a_node_with_seeds_joins_their_cluster(store):
     assert seed.asked == [Join(ME, "n1", "z", 2, "host:1")]
     assert state.message() == TABLE == load(store.restarted())
     assert (directory.cluster_id, directory.node_id) == (TABLE.cluster_id, ME)
-    assert VotingCopies(store, 8).held() == []
+    assert InSyncReplicas(store, 8).held() == []
 
 
 async def test_a_node_with_a_zone_that_no_member_accepts_does_not_try_to_join(store):
@@ -241,7 +241,7 @@ async def test_a_node_that_lost_its_directory_gets_its_former_id_back(store):
     state = await start(directory, store, JOINING, Seed(Readmission(FORMER, TABLE)))
     assert (directory.cluster_id, directory.node_id) == (TABLE.cluster_id, FORMER)
     assert load(store.restarted()) == state.message()
-    assert VotingCopies(store, 8).held() == []
+    assert InSyncReplicas(store, 8).held() == []
 
 
 async def test_a_node_stopped_before_storing_the_state_joins_again_by_its_former_id(store):

@@ -104,7 +104,7 @@ class Cluster:
 @pytest.mark.parametrize("seed", range(20))
 @pytest.mark.parametrize("kind", [Buckets, Grants])
 def test_what_is_gone_is_forgotten_and_does_not_come_back(kind, seed, monkeypatch):
-    monkeypatch.setattr(versioned_map, "GONE_MAX", 0)
+    monkeypatch.setattr(versioned_map, "DELETED_MAX", 0)
     cluster = Cluster(kind, seed)
     for _ in range(300):
         cluster.step()
@@ -115,7 +115,7 @@ def test_what_is_gone_is_forgotten_and_does_not_come_back(kind, seed, monkeypatc
 
 @pytest.mark.parametrize("kind", [Buckets, Grants])
 def test_without_a_floor_a_node_of_an_earlier_release_is_heard(kind, monkeypatch):
-    monkeypatch.setattr(versioned_map, "GONE_MAX", 0)
+    monkeypatch.setattr(versioned_map, "DELETED_MAX", 0)
     known = kind.first
     for is_given in (True, False):
         known = known.merged(kind.change(known, "b1", is_given=is_given))

@@ -255,7 +255,7 @@ async def test_a_head_that_comes_byte_by_byte_is_read_once_a_line_may_end(
 ):
     gathered, unread = [], b""
     client.gather = gathered.append
-    client.may_hold = lambda text: text in unread
+    client.may_contain = lambda text: text in unread
     request = GET % 1
     http.receive(request[:1])
     http.receive(request[1:2])

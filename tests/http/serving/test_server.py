@@ -178,7 +178,7 @@ async def test_the_connection_that_holds_most_is_closed_where_all_hold_too_much(
         await stuck.send_all(REQUEST % (b"endless", b""))
         while server.metrics()["http_connection_bytes"] < 1 << 20:  # noqa: ASYNC110  No event.
             await trio.sleep(0.001)
-        server.bound_bytes(1 << 20)
+        server.limit_buffered_bytes(1 << 20)
         assert server.metrics()["http_connection_bytes"] == 0
         assert b"200" in await answer_to(reader, b"any")
 

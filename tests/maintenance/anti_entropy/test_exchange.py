@@ -34,7 +34,7 @@ from dynamo_py.maintenance.anti_entropy.exchange import (
     _chunks,
 )
 from dynamo_py.replica.replica import Replica
-from dynamo_py.replica.trees.range_digests import LARGE_COPY_KEYS
+from dynamo_py.replica.trees.range_digests import LARGE_REPLICA_KEYS
 from dynamo_py.storage.engine import RowPage, Space
 from dynamo_py.storage.row_cache import RowCache
 from dynamo_py.wire.levels import LEVEL_WITH_RANGE_SUMS
@@ -183,8 +183,8 @@ def test_copies_become_the_union_of_both_by_ranges_of_keys(seed, is_read, mine, 
         assert set(pair.sides[0].rows()) == names
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("dynamo_py.maintenance.anti_entropy.exchange.LARGE_COPY_KEYS", 0)
-        patch.setattr("dynamo_py.replica.trees.trees.LARGE_COPY_KEYS", 0)
+        patch.setattr("dynamo_py.maintenance.anti_entropy.exchange.LARGE_REPLICA_KEYS", 0)
+        patch.setattr("dynamo_py.replica.trees.trees.LARGE_REPLICA_KEYS", 0)
         play(test)
 
 
@@ -193,7 +193,7 @@ def test_copies_become_the_union_of_both_by_ranges_of_keys(seed, is_read, mine, 
 
 def test_of_a_large_copy_only_ranges_that_differ_are_read(monkeypatch):
     async def test(pair):
-        pair.write_on_both(LARGE_COPY_KEYS)
+        pair.write_on_both(LARGE_REPLICA_KEYS)
         for side in pair.sides:
             await side.tree_builder.wait_built(PARTITION)
         for number in (10, 2000, 8000):
@@ -209,7 +209,7 @@ def test_of_a_large_copy_only_ranges_that_differ_are_read(monkeypatch):
         monkeypatch.setattr(Replica, "scan", counted)
         found = await pair.exchange()
         assert (found.differences, found.pushed) == (3, 3)
-        assert sum(read) < 2 * LARGE_COPY_KEYS / 2
+        assert sum(read) < 2 * LARGE_REPLICA_KEYS / 2
         assert {type(each) for each in pair.asked} == {
             GetRoots,
             GetRangeSums,
@@ -222,7 +222,7 @@ def test_of_a_large_copy_only_ranges_that_differ_are_read(monkeypatch):
 
 def test_a_large_copy_is_compared_by_leaves_with_a_node_that_knows_no_ranges():
     async def test(pair):
-        pair.write_on_both(LARGE_COPY_KEYS)
+        pair.write_on_both(LARGE_REPLICA_KEYS)
         me, peer = (side.node for side in pair.sides)
         nodes = pair.sides[0].view.nodes
         older = replace(nodes[peer], level=LEVEL_WITH_RANGE_SUMS - 1)

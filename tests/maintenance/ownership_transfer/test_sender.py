@@ -88,7 +88,7 @@ async def test_a_key_that_is_stored_while_the_target_is_computed_is_not_left_beh
 
 
 async def test_an_incomplete_copy_is_not_taken_for_an_empty_one(founder, node_id):
-    founder.voting_copies.hold(3, [node_id(1)])
+    founder.in_sync_replicas.hold(3, [node_id(1)])
     founder.receivers.failing[CopyPartition] = GONE
     await founder.run_round()
     assert counts(founder) == [Q]
@@ -184,7 +184,7 @@ async def test_a_receiver_that_is_down_is_not_asked(owner, node_id):
 
 
 async def test_an_owner_whose_copy_is_incomplete_does_not_transfer_it(owner, node_id):
-    owner.voting_copies.hold(1, [node_id(1)])
+    owner.in_sync_replicas.hold(1, [node_id(1)])
     await owner.run_round()
     assert owner.receivers.of(ConfirmCopy) == []
     assert owner.owner_of(TOKEN) == 0
@@ -389,7 +389,7 @@ async def test_an_owner_that_loses_a_record_while_copies_are_confirmed_stops_the
 ):
     owner.receivers.held = {ConfirmCopy}
     await owner.start_round()
-    owner.voting_copies.hold(1, [node_id(1)])
+    owner.in_sync_replicas.hold(1, [node_id(1)])
     owner.receivers.answer_held(2)
     await trio.testing.wait_all_tasks_blocked()
     assert owner.owner_of(TOKEN) == 0
@@ -480,7 +480,7 @@ async def test_a_giver_that_stays_a_primary_by_a_concurrent_change_loses_its_vot
     make_owner, node_id
 ):
     owner = make_owner((0, 1, 2, 2))
-    owner.voting_copies.hold(0, ())
+    owner.in_sync_replicas.hold(0, ())
     owner.set_target({0: 3})
     decide = owner.state.decide
 
@@ -491,5 +491,5 @@ async def test_a_giver_that_stays_a_primary_by_a_concurrent_change_loses_its_vot
     owner.state.decide = decide_after_another_change
     await owner.run_round()
     assert owner.membership.view.route(0).primaries == (node_id(3), node_id(0))
-    assert owner.voting_copies.sources(0) == (node_id(1), node_id(3))
+    assert owner.in_sync_replicas.sources(0) == (node_id(1), node_id(3))
     assert 0 not in owner.replaced

@@ -13,7 +13,7 @@ import trio.testing
 from builders import build_replica_requests
 from dynamo_py.causality import NOTHING_SEEN
 from dynamo_py.errors import NodeUnavailable, StorageError, SyncFailed
-from dynamo_py.replica.voting import VotingCopies
+from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.replica.writes import Write
 from dynamo_py.wire.messages import Done
 from dynamo_py.wire.peer.replicas import (
@@ -51,7 +51,7 @@ async def found(make_home) -> Any:
     home = make_home([0, 1, 2, 3])
     receivers = HeldReceivers()
     requests = build_replica_requests(
-        home.replica, VotingCopies(home.committer, 4), lambda: home.view, is_durable=True
+        home.replica, InSyncReplicas(home.committer, 4), lambda: home.view, is_durable=True
     )
     session = partial(home.replica.mirror.session, send=receivers.take)
     return SimpleNamespace(home=home, receivers=receivers, session=session, requests=requests)

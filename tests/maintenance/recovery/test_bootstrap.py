@@ -11,7 +11,7 @@ import trio
 from dynamo_py.errors import Damaged, DynamoError, NodeUnavailable
 from dynamo_py.maintenance.anti_entropy.exchange import RootComparison
 from dynamo_py.maintenance.recovery.bootstrap import PARTITIONS_MAX, RETRY_S, Bootstrap
-from dynamo_py.replica.voting import VotingCopies
+from dynamo_py.replica.voting import InSyncReplicas
 from proposals import NO_PROPOSALS
 
 GONE = NodeUnavailable("no connection", outcome="not_applied")
@@ -60,18 +60,18 @@ def start(make_home, nursery, autojump_clock):
 
     def begin(owners) -> Any:
         home = make_home(owners)
-        voting_copies = VotingCopies(home.committer, 4)
+        in_sync_replicas = InSyncReplicas(home.committer, 4)
         anti_entropy = ScriptedExchanges()
         anti_entropy.view = lambda: home.view
         taken: set[tuple[int, int]] = set()
         receiver = SimpleNamespace(is_confirmed=lambda *copy: copy in taken)
         bootstrap = Bootstrap(
-            voting_copies, cast(Any, anti_entropy), cast(Any, receiver), NO_PROPOSALS
+            in_sync_replicas, cast(Any, anti_entropy), cast(Any, receiver), NO_PROPOSALS
         )
         nursery.start_soon(bootstrap.run)
         return SimpleNamespace(
             home=home,
-            voting_copies=voting_copies,
+            in_sync_replicas=in_sync_replicas,
             anti_entropy=anti_entropy,
             bootstrap=bootstrap,
             taken=taken,
@@ -83,7 +83,7 @@ def start(make_home, nursery, autojump_clock):
 async def wait_voting(found, partition) -> None:
     with trio.fail_after(WAIT_S):
         while True:
-            if found.voting_copies.is_voting(partition):
+            if found.in_sync_replicas.is_voting(partition):
                 return
             await trio.sleep(0.01)
 
@@ -99,7 +99,7 @@ async def test_a_gained_partition_is_exchanged_with_its_old_and_new_primaries(
 ):
     found = start([1, 2, 1, 2])
     gain(found)
-    assert not found.voting_copies.is_voting(0)
+    assert not found.in_sync_replicas.is_voting(0)
     assert found.bootstrap.is_bootstrapping(0)
     await wait_voting(found, 0)
     asked = [node for partition, node in found.anti_entropy.exchanged if partition == 0]
@@ -131,7 +131,7 @@ async def test_an_exchange_does_not_count_if_the_copy_begins_again_meanwhile(
 
     def restart_all() -> None:
         found.anti_entropy.meanwhile = lambda: None
-        found.voting_copies.hold(0, [node_id(1), node_id(3)])
+        found.in_sync_replicas.hold(0, [node_id(1), node_id(3)])
 
     found.anti_entropy.meanwhile = restart_all
     gain(found)
@@ -142,10 +142,10 @@ async def test_an_exchange_does_not_count_if_the_copy_begins_again_meanwhile(
 
 async def test_a_partition_given_away_is_not_held_any_more(start, autojump_clock):
     found = start([0, 1, 0, 1])
-    found.voting_copies.hold(0, ())
+    found.in_sync_replicas.hold(0, ())
     before = found.home.give([1, 2, 1, 2], version=2)
     found.bootstrap.on_placement(before)
-    assert not found.voting_copies.is_held(0)
+    assert not found.in_sync_replicas.is_held(0)
 
 
 async def test_a_copy_filled_by_a_transfer_for_this_placement_votes_at_once(start, autojump_clock):
@@ -153,8 +153,8 @@ async def test_a_copy_filled_by_a_transfer_for_this_placement_votes_at_once(star
     before = found.home.give([0, 1, 2, 1], version=2)
     found.taken.add((0, found.home.view.placement.digest(0)))
     found.bootstrap.on_placement(before)
-    assert found.voting_copies.is_voting(0)
-    assert not found.voting_copies.is_voting(3), "the transfer was of partition 0 only"
+    assert found.in_sync_replicas.is_voting(0)
+    assert not found.in_sync_replicas.is_voting(3), "the transfer was of partition 0 only"
     await wait_voting(found, 3)
     assert {partition for partition, _ in found.anti_entropy.exchanged} == {3}
 
@@ -167,7 +167,7 @@ async def test_a_copy_filled_by_a_transfer_for_another_placement_has_no_vote(
     found.taken.add((1, found.home.view.placement.digest(0)))
     before = found.home.give([0, 3, 2, 1], version=2)
     found.bootstrap.on_placement(before)
-    assert found.voting_copies.sources(0) == (node_id(1), node_id(2), node_id(3)), "old and new"
+    assert found.in_sync_replicas.sources(0) == (node_id(1), node_id(2), node_id(3)), "old and new"
 
 
 async def test_a_removed_member_is_no_source_and_an_unknown_node_is(start, node_id, autojump_clock):
@@ -175,14 +175,14 @@ async def test_a_removed_member_is_no_source_and_an_unknown_node_is(start, node_
     before = found.home.give([0, 3, 2, 1], version=2)
     found.home.see(1, 2, 3, removed=1)
     found.bootstrap.on_placement(before)
-    assert found.voting_copies.sources(0) == (node_id(2), node_id(3))
+    assert found.in_sync_replicas.sources(0) == (node_id(2), node_id(3))
     found = start([1, 2, 1, 2])
     before = found.home.give([0, 3, 2, 1], version=2)
     found.home.see(1, 2, unknown=3)
     found.bootstrap.on_placement(before)
-    assert found.voting_copies.sources(0) == (node_id(1), node_id(2), node_id(3))
+    assert found.in_sync_replicas.sources(0) == (node_id(1), node_id(2), node_id(3))
     await trio.sleep(10)
-    assert found.voting_copies.sources(0) == (node_id(1), node_id(2), node_id(3))
+    assert found.in_sync_replicas.sources(0) == (node_id(1), node_id(2), node_id(3))
 
 
 async def test_a_source_that_is_removed_is_not_waited_for(start, node_id, autojump_clock):
@@ -191,7 +191,7 @@ async def test_a_source_that_is_removed_is_not_waited_for(start, node_id, autoju
     gain(found)
     found.home.see(2)
     await trio.sleep(10)
-    assert found.voting_copies.sources(0) == (node_id(2),), "it may come back"
+    assert found.in_sync_replicas.sources(0) == (node_id(2),), "it may come back"
     found.home.see(removed=2)
     found.bootstrap.notify()
     await wait_voting(found, 0)
@@ -200,9 +200,9 @@ async def test_a_source_that_is_removed_is_not_waited_for(start, node_id, autoju
 
 async def test_a_primary_that_stays_one_keeps_its_vote(start, autojump_clock):
     found = start([0, 1, 2, 3])
-    found.voting_copies.hold(0, ())
+    found.in_sync_replicas.hold(0, ())
     found.bootstrap.on_placement(found.home.give([0, 2, 1, 3], version=2))
-    assert found.voting_copies.is_voting(0)
+    assert found.in_sync_replicas.is_voting(0)
 
 
 async def test_a_new_primary_becomes_a_source_of_a_copy_that_is_being_filled(
@@ -210,9 +210,9 @@ async def test_a_new_primary_becomes_a_source_of_a_copy_that_is_being_filled(
 ):
     """Node 1 may have handed its copy over to node 2 since, and cleaned up."""
     found = start([0, 1, 2, 3])
-    found.voting_copies.hold(0, [node_id(1)])
+    found.in_sync_replicas.hold(0, [node_id(1)])
     found.bootstrap.on_placement(found.home.give([0, 2, 1, 3], version=2))
-    assert found.voting_copies.sources(0) == (node_id(1), node_id(2))
+    assert found.in_sync_replicas.sources(0) == (node_id(1), node_id(2))
     await wait_voting(found, 0)
     assert {node for partition, node in found.anti_entropy.exchanged if partition == 0} == {
         node_id(1),
@@ -236,7 +236,7 @@ async def test_a_source_that_is_down_is_waited_for_and_not_asked(start, node_id,
     found.home.see(2)
     await trio.sleep(10)
     assert node_id(2) not in {node for node, _ in found.anti_entropy.compared}
-    assert found.voting_copies.sources(0) == (node_id(2),)
+    assert found.in_sync_replicas.sources(0) == (node_id(2),)
     found.home.see()
     found.bootstrap.notify()
     await wait_voting(found, 0)
@@ -246,10 +246,10 @@ async def test_a_copy_with_a_damaged_record_is_filled_again_before_it_votes(
     start, node_id, autojump_clock
 ):
     found = start([0, 1, 2, 3])
-    found.voting_copies.hold(0, ())
+    found.in_sync_replicas.hold(0, ())
     found.bootstrap.on_damage(0)
     assert found.anti_entropy.rebuilt == [0]
-    assert found.voting_copies.sources(0) == (node_id(1),)
+    assert found.in_sync_replicas.sources(0) == (node_id(1),)
     await wait_voting(found, 0)
     assert {node for _, node in found.anti_entropy.exchanged} == {node_id(1)}
 
@@ -258,38 +258,38 @@ async def test_damage_in_a_copy_that_is_being_filled_adds_no_sources(
     start, node_id, autojump_clock
 ):
     found = start([0, 1, 2, 3])
-    found.voting_copies.hold(0, [node_id(3)])
+    found.in_sync_replicas.hold(0, [node_id(3)])
     found.bootstrap.on_damage(0)
-    assert found.voting_copies.sources(0) == (node_id(3),)
+    assert found.in_sync_replicas.sources(0) == (node_id(3),)
 
 
 async def test_a_damaged_copy_gets_sources_while_voting_is_suspended_too(
     start, node_id, autojump_clock
 ):
     found = start([0, 1, 2, 3])
-    found.voting_copies.hold(0, ())
-    found.voting_copies.suspend()
+    found.in_sync_replicas.hold(0, ())
+    found.in_sync_replicas.suspend()
     found.bootstrap.on_damage(0)
-    assert found.voting_copies.sources(0) == (node_id(1),)
+    assert found.in_sync_replicas.sources(0) == (node_id(1),)
 
 
 async def test_after_a_rollback_all_copies_are_filled_again(start, node_id, autojump_clock):
     found = start([0, 1, 2, 3])
-    found.voting_copies.hold(0, ())
-    found.voting_copies.hold(3, [node_id(2)])
+    found.in_sync_replicas.hold(0, ())
+    found.in_sync_replicas.hold(3, [node_id(2)])
     found.bootstrap.restart_all()
-    assert found.voting_copies.sources(0) == (node_id(1),)
-    assert found.voting_copies.sources(3) == (node_id(2), node_id(3)), "its old source stays one"
-    assert not found.voting_copies.is_held(1)
+    assert found.in_sync_replicas.sources(0) == (node_id(1),)
+    assert found.in_sync_replicas.sources(3) == (node_id(2), node_id(3)), "its old source stays one"
+    assert not found.in_sync_replicas.is_held(1)
     await wait_voting(found, 0)
     await wait_voting(found, 3)
 
 
 async def test_at_the_start_partitions_without_a_recorded_copy_are_filled(start, autojump_clock):
     found = start([0, 1, 2, 3])
-    found.voting_copies.hold(0, ())
+    found.in_sync_replicas.hold(0, ())
     found.bootstrap.start_missing()
-    assert found.voting_copies.is_voting(0)
-    assert found.voting_copies.incomplete() == [3]
+    assert found.in_sync_replicas.is_voting(0)
+    assert found.in_sync_replicas.incomplete() == [3]
     await wait_voting(found, 3)
-    assert not found.voting_copies.is_held(1)
+    assert not found.in_sync_replicas.is_held(1)

@@ -21,7 +21,7 @@ from dynamo_py.maintenance.recovery.rollback_detection import (
     STRAGGLERS_S,
     RollbackDetection,
 )
-from dynamo_py.replica.voting import VotingCopies
+from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.wire.messages import Done
 from dynamo_py.wire.peer.membership import AskProgress, GetTable, Progress, Table
 from dynamo_py.wire.peer.tombstones import AskWatermark, Watermark
@@ -107,7 +107,7 @@ def start(make_home, nursery, autojump_clock):
         members.watermarks = {
             bytes([k + 1]) * 16: Watermark(said) for k, said in (watermarks or {}).items()
         }
-        voting_copies = VotingCopies(home.committer, 4)
+        in_sync_replicas = InSyncReplicas(home.committer, 4)
         progress = OwnProgress(home.committer)
         begun: list[bool] = []
 
@@ -116,29 +116,29 @@ def start(make_home, nursery, autojump_clock):
 
         async def discard(kept: Collection[int]) -> int:
             await home.committer.drain()
-            stored.append(VotingCopies(home.committer, 4).sources(0))
+            stored.append(InSyncReplicas(home.committer, 4).sources(0))
             last_copies.extend(kept)
             return DISCARDED
 
         def restart_bootstrap() -> None:
-            begun.append(voting_copies.is_suspended)
-            voting_copies.hold(0, [members.ids[1]])
+            begun.append(in_sync_replicas.is_suspended)
+            in_sync_replicas.hold(0, [members.ids[1]])
 
         rollback_detection = RollbackDetection(
             progress,
-            voting_copies,
+            in_sync_replicas,
             cast(Any, members),
             cast(Any, members),
             restart_bootstrap=restart_bootstrap,
             discard=discard,
         )
-        voting_copies.hold(0, ())
+        in_sync_replicas.hold(0, ())
         if runs:
             nursery.start_soon(rollback_detection.run)
         return SimpleNamespace(
             home=home,
             members=members,
-            voting_copies=voting_copies,
+            in_sync_replicas=in_sync_replicas,
             rollback_detection=rollback_detection,
             progress=progress,
             begun=begun,
@@ -163,7 +163,7 @@ async def test_a_node_that_is_alone_by_now_confirms_its_last_start(start):
     before.members.see(0)
     alone = RollbackDetection(
         progress,
-        before.voting_copies,
+        before.in_sync_replicas,
         before.members,
         before.members,
         restart_bootstrap=lambda: None,
@@ -175,12 +175,12 @@ async def test_a_node_that_is_alone_by_now_confirms_its_last_start(start):
         await alone.confirmed.wait()
         nursery.cancel_scope.cancel()
     assert not progress.is_unconfirmed
-    assert not before.voting_copies.is_suspended
+    assert not before.in_sync_replicas.is_suspended
 
 
 async def test_the_only_member_serves_at_once(start, autojump_clock):
     found = start(1)
-    assert found.voting_copies.is_voting(0)
+    assert found.in_sync_replicas.is_voting(0)
     await trio.sleep(5)
     assert found.members.asked == []
     assert found.members.reports[-1] == found.progress.now
@@ -188,9 +188,9 @@ async def test_the_only_member_serves_at_once(start, autojump_clock):
 
 async def test_a_node_with_other_members_votes_once_they_have_answered(start, autojump_clock):
     found = start(3)
-    assert not found.voting_copies.is_voting(0)
+    assert not found.in_sync_replicas.is_voting(0)
     await trio.sleep(1)
-    assert found.voting_copies.is_voting(0)
+    assert found.in_sync_replicas.is_voting(0)
     assert found.begun == []
     assert found.discarded == []
     assert sorted(found.members.asked) == found.members.ids[1:]
@@ -201,12 +201,12 @@ async def test_a_node_with_other_members_votes_once_they_have_answered(start, au
 async def test_without_a_majority_a_node_neither_votes_nor_reports(start, autojump_clock):
     found = start(5, ups=(1,))
     await trio.sleep(60)
-    assert not found.voting_copies.is_voting(0)
+    assert not found.in_sync_replicas.is_voting(0)
     assert not found.rollback_detection.confirmed.is_set()
     assert found.members.reports == []
     found.members.see(1, 2)
     await trio.sleep(RETRY_S + 0.1)
-    assert found.voting_copies.is_voting(0)
+    assert found.in_sync_replicas.is_voting(0)
     assert found.members.reports != []
 
 
@@ -215,18 +215,18 @@ async def test_a_member_that_fails_to_answer_is_asked_again(start, autojump_cloc
     found = start(3, ups=(1,), recorded={1: GONE})
     found.members.recorded = {found.members.ids[1]: answer}
     await trio.sleep(5)
-    assert not found.voting_copies.is_voting(0)
+    assert not found.in_sync_replicas.is_voting(0)
     found.members.recorded.clear()
     await trio.sleep(RETRY_S + 0.1)
-    assert found.voting_copies.is_voting(0)
+    assert found.in_sync_replicas.is_voting(0)
 
 
 async def test_a_silent_member_is_asked_once_and_waited_for_a_while(start, autojump_clock):
     found = start(5, recorded={4: None})
     await trio.sleep(STRAGGLERS_S - 0.5)
-    assert not found.voting_copies.is_voting(0), "it may be the one that knows"
+    assert not found.in_sync_replicas.is_voting(0), "it may be the one that knows"
     await trio.sleep(1)
-    assert found.voting_copies.is_voting(0)
+    assert found.in_sync_replicas.is_voting(0)
     assert found.members.asked.count(found.members.ids[4]) == 1
 
 
@@ -239,7 +239,7 @@ async def test_a_member_counts_only_once_it_has_answered_both_questions(
     getattr(members, lacking)[members.ids[1]] = None
     members.see(1)
     await trio.sleep(30)
-    assert not found.voting_copies.is_voting(0)
+    assert not found.in_sync_replicas.is_voting(0)
     assert len(members.asked) == len(members.asked_watermark) == 1, "not again while it may answer"
 
 
@@ -249,12 +249,12 @@ async def test_only_unanswered_questions_are_asked_again(start, autojump_clock):
     members.watermarks[members.ids[1]] = GONE
     members.see(1)
     await trio.sleep(1)
-    assert not found.voting_copies.is_voting(0)
+    assert not found.in_sync_replicas.is_voting(0)
     assert len(members.asked) == 1
     assert len(members.asked_watermark) > 1
     members.watermarks.clear()
     await trio.sleep(RETRY_S + 0.1)
-    assert found.voting_copies.is_voting(0)
+    assert found.in_sync_replicas.is_voting(0)
 
 
 async def test_a_rolled_back_node_fills_its_copies_again_before_they_vote(
@@ -264,8 +264,8 @@ async def test_a_rolled_back_node_fills_its_copies_again_before_they_vote(
     await trio.sleep(1)
     assert found.begun == [True]
     assert found.discarded == [], "it is not older than a collection"
-    assert not found.voting_copies.is_suspended
-    assert found.voting_copies.sources(0) == (found.members.ids[1],)
+    assert not found.in_sync_replicas.is_suspended
+    assert found.in_sync_replicas.sources(0) == (found.members.ids[1],)
     assert all(report > RECORDED for report in found.members.reports)
     assert found.members.reports != []
 
@@ -277,7 +277,7 @@ async def test_a_store_rolled_back_past_a_tombstone_collection_is_discarded_befo
     await trio.sleep(1)
     assert found.begun == [True]
     assert found.discarded == [(found.members.ids[1],)], "the copies are incomplete on disk first"
-    assert not found.voting_copies.is_suspended
+    assert not found.in_sync_replicas.is_suspended
     assert "discarded" in caplog.text
     assert min(found.members.reports) > RECORDED
 
@@ -337,7 +337,7 @@ async def test_a_store_that_has_reached_its_watermark_is_kept(start, autojump_cl
         await trio.sleep(0.1)
     again = RollbackDetection(
         OwnProgress(found.home.committer),
-        found.voting_copies,
+        found.in_sync_replicas,
         cast(Any, found.members),
         cast(Any, found.members),
         restart_bootstrap=lambda: found.begun.append(True),
@@ -349,7 +349,7 @@ async def test_a_store_that_has_reached_its_watermark_is_kept(start, autojump_cl
         await again.run()
     assert found.begun == []
     assert found.discarded == []
-    assert found.voting_copies.is_voting(0)
+    assert found.in_sync_replicas.is_voting(0)
 
 
 async def test_nothing_is_confirmed_until_all_is_discarded(start, autojump_clock):
@@ -357,7 +357,7 @@ async def test_nothing_is_confirmed_until_all_is_discarded(start, autojump_clock
     outcomes: list[DiskFull | None] = [DiskFull("no room"), None]
 
     async def discard(kept: Collection[int]) -> int:
-        assert found.voting_copies.is_suspended
+        assert found.in_sync_replicas.is_suspended
         await trio.lowlevel.checkpoint()
         error = outcomes.pop(0)
         if error is not None:
@@ -367,7 +367,7 @@ async def test_nothing_is_confirmed_until_all_is_discarded(start, autojump_clock
     found.rollback_detection._discard = discard
     with pytest.raises(StorageError):
         await found.rollback_detection.run()
-    assert not found.voting_copies.is_voting(0)
+    assert not found.in_sync_replicas.is_voting(0)
     assert not found.rollback_detection.confirmed.is_set()
     assert OwnProgress(found.home.committer).opened < RECORDED
     with trio.move_on_after(1):
@@ -393,7 +393,7 @@ async def test_a_rollback_is_noticed_once(start, autojump_clock):
     await trio.sleep(1)
     again = OwnProgress(found.home.committer)
     assert again.opened > RECORDED
-    assert VotingCopies(found.home.committer, 4).sources(0) == (found.members.ids[1],)
+    assert InSyncReplicas(found.home.committer, 4).sources(0) == (found.members.ids[1],)
 
 
 async def test_a_rollback_is_noticed_again_until_that_is_on_disk(start, autojump_clock):
@@ -403,7 +403,7 @@ async def test_a_rollback_is_noticed_again_until_that_is_on_disk(start, autojump
     committer.disk.refuse(StorageError("no room"))
     with pytest.raises(StorageError):
         await found.rollback_detection.run()
-    assert not found.voting_copies.is_voting(0)
+    assert not found.in_sync_replicas.is_voting(0)
     assert OwnProgress(committer).opened < RECORDED
     committer.disk.refusal = None
     with trio.move_on_after(1):

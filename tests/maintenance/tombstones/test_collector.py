@@ -41,7 +41,7 @@ from dynamo_py.replica.tombstones.collection_candidates import UNNEEDED_MAX, Col
 from dynamo_py.replica.tombstones.inspections import Inspections
 from dynamo_py.replica.tombstones.watermarks import Watermarks
 from dynamo_py.replica.trees.hash_tree import digest_of
-from dynamo_py.replica.voting import VotingCopies
+from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.replica.writes import Write, Written
 from dynamo_py.server.peers.tombstone_requests import TombstoneRequests
 from dynamo_py.storage.engine import Space
@@ -235,11 +235,11 @@ class Member:
         self.in_flight = InFlight()
         links = cast(Any, Links(number, cluster))
         self.peers = Peers(links, cast(Any, None), self.handle, in_flight=self.in_flight)
-        self.voting_copies = VotingCopies(self.committer, MEMBERS)
+        self.in_sync_replicas = InSyncReplicas(self.committer, MEMBERS)
         self.floor = RetryFloor(self.committer)
         self.requests = build_replica_requests(
             self.replica,
-            self.voting_copies,
+            self.in_sync_replicas,
             lambda: self.view,
             is_durable=True,
             tombstones=TombstoneRequests(
@@ -549,11 +549,11 @@ async def test_a_member_with_another_member_map_blocks_it(autojump_clock, cluste
 async def test_a_member_whose_directory_may_be_an_old_copy_blocks_it(autojump_clock, cluster):
     async with cluster.running():
         cluster.delete()
-        cluster.members[3].voting_copies.suspend()
+        cluster.members[3].in_sync_replicas.suspend()
         await trio.sleep(LONG_S)
         ((keys, reason),) = cluster.blocked()
         assert (keys, reason[:4]) == (1, "n3: ")
-        cluster.members[3].voting_copies.resume()
+        cluster.members[3].in_sync_replicas.resume()
         await trio.sleep(5)
         assert cluster.copies() == NOWHERE
 

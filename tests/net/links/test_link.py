@@ -292,7 +292,7 @@ async def test_a_request_delayed_beyond_its_deadline_is_not_handled(
 async def test_old_requests_are_refused_if_they_piled_up_but_not_those_of_a_slow_line(
     linked, new_answers, autojump_clock, monkeypatch, piled_up_bytes
 ):
-    monkeypatch.setattr(admission, "PILED_UP_BYTES", piled_up_bytes)
+    monkeypatch.setattr(admission, "BACKLOG_BYTES", piled_up_bytes)
     has_piled_up = piled_up_bytes == 1
     answers = new_answers()
     async with linked(sheds_load=True) as (ours, theirs):
@@ -313,7 +313,7 @@ async def test_the_first_of_what_has_piled_up_tell_how_long_the_others_have_wait
     linked, new_answers, autojump_clock
 ):
     told: list[int] = []
-    answers, count = new_answers(), 2 * admission.PILED_UP_BYTES // 1000
+    answers, count = new_answers(), 2 * admission.BACKLOG_BYTES // 1000
     async with linked(sheds_load=True, refusal=told.append) as (ours, theirs):
         ours.ask(answers, "first")
         await theirs.wait_requests(1)

@@ -18,7 +18,7 @@ from dynamo_py.net.links.dialing import BACKOFF_FIRST_S, BACKOFF_MAX_S, NEXT_END
 from dynamo_py.net.links.link import SILENT_S, SUSPECT_AFTER_S, NoTimestamps, OnReply
 from dynamo_py.net.links.links import Links
 from dynamo_py.net.links.listener import Listener
-from dynamo_py.net.links.outgoing_links import PROBED_S, SWEEP_S
+from dynamo_py.net.links.outgoing_links import PROBE_GRACE_S, SWEEP_S
 from dynamo_py.net.links.trio_link import Link
 from dynamo_py.runtime.environment import Environment
 from dynamo_py.wire.client.cluster import GetRing
@@ -389,7 +389,9 @@ async def test_a_link_without_any_answer_is_replaced(new_world, autojump_clock):
         began = trio.current_time()
         with pytest.raises(NodeUnavailable, match="answers new connections only"):
             await world.links.ask(HOME, GetTable(), wait_s=60)
-        assert trio.current_time() - began == pytest.approx(SUSPECT_AFTER_S + PROBED_S, abs=0.1)
+        assert trio.current_time() - began == pytest.approx(
+            SUSPECT_AFTER_S + PROBE_GRACE_S, abs=0.1
+        )
         world.server.is_silent = False
         await trio.sleep(BACKOFF_MAX_S)
         assert sorted(world.lost) == [HOME, "n2:1"], "both links were tested"

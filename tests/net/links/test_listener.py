@@ -223,7 +223,7 @@ async def test_of_connections_that_hold_too_much_the_largest_are_closed(network,
             await client.send_all(encode_frame(10, bytes(1000))[:count])
         await trio.testing.wait_all_tasks_blocked()
         assert listener.metrics()["client_connection_bytes"] == 600
-        listener.bound_bytes(300)
+        listener.limit_buffered_bytes(300)
         await trio.testing.wait_all_tasks_blocked()
         assert [each.is_closed for each in network.listening["n1:1"].accepted] == [
             False,

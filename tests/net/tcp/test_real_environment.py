@@ -251,7 +251,7 @@ async def test_bytes_are_received_once_as_many_have_gathered_as_were_asked_for()
     connection = await listening.accept()
     pieces: list[bytes] = []
     connection.gather(3)
-    assert not connection.may_hold(b"b")
+    assert not connection.may_contain(b"b")
     async with trio.open_nursery() as receiving:
         receiving.start_soon(connection.receive_each, lambda data: pieces.append(bytes(data)), 100)
         await trio.testing.wait_all_tasks_blocked()
@@ -259,7 +259,7 @@ async def test_bytes_are_received_once_as_many_have_gathered_as_were_asked_for()
             assert pieces == []
             await client.send_all(byte)
             await trio.testing.wait_all_tasks_blocked(0.002)
-            assert connection.may_hold(b"b") == (byte == b"b")
+            assert connection.may_contain(b"b") == (byte == b"b")
         await client.aclose()
     assert pieces == [b"abc"]
     await connection.aclose()

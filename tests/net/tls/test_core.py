@@ -15,7 +15,7 @@ from dyn_cli.security.files import SecurityFiles
 from dynamo_py.errors import InvalidRequest, NodeUnavailable, ProtocolError
 from dynamo_py.net.tls.core import NoTls, TlsSession, accepting_context, connecting_context
 from dynamo_py.security.authority import Authority
-from dynamo_py.security.certificates import fits_a_host, read_shown
+from dynamo_py.security.certificates import fits_a_host, read_presented
 from dynamo_py.security.node_keys import files_in, read_keys
 
 
@@ -141,7 +141,7 @@ def test_a_chain_may_end_at_an_authority_that_another_one_has_signed(tmp_path, i
     client, server = keys.connecting("localhost:7700"), keys.accepting("c:1")
     shake_hands(client, server)
     for side in (client, server):
-        shown, _ = read_shown(side.certificates)
+        shown, _ = read_presented(side.certificates)
         assert shown.numbers[1] == "7 of CN=root"
         assert len(shown.numbers) == 2 + is_root_known
         assert shown.expires_s < time.time() + 10 * 86_400  # The authority's, which is sooner.

@@ -24,7 +24,7 @@ from dynamo_py.config import SecurityConfig
 from dynamo_py.errors import InvalidRequest
 from dynamo_py.net.tls.core import connecting_context
 from dynamo_py.security.authority import new_key
-from dynamo_py.security.certificates import read_certificates, read_revocation_lists, read_shown
+from dynamo_py.security.certificates import read_certificates, read_presented, read_revocation_lists
 from dynamo_py.security.node_keys import REVOKED, read_keys
 from dynamo_py.security.node_names import NODE_NAMES
 from dynamo_py.security.node_security import LOOK_S
@@ -86,7 +86,7 @@ DAMAGED = {
 
 
 def number_of(certificate: x509.Certificate) -> str:
-    return read_shown([certificate.public_bytes(Encoding.DER)])[0].numbers[0]
+    return read_presented([certificate.public_bytes(Encoding.DER)])[0].numbers[0]
 
 
 @pytest.fixture

@@ -352,11 +352,11 @@ def test_keys_beyond_the_bound_are_left_to_a_scan(candidates):
         candidates.note(number, b"key", TOMBSTONE)
     assert candidates.count == 3
     assert candidates.has_overflowed
-    assert candidates.is_crowded
+    assert candidates.is_half_full
     candidates.drop_all(0)
     candidates.drop(1, b"key")
     candidates.drop(1, b"key")
-    assert not candidates.is_crowded
+    assert not candidates.is_half_full
     candidates._check()
 
 

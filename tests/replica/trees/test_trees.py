@@ -226,7 +226,7 @@ def test_keys_that_come_in_order_are_not_read_again(home):
 def read_range(home: Home) -> bool:
     """Read a page of two rows."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("dynamo_py.replica.trees.trees.LARGE_COPY_KEYS", 0)
+        patch.setattr("dynamo_py.replica.trees.trees.LARGE_REPLICA_KEYS", 0)
         patch.setattr("dynamo_py.replica.trees.trees.PAGE_ROWS", 2)
         return home.trees.read_range(P)
 

@@ -114,14 +114,14 @@ def small_ones(large_bytes):
     both = [(bytes([n]) * large_bytes, bytes([n]) * 200_000) for n in range(100)]
     return [small for _, small in both]
 
-garbage.give_back_large_blocks()
+garbage.release_large_blocks()
 bytes([1]) * 20_000_000  # Else glibc puts large blocks among the small ones from now on.
 before = held_mb()
 kept = small_ones(4_000_000)
 at_once = held_mb()
 kept += small_ones(900_000)
 later = held_mb()
-garbage.give_back_free_memory()
+garbage.release_free_memory()
 print(at_once - before, later - held_mb())
 """
 

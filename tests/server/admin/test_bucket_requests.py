@@ -46,7 +46,7 @@ def state() -> FakeState:
 @pytest.fixture
 async def requests(state, autojump_clock) -> BucketRequests:
     view = SimpleNamespace(names_below=lambda level: [])
-    membership = SimpleNamespace(state=state, view=view, drop_gone=trio.lowlevel.checkpoint)
+    membership = SimpleNamespace(state=state, view=view, purge_deleted=trio.lowlevel.checkpoint)
     return BucketRequests(cast(Any, membership))
 
 

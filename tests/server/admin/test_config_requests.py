@@ -14,7 +14,7 @@ import trio
 import dynamo_py
 from certificates import new_authority, write_node
 from dynamo_py.cluster.view import ClusterView
-from dynamo_py.config import AT_ONCE, SETTINGS, NodeConfig, config_from_mapping, value_of
+from dynamo_py.config import AT_RUNTIME, SETTINGS, NodeConfig, config_from_mapping, value_of
 from dynamo_py.errors import InvalidRequest, NodeUnavailable, WrongState
 from dynamo_py.server.admin.config_requests import ConfigRequests, RunningConfig, is_secret
 from dynamo_py.wire.client.settings import Config, GetConfig, SetConfig
@@ -165,7 +165,7 @@ async def test_a_node_uses_each_setting_that_can_be_changed_while_it_runs(tmp_pa
         "server.client_connections_max": 8,
         "server.client_requests_max": 7,
     }
-    assert wanted.keys() == {name for name, each in SETTINGS.items() if each.change == AT_ONCE}
+    assert wanted.keys() == {name for name, each in SETTINGS.items() if each.change == AT_RUNTIME}
     security = {"directory": str(write_node(tmp_path / "security", new_authority()))}
     opened = dynamo_py.open_node(
         data_dir=tmp_path / "n",

@@ -137,7 +137,7 @@ def changed(known: AccessMap, random: Random) -> AccessMap:
 
 def test_no_history_lets_a_restore_bring_back_what_was_withdrawn(monkeypatch):
     """The model remembers every withdrawal, while the cluster purges them."""
-    monkeypatch.setattr(versioned_map, "GONE_MAX", 0)
+    monkeypatch.setattr(versioned_map, "DELETED_MAX", 0)
     added = 0
     for seed in range(150):
         random = Random(seed)

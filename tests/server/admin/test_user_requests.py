@@ -34,7 +34,7 @@ class Cluster:
         membership: Any = SimpleNamespace(
             view=SimpleNamespace(nodes={}),
             state=self.state,
-            drop_gone=trio.lowlevel.checkpoint,
+            purge_deleted=trio.lowlevel.checkpoint,
         )
         self.requests = UserRequests(membership, control)
 

@@ -132,14 +132,14 @@ async def test_past_its_bound_a_node_sheds_load_before_it_decodes(door, autojump
 
 async def test_while_memory_is_short_clients_get_the_reason_for_an_answer(door, autojump_clock):
     door.coordinator.gate.set()
-    door.requests.note_shortage("out of memory: ulimit -v is 300000")
+    door.requests.set_memory_shortage("out of memory: ulimit -v is 300000")
     for number, message in enumerate((get(), put(), scan(), AskRoom(QUOTA_BYTES))):
         door.send(message, number)
         assert isinstance(door.link.errors[number], Overloaded)
         assert door.link.errors[number].message == "out of memory: ulimit -v is 300000"
     door.send(GetRing(), 4)
     await door.answered(1)
-    door.requests.note_shortage("")
+    door.requests.set_memory_shortage("")
     door.send(get(), 5)
     await door.answered(2)
 

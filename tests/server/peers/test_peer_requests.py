@@ -103,7 +103,7 @@ class Room:
             on_latency=self.latencies_s.append,
             incoming_links=IncomingLinks(),
             on_time=lambda node, timestamp: None,
-            shows_node=lambda connection: True,
+            has_node_certificate=lambda connection: True,
             on_audited=lambda lines: None,
         )
 

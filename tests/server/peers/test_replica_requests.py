@@ -34,7 +34,7 @@ from dynamo_py.errors import (
 )
 from dynamo_py.replica.paging import BARE_FROM_BYTES
 from dynamo_py.replica.store import OnCommit
-from dynamo_py.replica.voting import VotingCopies
+from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.server.peers.replica_requests import ANY_PLACEMENT
 from dynamo_py.server.peers.tombstone_requests import TombstoneRequests
 from dynamo_py.server.peers.transfer_requests import TransferRequests
@@ -161,10 +161,10 @@ class Home:
         view = ClusterView(me, "c", b"c" * 16, placement, MemberMap(), {})
         self.placement_digest = placement.digest(1)
         self.entries = placement.deciding_entries(1)
-        self.voting_copies = VotingCopies(self.store, 4)
+        self.in_sync_replicas = InSyncReplicas(self.store, 4)
         self.requests = build_replica_requests(
             replica,
-            self.voting_copies,
+            self.in_sync_replicas,
             lambda: view,
             is_durable=is_durable,
             tombstones=tombstone_requests,
@@ -236,7 +236,7 @@ def puts(home: Home, *numbers: int) -> ReplicaPuts:
 
 
 def test_a_batch_of_puts_is_acknowledged_once_all_are_committed(home):
-    home.voting_copies.hold(3, ())
+    home.in_sync_replicas.hold(3, ())
     home.store.commit()
     replies = home.ask(puts(home, 1, 2))
     assert replies == []
@@ -275,14 +275,14 @@ def test_a_batch_of_gets_of_large_records_is_answered_in_part(home):
 
 
 def test_a_damaged_copy_is_marked_in_the_answer_and_never_missing(home):
-    home.voting_copies.hold(1, ())
+    home.in_sync_replicas.hold(1, ())
     home.store.is_damaged = True
     together = ReplicaGets([ReplicaGet(1, KEY, home.placement_digest)])
     assert home.ask_now(together) == ReplicaRecords([None])
 
 
 def test_an_answer_says_whether_the_copy_may_vote(home):
-    home.voting_copies.hold(1, ())
+    home.in_sync_replicas.hold(1, ())
     assert home.ask_now(get(1, KEY, home.placement_digest)) == ReplicaRecords(
         [ReplicaRecord(None, True, [])]
     )
@@ -312,15 +312,15 @@ def asked_by_others(home: Home) -> list[Message]:
 
 
 def test_a_node_that_does_not_serve_yet_refuses_requests_to_its_copies(home):
-    home.voting_copies.hold(1, ())
+    home.in_sync_replicas.hold(1, ())
     home.store.durables.clear()
-    home.voting_copies.suspend()
+    home.in_sync_replicas.suspend()
     for message in asked_by_others(home):
         refusal = home.ask_now(message)
         assert isinstance(refusal, NodeUnavailable), message
         assert refusal.outcome == "not_applied"
     assert home.store.durables == [], "nothing was stored"
-    home.voting_copies.resume()
+    home.in_sync_replicas.resume()
     assert home.ask_now(get(1, KEY, home.placement_digest)) == ReplicaRecords(
         [ReplicaRecord(None, True, [])]
     )
@@ -335,7 +335,7 @@ def test_a_node_that_does_not_serve_yet_answers_for_watermarks():
 
     tombstone_requests = SimpleNamespace(handlers={AskWatermark: answer})
     home = Home(tombstone_requests=cast(Any, tombstone_requests))
-    home.voting_copies.suspend()
+    home.in_sync_replicas.suspend()
     assert home.ask_now(AskWatermark(OTHER)) == Watermark(7)
     assert asked == [AskWatermark(OTHER)]
 
@@ -435,7 +435,7 @@ def test_a_page_has_the_records_in_order_and_without_values_if_bare(home):
         home.ask(put(1, key, home.placement_digest, RECORD))
     page = home.ask_now(GetPage(1, home.placement_digest, b"b\0", b"", 1, False))
     assert page == Page([(b"b\0x", RECORD)], b"b\0x", [], complete=False)
-    home.voting_copies.hold(1, ())
+    home.in_sync_replicas.hold(1, ())
     large = Sibling(DOT, bytes(BARE_FROM_BYTES), 0, bytes(16))
     home.ask(
         put(1, b"b\0z", home.placement_digest, encode_record(Record(vector_of([DOT]), (large,))))

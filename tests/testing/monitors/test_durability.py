@@ -172,7 +172,7 @@ def test_a_primary_that_may_not_vote_may_lack_a_value():
         await scene.put()
         for k in scene.primaries[1:]:
             scene.sim.host(k).is_declared_dead = True  # Then its disk need not have the value.
-            scene.sim.nodes[k].voting_copies.suspend()
+            scene.sim.nodes[k].in_sync_replicas.suspend()
             await scene.drop(k)
         return scene.held.check()
 
@@ -185,7 +185,7 @@ def test_a_destroyed_disk_lowers_the_number_of_disks_required():
         first, second, _ = scene.primaries
         scene.sim.crash(first)
         scene.sim.host(first).disk.wipe()
-        scene.sim.nodes[second].voting_copies.suspend()
+        scene.sim.nodes[second].in_sync_replicas.suspend()
         await scene.drop(second)
         return scene.held.check()
 

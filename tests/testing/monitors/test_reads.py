@@ -9,7 +9,7 @@ import trio
 
 from dynamo_py.coordinator.replicas.quorum import GetTally
 from dynamo_py.replica.replica import Replica
-from dynamo_py.replica.voting import VotingCopies
+from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.storage.engine import RowChange, Space
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.history import RecordedRead
@@ -127,7 +127,7 @@ def test_counting_the_votes_of_non_voting_copies_is_found(monkeypatch):
         answered(tally, node, is_voting=True)
 
     monkeypatch.setattr(GetTally, "answered", count_all)
-    monkeypatch.setattr(VotingCopies, "is_voting", lambda voting_copies, partition: False)
+    monkeypatch.setattr(InSyncReplicas, "is_voting", lambda in_sync_replicas, partition: False)
     found = simulate(crash_three_nodes)
     assert found
     assert all(" is not called degraded, and " in line for line in found)

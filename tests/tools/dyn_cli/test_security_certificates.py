@@ -14,7 +14,7 @@ from dyn_cli.framework.failures import ExitStatus
 from dyn_cli.main import run
 from dynamo_py.client.arguments import access_of
 from dynamo_py.security.authority import Authority
-from dynamo_py.security.certificates import hosts_of, read_certificates, read_shown
+from dynamo_py.security.certificates import hosts_of, read_certificates, read_presented
 from dynamo_py.security.node_keys import read_keys
 from dynamo_py.security.node_names import names_of
 
@@ -69,7 +69,7 @@ def test_revoked_certificates_stay_revoked_and_the_one_in_use_is_not(made, tmp_p
     assert "keep a copy of it" in capsys.readouterr().err
     ders = [read_certificates(file)[0].public_bytes(Encoding.DER) for file in (*files, in_use)]
     revoked = read_keys(made / "nodes").revoked
-    numbers = [read_shown([der])[0].numbers[0] for der in ders]
+    numbers = [read_presented([der])[0].numbers[0] for der in ders]
     assert [number in revoked for number in numbers] == [True, True, False]
 
 

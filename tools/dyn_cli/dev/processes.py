@@ -17,7 +17,7 @@ from pathlib import Path
 import trio
 
 from dyn_cli.dev.state import ProcessEntry
-from dynamo_py.storage.durable_files import take_from_others
+from dynamo_py.storage.durable_files import restrict_to_owner
 
 POLL_S = 0.02
 _PROC = Path("/proc")
@@ -38,7 +38,7 @@ def spawn(arguments: Sequence[str], *, log: Path) -> ProcessEntry:
     no_input = os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC)
     try:
         with suppress(OSError):  # An existing log file may be readable by other users.
-            take_from_others(output)
+            restrict_to_owner(output)
         pid = os.posix_spawn(
             arguments[0],
             list(arguments),

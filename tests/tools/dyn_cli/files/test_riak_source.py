@@ -13,7 +13,7 @@ import pytest
 
 from dyn_cli.files.riak import listings as riak_listings
 from dyn_cli.files.riak import server as riak_server
-from dyn_cli.files.riak.answers import BadAnswer, Head, listed_keys, siblings_in
+from dyn_cli.files.riak.answers import BadResponse, Head, listed_keys, siblings_in
 from dyn_cli.files.riak.server import RiakServer
 from dyn_cli.framework.failures import Refused
 from studies.riak_answers import BOUNDARY, SentValue, check, header_lines, multipart
@@ -96,7 +96,7 @@ def test_bytes_before_the_first_boundary_are_not_skipped():
     head = Head(300, "", [("content-type", "multipart/mixed; boundary=b")])
     body = b"--b\r\n\r\none\r\n--b--\r\n"
     assert [each.body for each in siblings_in(head, body)] == [b"one"]
-    with pytest.raises(BadAnswer, match="do not start"):
+    with pytest.raises(BadResponse, match="do not start"):
         siblings_in(head, b"xy" + body)
 
 
@@ -108,7 +108,7 @@ def test_a_long_key_that_arrives_byte_by_byte_is_read_in_linear_time():
 
 @pytest.mark.parametrize("body", [b'{"keys":[\v]}', b'{"keys"\f:[]}', b'{"keys":[]}\v'])
 def test_a_listing_with_a_control_character_between_its_tokens_is_refused(body):
-    with pytest.raises(BadAnswer, match="not a list of keys"):
+    with pytest.raises(BadResponse, match="not a list of keys"):
         list(listed_keys([body], is_framed=True))
     assert not list(
         listed_keys([body.translate(bytes.maketrans(b"\v\f", b"\t\n"))], is_framed=True)
@@ -117,7 +117,7 @@ def test_a_listing_with_a_control_character_between_its_tokens_is_refused(body):
 
 def test_a_listing_without_framing_must_end_with_an_empty_object():
     assert list(listed_keys([b'{"keys":["a"]}{"keys":[]}'], is_framed=False)) == ["a"]
-    with pytest.raises(BadAnswer, match="cut off"):
+    with pytest.raises(BadResponse, match="cut off"):
         list(listed_keys([b'{"keys":[]}{"keys":["a"]}'], is_framed=False))
 
 

@@ -23,7 +23,7 @@ from dyn_cli.files.redis.link import Command, ErrorReply, RedisLink
 from dyn_cli.files.rows import ImportedKey
 from dyn_cli.files.saved import EXPIRES_MS_MAX, UNREADABLE_ROW, new_crdt_value
 from dyn_cli.framework.failures import Refused
-from dynamo_py.causality.data_types import WITHIN, Operation
+from dynamo_py.causality.data_types import PATH_SEPARATOR, Operation
 from dynamo_py.config import VALUE_BYTES_MAX
 from dynamo_py.errors import InvalidRequest
 from dynamo_py.replica.data_types import STATE_BYTES_MAX
@@ -201,7 +201,7 @@ def _to_source_key(key: _Key, value: Any, expires_ms: int, loss: str) -> SourceK
             saved = new_crdt_value(Operation(added={"": tuple(map(_member, sorted(value)))}), "set")
         else:
             names = [name.decode(errors="backslashreplace") for name in value[::2]]
-            if any(not name or WITHIN in name for name in names):
+            if any(not name or PATH_SEPARATOR in name for name in names):
                 raise InvalidRequest("a field of a map has a name, without NUL")
             if [name.encode() for name in names] != value[::2]:
                 if len(set(names)) < len(names):

@@ -3,7 +3,7 @@
 The standard library is unsuitable for this. `http.client` fails on more than 100 headers and drops
 any headers after an unusual name, and `email` parses values that look like mail messages instead of
 leaving them intact. The functions here open no connections, run in linear time, and raise
-`BadAnswer` for any malformed input.
+`BadResponse` for any malformed input.
 """
 
 from __future__ import annotations
@@ -67,11 +67,11 @@ Headers = list[tuple[str, str]]
 without a colon has an empty name."""
 
 
-class BadAnswer(Exception):
+class BadResponse(Exception):
     """A response from Riak is malformed or truncated, or it reports an error."""
 
 
-class TooLarge(BadAnswer):
+class TooLarge(BadResponse):
     """A response is larger than the caller allows."""
 
 
@@ -110,13 +110,13 @@ def read_head(stream: BinaryIO) -> Head:
     if not line:
         raise ConnectionError("it closed the connection")
     if (status := _STATUS.fullmatch(line)) is None:
-        raise BadAnswer("the answer is not HTTP")
+        raise BadResponse("the answer is not HTTP")
     lines = bytearray(b"\r\n")
     while not lines.endswith(b"\r\n\r\n"):
         if len(lines) > HEAD_BYTES_MAX:
-            raise BadAnswer(f"the headers have more than {HEAD_BYTES_MAX} bytes")
+            raise BadResponse(f"the headers have more than {HEAD_BYTES_MAX} bytes")
         if not (line := stream.readline(_PIECE_BYTES)):
-            raise BadAnswer("the answer is cut off")
+            raise BadResponse("the answer is cut off")
         lines += line
     return Head(int(status[1]), status[2].decode("latin-1"), _headers(bytes(lines[2:-4])))
 
@@ -134,16 +134,16 @@ def body_pieces(stream: BinaryIO, head: Head) -> Iterator[bytes]:
     if head.get("transfer-encoding"):
         while True:
             if (chunk := _CHUNK.fullmatch(stream.readline(_PIECE_BYTES))) is None:
-                raise BadAnswer("the answer is cut off")
+                raise BadResponse("the answer is cut off")
             size_bytes = int(chunk[1], 16)
             yield from _exactly(stream, size_bytes)
             if stream.read(2) != b"\r\n":
-                raise BadAnswer("the answer is cut off")
+                raise BadResponse("the answer is cut off")
             if not size_bytes:
                 return
     elif length := head.get("content-length"):
         if re.fullmatch(r"[0-9]{1,18}", length) is None:
-            raise BadAnswer("the answer has an invalid Content-Length")
+            raise BadResponse("the answer has an invalid Content-Length")
         yield from _exactly(stream, int(length))
     else:
         while piece := stream.read(_PIECE_BYTES):
@@ -153,7 +153,7 @@ def body_pieces(stream: BinaryIO, head: Head) -> Iterator[bytes]:
 def _exactly(stream: BinaryIO, left_bytes: int) -> Iterator[bytes]:
     while left_bytes:
         if not (piece := stream.read(min(left_bytes, _PIECE_BYTES))):
-            raise BadAnswer("the answer is cut off")
+            raise BadResponse("the answer is cut off")
         left_bytes -= len(piece)
         yield piece
 
@@ -185,7 +185,7 @@ def listed_keys(pieces: Iterable[bytes], *, is_framed: bool) -> Iterator[str]:
             try:
                 key = _decode_key(token)
             except (msgspec.DecodeError, UnicodeDecodeError):
-                raise BadAnswer("it has a key that is not UTF-8") from None
+                raise BadResponse("it has a key that is not UTF-8") from None
             yield key
             state = "next"
         elif (state, token) in _LISTING:
@@ -194,11 +194,11 @@ def listed_keys(pieces: Iterable[bytes], *, is_framed: bool) -> Iterator[str]:
             state = _LISTING[state, token]
         elif token == b'"error"' and next(tokens, b"") == b":":
             error = next(tokens, b"")[:200].decode(errors="replace")
-            raise BadAnswer(f"it ends with the error {error}")
+            raise BadResponse(f"it ends with the error {error}")
         else:
-            raise BadAnswer("it is not a list of keys")
+            raise BadResponse("it is not a list of keys")
     if state != "start" or not (is_framed or has_ended):
-        raise BadAnswer("the answer is cut off")
+        raise BadResponse("the answer is cut off")
 
 
 def _tokens(pieces: Iterable[bytes]) -> Iterator[bytes]:
@@ -221,9 +221,9 @@ def _tokens(pieces: Iterable[bytes]) -> Iterator[bytes]:
         pending = bytearray(data[at:].lstrip(b" \t\r\n"))
         scanned_bytes = len(pending)
         if scanned_bytes > TOKEN_BYTES_MAX:
-            raise BadAnswer(f"it has a key of more than {KEY_BYTES_MAX} bytes")
+            raise BadResponse(f"it has a key of more than {KEY_BYTES_MAX} bytes")
     if pending:
-        raise BadAnswer("the answer is cut off")
+        raise BadResponse("the answer is cut off")
 
 
 # --- objects --------------------------------------------------------------------------------------
@@ -238,26 +238,26 @@ def siblings_in(head: Head, body: bytes) -> list[RiakSibling]:
         ]
         return [RiakSibling(own, body)]
     if (boundary := _BOUNDARY.search(head.get("content-type"))) is None:
-        raise BadAnswer("its siblings did not come as multipart/mixed")
+        raise BadResponse("its siblings did not come as multipart/mixed")
     dashes = b"--" + boundary[1].encode("latin-1")
     closing = body.rfind(b"\r\n" + dashes + b"--")
     if closing < 0 or body[closing + len(dashes) + 4 :].strip():
-        raise BadAnswer("its siblings are cut off")
+        raise BadResponse("its siblings are cut off")
     delimiter = b"\r\n" + dashes + b"\r\n"
     opening = delimiter if body.startswith(delimiter) else delimiter[2:]
     start = len(opening)
     if not body.startswith(opening) or start > closing:
-        raise BadAnswer("its siblings do not start with their boundary")
+        raise BadResponse("its siblings do not start with their boundary")
     siblings, head_bytes = [], 0
     while start <= closing:
         stop = body.find(delimiter, start, closing)
         stop = closing if stop < 0 else stop
         blank = body.find(b"\r\n\r\n", start - 2, stop)
         if blank < 0:
-            raise BadAnswer("the headers of a sibling do not end")
+            raise BadResponse("the headers of a sibling do not end")
         head_bytes += blank - start + len(delimiter) + 4
         if head_bytes > HEAD_BYTES_MAX:
-            raise BadAnswer(f"the headers have more than {HEAD_BYTES_MAX} bytes")
+            raise BadResponse(f"the headers have more than {HEAD_BYTES_MAX} bytes")
         siblings.append(RiakSibling(_headers(body[start:blank]), body[blank + 4 : stop]))
         start = stop + len(delimiter)
     return siblings

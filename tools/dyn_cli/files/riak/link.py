@@ -10,7 +10,7 @@ from typing import BinaryIO
 from urllib.parse import SplitResult, unquote
 
 from dyn_cli.files.riak.answers import (
-    BadAnswer,
+    BadResponse,
     Head,
     TooLarge,
     body_pieces,
@@ -69,8 +69,8 @@ class RiakLink:
     def get(self, path: str, bytes_max: int, timeout_s: float = REQUEST_S) -> tuple[Head, bytes]:
         """Send a GET request, and return the response's head and body.
 
-        Raises `BadAnswer` if the response is malformed or larger than ``bytes_max``, and `Refused`
-        if the server does not respond.
+        Raises `BadResponse` if the response is malformed or larger than ``bytes_max``, and
+        `Refused` if the server does not respond.
         """
         head, body = self._get(self._request(path, "identity"), bytes_max, timeout_s)
         if head.status == 406:
@@ -89,10 +89,10 @@ class RiakLink:
             try:
                 head = connection.ask(request, timeout_s)
                 body = read_body(connection.stream, head, bytes_max)
-            except (OSError, BadAnswer) as error:
+            except (OSError, BadResponse) as error:
                 connection.close()
                 # The server may have closed an idle connection, so retry unless this one was new.
-                if isinstance(error, TooLarge) or (is_new and isinstance(error, BadAnswer)):
+                if isinstance(error, TooLarge) or (is_new and isinstance(error, BadResponse)):
                     raise
                 if is_new:
                     raise no_answer(self.address, error) from None
@@ -116,7 +116,7 @@ class RiakLink:
         """Return ``body`` if the response has status 200, and raise an error otherwise.
 
         The error is `Refused` if the status means that further requests would fail too, and
-        `BadAnswer` in all other cases.
+        `BadResponse` in all other cases.
         """
         if head.status == 200:
             return body
@@ -126,7 +126,7 @@ class RiakLink:
         error = f"{head.status} {head.reason}: {text}"
         if head.status in _FATAL_STATUSES:
             raise Refused(f"{self.address}: {error}")
-        raise BadAnswer(error)
+        raise BadResponse(error)
 
     def _request(self, path: str, encoding: str) -> bytes:
         return f"GET {path} HTTP/1.1\r\n{self._lines}Accept-Encoding: {encoding}\r\n\r\n".encode()

@@ -11,7 +11,7 @@ import sqlite3
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 
-from dyn_cli.files.riak.answers import BadAnswer
+from dyn_cli.files.riak.answers import BadResponse
 from dyn_cli.framework.failures import Refused
 
 PAGE_KEYS = 100
@@ -41,14 +41,14 @@ class SavedListings:
         return bucket in self._numbers
 
     def save(self, bucket: str, keys: Iterable[str]) -> None:
-        """Save a bucket's listing. If iterating over ``keys`` raises `BadAnswer`, keep the keys
+        """Save a bucket's listing. If iterating over ``keys`` raises `BadResponse`, keep the keys
         received so far and record the error in `errors`."""
         number = self._numbers.setdefault(bucket, len(self._numbers))
         rows = ((number, key.encode()) for key in keys)
         with _as_refusal():
             try:
                 self._database.executemany("INSERT INTO keys VALUES (?, ?)", rows)
-            except BadAnswer as error:
+            except BadResponse as error:
                 self.errors[bucket] = str(error)
 
     def pages(self, bucket: str, after: str) -> Iterator[list[str]]:

@@ -19,7 +19,14 @@ from urllib.parse import quote, unquote, urlencode, urlsplit
 import msgspec
 
 from dyn_cli.files.paging import SourceKey, rows_of
-from dyn_cli.files.riak.answers import COUNTER, HEAD_BYTES_MAX, BadAnswer, Head, TooLarge, values_in
+from dyn_cli.files.riak.answers import (
+    COUNTER,
+    HEAD_BYTES_MAX,
+    BadResponse,
+    Head,
+    TooLarge,
+    values_in,
+)
 from dyn_cli.files.riak.link import LISTING_S, RiakLink
 from dyn_cli.files.riak.listings import SavedListings
 from dyn_cli.files.rows import ImportedKey, SourceRow
@@ -172,7 +179,7 @@ class RiakServer:
                 answer = self._link.get(f"{_type_path(bucket.type)}/props", ANSWER_BYTES_MAX)
                 properties = self._decoded(answer, _Properties).props
                 self._data_types[bucket.type] = str(properties.get("datatype", ""))
-        except BadAnswer as error:
+        except BadResponse as error:
             raise Refused(f"{self.name}: cannot find the buckets: {error}") from None
         return [bucket]
 
@@ -206,7 +213,7 @@ class RiakServer:
         try:
             return msgspec.json.decode(self._link.body_of(*answer), type=kind)
         except UNREADABLE as error:
-            raise BadAnswer(f"unexpected answer: {error}") from None
+            raise BadResponse(f"unexpected answer: {error}") from None
 
     # --- keys -------------------------------------------------------------------------------------
 
@@ -214,7 +221,7 @@ class RiakServer:
         """Return whether the backend has indexes, and the user may query them."""
         try:
             return self._index(bucket, {"max_results": 1})[0].status == 200
-        except BadAnswer:
+        except BadResponse:
             return False
 
     def _index(self, bucket: _Bucket, query: dict[str, Any]) -> tuple[Head, bytes]:
@@ -237,7 +244,7 @@ class RiakServer:
         if listing not in saved:
             try:
                 yield from self._index_pages(bucket, after)
-            except BadAnswer:  # For example, a page has a key that is not UTF-8.
+            except BadResponse:  # For example, a page has a key that is not UTF-8.
                 self._list(bucket, saved)
             else:
                 return
@@ -255,7 +262,7 @@ class RiakServer:
             query = {"max_results": PAGE_KEYS} | ({"continuation": after} if after else {})
             page = self._decoded(self._index(bucket, query), _IndexPage)
             if after and page.continuation == after:
-                raise BadAnswer("the index repeats a page")
+                raise BadResponse("the index repeats a page")
             after = page.continuation
             yield page.keys, bucket.position(_INDEX if after else _DONE, after)
             if not after:
@@ -289,7 +296,7 @@ class RiakServer:
                 values, loss = self._with_data_type(bucket, key, kind, bytes_max)
             else:
                 values, loss = self._siblings(bucket, key, bytes_max)
-        except (BadAnswer, *UNREADABLE_ROW) as error:
+        except (BadResponse, *UNREADABLE_ROW) as error:
             if isinstance(error, TooLarge) and bytes_max < ANSWER_BYTES_MAX:
                 raise
             return [SourceKey(key, str(error))]
@@ -314,9 +321,9 @@ class RiakServer:
             return [], ""
         name = {"gset": "set"}.get(kind, kind)
         if name not in ("counter", "set", "map"):
-            raise BadAnswer(f"a {kind}: there is no such type here")
+            raise BadResponse(f"a {kind}: there is no such type here")
         if len(answer[1]) > _DATA_TYPE_BYTES_MAX:
-            raise BadAnswer(f"a {name} of more than {_DATA_TYPE_BYTES_MAX} bytes")
+            raise BadResponse(f"a {name} of more than {_DATA_TYPE_BYTES_MAX} bytes")
         value = self._decoded(answer, _DataType).value
         saved = msgspec.convert({name: value}, Saved)
         return values_of(saved, None), loss_of(saved)
@@ -340,7 +347,7 @@ class RiakServer:
             values += values_of(Saved(counter=self._decoded(answer, int)), None)
             is_whole &= answer[0].is_framed
         if len(values) > SIBLINGS_MAX:
-            raise BadAnswer(f"it has more than {SIBLINGS_MAX} siblings")
+            raise BadResponse(f"it has more than {SIBLINGS_MAX} siblings")
         return values, loss if is_whole else "; ".join(filter(None, (_UNFRAMED, loss)))
 
 
