@@ -47,6 +47,7 @@ from dynamo_py.observability.histogram import Histogram
 from dynamo_py.observability.log import get_logger, set_logging
 from dynamo_py.observability.tracing import recorder
 from dynamo_py.observability.unexpected_errors import UnexpectedErrors
+from dynamo_py.replica.index.index_parts import COMPLETE, HEADER_PART
 from dynamo_py.replica.stored_copies import StoredCopies
 from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.runtime.environment import Environment, Listening
@@ -62,7 +63,7 @@ from dynamo_py.strong.proposals import Proposals
 from dynamo_py.strong.requests import AcceptorRequests
 from dynamo_py.wire.client.cluster import Status
 from dynamo_py.wire.handshake import PEER
-from dynamo_py.wire.levels import LEVEL_WITH_LARGE_TABLE
+from dynamo_py.wire.levels import LEVEL_WITH_INDEX, LEVEL_WITH_LARGE_TABLE
 from dynamo_py.wire.locks import LOCK_PREFIX
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.membership import NodeFacts
@@ -539,6 +540,12 @@ class Node:
     def exposure(self) -> str:
         """A warning with advice if anyone on the network can use this node, otherwise empty."""
         return self.connections.security.exposure(self.addresses.values())
+
+    @property
+    def has_built_index(self) -> bool:
+        """Whether all members support indexes, and this node has indexed all index headers."""
+        built = self.copies.index.parts.built(HEADER_PART)
+        return built >= COMPLETE and not self.view.names_below(LEVEL_WITH_INDEX)
 
     def stats(self) -> NodeFacts:
         """Return this node's own stats."""

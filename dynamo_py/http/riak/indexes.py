@@ -4,6 +4,9 @@ A query on a field sends `Find` requests, which use the index that each node bui
 ``X-Riak-Index-…`` headers of its values (see `dynamo_py.replica.index.index`). A query on ``$key``
 or ``$bucket`` needs no index. It scans the keys in order, and stops soon after it has enough
 results.
+
+While the index is being built, a query on a field scans the bucket too. `Find` would also do that,
+but again for each page of results, and within a single timeout, which a large bucket exceeds.
 """
 
 from __future__ import annotations
@@ -96,13 +99,12 @@ class Indexes(Lists):
         bucket = requested_bucket(self.node, request).native
         query = query_in(request)
         search = _Search(query, bucket_prefix(bucket))
-        if search.is_by_key:
+        if search.is_by_key or not self.node.has_built_index:
             pages = self.pages(request, search.message, search.results_in)
         else:
             pages = self._found(request, search)
         if is_chosen(request.query, "stream"):
-            first = search.message(0, b"") if search.is_by_key else search.find_request(b"")
-            check_as(first, self.node, request)
+            check_as(search.message(0, b""), self.node, request)
             kind = f"multipart/mixed; boundary={_BOUNDARY}"
             return HttpResponse(200, _streamed(search, pages), {"Content-Type": kind})
         results = await _all_results(search, pages)
@@ -228,6 +230,9 @@ class _Search:
     def message(self, partition: int, start: bytes) -> Message:
         """Return the request for a partition's keys after ``start``, which is initially empty."""
         limit = PAGE_KEYS if self.query.regex is None else PAGE_KEYS_BY_REGEX
+        if not self.is_by_key:
+            field = fields.INDEX + self.query.field
+            return Scan(partition, self._prefix, start, limit, Quorum(), 0, field=field)
         start = start or self._prefix + _before(self._first_key)
         return Scan(partition, self._prefix, start, limit, Quorum(), 0)
 
@@ -242,10 +247,16 @@ class _Search:
         """Return the results in a scan reply, and the start of the next page (None to stop)."""
         page = expected(ScanPage, reply, asked)
         keys = [split_routing_key(each)[1] for each in page.keys]
-        entries: list[Entry] = [(key, key) for key in keys]
-        return self._collect(entries), None if self._can_skip_rest(
-            page.next_start
-        ) else page.next_start
+        if self.is_by_key:
+            entries: list[Entry] = [(key, key) for key in keys]
+        else:
+            entries = [
+                (term, key)
+                for key, contents in zip(keys, page.fields, strict=True)
+                for term in _stored_terms(self.query.field, contents)
+            ]
+        results = self._collect(entries)
+        return results, None if self._can_skip_rest(page.next_start) else page.next_start
 
     def _collect(self, entries: list[Entry]) -> list[Entry]:
         """Return the entries that match the query.
@@ -313,7 +324,7 @@ class _Search:
 
     def _can_skip_rest(self, next_start: bytes | None) -> bool:
         """Return whether the partition's keys after ``next_start`` can be skipped."""
-        if next_start is None:
+        if next_start is None or not self.is_by_key:
             return False
         next_key, last = next_start[len(self._prefix) :], self.query.last
         is_after_page = self._end is not None and next_key >= self._end[1]

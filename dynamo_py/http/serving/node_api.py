@@ -66,6 +66,11 @@ class NodeApi(Protocol):
         """Whether the disk is full, so that the node rejects all writes except deletes."""
         ...
 
+    @property
+    def has_built_index(self) -> bool:
+        """Whether all members support indexes, and this node has indexed all index headers."""
+        ...
+
     def metrics(self) -> dict[str, float]:
         """Return the current metrics by name, without the ``dynamo_`` prefix."""
         ...

@@ -8,7 +8,7 @@ from email import message_from_bytes
 
 import pytest
 
-from dynamo_py.coordinator.multi_key.find import _Answers
+from dynamo_py.node.node import Node
 from dynamo_py.replica.index.index import ENTRIES_MAX
 
 PATH = "/buckets/people/index"
@@ -140,6 +140,6 @@ def test_a_value_with_more_terms_than_the_index_stores_is_found_at_each_of_them(
 def test_a_query_finds_the_same_while_the_index_is_not_built(query, monkeypatch):
     paths = ("age_int/40", "age_int/-5/50?return_terms=true", "name_bin/a/z?term_regex=^x")
     built = [query(path) for path in paths]
-    monkeypatch.setattr(_Answers, "_counted", lambda self, node, answer: frozenset())
+    monkeypatch.setattr(Node, "has_built_index", False)
     assert [query(path) for path in paths] == built
     assert all(any(found.values()) for found in built)
