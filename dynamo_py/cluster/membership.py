@@ -420,6 +420,12 @@ class Membership:
                 known[seen.node] = msgspec.structs.replace(known[seen.node], access=users)
         return known
 
+    async def fetch_state(self) -> None:
+        """Fetch and merge the state of every other node that is up, without waiting for gossip."""
+        async with trio.open_nursery() as nursery:
+            for seen in self.view.others_up:
+                nursery.start_soon(self._synchronise_with, seen.name, seen.peer_address)
+
     async def _synchronise_with(self, name: str, address: str) -> None:
         """Fetch and merge another node's state. Send the result back if that node is behind."""
         try:

@@ -80,7 +80,7 @@ def test_a_lock_that_is_denied_after_a_lost_answer_has_an_unknown_outcome() -> N
     Simulation(nodes=3, partitions=4, is_encrypted=True).run(main)
 
 
-def test_a_change_of_a_user_waits_for_the_previous_change_on_another_node() -> None:
+def test_a_change_of_a_user_sees_the_previous_change_on_another_node() -> None:
     async def main(sim: Simulation) -> None:
         for k in sim.nodes:
             sim.slow(k, delay_s=0.02)
@@ -89,6 +89,6 @@ def test_a_change_of_a_user_waits_for_the_previous_change_on_another_node() -> N
         await admin.grant("app", "read", bucket=SHOP)
         await admin.remove_user("app")
         with pytest.raises(WrongState, match="there is no user"):
-            await admin.grant("nobody", "read", bucket=SHOP)
+            await admin.grant("nobody", "read", bucket=SHOP, timeout=0.2)
 
     Simulation(nodes=3, partitions=4, is_encrypted=True).run(main)

@@ -28,8 +28,7 @@ from dynamo_py.wire.peer.membership import AccessEntry
 from dynamo_py.wire.rights import ADMIN_OF_ALL, RIGHTS, ROLE, Scopes
 
 CATCH_UP_S = 0.25
-"""How long a change waits for updates from other nodes if it conflicts with this node's users."""
-POLL_S = 0.01
+"""Maximum time to wait for the other nodes' users before a change is rejected."""
 
 
 class UserRequests:
@@ -153,19 +152,17 @@ class UserRequests:
     async def _catch_up(
         self, message: ChangeUser | ChangeGrant, hashed: str, within: Scopes
     ) -> None:
-        """Wait up to `CATCH_UP_S` until ``message`` can be applied to this node's users.
+        """Fetch the other nodes' users if ``message`` cannot be applied to this node's users.
 
         A client may send consecutive changes to different nodes. A grant can therefore arrive
         before this node has learned of the user that the same client has just added on another
         node.
         """
-        with trio.move_on_after(CATCH_UP_S):
-            while len(self._membership.view.nodes) > 1:
-                try:
-                    _entries(self._control().users.now, message, hashed, within)
-                    return
-                except WrongState:
-                    await trio.sleep(POLL_S)
+        try:
+            _entries(self._control().users.now, message, hashed, within)
+        except WrongState:
+            with trio.move_on_after(CATCH_UP_S):
+                await self._membership.fetch_state()
 
     async def _is_done(self, message: ChangeUser, control: AccessControl) -> bool:
         """Return whether this request is a retry of an add that has already succeeded.

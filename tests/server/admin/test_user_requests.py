@@ -35,6 +35,7 @@ class Cluster:
             view=SimpleNamespace(nodes={}),
             state=self.state,
             purge_deleted=trio.lowlevel.checkpoint,
+            fetch_state=trio.lowlevel.checkpoint,
         )
         self.requests = UserRequests(membership, control)
 
