@@ -59,8 +59,9 @@ SCRATCH = re.compile(rf"{CLAIM.pattern}|{re.escape(TEMP_PREFIX)}.*|writing\.json
 STATE = re.compile("|".join(each.pattern for each in (RECEIPT, COMMIT_MARKER, SCRATCH)))
 """Matches the files that only an unfinished backup needs, except `unfinished.json`."""
 FILES_PER_LISTING = 250
-"""A run that has stored N files checks its claim about once every N / 250 files. Each check lists
-the folder, so this keeps the total cost of listing linear in N."""
+"""A run lists the folder to check that no other run has taken over. It does so before each of its
+first 250 files, before every second one of the next 250, and so on. This keeps the total cost of
+listing linear in the number of files."""
 
 
 def recover_finished(place: BackupPlace, wanted: Unfinished) -> Manifest | None:

@@ -22,7 +22,8 @@ FAR_FACTOR = 1.25
 FAR_S = 0.0015
 """A node is far if its floor exceeds `FAR_FACTOR` times the lowest floor by more than `FAR_S`."""
 NEAR_S = 0.003
-"""If the preferred node's latency floor is below this, only nodes marked as far get trials."""
+"""A node that answers within this time is near, so the client does not look for a nearer one. It
+then sends trial requests only to nodes that it has marked as far, to see if they still are."""
 WINDOW_S = 2.0
 WINDOW_ANSWERS = 8
 """A floor is the lowest latency in the current and the previous window. A window ends only when it

@@ -67,8 +67,9 @@ INSERTED_MIN = 64
 RANGES_MAX = 64
 """Maximum number of partitions that the records of a bulk insert may span."""
 LARGE_BYTES = 16 * 1024
-"""Size above which a value is written with its own statement. There is a prepared statement for
-each number of changes, and each keeps a copy of its most recent parameters in memory."""
+"""Size above which a value is written with its own SQL statement, and not in a batch. Each batch
+size has a cached statement that holds on to its last parameters, so large values in batches would
+stay in memory many times over."""
 
 PREWRITTEN_OFFSET = 100
 """Offset added to a change's space number if `SqliteTables._write_large` has written its value."""

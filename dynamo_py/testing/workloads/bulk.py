@@ -153,11 +153,11 @@ class _Replaced:
 
 
 class ReplacedKeys(Workload):
-    """A workload in which each client overwrites its own keys in bulk, drops them, and restores
-    over their current values.
+    """A workload in which each client overwrites its own keys in bulk, deletes them, or replaces
+    their values the way a restore from a backup does.
 
-    The values that the last call stored must be present exactly once. Dropped values must not
-    reappear.
+    Each key must end with the values that the last call stored, and none of them may appear as two
+    siblings. Deleted values must not reappear.
     """
 
     def __init__(self, name: str = "replaced") -> None:
