@@ -130,6 +130,7 @@ class Simulation:
         """The function that starts the initial nodes. By default, they all start simultaneously."""
         self._world: World
         self._nursery: trio.Nursery
+        self._has_loop_failed: bool
 
     def run(self, main: Callable[[Simulation], Awaitable[T]]) -> T:
         """Start the cluster, wait until it has converged, call ``main(sim)``, and return its
@@ -308,8 +309,11 @@ class Simulation:
             process_name=lambda: name,
         )
         addresses = tuple(host.config.listen or "" for host in self.hosts)
-        async with connect_in(environment, addresses, access=self.access) as store:
-            yield store
+        try:
+            async with connect_in(environment, addresses, access=self.access) as store:
+                yield store
+        finally:
+            transport.stop_loop()
 
     async def wait_converged(self, *, timeout_s: float = CONVERGE_TIMEOUT_S) -> None:
         """Wait until the running nodes agree on the ring, the membership, and which nodes are up.
@@ -348,6 +352,8 @@ class Simulation:
         trace = self.trace if self.access is OPEN else WithoutContents(self.trace)
         self.network = Network(self.streams.named("network"), trace)
         self.network.addresses_of = self._addresses_of
+        self.network.on_loop_error = self._raise_from_run
+        self._has_loop_failed = False
         self._world = World(
             scheduler,
             self.streams,
@@ -371,6 +377,17 @@ class Simulation:
                     host.config = msgspec.structs.replace(host.config, seeds=self.seeds_of(host))
             async with self.client(USER) as self.store:
                 return await main(self)
+
+    def _raise_from_run(self, error: Exception) -> None:
+        """Make `run` raise ``error``, unless an event loop has already failed."""
+
+        async def fail() -> None:
+            raise error
+
+        # A bug usually hits several connections, and several exceptions would form a group.
+        if not self._has_loop_failed:
+            self._has_loop_failed = True
+            self._nursery.start_soon(fail)
 
     def _config_of(self, k: int) -> NodeConfig:
         settings = self._settings

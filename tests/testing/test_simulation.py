@@ -6,9 +6,11 @@ import pytest
 import trio
 
 from dynamo_py.errors import DynamoError, InvalidRequest
+from dynamo_py.runtime.loop.phases import Reader
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.checkers.cluster import check_ownership
 from dynamo_py.testing.final_state import hints_of, ownership_of
+from dynamo_py.testing.machines.network import SimulatedConnection
 
 
 def simulate(main, *, seed=1, nodes=5, **fields):
@@ -179,6 +181,54 @@ def test_run_raises_the_exception_of_a_node_that_fails_on_a_bug(monkeypatch):
 
     with pytest.raises(ZeroDivisionError):
         simulate(main, nodes=3)
+
+
+def test_run_raises_the_exception_of_a_bug_in_the_send_path(monkeypatch):
+    send_now = SimulatedConnection.send_now
+
+    def fail_between_nodes(connection, data):
+        route = connection.pipe.route
+        if "user" not in (route.source.name, route.target.name):
+            raise ZeroDivisionError
+        return send_now(connection, data)
+
+    async def main(sim):
+        monkeypatch.setattr(SimulatedConnection, "send_now", fail_between_nodes)
+        await put_many(sim)
+
+    with pytest.raises(ZeroDivisionError):
+        simulate(main, nodes=3)
+
+
+def test_run_raises_the_exception_of_a_queued_call_that_belongs_to_no_connection():
+    async def main(sim):
+        loop = sim.network.machine("n1").boot.loop
+
+        def read():
+            loop.phases.discard(reader)
+            loop.phases.commit_later(lambda: 1 / 0)
+
+        reader = Reader(read, on_end=lambda error: None)
+        loop.report_input(reader)
+        await trio.sleep(1)
+
+    with pytest.raises(ZeroDivisionError):
+        simulate(main, nodes=1)
+
+
+def test_closed_clients_leave_no_tasks_behind():
+    async def tasks_after_clients(sim, names):
+        for name in names:
+            async with sim.client(name) as store:
+                await store.bucket("b").get("k")
+        await trio.sleep(1)
+        return trio.lowlevel.current_statistics().tasks_living
+
+    async def main(sim):
+        before = await tasks_after_clients(sim, ["first"])
+        assert await tasks_after_clients(sim, ["a", "b", "c", "a"]) == before
+
+    simulate(main, nodes=1)
 
 
 def test_an_unknown_node_number_is_refused():

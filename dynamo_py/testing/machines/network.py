@@ -50,7 +50,7 @@ from dynamo_py.net.tcp.sockets import CONNECT_S, UNACKED_S, Endpoint, numeric_ad
 from dynamo_py.runtime.environment import Certificate, Connection, Listening, Phases
 from dynamo_py.runtime.loop.phases import Reader
 from dynamo_py.runtime.loop.signal import Latch, Signal
-from dynamo_py.runtime.loop.task_reader import read_in_phases
+from dynamo_py.runtime.loop.task_reader import fail_trio_run, read_in_phases
 from dynamo_py.testing.machines.alarms import Alarm
 from dynamo_py.testing.machines.process_loop import ProcessLoop
 from dynamo_py.testing.machines.processor import Processor
@@ -72,6 +72,8 @@ This delays it by 1.4 s, which is less than `UNACKED_S`.
 WINDOW_BYTES = 1024 * 1024
 EPHEMERAL_FIRST, EPHEMERAL_LAST = 32_768, 60_999
 BACKLOG = 128
+EXIT_S = 1e-6
+"""The time that a process takes to exit."""
 SYN_RETRY_S = 1.0
 """Delay before the second SYN. The delay doubles with each further SYN."""
 
@@ -130,6 +132,9 @@ class Network:
         self.distance_s: Callable[[str, str], float] = lambda source, target: 0.0
         """Returns the permanent one-way latency between two machines, which healing does not
         remove. Set it before the machines boot, because each route calls it only once."""
+        self.on_loop_error: Callable[[Exception], None] = fail_trio_run
+        """Gets the unexpected exceptions of each process's event loop, and must not raise. Set it
+        before the machines boot."""
         self._machines: dict[str, Machine] = {}
         self._routes: dict[Pair, NetworkPath] = {}
         self._faults: list[_Fault] = []
@@ -141,7 +146,7 @@ class Network:
         """
         self.cut_off(host, silently=False)
         machine = self.machine(host)
-        machine.boot = Boot(machine, ProcessLoop(processor or Processor()))
+        machine.boot = Boot(machine, ProcessLoop(processor or Processor(), self.on_loop_error))
         machine.is_up = True
         self.trace.note("boot", host)
         return SimulatedTransport(self, machine.boot)
@@ -828,6 +833,12 @@ class SimulatedTransport:
     def phases(self) -> Phases:
         """Return the phases in which this process reads its connections."""
         return self._boot.loop.phases
+
+    def stop_loop(self) -> None:
+        """End the task of this process's event loop, after it has closed all its connections."""
+        # The task ends at a moment of its own. If it ran together with other tasks, the scheduler
+        # would draw a random number for it, which would change the rest of the run.
+        self._network.events.add(trio.current_time() + EXIT_S, ProcessLoop.stop, self._boot.loop)
 
     async def connect(self, address: str) -> Connection:
         """Connect to ``host:port``. Raise `NodeUnavailable` if that fails."""

@@ -13,15 +13,14 @@ import trio
 
 from dynamo_py.runtime.loop.phases import PhaseQueues, Reader
 from dynamo_py.runtime.loop.signal import Signal
-from dynamo_py.runtime.loop.task_reader import fail_trio_run
 from dynamo_py.testing.machines.processor import Processor
 
 
 class _TimedPhases(PhaseQueues):
     """The production phases, with the cost of each batch charged to a processor."""
 
-    def __init__(self, processor: Processor) -> None:
-        super().__init__(processor.now, fail_trio_run)
+    def __init__(self, processor: Processor, on_error: Callable[[Exception], None]) -> None:
+        super().__init__(processor.now, on_error)
         self._processor = processor
 
     def begin_later(self, call: Callable[[], None]) -> bool:
@@ -38,12 +37,14 @@ class ProcessLoop:
     """Drives the event loop phases of one process, in a task that starts when work first arrives.
 
     That task belongs to the same host as the task that creates this object, so pausing the host
-    pauses the loop.
+    pauses the loop. ``on_error`` gets each exception that has no other task to be raised in, such
+    as an exception from the send phase. It must not raise.
     """
 
-    def __init__(self, processor: Processor) -> None:
+    def __init__(self, processor: Processor, on_error: Callable[[Exception], None]) -> None:
         self.processor = processor
-        self.phases = _TimedPhases(processor)
+        self.phases = _TimedPhases(processor, on_error)
+        self._on_error = on_error
         self._with_input: dict[Reader, None] = {}
         """The readers that a selector would report, in the order in which their input arrived."""
         self._has_work = Signal()
@@ -85,6 +86,12 @@ class ProcessLoop:
             if not phases.readable:
                 reported, self._with_input = self._with_input, {}
                 phases.readable.update((each, None) for each in reported if not each.has_ended)
-            if phases.run_iteration() or self._with_input:
+            try:
+                has_work_left = phases.run_iteration()
+            except Exception as error:
+                # Trio would turn an exception from a system task into a `TrioInternalError`.
+                self._on_error(error)
+                has_work_left = True
+            if has_work_left or self._with_input:
                 self._has_work.set()
                 await trio.lowlevel.checkpoint()  # The other tasks get their turn.
