@@ -7,7 +7,7 @@ Code that real clusters execute constantly would then never be tested under faul
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from importlib import import_module
 
@@ -55,7 +55,7 @@ _IMPORTED = {
 
 
 @contextmanager
-def small_bounds(by_module: dict[str, dict[str, int]] = SMALL_BOUNDS) -> Iterator[None]:
+def small_bounds(by_module: Mapping[str, Mapping[str, float]] = SMALL_BOUNDS) -> Iterator[None]:
     """Make the whole process use the given values of these constants while the body runs."""
     with ExitStack() as stack:
         for path, bounds in by_module.items():

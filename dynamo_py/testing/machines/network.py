@@ -138,6 +138,7 @@ class Network:
         self._machines: dict[str, Machine] = {}
         self._routes: dict[Pair, NetworkPath] = {}
         self._faults: list[_Fault] = []
+        self._last_exit_s = 0.0
 
     def transport(self, host: str, processor: Processor | None = None) -> SimulatedTransport:
         """Start a new process on ``host`` and return its transport. Cut off any earlier process.
@@ -150,6 +151,13 @@ class Network:
         machine.is_up = True
         self.trace.note("boot", host)
         return SimulatedTransport(self, machine.boot)
+
+    def stop_soon(self, loop: ProcessLoop) -> None:
+        """Stop ``loop`` after `EXIT_S`, at a time when no other loop is stopped."""
+        # If the loop's task ended together with other tasks, the scheduler would draw random
+        # numbers for their order, which would change the rest of the run.
+        self._last_exit_s = max(trio.current_time(), self._last_exit_s) + EXIT_S
+        self.events.add(self._last_exit_s, ProcessLoop.stop, loop)
 
     async def look_up(self, address: str) -> Sequence[str]:
         """See `dynamo_py.runtime.environment.LookUp`."""
@@ -538,6 +546,8 @@ class SimulatedConnection:
         route = network.route(boot.machine.name, split_address(remote)[0])
         self.remote = remote
         self.pipe = Pipe(route, network.events, deliver=self._deliver, give_up=self.lose)
+        self.reads = 0
+        """The number of times that the process has read from this end."""
         self._trace = network.trace
         self._boot = boot
         self._loop = boot.loop
@@ -626,6 +636,11 @@ class SimulatedConnection:
         await read_in_phases(self._loop.phases, read, attach=attach, detach=detach)
 
     @property
+    def awaits_read_phase(self) -> bool:
+        """Whether bytes have arrived that the read phase has yet to read."""
+        return bool(self._inbox) and self._reader is not None
+
+    @property
     def _is_readable(self) -> bool:
         """Whether there are bytes, the end of the stream, or an error to receive."""
         return bool(self._inbox) or self._has_ended or not self._is_open
@@ -635,6 +650,7 @@ class SimulatedConnection:
             raise self._loss()
         data = bytes(self._inbox[:max_bytes])
         del self._inbox[:max_bytes]
+        self.reads += 1
         self._peer._was_read(len(data))
         self._loop.processor.charge_io(len(data))
         return data
@@ -836,9 +852,7 @@ class SimulatedTransport:
 
     def stop_loop(self) -> None:
         """End the task of this process's event loop, after it has closed all its connections."""
-        # The task ends at a moment of its own. If it ran together with other tasks, the scheduler
-        # would draw a random number for it, which would change the rest of the run.
-        self._network.events.add(trio.current_time() + EXIT_S, ProcessLoop.stop, self._boot.loop)
+        self._network.stop_soon(self._boot.loop)
 
     async def connect(self, address: str) -> Connection:
         """Connect to ``host:port``. Raise `NodeUnavailable` if that fails."""

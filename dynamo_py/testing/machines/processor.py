@@ -11,6 +11,8 @@ its segments leave at that time, and its event loop sleeps until virtual time ha
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import trio
 
 BATCH_S = 500e-6
@@ -27,6 +29,8 @@ class Processor:
     def __init__(self) -> None:
         self.slowdowns: list[float] = []
         """All costs are multiplied by the sum of these factors."""
+        self.on_batch: list[Callable[[], None]] = []
+        """Callbacks that are called after each batch that the host starts."""
         self._busy_until_s = 0.0
 
     def now(self) -> float:
@@ -42,6 +46,8 @@ class Processor:
     def charge_batch(self) -> None:
         """Add the cost of starting a batch."""
         self._charge(BATCH_S)
+        for callback in self.on_batch:
+            callback()
 
     def charge_io(self, size_bytes: int) -> None:
         """Add the cost of sending or receiving ``size_bytes``."""

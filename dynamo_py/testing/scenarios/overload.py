@@ -1,7 +1,8 @@
 """A scenario that checks load shedding: an overloaded cluster must keep answering in time.
 
 A node that starts more requests than it can finish answers all of them too late. Its goodput, the
-rate of requests that succeed within their timeout, then falls far below its capacity.
+rate of requests that succeed within their timeout, then falls far below its capacity. The
+scenario also checks that the nodes read each other's replies before they start new requests.
 """
 
 from __future__ import annotations
@@ -9,10 +10,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from typing import NamedTuple
 
 import trio
 
 from dynamo_py.runtime.lifetimes import background
+from dynamo_py.testing.monitors.replies import ReplyMonitor
 from dynamo_py.testing.scenarios.testbed import Testbed
 from dynamo_py.testing.small_bounds import small_bounds
 from dynamo_py.testing.workloads import Client
@@ -20,12 +23,14 @@ from dynamo_py.testing.workloads.registers import Registers
 
 SLOWDOWN = 60.0
 """Slows the nodes down until a few hundred requests per second overload them."""
-BOUNDS = {
+BOUNDS: dict[str, dict[str, float]] = {
     "server.clients.client_requests": {"BATCH_MAX": 2},
     "net.links.link": {"PART_BYTES": 256},
     "net.admission": {"BACKLOG_BYTES": 1024},
+    "runtime.loop.phases": {"PHASE_S": 0.0005},
 }
-"""Batches and backlogs are scaled down with the load, so that several batches queue up."""
+"""Batches and backlogs are scaled down with the load, so that several batches queue up. The time
+limit of a phase is so short that a few connections make the read phase reach it."""
 CLIENTS = 4
 KEYS = 128
 PUTS_SHARE = 0.25
@@ -40,17 +45,33 @@ RAMP_UP_S = 1.5
 GOODPUT_WINDOW_S = 2.0
 GOODPUT_SHARE_MIN = 0.5
 """Minimum goodput under overload, as a share of the measured capacity."""
+OVERTAKING_BATCHES_MAX = 2
+"""Maximum number of batches that a node may start while a message from another node is unread. A
+message may arrive just before one begin phase, which has time for only one batch here."""
+
+
+class _Goodput(NamedTuple):
+    """The rates of requests that succeed within their timeout, per second."""
+
+    requests: float
+    gets: float
+    """Gets are checked separately, because retried puts can hide a collapse. They run in tasks,
+    which cost no simulated CPU time, so they bypass the queue of batches."""
 
 
 async def overload(testbed: Testbed) -> None:
     """Send slow nodes several times the load that they can serve, and check their goodput."""
     registers = testbed.add(Registers("overload", keys_count=KEYS))
+    replies = ReplyMonitor(testbed.sim, batches_max=OVERTAKING_BATCHES_MAX)
     async with testbed.clients(CLIENTS) as connected:
         clients = [replace(client, timeout_s=TIMEOUT_S) for client in connected]
-        with small_bounds(BOUNDS), _slow_nodes(testbed):
+        with small_bounds(BOUNDS), _slow_nodes(testbed), replies.watching():
             capacity = await _measure_capacity(registers, clients)
-            load = capacity * testbed.random.uniform(*EXCESS)
-            testbed.note(f"overload: {load:.0f} requests/s for a capacity of {capacity:.0f}")
+            load = capacity.requests * testbed.random.uniform(*EXCESS)
+            testbed.note(
+                f"overload: {load:.0f} requests/s for a capacity of {capacity.requests:.0f}"
+                f" ({capacity.gets:.0f} gets)"
+            )
             async with trio.open_nursery() as nursery:
                 end_s = testbed.sim.now + RAMP_UP_S + GOODPUT_WINDOW_S
                 for client in clients:
@@ -58,12 +79,17 @@ async def overload(testbed: Testbed) -> None:
                 await trio.sleep(RAMP_UP_S)
                 goodput = await _successes_per_s(registers, GOODPUT_WINDOW_S)
     shed = sum(node.requests.shed for node in testbed.sim.nodes.values())
-    testbed.note(f"ended: overload: {goodput:.0f} requests/s succeeded, {shed} were shed")
-    if goodput <= GOODPUT_SHARE_MIN * capacity:
-        testbed.violations.append(
-            f"{registers.name}: {goodput:.0f} of {load:.0f} requests/s succeed in time,"
-            f" although the nodes can serve {capacity:.0f}"
-        )
+    testbed.note(
+        f"ended: overload: {goodput.requests:.0f} requests/s succeeded ({goodput.gets:.0f} gets),"
+        f" {shed} were shed"
+    )
+    testbed.violations += replies.check()
+    for kind, achieved, possible in zip(_Goodput._fields, goodput, capacity, strict=True):
+        if achieved <= GOODPUT_SHARE_MIN * possible:
+            testbed.violations.append(
+                f"{registers.name}: {achieved:.0f} {kind}/s succeed in time,"
+                f" although the nodes can serve {possible:.0f}"
+            )
 
 
 @contextmanager
@@ -78,8 +104,8 @@ def _slow_nodes(testbed: Testbed) -> Iterator[None]:
             processor.slowdowns.remove(SLOWDOWN)
 
 
-async def _measure_capacity(registers: Registers, clients: Sequence[Client]) -> float:
-    """Return the requests per second that succeed if clients wait for each reply."""
+async def _measure_capacity(registers: Registers, clients: Sequence[Client]) -> _Goodput:
+    """Return the goodput if clients wait for each reply."""
 
     async def keep_asking(client: Client) -> None:
         while True:
@@ -107,7 +133,10 @@ async def _request(registers: Registers, client: Client) -> None:
         await registers.get(client, key)
 
 
-async def _successes_per_s(registers: Registers, window_s: float) -> float:
-    before = registers.statistics.acknowledged
+async def _successes_per_s(registers: Registers, window_s: float) -> _Goodput:
+    requests, gets = registers.statistics.acknowledged, len(registers.history.reads)
     await trio.sleep(window_s)
-    return (registers.statistics.acknowledged - before) / window_s
+    return _Goodput(
+        requests=(registers.statistics.acknowledged - requests) / window_s,
+        gets=(len(registers.history.reads) - gets) / window_s,
+    )
