@@ -29,14 +29,25 @@ CODE_OR_LINK = re.compile(
 """Matches a relative link's target. Also matches code, so that links inside code are skipped."""
 
 SEARCH_BOOSTS = {
-    "docs/CONSISTENCY.md": 2.0,
-    "CHANGELOG.md": 0.3,
+    "docs/CONSISTENCY.md": 3.0,
+    "docs/PYTHON.md": 2.5,
+    "docs/STRONG.md": 2.0,
+    "docs/INDEXES.md": 1.5,
+    "docs/SORTED.md": 1.5,
+    "docs/BACKUPS.md": 1.5,
+    "docs/OPERATIONS.md": 2.5,
+    "docs/COMMANDS.md": 0.7,
     "docs/GLOSSARY.md": 0.5,
-    "docs/PERFORMANCE.md": 0.5,
+    "docs/PERFORMANCE.md": 0.4,
     "docs/REFERENCE.md": 0.3,
-    "docs/PROTOCOL.md": 0.3,
-    "docs/NODE_PROTOCOL.md": 0.3,
-    "docs/design/": 0.5,
+    "CHANGELOG.md": 0.2,
+    "ARCHITECTURE.md": 0.2,
+    "CONTRIBUTING.md": 0.2,
+    "docs/PROTOCOL.md": 0.1,
+    "docs/NODE_PROTOCOL.md": 0.1,
+    "docs/design/": 0.1,
+    "gossip/": 0.1,
+    "ring/": 0.1,
 }
 """Factors for the search rank of pages, by path prefix, so that guides come before internals."""
 

@@ -56,7 +56,9 @@ plugins:
 
 markdown_extensions:
   - tables
-  - pymdownx.highlight
+  - pymdownx.highlight:
+      # site.css styles commands and their output by language.
+      pygments_lang_class: true
   - pymdownx.superfences
   - toc:
       permalink: true
