@@ -41,9 +41,9 @@ Nodes = str | Iterable[str] | Store
 CLEAR_BATCH_KEYS = 1_000
 """Maximum number of keys that `CacheEntries.clear` holds in memory."""
 UNCHANGED_MAX = 3
-"""Maximum number of retries of a rejected write although the key appears unchanged. A few are
-needed because a read may miss a write that only the rejecting node has. Further rejections must
-have another cause."""
+"""Maximum number of times that a rejected write is retried if reading the key again shows no
+change. A few retries are needed, because the read may miss a write that only the rejecting node
+has. Further rejections must have another cause."""
 RETRYING_S_MAX = 60.0
 """Maximum time for which a write is retried while other clients keep changing its key."""
 

@@ -709,7 +709,10 @@ class Bucket:
 
 
 def _distinct(keys: Iterable[Key]) -> list[Key]:
-    """Return the keys without duplicates. Raises `InvalidRequest` unless it is a list of keys."""
+    """Return ``keys`` without duplicates.
+
+    Raises `InvalidRequest` if ``keys`` is a single key, or anything else but an iterable of keys.
+    """
     if isinstance(keys, str | bytes):
         raise InvalidRequest(f"keys: several keys, as in [{keys!r}], not one")
     if not isinstance(keys, Iterable):

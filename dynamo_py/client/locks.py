@@ -59,7 +59,8 @@ NODE_DRIFT = 0.05
 may run this much too fast."""
 POLL_S_MIN = 0.01
 POLL_S_MAX = 0.5
-"""Lower and upper bound on the pause between two polls for a lock; see `_PollingPace`."""
+"""A client that waits for a lock pauses for a random time between polls. `_PollingPace` chooses the
+maximum of that pause, which lies between `POLL_S_MIN` and `POLL_S_MAX`."""
 WITHDRAW_S = 1.0
 """Maximum time that a cancelled or failed waiter spends leaving the queue and releasing the
 lock."""

@@ -37,8 +37,8 @@ Name = Annotated[str, Meta(min_length=1, max_length=64)]
 Address = Annotated[str, Meta(max_length=256)]
 Counter = Annotated[int, Meta(ge=0)]
 Span = Annotated[int, Meta(ge=0, le=2**53)]
-"""A duration in milliseconds. The upper limit ensures that adding it to the current time fits into
-64 bits."""
+"""A duration or a point in time, in milliseconds. The upper limit ensures that its sum with the
+current time fits into 64 bits."""
 
 
 class Message(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):

@@ -49,7 +49,7 @@ class _Answer:
 
     def __call__(self, reply: Message | DynamoError, /) -> None:
         self._reply = reply
-        # Done if the task was cancelled.
+        # The future is already done if the waiting task was cancelled.
         if self._arrived is not None and not self._arrived.done():
             self._arrived.set_result(None)
 
@@ -126,8 +126,10 @@ class AsyncioRequests(RemoteRequests):
         self._repeating: set[asyncio.Task[None]] = set()
 
     async def connect(self) -> None:
-        """Connect to the first node and fetch the ring. Raises `NodeUnavailable` if none
-        replies."""
+        """Wait until any of the given addresses is connected, and then fetch the ring.
+
+        Raises `NodeUnavailable` if no node replies.
+        """
         if reasons := await self._open_links.wait_first(self._given):
             raise self._why_no_node(reasons)
         await self._fetch_ring()

@@ -149,8 +149,10 @@ class ThreadedRequests(RemoteRequests):
             self._process = process_id()
 
     def connect(self, timeout_s: float = CONNECTING_S) -> None:
-        """Connect to the first node and fetch the ring. Raises `NodeUnavailable` if none
-        replies."""
+        """Wait until any of the given addresses is connected, and then fetch the ring.
+
+        Raises `NodeUnavailable` if no node replies.
+        """
         found: queue.SimpleQueue[NodeUnavailable | None] = queue.SimpleQueue()
 
         def try_one(address: str) -> None:

@@ -109,8 +109,10 @@ class TrioRequests(RemoteRequests):
             raise wrong_loop("this store belongs to the trio program that has opened it")
 
     async def wait_connected(self) -> None:
-        """Connect to the first node and fetch the ring. Raises `NodeUnavailable` if none
-        replies."""
+        """Wait until any of the given addresses is connected, and then fetch the ring.
+
+        Raises `NodeUnavailable` if no node replies.
+        """
         if reasons := await self._open_links.wait_first(self._given):
             raise self._why_no_node(reasons)
         await self._fetch_ring()

@@ -123,7 +123,7 @@ def by_node(
         partition, size_bytes = partition_and_size(item)
         if partition != last:
             last, coordinator = partition, requests.coordinator_of(partition)
-        # Send it immediately, so that it does not tie up memory.
+        # Send an oversized item by itself, so that it does not hold memory while a batch fills.
         if size_bytes > MESSAGE_BYTES_MAX:
             yield [item]
             continue

@@ -142,10 +142,11 @@ class Distances(Latencies[str]):
         return sorted(names, key=lambda name: max(floors[name], bound_s))
 
     def slow(self, names: Sequence[str], now: float) -> list[str]:
-        """Return the slow nodes like `Latencies.slow`, but never rate a far node below its floor.
+        """Return the nodes in ``names`` that are slow, like `Latencies.slow`.
 
-        A far node gets no requests, so its measured latency expires. It would then look faster than
-        a near node that replies at its usual speed.
+        A far node is assumed to take at least its floor (its lowest recent latency). It gets no
+        requests, so its measured latency expires, and it would otherwise look faster than a near
+        node that replies at its usual speed.
         """
         if self.far.isdisjoint(names):
             return super().slow(names, now)

@@ -329,7 +329,10 @@ class Router:
     def around_slow(
         self, partition: int, order: list[str], measured: Distances, now: float
     ) -> list[str]:
-        """Return ``order`` with slow primaries after the others, or unchanged if none is slow."""
+        """Return ``order`` with the slow primaries moved behind the other primaries.
+
+        If no primary is slow, return the same list object, which the caller tests with ``is``.
+        """
         usable = sorted(self._usable(partition), key=order.index)
         slow = measured.slow(usable, now)
         if not slow:

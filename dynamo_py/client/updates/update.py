@@ -237,7 +237,10 @@ class Update:
         return expected(wire.Fetched, await requests.ask(message, timeout_s=self._left()), message)
 
     def _change_stored(self, found: Fetched) -> Draft | None:
-        """Apply the user's function to the stored value. Return the draft, or None if unchanged."""
+        """Apply the user's function to the stored value, and return the draft to write.
+
+        Returns None if the function deletes a key that has no value, which needs no write.
+        """
         _refuse_data_type(found)
         if self._target.is_strong and len(found.siblings) > 1 and not found.are_equal:
             raise strong.siblings_from_before(found.key, len(found.siblings))
@@ -249,7 +252,7 @@ class Update:
     def _change_draft(self, draft: Draft) -> Draft | None:
         """Apply the user's function to the previous update's draft, and return the new draft.
 
-        Returns None if there is nothing to change, or if the function raised an exception.
+        Returns None if the function deletes a key that has no value, or raises an exception.
         """
         try:
             # Decoding gives the function its own copy of the value, exactly as a read would.

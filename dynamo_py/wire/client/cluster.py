@@ -22,7 +22,8 @@ class RingNode(NamedTuple):
     client_address: str
     """The ``host:port`` address for clients, or empty if clients cannot reach the node."""
     zone: str
-    """The node's zone. If it is empty, the node counts as a zone of its own."""
+    """The node's zone. For a node that was configured without one, this is the name of its machine
+    or, if it has no machine name, the name of the node."""
     state: str
     """The node's state as seen by the replying node: ``up``, ``suspect``, ``down`` or, from level
     1, ``drained``. A drained node rejects clients until it is restarted."""
@@ -85,7 +86,8 @@ class NodeStatus(Message, frozen=True):
     address: str
     """The node's address for clients."""
     zone: str
-    """The node's zone. If it is empty, the node counts as a zone of its own."""
+    """The node's zone. For a node that was configured without one, this is the name of its machine
+    or, if it has no machine name, the name of the node."""
     weight: int
     """The node's weight, relative to the other nodes. It determines the node's share of the
     tokens."""

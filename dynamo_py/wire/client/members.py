@@ -130,8 +130,8 @@ class Plan(Message, frozen=True):
     replicas: Counter
     """The number of primaries per partition after the changes."""
     zones: Counter
-    """The number of zones that own tokens after the changes. A node without a zone label counts as
-    a zone of its own."""
+    """The number of zones that own tokens after the changes. For a node without a zone label, its
+    machine counts as a zone of its own."""
     spread: Counter
     """The number of partitions whose primaries are all in different zones after the changes."""
     problem: str

@@ -67,7 +67,7 @@ class MemberEntry(NamedTuple):
     """The node's weight, relative to the other nodes. It determines the node's share of the
     tokens."""
     zone: str
-    """The node's zone. If it is empty, the node counts as a zone of its own."""
+    """The node's zone. If it is empty, the node's machine counts as a zone of its own."""
     staged: str = ""
     """The state that the member will have once the staged changes are committed, or empty if no
     change is staged for it."""
@@ -182,8 +182,8 @@ class Join(Request[Table], frozen=True):
     name: Name
     """The name of the node, which must be unique in the cluster."""
     zone: Address
-    """The node's zone, of at most 256 characters. If it is empty, the node counts as a zone of its
-    own."""
+    """The node's zone, of at most 256 characters. If it is empty, the node's machine counts as a
+    zone of its own."""
     weight: Counter
     """The node's weight, relative to the other nodes. It determines the node's share of the
     tokens."""
