@@ -1,4 +1,4 @@
-"""Issues dots, the unique identifiers of writes. No two writes ever get the same dot.
+"""Issues dots, the unique version stamps of stored writes. No dot is ever issued twice.
 
 A dot consists of an *actor* and a counter. Each replica of a key counts its writes under its own
 actor, which is kept only in memory. The replica gets a new, unused actor in two cases: if its actor
@@ -23,8 +23,7 @@ the key's version vector grows by one entry."""
 
 
 class Minter:
-    """Issues all dots (write identifiers) of a process. Use it only from the event loop's
-    thread."""
+    """Issues all dots (version stamps) of a process. Use it only from the event loop's thread."""
 
     def __init__(self, random_: random.Random, *, remembered_min: int = REMEMBERED_MIN) -> None:
         self._random = random_
@@ -74,8 +73,10 @@ class Minter:
         return dots
 
     def _new_life(self, vector: VersionVector) -> int:
-        """Return a ``life`` number that ``vector`` does not use. A forged context may preempt
-        one."""
+        """Return the ``life`` number for a new actor, skipping numbers that ``vector`` contains.
+
+        A forged context may name an actor that this process has not created yet.
+        """
         self._lives += 1
         while (vector.entries or vector.cloud) and vector.highest(Actor(self._boot, self._lives)):
             self._lives += 1

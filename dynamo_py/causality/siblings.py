@@ -143,9 +143,9 @@ class Context(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_field
         """Return the context that the write ``write_id`` should use to supersede other writes.
 
         Normally that is this context. If this context has already seen the write itself, it was
-        read between two attempts of the write, and the empty context is returned instead. Otherwise
-        the retry would supersede the earlier attempt, and with it the whole write, including the
-        retry.
+        read between two attempts of the write, and the empty context is returned instead. With this
+        context, the retry would supersede the earlier attempt. That would supersede the whole
+        write, including the retry itself.
         """
         return NOTHING_SEEN if has_attempt_of(self.seen, write_id) else self
 

@@ -32,7 +32,7 @@ never used."""
 
 
 class Actor(NamedTuple):
-    """The identity under which one process issues the dots (write identifiers) for one key.
+    """The identity under which one process issues the dots (version stamps) for one key.
 
     ``boot`` is a random 64-bit number that is chosen when the process starts and is not persisted.
     ``life`` numbers the actors within that process. An actor never survives a restart, so restoring
@@ -44,7 +44,7 @@ class Actor(NamedTuple):
 
 
 class Dot(NamedTuple):
-    """The unique id of one write: the two fields of its `Actor`, and a counter that starts at 1."""
+    """A write's unique version stamp: the two fields of its `Actor`, and a counter from 1."""
 
     boot: Annotated[int, msgspec.Meta(ge=0)]
     life: Annotated[int, msgspec.Meta(ge=0)]
@@ -59,7 +59,7 @@ class Dot(NamedTuple):
 class VersionVector(
     msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False
 ):
-    """An immutable set of dots (write identifiers) for one key.
+    """An immutable set of dots (version stamps) for one key.
 
     For each actor, ``entries`` holds the highest dot up to which the set has no gaps. ``cloud``
     holds the dots above a gap. Both are sorted. Vectors are short, with one entry per actor that

@@ -470,7 +470,7 @@ class Coordinator:
         return replace(put, context=encode_context(context), if_unchanged=True)
 
     async def settle(self, key: bytes) -> None:
-        """Force a decision on a strong key's leftover proposal, if this node is its primary."""
+        """Force a decision on a strong key's leftover proposal, if this node is a primary of it."""
         # Do this even if another primary coordinates, because that node may not learn of the
         # proposal until the key is read.
         view = self._view()

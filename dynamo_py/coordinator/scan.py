@@ -47,7 +47,7 @@ LIMIT_MAX = 200
 """Maximum number of keys in a page. A node reads and merges that many in about two milliseconds."""
 BACKGROUND_ROWS_MIN = 32
 ROWS_BY_RATE = 0.5
-"""Size of a page that is read as background work, in records per throttle permit per second.
+"""A page that is read as background work is limited to this factor times `Pace.rate` records.
 
 Gets and puts wait behind such a page on two nodes. If that slows them down, pages have to become
 shorter as well as less frequent.

@@ -91,9 +91,9 @@ class AcceptorRequests:
         reply(Done())
 
     def accept(self, puts: Sequence[ReplicaPut], on_commit: OnCommit) -> OtherBallot | None:
-        """Accept the proposals, and call ``on_commit`` once they are stored. Return None if so.
+        """Accept the proposals and return None, or reject them and return an `OtherBallot` reply.
 
-        If the proposals are rejected, return the `OtherBallot` reply instead.
+        If they are accepted, ``on_commit`` is called when their commit has finished.
         """
         refusal = self.refusal_of(puts)
         if refusal is not None or self.proposals.accept(puts, on_commit):

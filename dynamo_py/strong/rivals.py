@@ -6,8 +6,8 @@ primaries, much like Raft's pre-vote. It yields in two cases:
 
 - A primary that comes earlier in the preference list is coordinating, and answers promptly.
 - Another node holds the partition's ballot, and no majority answers promptly. This node is then
-  probably the slow one, and could not use the ballot in time. If no other node holds the ballot,
-  the node always proceeds, because all links may be slow.
+  probably the slow one, and could not use the ballot in time. This second case does not apply if
+  no other node holds the ballot, because all links may be slow.
 
 Safety does not depend on these rules.
 """

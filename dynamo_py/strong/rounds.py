@@ -240,7 +240,10 @@ class AcceptRound(VotingRound):
         self.size_bytes += len(record)
 
     def start(self) -> None:
-        """Send the proposals to the other primaries, after submitting them to the local store."""
+        """Send the proposals to the other primaries.
+
+        The caller must already have submitted them to this node's store.
+        """
         self.timeline.mark("proposed", self._view.me)
         self._ask(self.route.nearest_first[1:], ReplicaPuts(self.puts))
 

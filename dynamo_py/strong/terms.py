@@ -190,7 +190,7 @@ class BallotTerms:
         return term
 
     def _disk_refusal(self, view: ClusterView, partition: int) -> StorageError | None:
-        """Return the disk error because of which a later primary should coordinate, if any.
+        """Return this node's disk error if it means that a later primary should coordinate.
 
         The last primary keeps coordinating despite such an error, because it can still answer gets.
         """
@@ -242,7 +242,11 @@ class BallotTerms:
             self.end(partition)
 
     def on_placement(self, view: ClusterView) -> None:
-        """End the terms whose placement has changed, now, because it could change back later."""
+        """End the terms of partitions whose placement has changed.
+
+        This cannot wait until a term is next used, because the placement may have changed back by
+        then.
+        """
         for partition, term in list(self._terms.items()):
             if term.proposer.placement_digest != view.placement.digest(partition):
                 self.end(partition)
@@ -250,7 +254,7 @@ class BallotTerms:
     # --- asking for promises --------------------------------------------------------------------
 
     def _ask_missing(self, view: ClusterView, term: _Term, nodes: Collection[bytes]) -> None:
-        """Request a promise from each primary in ``nodes`` that has no promise given or pending."""
+        """Ask the primaries in ``nodes`` for a promise, unless they gave one or are being asked."""
         proposer = term.proposer
         if not term.is_stored or proposer.is_over:
             return

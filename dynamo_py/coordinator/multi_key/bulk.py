@@ -267,10 +267,10 @@ def _portions(view: ClusterView, message: OverwriteMany) -> Iterator[_Portion]:
         groups[partition_of(position_of(key), partitions), bucket].append(number)
     for (partition, _), numbers in groups.items():
         primaries = view.route(partition).primaries
-        # A retry has to look for earlier attempts on the other replicas, if there are any, so it is
-        # not batched.
         if is_strong(values[numbers[0]].key):
             continue
+        # A retry has to look for earlier attempts on the other replicas, if there are any, so it is
+        # not batched.
         if view.me in primaries and (not message.attempt or len(primaries) == 1):
             put = _put(message, values[numbers[0]], message.attempt)
             if _are_valid([values[number] for number in numbers], view):

@@ -102,7 +102,7 @@ class _Answers:
             self.decided.set()
 
     def _counted(self, node: bytes, answer: Entries) -> frozenset[int]:
-        """Return the partitions for which this node's reply counts towards the quorum."""
+        """Return the partitions for which the reply of ``node`` counts towards the quorum."""
         placement = self._view.placement
         counted = placement.partitions_of(node)
         if answer.voting is not None:

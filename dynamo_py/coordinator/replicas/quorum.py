@@ -240,7 +240,7 @@ class GetTally:
 
     @property
     def is_met(self) -> bool:
-        """Whether the full quorum is met, so that the get can be answered as not degraded."""
+        """Whether R and PR are both met, counting only in-sync primaries towards R."""
         return self.votes >= self._needs.answers and self.primaries >= self._needs.primaries
 
     @property

@@ -178,7 +178,7 @@ class AntiEntropy:
         """Number of records fetched by exchanges that have finished."""
         self.pushed = 0
         self.reused_dots = 0
-        """Number of dots (unique write identifiers) that were found with two different values.
+        """Number of dots (unique version stamps) that were found with two different values.
         Anything above 0 indicates a faulty disk or a bug."""
 
     async def compare_roots(self, peer: bytes, partitions: Sequence[int]) -> RootComparison:
@@ -489,7 +489,10 @@ class _Exchange:
             await self._push(plan.push[first : first + PUSHES_MAX])
 
     def _readable_record(self, key: bytes) -> bytes | None:
-        """Return the local record, or None if it is missing or damaged and needs the peer's."""
+        """Return this node's record, or None if it is missing or damaged.
+
+        A damaged record counts as missing, so that the peer's record replaces it.
+        """
         try:
             return self._replica.get(self._partition, key)
         except Damaged:

@@ -11,6 +11,7 @@ move twice. The target is recomputed only in these cases:
 - No token has moved for a while, and this node has no tokens to give away. The other nodes may then
   be working towards a different target, because a node that restarts computes its target from the
   ring as it is at that moment.
+- No token has moved for `ORPHANED_S`, and some token still belongs to a removed member.
 """
 
 from __future__ import annotations

@@ -2,9 +2,9 @@
 
 Rollback detection uses this number to recognize an old data directory. It is the store's own count
 of batches plus a *base*. After a rollback, the base is raised so that the number continues above
-every value that was ever reported. A second rollback, to a snapshot taken between the two, is
-therefore detected as well. The base is stored in a row of the store, so it is rolled back together
-with the store.
+every value that was ever reported. A second rollback, to a snapshot taken after the first rollback,
+is therefore detected as well. The base is stored in a row of the store, so it is rolled back
+together with the store.
 
 Until the node knows whether its store was rolled back, that row also holds the progress at the time
 the store was opened. Otherwise, writes during this period could make an old store look current at

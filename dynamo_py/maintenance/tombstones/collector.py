@@ -309,7 +309,7 @@ class TombstoneCollector:
         return CollectRow(key, digest, False)
 
     async def _confirm(self, batch: _Batch, blocked_by: dict[bytes, str]) -> None:
-        """Run the `Confirm` round, and drop the keys that were stored after the inspection.
+        """Run the `Confirm` round. Keys that were stored after the inspection leave the batch.
 
         Before it replies, each member stores the watermarks of all members. A watermark is the
         number of batches that a member's store had committed, and is used to detect rollbacks.

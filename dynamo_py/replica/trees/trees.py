@@ -285,8 +285,9 @@ class Trees:
         """Return the ``count`` largest groups of sorted buckets, with their estimated key counts.
 
         Only groups with at least `LARGE_GROUP_KEYS` keys are reported, and only from partitions
-        that have a tree. That is enough, because a large group cannot unbalance a cluster of one
-        node. Takes O(n), where n is the number of groups with at least a few hundred keys.
+        that have a tree. A cluster of one node may have no trees, but a large group cannot
+        unbalance it either. Takes O(n), where n is the number of groups with at least a few hundred
+        keys.
         """
         samples = LARGE_GROUP_KEYS // RANGE_KEYS
         found = (
