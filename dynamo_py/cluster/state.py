@@ -38,7 +38,7 @@ _decoder = msgspec.msgpack.Decoder(Table)
 
 
 class ClusterState:
-    """This node's version of the cluster state, which it stores and merges with other nodes'."""
+    """This node's version of the cluster state, kept on disk and merged with other versions."""
 
     def __init__(self, store: RowStore, stored: Table) -> None:
         """``stored`` is the initial state, as returned by `load`."""

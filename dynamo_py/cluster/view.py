@@ -40,8 +40,8 @@ DOWN = "down"
 DRAINED = "drained"
 """The state of a node that still responds, but rejects clients until it is restarted."""
 FALLBACKS_MAX = 16
-"""Maximum number of fallbacks that a request can try. If none of this many responds, most of the
-cluster is down anyway."""
+"""Maximum number of fallbacks that a request can try. If all of them fail to respond, most of
+the cluster is down anyway."""
 
 
 class NodeView(msgspec.Struct, frozen=True):
@@ -361,7 +361,10 @@ class ClusterView:
         return find_by_name_or_id(self.nodes.values(), name)
 
     def member_named(self, name: str) -> NodeView:
-        """Return the member with this name or hex id. Raises `InvalidRequest` if there is none."""
+        """Return the member with this name or hex id.
+
+        Raises `InvalidRequest` if there is no such member, and `WrongState` if there are several.
+        """
         seen = self.named(name)
         if seen is None:
             names = ", ".join(sorted(each.name for each in self.nodes.values()))

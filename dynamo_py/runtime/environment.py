@@ -220,7 +220,7 @@ class Phases(Protocol):
         ...
 
     def send_now(self) -> None:
-        """Send the queued frames of all connections immediately."""
+        """Send the queued frames of all connections now, because another node is waiting."""
         ...
 
 

@@ -54,8 +54,8 @@ LOOK_S = 5.0
 """Interval between checks of the certificate files. An unusable file is reported only if it is
 still unusable at the next check, because the files are replaced one at a time."""
 RECONNECT_BEFORE_EXPIRY_S = 30.0
-"""How long before its certificate expires a link between nodes is reopened with newer
-certificates."""
+"""A link between nodes is reopened with newer certificates this long before its current
+certificates expire."""
 WARNED_DAYS = (30, 7)
 """A warning is logged at each of these numbers of days before a certificate expires. `warnings`
 includes the certificate from the first of these days on."""

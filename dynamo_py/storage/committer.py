@@ -267,8 +267,8 @@ class Committer(VisibleRows):
         dropped = self._pending.drop_all()
         is_known = self.disk.is_full and isinstance(error, DiskFull)
         self.disk.refuse(error)
-        # A full disk is retried every second. Such a failure loses nothing, so it is not reported
-        # again.
+        # A full disk is retried every second. Report a repeated failure only if it has dropped
+        # pending changes.
         if dropped or not is_known:
             self._on_failure(error)
         call_back(dropped, error)

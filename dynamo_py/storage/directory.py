@@ -48,7 +48,8 @@ _OWN_FILES = (LOCK_FILE, NODE_FILE, DATABASE_FILE, "admin.token", "audit.log")
 _ASIDE = ".damaged-"
 
 _NOT_FOREIGN = frozenset({LOCK_FILE, NODE_FILE + TEMPORARY_SUFFIX, "lost+found"})
-"""Files that a new directory without ``node.json`` may contain. A new file system has the last."""
+"""Files that a directory may contain before it has a ``node.json``. ``lost+found`` is allowed
+because a new file system contains it."""
 
 Id = Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{32}$")]
 

@@ -93,7 +93,7 @@ class DiskHealth:
             self.measure_space()
 
     def measure_space(self) -> None:
-        """Check the free disk space, and accept only deletes from now on if it is low."""
+        """Check the free disk space. If it is low, accept only deletes until a `probe` succeeds."""
         self._unmeasured_bytes = 0
         if self.refusal is None and self._engine.disk_space() is not DiskSpace.ALL:
             log.error("disk nearly full: writes are refused but for deletes; free some space on it")

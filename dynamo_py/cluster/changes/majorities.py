@@ -7,8 +7,8 @@ so several changes can happen concurrently, or on both sides of a network split.
     change                      in sync immediately             must bootstrap first
     one primary is replaced     the successor, if its replica   every other new primary
                                 was confirmed as complete
-    primaries are added         the former primaries            the new primaries
-    primaries are removed                                       the remaining primaries
+    more primaries than before  the former primaries            the new primaries
+    fewer primaries than before                                 the remaining primaries
 
 A replica bootstraps from all nodes that are primaries before or after the change. This gives it
 their writes, and also proves that none of them still accepts requests under the old placement.

@@ -41,8 +41,8 @@ TOKEN = "token"
 ENTRIES_MAX = 5_000
 """Maximum total number of users, credentials and rights."""
 SCOPE_BYTES_MAX = 2048
-"""Maximum length of the key prefix that a right applies to. It is limited because nodes send all
-rights in one message."""
+"""Maximum combined length of the bucket name and key prefix that a right applies to. It is limited
+because nodes send all rights in one message."""
 KEPT_MAX = 2 * ENTRIES_MAX
 """Maximum number of entries, including revoked entries. Revoked entries can only be purged while
 all members are up."""

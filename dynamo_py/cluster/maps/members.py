@@ -100,7 +100,10 @@ class MemberMap:
         return entry is not None and entry.state == REMOVED
 
     def named(self, name: str) -> MemberEntry | None:
-        """Return the member with this name or hex id, or None. Removed nodes are ignored."""
+        """Return the member with this name or hex id, or None. Removed nodes are ignored.
+
+        Raises `WrongState` if several members have the name.
+        """
         return find_by_name_or_id(self.present, name)
 
     def duplicate_names(self) -> list[list[MemberEntry]]:

@@ -194,7 +194,7 @@ class LinkOwner(NamedTuple):
     """Whether to reject small requests that have spent half of their timeout in a backlog here.
     Without this, an overloaded node would answer every request too late."""
     probe: Message | None = None
-    """A cheap request that every node answers. If this is None, silent links are never closed."""
+    """A cheap request that every node answers. If None, `sweep` never closes a silent link."""
     on_silent: Callable[[Any], None] = _ignore_event
     """Called with a link that stays silent after a probe. Other links may be dead too."""
     on_stale_ring: Callable[[], None] = _ignore_event

@@ -377,8 +377,8 @@ class OutgoingLinks(Generic[L]):
             # event.
             self._next_sweep_s = math.inf
             due_s, has_sent, self._has_sent = self._sweep_once(), self._has_sent, False
-            # Schedule a sweep after recent requests. Otherwise each sequential request wakes this
-            # task.
+            # If requests were sent recently, schedule another sweep even if none is pending.
+            # Otherwise requests that are sent one after another would each wake this task.
             self._next_sweep_s = min(due_s, SILENCE_STEP_S) if has_sent else due_s
             await self._wait(self._sweep_sooner, self._next_sweep_s)
             await self._wait(self._event(), SWEEP_S)

@@ -100,8 +100,8 @@ async def in_thread(work: Callable[[], T]) -> T:
     try:
         trio.lowlevel.start_thread_soon(work, deliver)
     except (RuntimeError, MemoryError) as error:
-        # A commit could wait for a thread forever, so run it here, even though that delays
-        # requests.
+        # No thread can be started, and a commit might wait for one forever. So run the work in the
+        # event loop, even though that delays requests.
         log.warning(explanation(error) or str(error))
         deliver(outcome.capture(work))
     try:

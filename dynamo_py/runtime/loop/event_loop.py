@@ -118,8 +118,8 @@ class EventLoop(trio.abc.Instrument):
         """Let the loop wait for sockets itself, for up to ``seconds``, while trio is idle.
 
         This saves an iteration of trio's own loop, which costs as much as a single request. Events
-        that only trio sees, such as calls from other threads, may be late by ``seconds``. So use it
-        only in a `trio.run` that runs nothing but nodes or clients.
+        that only trio sees, such as calls from other threads, may be up to ``seconds`` late. So use
+        it only in a `trio.run` that runs nothing but nodes or clients.
         """
         self._idleness.delay_s_max = seconds
         trio.lowlevel.add_instrument(self._idleness)  # Adding it again has no effect.

@@ -86,7 +86,10 @@ class Memtable:
         return Newer({key: rows[key] for key in wanted}, end)
 
     def stored(self, space: Space) -> Iterator[tuple[int, bytes]]:
-        """Yield the partition and key of each row that has a value. Skipping is O(removed rows)."""
+        """Yield the partition and key of each row that has a value.
+
+        Reaching the next such row can take O(removed rows), because those have to be skipped.
+        """
         return (
             (partition, key)
             for (its_space, partition), rows in self._rows.items()
