@@ -60,8 +60,9 @@ class GossipConfig:
     """Number of members that receive a gossip message in each round. Range: 1 to 10."""
 
     retransmit_factor: float = 2.0
-    """Determines how often each node sends an update: ``retransmit_factor * log2(live members +
-    1)`` times. This is lambda in the SWIM paper. Range: 1 to 10."""
+    """Determines how many times each node sends an update, which is
+    ``retransmit_factor * log2(live members + 1)``. This is lambda in the SWIM paper. Range: 1 to
+    10."""
 
     piggyback_bytes_max: int = 1400
     """Maximum total size of the updates in one message. An update that is larger than this is sent

@@ -71,7 +71,7 @@ class MemberChanged:
     """The state, incarnation, address or name of a member has changed. The member may be this node.
 
     ``before`` is None for a new member. ``after`` is None if the member was removed from the member
-    table, which happens long after it went down or left.
+    table. That happens long after it went down or left, or sooner if the table is full.
     """
 
     before: Member | None

@@ -295,9 +295,8 @@ class Swim:
         self._payload_sync_at = math.inf
         if silent and self._payload_backoff_s < self._config.sync_interval_s:
             self._start_push_pull(self._random.choice(silent).address)
-            self._payload_backoff_s *= (
-                2  # Back off, because the member may have no payloads at all.
-            )
+            # Back off, because the member may have no payloads at all.
+            self._payload_backoff_s *= 2
             self._payload_sync_at = now + self._payload_backoff_s
 
     def _reconnect_if_due(self, now: float) -> None:

@@ -114,7 +114,11 @@ class MemberTable:
         return member
 
     def is_forgotten(self, member: Member) -> bool:
-        """Return whether this record is only old news about a member that was already removed."""
+        """Return whether this record must be ignored, because its member was already removed.
+
+        A record still counts if its state is alive or its incarnation is higher than the last known
+        incarnation.
+        """
         incarnation = self._forgotten.get(member.node)
         return (
             incarnation is not None

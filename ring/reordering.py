@@ -26,9 +26,10 @@ def reorder(
 ) -> list[int] | None:
     """Return the segment's owners in an order without clashes, or None if none is found.
 
-    ``before`` and ``after`` are the owners of the ``spacing - 1`` tokens on each side of the
-    segment. At most ``changes_max`` tokens change owner, and orders with fewer changes are tried
-    first. The search stops after `STEPS_MAX` steps, so it may miss a valid order.
+    ``before`` and ``after`` are the owners of the tokens on each side of the segment that are close
+    enough to clash with it (`Assignment.spacing` - 1 on each side). At most ``changes_max`` tokens
+    change owner, and orders with fewer changes are tried first. The search stops after `STEPS_MAX`
+    steps, so it may miss a valid order.
     """
     search = _Search(segment, before, after, domains)
     for changes in range(2, changes_max + 1):

@@ -62,8 +62,8 @@ class Ring:
 
     @property
     def replicas_in_force(self) -> int:
-        """The number of primaries per partition: N, or the number of nodes if that is lower.
-        O(Q)."""
+        """The number of primaries per partition: N, or the number of nodes that own tokens if that
+        is lower. O(Q)."""
         return min(self.replicas, len(set(self.owners)))
 
     @property
@@ -78,7 +78,7 @@ class Ring:
 
     @property
     def has_few_zones(self) -> bool:
-        """Whether the nodes span several zones, but fewer zones than a partition has primaries.
+        """Whether the token owners span several zones, but fewer than a partition has primaries.
 
         ``spreads_over_zones`` has an effect only in this case. O(Q).
         """

@@ -45,7 +45,8 @@ FILE_BYTES = 64 * 1024 * 1024
 """Uncompressed size at which a records file is closed and the next file is started. For comparison,
 a single value can be up to 16 MiB."""
 FILE_S = 0.5
-"""How long a records file stays open at most, so that an interruption loses little work."""
+"""Age at which a records file is closed after its next page, so that an interruption loses little
+work."""
 LEVEL = 1
 """The zstd compression level. At higher levels, compressing takes longer than the nodes need to
 deliver the data."""

@@ -438,7 +438,10 @@ class Node:
     # --- interface for the HTTP server, the process and embedded stores ---------------------------
 
     async def serve(self, listening: Listening) -> None:
-        """Serve clients that connect at ``listening``, as on the client port, until cancelled."""
+        """Serve the in-process clients of an embedded store at ``listening``, until cancelled.
+
+        Unlike on the client port, there is no login and there are no permission checks.
+        """
         handle = partial(self.requests.handle, is_owners=True)
         await self.connections.serve(listening, handle)
 
@@ -460,7 +463,10 @@ class Node:
         return is_voting and not self._why_without_tokens()
 
     def _why_without_tokens(self) -> str:
-        """Return why this node owns no tokens, or "" if it owns some or is not meant to."""
+        """Return the reason why this node owns no tokens.
+
+        Returns "" if it owns some, or if its weight is 0 or too small to earn a token.
+        """
         view = self.view
         member = view.members.get(view.me)
         if view.me in view.ring.owners or member is None or not member.weight:

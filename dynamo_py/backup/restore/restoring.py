@@ -91,7 +91,8 @@ class Restoration:
         """Prepare the restore. ``expected`` must be an empty table, which `read` fills.
 
         If nodes are down, requests are retried until ``wait_s`` seconds pass without progress.
-        Raises `BackupError` if ``wanted`` selects keys that the backup does not cover.
+        Raises `BackupError` if ``wanted`` names a bucket that the backup's scope excludes, or a
+        prefix that has no keys in common with the backup's prefix.
         """
         self._requests = requests
         self._place = place

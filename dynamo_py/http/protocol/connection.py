@@ -404,7 +404,8 @@ class HttpConnection:
             if now_s >= self._closes_at_s:
                 self.close()
             return
-        # No timeout that starts after this call can expire before the next sweep.
+        # A timeout that starts after this call lasts about `HEAD_S` or longer, so the next sweep
+        # can wait that long. A trickling request is checked sooner.
         self.sweep_at_s = now_s + (TRICKLE_CHECK_S if self._is_trickling else HEAD_S)
         # Headers and chunked bodies end with a newline, so the request may be complete now.
         if self._is_trickling and self.connection.may_contain(b"\n"):

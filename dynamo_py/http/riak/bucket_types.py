@@ -1,8 +1,8 @@
 """Riak's bucket types: the route ``/types/T/props``, and the data type of a type's buckets.
 
 A bucket type exists once it has properties, which are stored under the bucket name ``T/`` (see
-`dynamo_py.wire.buckets`). The types in `BUILT_IN_TYPES` are built in. A type cannot be removed,
-because its buckets may contain keys.
+`dynamo_py.wire.client.buckets`). The types in `BUILT_IN_TYPES` exist in every cluster. A type
+cannot be removed, because its buckets may contain keys.
 """
 
 from __future__ import annotations

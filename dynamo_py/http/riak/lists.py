@@ -96,7 +96,7 @@ class Lists(Resource):
         if wanted not in ("true", "stream"):
             return json_response({})
         # Check the rights before the stream starts, because later errors can only be reported
-        # inside it. Some clients hang after any other status.
+        # inside it. Some clients hang if a stream's status is not 200.
         check_as(scan(0, b""), self.node, request)
         return await _listed("keys", wanted, self.pages(request, scan, keys_in))
 

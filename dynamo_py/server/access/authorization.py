@@ -35,7 +35,8 @@ def check(user: str, rights: Rights, message: Message) -> Scopes:
 
     Returns all scopes on which the user has the right that the message needs.
     """
-    # Node-only messages are rejected later. Require admin, so that only admins learn of that.
+    # A message that only nodes may send declares no right, and its handler rejects it. Require
+    # admin rights for it here, so that other users get an ordinary permission error.
     right, scopes = (DECLARED[type(message)].needs or ADMIN_ALL).of(message)
     allowed: Scopes = getattr(rights, right) if right else ()
     for scope in scopes:

@@ -12,7 +12,7 @@ entry is skipped in these cases:
 4. Users were already restored here from another backup, unless that backup came from the same
    cluster and finished before this backup started. Otherwise, an entry that only this backup
    contains may have been revoked between the two, possibly in a cluster that was itself restored.
-   An entry of the kind `RESTORED` records each restored backup.
+   An entry of the kind `RESTORED` records the newest backup restored from each cluster.
 5. The entry's user, or the role that it assigns, is a different user with the same name. Removing a
    user deletes the tombstones of their credentials and rights, so case 1 does not cover this. Only
    two kinds of users are known to be the same as in the backup: the cluster's first user (version

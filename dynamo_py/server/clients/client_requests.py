@@ -256,8 +256,8 @@ class ClientRequests:
         """Handle a request frame from a client. Raises `ProtocolError` if the frame is malformed.
 
         On a node with security, a request is rejected if the link's user lacks permission for it.
-        That check is skipped if ``is_owners`` is True, which means that the link belongs to the
-        node's owner.
+        That check is skipped if ``is_owners`` is True, which means that the link comes from an
+        embedded store in this process.
         """
         if frame.number == TRACED:
             frame = without_trace(frame)
@@ -545,8 +545,8 @@ class ClientRequests:
         """Return one page of a scan, and leave half of the time to any concurrent gets and puts.
 
         If gets or puts finished while the page was read, the reply is delayed by as long as the
-        read took. A scanning client requests its next page immediately, so otherwise scans would
-        occupy every core, and each get would wait behind a page.
+        read took, up to `SCAN_PAUSE_MAX_S`. A scanning client requests its next page immediately,
+        so otherwise scans would occupy every core, and each get would wait behind a page.
         """
         started_s, answered = self._monotonic(), self._answered
         page = await self._coordinator.carry_out(scan, deadline=deadline)

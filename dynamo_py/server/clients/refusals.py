@@ -1,6 +1,7 @@
-"""Distinguishes failed requests from error replies that are part of normal operation. Pure.
+"""Distinguishes failed requests from error replies that are part of normal operation.
 
 Only real failures count towards ``requests_failed_total``, its alert, and the console's errors.
+This module does no I/O.
 """
 
 from __future__ import annotations

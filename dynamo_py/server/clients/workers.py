@@ -39,7 +39,10 @@ class _Slot(Generic[J]):
 
 
 class Workers(Generic[J]):
-    """Executes each job in a pooled task while `run` is running. The caller must limit the jobs."""
+    """Executes each job in a pooled task while `run` is running.
+
+    The pool grows as needed, so the caller must limit the number of concurrent jobs.
+    """
 
     def __init__(self, carry_out: Callable[[J], Awaitable[None]]) -> None:
         """``carry_out`` executes one job. It must handle the job's errors, and must not raise."""
