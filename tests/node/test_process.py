@@ -22,11 +22,11 @@ async def test_the_lag_of_an_idle_node_is_measured_once_a_second(autojump_clock,
     timers = Timers(trio.current_time)
     began_s, noted_s = trio.current_time(), []
 
-    def note(late_s: float, now_s: float) -> None:
+    def record(late_s: float, now_s: float) -> None:
         if late_s >= 0:  # Below 0 it was woken early, by a new timer.
             noted_s.append(now_s - began_s)
 
-    monkeypatch.setattr(timers.lag, "note", note)
+    monkeypatch.setattr(timers.lag, "record", record)
     with trio.move_on_after(3.5):
         process._sample_lag_periodically(timers)
         await timers.run()

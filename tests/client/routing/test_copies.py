@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from dynamo_py.causality import Dot, Record, Sibling, encode_record, vector_of
 from dynamo_py.client.connecting import connect
+from dynamo_py.client.routing import distances
 from dynamo_py.client.routing import requests as requests_module
 from dynamo_py.client.routing.copies import FirstTwoEqual
 from dynamo_py.errors import DynamoError, NodeUnavailable
@@ -39,7 +40,10 @@ def sound_copy(message: Message, **other) -> Copy:
 
 @pytest.fixture
 def cluster(cluster_elsewhere, monkeypatch):
-    # However busy this machine is, no node counts as paused or slow: others would be asked, too.
+    # However busy this machine is, no node counts as paused, slow or far, and no read times out.
+    # Otherwise the client would ask other nodes.
+    monkeypatch.setattr(requests_module, "COPIES_S", 60.0)
+    monkeypatch.setattr(distances, "FAR_S", math.inf)
     monkeypatch.setattr(requests_module, "PAUSED_S", math.inf)
     monkeypatch.setattr(Latencies, "is_suspect", lambda *_: False)
     monkeypatch.setattr(Latencies, "expected_s", lambda *_: 0.0)
