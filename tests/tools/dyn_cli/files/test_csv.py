@@ -372,6 +372,22 @@ def test_a_doubtful_header_is_refused_with_the_option(read, data, wishes, why):
         read(data, **wishes)
 
 
+@pytest.mark.parametrize(
+    "data",
+    [
+        "id,name,,\nen,English,,\nid,Indonesian,new,\nit,Italian,,\n",
+        "id,mail\nAnn,a@x.com\nid,mail,phone\nEd,e@x.com,555\n",
+        "Sorted by,id,\nid,city,team\nAnn,Rome,red\nBob,Oslo,blue\n",
+        "Sorted by,id,\nRegion,EU,\nid,city,age\nAnn,Rome,3\n",
+        "# fields: name,id,city\nname,id,city\nAnn,a,Rome\n",
+        "id,score\nAnn Lee,1\nBob Ray,2\nCy Young,3\n\nid,score,team\nEd Po,5,red\n",
+    ],
+)
+def test_a_file_with_two_possible_headers_is_refused(read, data):
+    with pytest.raises(Refused, match=r"both have the column id: .*--header-line"):
+        read(data)
+
+
 def test_the_header_line_can_be_named(read):
     assert read('from,"2024\nid,n\n1,2\n', header_line=2).rows == [{"id": 1, "n": 2}]
 
@@ -423,8 +439,6 @@ def test_the_preambles_of_reports_are_titles(read, above):
 @pytest.mark.parametrize(
     "data",
     [
-        "id,name,,\nen,English,,\nid,Indonesian,new,\nit,Italian,,\n",
-        "id,mail\nAnn,a@x.com\nid,mail,phone\nEd,e@x.com,555\n",
         "#channel,id,topic\n#naming,id,things\n#z,z,1\n#y,y,2\n",
         ",id,value\na,id,Taste\nb,door,Tuer\nc,x,y\n",
     ],

@@ -34,6 +34,8 @@ UUIDs."""
 _LABELS_MAX = 20
 """Maximum number of "label, value" rows above the header, not counting the first, that are still
 treated as titles rather than as another table."""
+_LABELS_BETWEEN_MAX = 2
+"""Maximum number of rows between a label and the header that repeats it. More may be a table."""
 _COMMENT = re.compile(rb"#(?!\d)")
 """Matches the start of a comment line. A ``#`` before a digit is data, such as the order number
 ``#1001``."""
@@ -160,7 +162,8 @@ def _fitness(rows: list[CsvRecord], delimiter: str, options: CsvOptions) -> tupl
         widths = (len(row.cells) or row.text.count(delimiter.encode()) + 1 for row in rows)
         return (sum(width == len(options.columns) for width in widths),)
     width, count = _usual_width(rows)
-    if header := _row_naming([row for row in rows if len(row.cells) > 1], options.key):
+    if headers := _possible_headers([row for row in rows if len(row.cells) > 1], options.key):
+        header = headers[0]
         # A title line may also contain the key's name between delimiters, so check that this
         # delimiter also splits the row below.
         below = [row for row in rows if row.line > header.line]
@@ -228,7 +231,13 @@ def _find_header(rows: list[CsvRecord], key: str, guesses: list[str]) -> CsvReco
     """
     width, _ = _usual_width(rows)
     tabular = [row for row in rows if len(row.cells) >= min(width, 2)]
-    header = _row_naming(tabular, key)
+    headers = _possible_headers(tabular, key)
+    if len(headers) > 1:
+        raise Refused(
+            f"lines {headers[0].line} and {headers[1].line} both have the column {key}: name the"
+            " header's line with --header-line"
+        )
+    header = next(iter(headers), None)
     if header is None and _has_name(rows[0], key):
         header = rows[0]
     header = header or next((row for row in rows if not _is_title(row, width)), rows[0])
@@ -264,28 +273,31 @@ def _find_header(rows: list[CsvRecord], key: str, guesses: list[str]) -> CsvReco
     return header
 
 
-def _row_naming(rows: list[CsvRecord], key: str) -> CsvRecord | None:
-    """Return the first row that contains the column name ``key``, or None.
+def _possible_headers(rows: list[CsvRecord], key: str) -> list[CsvRecord]:
+    """Return the rows that could be the header because they contain the column name ``key``.
 
-    If that row is only a title, and the real header below it contains the name too, return the real
-    header.
+    This is usually only the first such row. However, that row may be a label or a comment above the
+    real header, and a data row may contain the name too. If it is unclear which of two rows is the
+    header, both are returned.
     """
     naming = [at for at, row in enumerate(rows) if _has_name(row, key)]
     if not naming:
-        return None
+        return []
     first = rows[naming[0]]
-    filled = len(_filled_columns(first))
+    filled = _filled_columns(first)
     for at in naming[1:]:
         row = rows[at]
-        is_label = filled <= 2 and filled < len(_filled_columns(row))
-        # A data row can contain the key's name too, so accept a later row as the header only if it
-        # clearly starts a table.
-        follows_blank_line = rows[at - 1].end + len(row.text) < row.end
-        has_data_below = any(map(_has_data, rows[at + 1 : at + 2]))
-        starts_table = follows_blank_line or (at == naming[0] + 1 and has_data_below)
-        if (is_label or first.text.startswith(b"# ")) and starts_table and not _has_data(row):
-            return row
-    return first
+        is_label = 0 in filled and len(filled) < min(3, len(_filled_columns(row)))
+        is_comment = _COMMENT.match(first.text) and not _COMMENT.match(row.text)
+        if not (is_label or is_comment) or _has_data(row):
+            continue
+        rows_between = at - naming[0] - 1
+        if rows[at - 1].end + len(row.text) < row.end:  # A blank line precedes the row.
+            starts_table = rows_between <= _LABELS_BETWEEN_MAX
+        else:
+            starts_table = not rows_between and any(map(_has_data, rows[at + 1 : at + 2]))
+        return [row] if starts_table else [first, row]
+    return [first]
 
 
 def _has_data(row: CsvRecord) -> bool:
