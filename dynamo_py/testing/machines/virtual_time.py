@@ -88,7 +88,8 @@ def run_in_virtual_time(main: Callable[[Scheduler], Awaitable[T]], *, seed: int)
     """Run ``main(scheduler)`` in a new trio run with virtual time, and return its result.
 
     Time starts at 0, and waiting takes no real time. A process can have only one such run at a
-    time, because some of trio's scheduling state is global.
+    time, because some of trio's scheduling state is global. The run also replaces
+    `trio.current_time` and `trio.sleep`, so no other thread may use trio meanwhile.
 
     Exceptions from ``main`` propagate, as with `trio.run`. Raises `Stuck` if no task can make
     progress. Before that, ``main`` is cancelled, and if it still does not end, the shields of all

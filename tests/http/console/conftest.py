@@ -63,7 +63,8 @@ class Console:
         return self.ask("GET", f"/console/data/{path}?{parameters}").json()
 
 
-@pytest.fixture(scope="package")
+# A longer scope would leave the node running during simulations, which replace trio's clock.
+@pytest.fixture(scope="module")
 def console(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Console]:
     with open_node(
         data_dir=tmp_path_factory.mktemp("n1"), partitions=8, http_listen="127.0.0.1:0"
