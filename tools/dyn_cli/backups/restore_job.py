@@ -176,8 +176,6 @@ class _Run:
             )
         if not rows and any(fault.what.startswith(UNREADABLE_FILE) for fault in faults):
             raise Refused(f"no key can be read; check your rights: {describe_faults(faults)}")
-        if not rows and not self._restoration.has_all_keys:
-            raise Refused(f"nothing was restored, as no key is intact: {describe_faults(faults)}")
         if faults:
             note(f"missing in what is restored: {describe_faults(faults)}")
         if prefix and not rows:

@@ -93,10 +93,12 @@ def test_a_dry_run_without_a_mode_counts_the_keys_of_newer_buckets(bucket, dyn_c
     assert "counted in its buckets only" in dyn_cli("restore", "monday").err
 
 
-def test_a_restore_that_can_read_no_key_fails(bucket, dyn_cli):
+def test_skipping_every_damaged_file_succeeds_and_names_them(bucket, dyn_cli):
     for file in Path("monday").glob("records-*"):
         file.unlink()
-    assert dyn_cli("restore", "monday", "--merge", "--skip-damaged").status == ExitStatus.REFUSED
+    ran = dyn_cli("restore", "monday", "--merge", "--skip-damaged", "--json")
+    assert (ran.status, ran.document["restored"]) == (0, 0)
+    assert "records-000001.jsonl.zst is missing" in ran.err
 
 
 def test_keys_that_vanish_before_the_end_make_the_restore_fail(bucket, dyn_cli, monkeypatch):
