@@ -52,7 +52,7 @@ class RunClaim:
             raise
         is_first = all(name == self.name or name.startswith(TEMP_PREFIX) for name in self.names)
         self.suffix = "" if is_first else f"-{self.run}"
-        """The suffix that keeps this run's file names distinct from those of other runs."""
+        """The suffix that makes this run's file names unique among all runs."""
 
     def is_highest(self, names: Collection[str]) -> bool:
         """Return whether the listing ``names`` contains this claim and no higher claim."""

@@ -5,7 +5,7 @@ three cases:
 
 - This node has become a primary of the partition.
 - Some of the replica's records have been lost.
-- So many primaries have left that a majority of the remaining primaries could be missing a write
+- Primaries have left, and a majority of the remaining primaries could now be missing a write
   (`dynamo_py.cluster.changes.majorities`).
 
 The replica is in sync again when it has completed an anti-entropy exchange with each of its
