@@ -650,9 +650,9 @@ def sleep(injector: FaultInjector) -> Course:
 def address(injector: FaultInjector) -> Course:
     """Restart one node on another port, or restart two nodes with their addresses swapped.
 
-    After a swap, the second node stays down for a while, and the first node answers at its old
-    address. Only members are affected, because a node that has lost its disk must return at its
-    former address.
+    After a swap, the second node stays down for a while, so requests for it reach the first node.
+    Only members are affected, because a node that has lost its disk must return at its former
+    address.
     """
     host = injector.running(injector.members)
     others = [each for each in injector.members if each is not host]

@@ -273,12 +273,12 @@ class Simulation:
 
     @property
     def overlaps(self) -> Network:
-        """An alias of `network`."""
+        """An earlier name of `network`, kept for compatibility."""
         return self.network
 
     @property
     def on_stored(self) -> list[Callable[[Host], None]]:
-        """An alias of `on_disk_change`."""
+        """An earlier name of `on_disk_change`, kept for compatibility."""
         return self.on_disk_change
 
     # --- clients and state ---------------------------------------------------------------------

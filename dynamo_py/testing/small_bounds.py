@@ -56,7 +56,7 @@ _IMPORTED = {
 
 @contextmanager
 def small_bounds(by_module: Mapping[str, Mapping[str, float]] = SMALL_BOUNDS) -> Iterator[None]:
-    """Make the whole process use the given values of these constants while the body runs."""
+    """Override the constants in ``by_module`` for the whole process while the body runs."""
     with ExitStack() as stack:
         for path, bounds in by_module.items():
             home = import_module(f"dynamo_py.{path}")

@@ -238,7 +238,7 @@ class _Execution:
     def _start_monitors(self) -> None:
         self.monitors = [OwnershipMonitor(self.sim), ReserveMonitor(self.sim)]
         # Unbounded faults may destroy all disks, and N changes if there are fewer nodes than
-        # replicas. These monitors cannot handle either case.
+        # replicas. The durability and read monitors cannot handle either case.
         if self.is_bounded and len(self.sim.nodes) >= REPLICAS:
             workloads = [
                 each

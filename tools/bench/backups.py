@@ -5,7 +5,8 @@ It restores and imports them into a second cluster with a different number of no
 Each command starts only after the nodes have finished the background work from the previous
 command. The output shows each command's duration and peak memory.
 
-``--kills N`` kills each command N times at random moments, and reruns it until it completes.
+``--kills N`` kills each command except the initial load up to N times at random moments, and reruns
+it until it completes.
 
 ``--turns`` first measures the latency of other clients' gets and puts while backups are running.
 """
@@ -126,7 +127,7 @@ async def measure_others(cluster: DevCluster, plan: LoadPlan, turns: int) -> Non
             during_backup = await measure(asked, cluster.addresses, servers_of(cluster))
             nursery.cancel_scope.cancel()
         ratios.append(_p99_ms(during_backup) / _p99_ms(alone))
-    click.echo(f"others wait {median(ratios):.2f} times as long beside a backup (p99)")
+    click.echo(f"other clients' p99 latency is {median(ratios):.2f} times as high during a backup")
 
 
 def _p99_ms(row: ResultRow) -> float:

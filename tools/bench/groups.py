@@ -6,11 +6,12 @@ benchmark has these steps:
 1. Write one large group to a cluster of three nodes.
 2. Freeze a node, change some of the group's records, and resume the node. No hints are kept for it,
    so it must find the missed writes itself.
-3. Add nodes until a new node holds the group.
+3. With ``--join``, add nodes until a new node holds the group.
 4. Read the group's newest records, before and after writing many more.
 5. Kill a node, delete the first records of another group, and read the records that follow them.
 
-During the first three steps, other clients read and write unrelated keys at a constant rate.
+During the first three steps, other clients read and write unrelated keys, with the same mean
+pause between requests throughout.
 """
 
 from __future__ import annotations
@@ -236,7 +237,7 @@ async def read_after_deleted(cluster: DevCluster, store: Store, deleted: int) ->
         assert [key async for key in bucket.scan("two/", limit=PAGE)] == keys[deleted:]
         took_s.append(trio.current_time() - started_s)
     click.echo(
-        f"the first {PAGE} behind {deleted} deleted records: {median(took_s) * 1000:.0f} ms,"
+        f"the first {PAGE} after {deleted} deleted records: {median(took_s) * 1000:.0f} ms,"
         f" at best {min(took_s) * 1000:.0f} ms"
     )
 

@@ -130,7 +130,7 @@ def build(root: Path, output: Path) -> int:
         settings = {
             "SITE_PAGES": folder,
             "SITE_OUTPUT": str(output.resolve()),
-            # The theme's notice about its maintenance; docs/design/dependencies.md covers it.
+            # Hide the theme's maintenance notice, which docs/design/dependencies.md discusses.
             "NO_MKDOCS_2_WARNING": "1",
         }
         return subprocess.run(command, env=os.environ | settings, check=False).returncode

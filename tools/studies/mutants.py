@@ -98,8 +98,11 @@ class Mutant(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             raise DoesNotApply(f"{self.name}: {file}: {error.strerror}") from None
 
     def plant(self, root: Path) -> None:
-        """Apply the edits to the files under ``root``. If `DoesNotApply` is raised, none
-        changed."""
+        """Apply the edits to the files under ``root``.
+
+        Raises `DoesNotApply`, without changing any file, if an edit does not match or produces
+        invalid Python.
+        """
         changed = self.sources(root)
         for file, source in changed.items():
             try:

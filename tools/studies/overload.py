@@ -197,7 +197,7 @@ async def _study(
         study, objectives = _Study(clock, addresses, seconds), list[Objective]()
         for workload in workloads:
             objectives += await study.overload(workload, factor)
-    print_table(("a second", "at best", "asked", "in time", "late", "refused"), study.rows)
+    print_table(("per second", "capacity", "sent", "in time", "late", "refused"), study.rows)
     return objectives
 
 

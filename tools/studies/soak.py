@@ -157,10 +157,10 @@ def objectives(usage: Usage, *, from_s: float, to_s: float, lost: int) -> tuple[
     threads = max(last.threads - first.threads for first, last in pairs)
     disk = max(factor for at_s, factor in usage.disk_factors if at_s >= from_s)
     return (
-        Objective("memory at the end, by that after 5 minutes", memory, GROWTH_MAX),
-        Objective("more file descriptors than then", files, COUNT_GROWTH_MAX),
-        Objective("more threads than then", threads, COUNT_GROWTH_MAX),
-        Objective("bytes on disk, by those of live copies", disk, DISK_FACTOR_MAX),
+        Objective("memory at the end, relative to after the warm-up", memory, GROWTH_MAX),
+        Objective("growth in file descriptors", files, COUNT_GROWTH_MAX),
+        Objective("growth in threads", threads, COUNT_GROWTH_MAX),
+        Objective("disk usage, relative to live replicas", disk, DISK_FACTOR_MAX),
         Objective("acknowledged writes lost, or missed by a read", lost, 0),
     )
 
@@ -310,7 +310,7 @@ async def _study(minutes: float, directory: Path | None) -> tuple[Objective, ...
             await trio.sleep(seconds * FULL_FROM)
             print_progress(f"the disk of node {FULL} is full")
             await _fill_up(data, seconds * (FULL_TO - FULL_FROM))
-            print_progress("it has room again")
+            print_progress(f"the disk of node {FULL} has free space again")
             await trio.sleep_until(started_s + seconds)
             ended_s = trio.current_time()
         for node in cluster.nodes:  # The last restart may have been interrupted.

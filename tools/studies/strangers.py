@@ -242,7 +242,8 @@ def _raise_priority(thread: int, policy: int) -> None:
 def _apart_from(node: int) -> Iterator[None]:
     """Pin the process with the ID ``node`` to one core, and this process to the other cores.
 
-    Child processes of this process inherit its cores.
+    Child processes of this process inherit its cores. When run as root, this also gives the node
+    and this process real-time priority, which child processes do not inherit.
     """
     cores = os.sched_getaffinity(0)
     if len(cores) < 2:
@@ -294,9 +295,9 @@ async def _compare(
                 alone_s += await _latencies_s(bucket, partial(trio.sleep, seconds))
                 during_wave_s += await _latencies_s(bucket, others.send_wave)
     return (
-        Objective(f"{name}: the last one is gone after", max(closed_s), kind.closed_s, "s"),
+        Objective(f"{name}: longest connection lifetime", max(closed_s), kind.closed_s, "s"),
         Objective(f"{name}: a client connects after", max(connected_s), CONNECTED_S, "s"),
-        Objective(f"{name}: p99 by that alone", _p99(during_wave_s) / _p99(alone_s), P99_MAX),
+        Objective(f"{name}: p99 relative to pauses", _p99(during_wave_s) / _p99(alone_s), P99_MAX),
     )
 
 

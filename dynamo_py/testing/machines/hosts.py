@@ -4,7 +4,8 @@ Each host has its own name in the network, even if several nodes are configured 
 
 The process runs the production node. After a crash, nothing that the process still does, for
 example in a ``finally`` block, reaches the disk or the network. If a process exits by itself, for
-example because it cannot read its disk, it is restarted a second later, as by a service manager.
+example because it cannot read its disk, the host restarts it a second later, like a service
+manager.
 """
 
 from __future__ import annotations

@@ -553,7 +553,7 @@ class SimulatedConnection:
         self._loop = boot.loop
         self.send_later = boot.loop.send_later
         self._reader: Reader | None = None
-        """Set while `receive_each` runs."""
+        """The read phase's callbacks while `receive_each` runs, and otherwise None."""
         self._local = local
         self._peer = self  # A placeholder until `connect_to` is called.
         self._listening: SimulatedListening | None = None

@@ -85,7 +85,7 @@ class OlderNode(Node):
 
 
 class _Older:
-    """The base class of wrappers that delegate to ``inner`` whatever they do not override."""
+    """The base class of wrappers that forward all other attribute lookups to ``inner``."""
 
     def __init__(self, inner: Any, level: int) -> None:
         self._inner = inner

@@ -89,7 +89,8 @@ def run_in_virtual_time(main: Callable[[Scheduler], Awaitable[T]], *, seed: int)
 
     Time starts at 0, and waiting takes no real time. A process can have only one such run at a
     time, because some of trio's scheduling state is global. The run also replaces
-    `trio.current_time` and `trio.sleep`, so no other thread may use trio meanwhile.
+    `trio.current_time`, `trio.sleep` and `trio.sleep_until`, so no other thread may use trio
+    meanwhile.
 
     Exceptions from ``main`` propagate, as with `trio.run`. Raises `Stuck` if no task can make
     progress. Before that, ``main`` is cancelled, and if it still does not end, the shields of all
@@ -139,8 +140,8 @@ class Scheduler:
     def belonging_to(self, host: str) -> Iterator[None]:
         """Assign the tasks that are spawned inside the block, and their descendants, to ``host``.
 
-        The task that enters the block does not belong to the host, and neither do trio's system
-        tasks.
+        The task that enters the block does not belong to the host. Neither does a system task,
+        unless it is spawned with a copy of the context of one of the host's tasks.
         """
         opener = trio.lowlevel.current_task()._counter
         token = _BELONGING.set(_Belonging(host, opener, _BELONGING.get()))

@@ -67,8 +67,8 @@ def check_voters_have_lost_nothing(
 ) -> list[tuple[str, str]]:
     """Return (write, problem) for each expected write that an in-sync primary has lost.
 
-    ``voters`` maps each in-sync primary to the writes that it holds now. ``had`` maps the primaries
-    to check to all writes that their disks have ever held.
+    ``voters`` maps each in-sync primary to the writes that it holds now. Only the primaries in
+    ``had`` are checked. It lists all writes that each of their disks has ever held.
     """
     return [
         (write, f"is lost on {name}, which votes all the same")

@@ -22,7 +22,7 @@ from dynamo_py.testing.workloads import Client
 from dynamo_py.testing.workloads.registers import Registers
 
 SLOWDOWN = 60.0
-"""Slows the nodes down until a few hundred requests per second overload them."""
+"""Factor for the nodes' CPU costs, so that a few hundred requests per second overload them."""
 BOUNDS: dict[str, dict[str, float]] = {
     "server.clients.client_requests": {"BATCH_MAX": 2},
     "net.links.link": {"PART_BYTES": 256},
@@ -47,7 +47,8 @@ GOODPUT_SHARE_MIN = 0.5
 """Minimum goodput under overload, as a share of the measured capacity."""
 OVERTAKING_BATCHES_MAX = 2
 """Maximum number of batches that a node may start while a message from another node is unread. A
-message may arrive just before one begin phase, which has time for only one batch here."""
+message that arrives during an unfinished read phase is read only after the next begin phase. With
+`BOUNDS`, that phase has time for only one batch."""
 
 
 class _Goodput(NamedTuple):

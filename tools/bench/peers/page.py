@@ -36,7 +36,9 @@ FIGURES: dict[str, Figure] = {
     "C": lambda each: each.servers_cpu_us,
     "Python": lambda each: each.client_cpu_us,
 }
-"""Extracts a figure from a measurement. A client's name selects the CPU time in its table."""
+"""Functions that extract each figure from a measurement. The entries ``C`` and ``Python`` return
+the CPU time that is shown in that client's table: the servers' for C, and the client's for
+Python."""
 CPU_OF = {"C": "server", "Python": "client"}
 
 
