@@ -164,8 +164,8 @@ class _Run:
     async def _read(self) -> None:
         """Check the backup's files and load its keys.
 
-        Raises an error if files are damaged and --skip-damaged is not set, or if damage or the
-        prefix leaves no keys to restore.
+        Raises an error if files are damaged and --skip-damaged is not set. Also raises an error if
+        no keys were loaded, and either a file could not be read or a prefix is set.
         """
         read = partial(self._restoration.read, skips_unreadable=self._flags.skip_damaged)
         rows = await self._step("checking the backup", read)

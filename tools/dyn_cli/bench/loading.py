@@ -34,9 +34,9 @@ WORKERS = 2
 """Number of tasks that share a bulk load. While one waits for the end of its batch, the other keeps
 sending."""
 BATCH_RECORDS = 8192
-"""Number of records per batch if the requested concurrency reaches the limit of `overwrite_many`.
-That method then sends new records while earlier ones are still in flight, so a worker has to wait
-only at the end of each large batch."""
+"""Number of records per batch if `overwrite_many` already keeps the concurrency within the
+requested limit. Large batches are faster, because that method sends new records while earlier
+records are still in flight, so a worker has to wait only at the end of a batch."""
 BATCH_BYTES_MAX = 16 * 1024 * 1024
 """Maximum total size of the values in one batch."""
 

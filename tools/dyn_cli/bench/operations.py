@@ -40,7 +40,7 @@ class StoreWork:
         overlaps: bool,
         timeout_s: float,
     ) -> None:
-        """Set up a workload. Each scan starts at a random one of ``cursors``.
+        """Set up a workload. Each scan starts at a cursor picked randomly from ``cursors``.
 
         ``overlaps`` allows concurrent writes to the same record.
         """

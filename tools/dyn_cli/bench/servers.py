@@ -1,7 +1,7 @@
 """Measures the resource usage of server processes during a benchmark.
 
-CPU, memory and disk usage come from the operating system, and commit counts from the servers'
-metrics. This works only for processes on this machine, such as the nodes of a dev cluster.
+CPU, memory and disk usage come from Linux (/proc), and commit counts from the servers' metrics.
+This works only for processes on this machine, such as the nodes of a dev cluster.
 """
 
 from __future__ import annotations

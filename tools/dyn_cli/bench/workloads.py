@@ -132,7 +132,10 @@ def latest(inserted: Callable[[], int], generator: random.Random) -> Chooser:
 
 
 def spread(chooser: Chooser, *, chosen: int, count: int) -> Chooser:
-    """Map a chooser over ``chosen`` records onto evenly spaced records out of ``count``."""
+    """Return a chooser that picks from ``chosen`` evenly spaced records out of ``count``.
+
+    ``chooser`` must return numbers below ``chosen``.
+    """
     assert 0 < chosen <= count
     step = count // chosen
     return lambda: chooser() * step

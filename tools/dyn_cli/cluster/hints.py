@@ -79,7 +79,8 @@ def _unknown(found: HintFigures) -> list[str]:
 
 
 async def pending_hints(store: Store, status: Status) -> list[str]:
-    """Return a line for each batch of undelivered or uncounted hints, or [] if there are none."""
+    """Describe the undelivered hints, with one line per holder and target, and the nodes whose
+    hints are unknown. Return [] if no node holds hints."""
     found = await store.admin.hints()
     pending = _unknown(found)
     for kept in found.kept:

@@ -1,4 +1,6 @@
-"""The commands `repair` and `check`, which compare replicas and report if a node can be stopped.
+"""The commands `repair` and `check`, which compare all replicas.
+
+`check` also reports whether a node can be stopped safely.
 
 The comparison runs on the nodes, so it finishes even if the command is interrupted.
 """

@@ -47,6 +47,8 @@ ROWS_MAX = 10
 def top(settings: Settings, once: bool, interval_s: float) -> Answer | None:
     """Show request rates, the busiest keys, and slow requests.
 
+    It also lists large values, keys with siblings, and busy or large groups in sorted buckets.
+
     On a terminal, the display refreshes at every --interval until you press Ctrl-C. Without a
     terminal, or with --json, the command measures for one interval and prints once. It shows only
     keys that you are allowed to read.

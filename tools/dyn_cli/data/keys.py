@@ -182,7 +182,7 @@ async def put(
 
 
 async def _count_values(raw: Bucket, key: bytes, done: Stored) -> int:
-    """Count the key's values after a write. If it reported siblings, confirm with a read."""
+    """Count the key's values after a write. If the write reported siblings, read the key."""
     from dynamo_py.errors import DynamoError
 
     if done.siblings_count <= 1:

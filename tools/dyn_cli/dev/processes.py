@@ -37,7 +37,7 @@ def spawn(arguments: Sequence[str], *, log: Path) -> ProcessEntry:
     output = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
     no_input = os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        with suppress(OSError):  # An existing log file may be readable by other users.
+        with suppress(OSError):  # Earlier releases created logs that all users can read.
             restrict_to_owner(output)
         pid = os.posix_spawn(
             arguments[0],

@@ -51,8 +51,8 @@ class Columns(NamedTuple):
     further_keys: tuple[str, ...] = ()
     """The remaining columns of a key that combines several columns."""
     is_value_guessed: bool = False
-    """Whether ``value`` was chosen automatically, because it is the only column in the first rows
-    apart from the key."""
+    """Whether the value column was chosen automatically, because the first rows have only the key
+    column and a column named "value"."""
     unique_key_advice: str = ""
     """Advice on how to choose a unique key. It is set only if rows with the same key would be
     different records, not versions of one record."""

@@ -73,7 +73,8 @@ def _is_json(data: bytes) -> bool:
 
 
 def _is_cbor(data: bytes, refused_tags: tuple[int, ...] = ()) -> bool:
-    """Return whether ``data`` is exactly one CBOR item whose lengths and nesting are consistent."""
+    """Return whether ``data`` is exactly one CBOR item whose lengths and nesting are consistent,
+    and which uses none of the ``refused_tags``."""
     # The number of items remaining in each open container. It is negative for a container of
     # indefinite length, which a break code ends.
     at, remaining = 0, [1]

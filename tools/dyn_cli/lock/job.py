@@ -25,7 +25,8 @@ if TYPE_CHECKING:
 
 NOT_FOUND, NOT_EXECUTABLE = 127, 126
 KILLED = 128
-"""Exit statuses, as in a shell. A job that a signal killed exits with `KILLED` plus its number."""
+"""Exit statuses, as in a shell. If a signal kills the job, the status is `KILLED` plus the signal's
+number."""
 TICK_S = 0.05
 """How often the lease is checked for renewals."""
 RENEWAL_S_MIN = 0.01

@@ -91,10 +91,13 @@ def _resolve_directory(fields: dict[str, Any], config_file: Path | None) -> None
 
 
 def _variables() -> tuple[dict[str, Any], dict[str, str]]:
-    """Read settings from the environment. Return their values and their variables, by setting.
+    """Read settings from the environment.
 
-    Empty variables are ignored. So are unknown variables that do not look like a misspelled
-    setting, because Kubernetes sets ``DYN_NODE_PORT`` and others for a service named ``dyn-node``.
+    Returns two mappings, both keyed by setting name: the values, and the variables that set them.
+
+    Empty variables are ignored. An unknown variable is a usage error only if it looks like a
+    misspelled setting, because Kubernetes sets ``DYN_NODE_PORT`` and others for a service named
+    ``dyn-node``.
     """
     from dynamo_py.config import SETTINGS, VARIABLE_PREFIX, nearest_setting, variable_of
     from dynamo_py.config.values import parsed

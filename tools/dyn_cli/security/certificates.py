@@ -64,8 +64,8 @@ _hosts = click.option(
 def init(settings: Settings, directory: Path, hosts: Sequence[str], admin: str) -> Answer:
     """Create a CA, and node and admin certificates.
 
-    The node certificate is valid for localhost and for each --host. Without --host, this machine's
-    name is used. An existing certificate authority (CA) is never overwritten.
+    The node certificate is valid for localhost and for each --host. Without --host, it is valid for
+    localhost and this machine's name. An existing certificate authority (CA) is never overwritten.
 
     \b
     Examples:

@@ -169,8 +169,8 @@ class SecurityFiles:
     def _current_hosts(self, are_others_given: bool) -> Sequence[str]:
         """Return the hosts in the current node certificate.
 
-        If the certificate is damaged, return `LOOPBACK` if the user has named other hosts, and
-        raise `Refused` otherwise.
+        A damaged certificate raises `Refused`, unless the user has named other hosts. In that case,
+        the result is `LOOPBACK`.
         """
         from dynamo_py.errors import InvalidRequest
 

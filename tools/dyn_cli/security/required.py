@@ -58,7 +58,8 @@ def confirm_required(settings: Settings, node: str) -> None:
 async def _users_and_members(
     store: Store, node: str, timeout_s: float
 ) -> tuple[dict[str, User], list[str]] | None:
-    """Return the cluster's users and members, or None if ``node`` already requires security."""
+    """Return the users and members known to the node that dyn-cli is connected to, which need not
+    be ``node``. Return None if ``node`` already requires security."""
     from dynamo_py.errors import WrongState
 
     config = await store.admin.config(node, timeout=timeout_s)

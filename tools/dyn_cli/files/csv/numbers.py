@@ -41,8 +41,8 @@ phone number."""
 _IP_ADDRESS = re.compile(rb"(?:%b(?:\.%b){3})?" % ((rb"(?:[01]?\d?\d|2[0-4]\d|25[0-5])",) * 2))
 _EXTREME = re.compile(rb"[eE]|\d{300}")
 _CODE = re.compile(rb"\d{2,}[eE]\d+")
-"""Matches cells such as ``12E3``, which are more likely part numbers than numbers, because
-scientific notation has only one digit before the exponent."""
+"""Matches cells such as ``12E3``. They are probably product codes, because scientific notation has
+only one digit before the exponent."""
 _SHORT_CODE = re.compile(rb"\d[eE]\d+")
 _ALMOST_A_NUMBER = re.compile(
     r"[^\w\s]?\s?(?!0\d)(?:\d{1,3}(?:[., '\u2019]\d{3})+|\d+)(?:[.,]\d+)?\s?[^\w\s]?"

@@ -112,7 +112,7 @@ class RiakServer:
         ``/BUCKET`` or ``/TYPE/BUCKET``.
 
         If the URL names no bucket but ``bucket`` is set, only the Riak bucket with that name is
-        read. If Riak has just one bucket, that bucket is read whatever its name.
+        read. If Riak has just one bucket, that bucket is read regardless of its name.
         """
         try:
             parts = urlsplit(url)
