@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import gzip
 import os
-import secrets
 import zlib
 from collections.abc import Callable
 from contextlib import suppress
@@ -184,7 +183,8 @@ class Exporter:
         new = self._part
         try:
             if self._format == "parquet":
-                new = self._path.with_name(f"{self._path.name}.{secrets.token_hex(6)}.new")
+                # A fixed name, so that the next run replaces the file that a killed run left.
+                new = self._part.with_name(f"{self._part.name}.converted")
                 with self._part.open("rb") as lines:
                     parquet_file.write_rows(new, map(from_line, lines))
             with new.open("rb") as file:

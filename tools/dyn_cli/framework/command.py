@@ -98,8 +98,9 @@ def _common_options() -> list[click.Parameter]:
         option(
             ["--timeout", "timeout_s"],
             type=SECONDS,
-            help=f"Fail after this many seconds.  [default: {REQUEST_TIMEOUT_S:g} for most"
-            " commands, no limit for commands that wait or follow]",
+            help="Fail after this many seconds. For backups, restores, imports and exports, it"
+            f" limits only the wait for unavailable nodes.  [default: {REQUEST_TIMEOUT_S:g} for"
+            " most commands, no limit for commands that wait or follow]",
         ),
     ]
 

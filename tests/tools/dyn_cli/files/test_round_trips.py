@@ -158,6 +158,13 @@ def test_rows_that_have_expired_are_not_counted_as_stored(dyn_cli, store, tmp_pa
     assert list(store.bucket("old").scan()) == ["new"]
 
 
+def test_an_export_removes_the_parquet_file_of_a_killed_run(filled, dyn_cli, tmp_path):
+    path = tmp_path / "z.parquet"
+    (tmp_path / "z.parquet.part.converted").write_bytes(b"PAR1")
+    assert dyn_cli("export", str(path), "--bucket", "raw").status == 0
+    assert list(tmp_path.glob("z.*")) == [path]
+
+
 def test_an_export_keeps_files_that_it_does_not_replace(filled, dyn_cli, tmp_path):
     path, other = tmp_path / "z.parquet", tmp_path / "z.parquet.new"
     other.write_text("mine")
