@@ -381,6 +381,11 @@ def test_a_doubtful_header_is_refused_with_the_option(read, data, wishes, why):
         "Sorted by,id,\nRegion,EU,\nid,city,age\nAnn,Rome,3\n",
         "# fields: name,id,city\nname,id,city\nAnn,a,Rome\n",
         "id,score\nAnn Lee,1\nBob Ray,2\nCy Young,3\n\nid,score,team\nEd Po,5,red\n",
+        "#language,id,speakers\nIndonesian,id,unknown\nItalian,it,65\n",
+        "#language,id,script\nEnglish,en,Latin\n\nIndonesian,id,Latin\nItalian,it,Latin\n",
+        ",Sorted by,id,\n,,,\n,id,city,total\n,Ann,Rome,3\n",
+        ",id,,Figures\nid,name,year,total\nA,Ann,2024,3\n",
+        "Sorted by,id,\nid,2023,2024\nPE,1,2\nDE,1,3\n",
     ],
 )
 def test_a_file_with_two_possible_headers_is_refused(read, data):
@@ -441,6 +446,8 @@ def test_the_preambles_of_reports_are_titles(read, above):
     [
         "#channel,id,topic\n#naming,id,things\n#z,z,1\n#y,y,2\n",
         ",id,value\na,id,Taste\nb,door,Tuer\nc,x,y\n",
+        ",,id,name\na,x,en,English\nb,y,id,Indonesian\nc,z,it,Italian\n",
+        "#,id,name\n1,en,English\n2,id,Indonesian\n3,it,Italian\n",
     ],
 )
 def test_a_row_that_contains_the_name_of_the_key_is_not_the_header(read, data):

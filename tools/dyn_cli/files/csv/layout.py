@@ -287,10 +287,17 @@ def _possible_headers(rows: list[CsvRecord], key: str) -> list[CsvRecord]:
     filled = _filled_columns(first)
     for at in naming[1:]:
         row = rows[at]
-        is_label = 0 in filled and len(filled) < min(3, len(_filled_columns(row)))
+        row_filled = _filled_columns(row)
+        # A header may leave its first columns unnamed, as pandas does for an index.
+        names_last_columns = filled == row_filled[-len(filled) :]
+        is_label = len(filled) < min(3, len(row_filled)) and not names_last_columns
         is_comment = _COMMENT.match(first.text) and not _COMMENT.match(row.text)
-        if not (is_label or is_comment) or _has_data(row):
+        if not (is_label or (is_comment and not _has_data(row))):
             continue
+        # Some programs start the header itself with "#", as in "#name,id,size".
+        may_be_marked_header = is_comment and filled == row_filled and first.text[:2] != b"# "
+        if may_be_marked_header or 0 not in filled or _has_data(row):
+            return [first, row]
         rows_between = at - naming[0] - 1
         if rows[at - 1].end + len(row.text) < row.end:  # A blank line precedes the row.
             starts_table = rows_between <= _LABELS_BETWEEN_MAX
