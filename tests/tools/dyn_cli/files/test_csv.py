@@ -386,6 +386,9 @@ def test_a_doubtful_header_is_refused_with_the_option(read, data, wishes, why):
         ",Sorted by,id,\n,,,\n,id,city,total\n,Ann,Rome,3\n",
         ",id,,Figures\nid,name,year,total\nA,Ann,2024,3\n",
         "Sorted by,id,\nid,2023,2024\nPE,1,2\nDE,1,3\n",
+        "Sorted by,id\n\nid,total\nAnn,1\nBob,2\n",
+        "id,score\nAnn,1\n\nSorted by,id,ascending\n",
+        "id,score\nAnn,1\nBob,2\n\nid,score,team\nEd,5,red\n",
     ],
 )
 def test_a_file_with_two_possible_headers_is_refused(read, data):
@@ -453,6 +456,11 @@ def test_the_preambles_of_reports_are_titles(read, above):
 def test_a_row_that_contains_the_name_of_the_key_is_not_the_header(read, data):
     found = read(data)
     assert len(found.rows) + len(found.rejected) == 3
+
+
+def test_a_row_that_could_be_the_header_is_reported(read):
+    found = read("Sorted by,id\nid,total\nAnn,1\n")
+    assert "line 2 as a row, though it contains id (--header-line)" in found.said
 
 
 @pytest.mark.parametrize(("value", "count"), [("2020-01-01", 3), ("text", 21)])

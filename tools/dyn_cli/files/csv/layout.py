@@ -270,6 +270,10 @@ def _find_header(rows: list[CsvRecord], key: str, guesses: list[str]) -> CsvReco
         guesses.append(f"the header in line {header.line}, below {skipped} (--header-line)")
     elif data and _looks_like_next_row(header, rows):
         guesses.append(f"the header in line {header.line}, though it looks like data (--columns)")
+    for row in rows[len(above) + 1 :][:_LABELS_MAX]:
+        if _has_name(row, key) and row.cells != header.cells:
+            guesses.append(f"line {row.line} as a row, though it contains {key} (--header-line)")
+            break
     return header
 
 
@@ -292,14 +296,20 @@ def _possible_headers(rows: list[CsvRecord], key: str) -> list[CsvRecord]:
         names_last_columns = filled == row_filled[-len(filled) :]
         is_label = len(filled) < min(3, len(row_filled)) and not names_last_columns
         is_comment = _COMMENT.match(first.text) and not _COMMENT.match(row.text)
+        follows_blank_line = rows[at - 1].end + len(row.text) < row.end
         if not (is_label or (is_comment and not _has_data(row))):
+            if follows_blank_line and row.cells != first.cells:
+                return [first, row]
             continue
         # Some programs start the header itself with "#", as in "#name,id,size".
         may_be_marked_header = is_comment and filled == row_filled and first.text[:2] != b"# "
-        if may_be_marked_header or 0 not in filled or _has_data(row):
+        # A spreadsheet pads a label with empty cells, but not the header of a narrow table.
+        is_padded = not first.cells[-1].strip()
+        may_be_short_header = _name(first.cells[0]) == key and not (is_padded or _has_data(first))
+        if may_be_marked_header or may_be_short_header or 0 not in filled or _has_data(row):
             return [first, row]
         rows_between = at - naming[0] - 1
-        if rows[at - 1].end + len(row.text) < row.end:  # A blank line precedes the row.
+        if follows_blank_line:
             starts_table = rows_between <= _LABELS_BETWEEN_MAX
         else:
             starts_table = not rows_between and any(map(_has_data, rows[at + 1 : at + 2]))
