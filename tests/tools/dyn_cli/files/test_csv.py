@@ -458,9 +458,18 @@ def test_a_row_that_contains_the_name_of_the_key_is_not_the_header(read, data):
     assert len(found.rows) + len(found.rejected) == 3
 
 
-def test_a_row_that_could_be_the_header_is_reported(read):
-    found = read("Sorted by,id\nid,total\nAnn,1\n")
-    assert "line 2 as a row, though it contains id (--header-line)" in found.said
+@pytest.mark.parametrize(
+    ("data", "line"),
+    [
+        ("Sorted by,id\nid,total\nAnn,1\n", 2),
+        ("Sorted by,id\n\nID,Name\nAnn,a\n", 3),
+        ("Sorted by,id\n\nid\tLast, First\n1\tLee, Ann\n2\tRay, Bob\n", 3),
+        ("id,language\n\nid,Indonesian\n\nit,Italian\n", 3),
+        ("id,count\nto,9\n\nid,7\nof,3\n", 4),
+    ],
+)
+def test_a_row_that_could_be_the_header_is_reported(read, data, line):
+    assert f"line {line} as a row, though it contains id (--header-line)" in read(data).said
 
 
 @pytest.mark.parametrize(("value", "count"), [("2020-01-01", 3), ("text", 21)])

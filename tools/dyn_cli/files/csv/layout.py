@@ -126,6 +126,8 @@ def find_layout(stream: BinaryIO, options: CsvOptions, guesses: list[str]) -> Cs
         if header.end == cut_at:
             raise Refused(f"the header is larger than {HEADER_BYTES_MAX} bytes. {NO_HEADER_ADVICE}")
         layout = _below_header(header, dialect)
+        if not (options.header_line or layout.is_exported):
+            guesses += _other_possible_header(rows, header, options.key)
         # No heuristic can always distinguish a short table from title lines, so show the skipped
         # lines to the user.
         layout.skipped = [
@@ -270,11 +272,15 @@ def _find_header(rows: list[CsvRecord], key: str, guesses: list[str]) -> CsvReco
         guesses.append(f"the header in line {header.line}, below {skipped} (--header-line)")
     elif data and _looks_like_next_row(header, rows):
         guesses.append(f"the header in line {header.line}, though it looks like data (--columns)")
-    for row in rows[len(above) + 1 :][:_LABELS_MAX]:
-        if _has_name(row, key) and row.cells != header.cells:
-            guesses.append(f"line {row.line} as a row, though it contains {key} (--header-line)")
-            break
     return header
+
+
+def _other_possible_header(rows: list[CsvRecord], header: CsvRecord, key: str) -> list[str]:
+    """Return a note about the first row below ``header`` that also contains ``key``, if any."""
+    for row in rows:
+        if row.line > header.line and row.cells != header.cells and _mentions(row, key):
+            return [f"line {row.line} as a row, though it contains {key} (--header-line)"]
+    return []
 
 
 def _possible_headers(rows: list[CsvRecord], key: str) -> list[CsvRecord]:
@@ -296,9 +302,8 @@ def _possible_headers(rows: list[CsvRecord], key: str) -> list[CsvRecord]:
         names_last_columns = filled == row_filled[-len(filled) :]
         is_label = len(filled) < min(3, len(row_filled)) and not names_last_columns
         is_comment = _COMMENT.match(first.text) and not _COMMENT.match(row.text)
-        follows_blank_line = rows[at - 1].end + len(row.text) < row.end
         if not (is_label or (is_comment and not _has_data(row))):
-            if follows_blank_line and row.cells != first.cells:
+            if row.cells != first.cells and _starts_second_block(rows[naming[0] :], at - naming[0]):
                 return [first, row]
             continue
         # Some programs start the header itself with "#", as in "#name,id,size".
@@ -309,12 +314,32 @@ def _possible_headers(rows: list[CsvRecord], key: str) -> list[CsvRecord]:
         if may_be_marked_header or may_be_short_header or 0 not in filled or _has_data(row):
             return [first, row]
         rows_between = at - naming[0] - 1
-        if follows_blank_line:
+        if _follows_blank_line(rows, at):
             starts_table = rows_between <= _LABELS_BETWEEN_MAX
         else:
             starts_table = not rows_between and any(map(_has_data, rows[at + 1 : at + 2]))
         return [row] if starts_table else [first, row]
     return [first]
+
+
+def _follows_blank_line(rows: list[CsvRecord], at: int) -> bool:
+    return at < len(rows) and rows[at - 1].end + len(rows[at].text) < rows[at].end
+
+
+def _starts_second_block(rows: list[CsvRecord], at: int) -> bool:
+    """Return whether ``rows[at]`` has only names and follows the first blank line near the top.
+
+    A file with a blank line after every row has no blocks.
+    """
+    if at > _LABELS_MAX or _has_data(rows[at]):
+        return False
+    return [each for each in range(1, at + 2) if _follows_blank_line(rows, each)] == [at]
+
+
+def _mentions(row: CsvRecord, key: str) -> bool:
+    """Return whether ``row`` has a cell called ``key`` with any delimiter, ignoring case."""
+    cells = re.split(f"[{re.escape(DELIMITERS)}]", row.text.decode(errors="replace").casefold())
+    return _has_name(row, key) or key.casefold() in (cell.strip().strip('"') for cell in cells)
 
 
 def _has_data(row: CsvRecord) -> bool:
