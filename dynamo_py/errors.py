@@ -311,8 +311,8 @@ class Locked(WrongState):
 
     retryable = True
     holder: str = ""
-    """The holder's host name and process id, such as ``"web1:4711"``, or a random id if the holder
-    runs release 0.3. Empty if the lock is about to pass to a program that has waited longer."""
+    """The holder's host name and process id, such as ``"web1:4711"``. Empty if the lock is about
+    to pass to a program that has waited longer."""
 
     def __init__(self, message: str, *, holder: str = "", outcome: Outcome | None = None) -> None:
         super().__init__(message, outcome=outcome)

@@ -238,7 +238,10 @@ def _text(found: Documented) -> str:
 def _attribute(owner: Documented, found: Documented) -> str:
     """Return the list item for an attribute, field or property."""
     kind = found.annotation
-    value = found.value if "class-attribute" in found.labels else None
+    # If ``__init__`` assigns the attribute too, griffe reports that expression, not the default.
+    is_assigned = "__init__" in owner.members and found.name in owner["__init__"].parameters
+    is_assigned = is_assigned and found.lineno > owner["__init__"].lineno > 0
+    value = found.value if "class-attribute" in found.labels and not is_assigned else None
     if kind is None and "__init__" in owner.members:
         parameters = owner["__init__"].parameters
         kind = parameters[found.name].annotation if found.name in parameters else None

@@ -1,7 +1,8 @@
 """`python -m bench.call_path`: the phases and functions that one put and one get run through.
 
 Three nodes and their client run in the simulator, which drives the same phases as the production
-event loop. Only the selector and the sockets are missing from the list.
+event loop. Only the selector and the sockets are missing from the list. A lone get has no
+begin phase, because the client reads the replicas directly, without a coordinator.
 
 A function counts only if it was called during each of several requests, which excludes background
 work. It counts once, even if it runs on several nodes. Comprehensions and lambdas do not count,
@@ -10,6 +11,7 @@ because they are read as part of the function that contains them.
 
 from __future__ import annotations
 
+import logging
 import sys
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
@@ -101,6 +103,7 @@ async def _paths(simulation: Simulation) -> dict[str, list[CodeType]]:
 @click.option("--order", is_flag=True, help="List them in the order of their first calls.")
 def main(order: bool) -> None:
     """Count the functions that one put and one get run through, and their files."""
+    logging.getLogger("dynamo_py").setLevel(logging.ERROR)  # Simulated nodes warn of open ports.
     for operation, functions in Simulation(nodes=3).run(_paths).items():
         files = {file_of(each) for each in functions}
         click.echo(f"{operation}: {len(functions)} functions in {len(files)} files")
