@@ -15,6 +15,7 @@ from dynamo_py.replica.stored_copies import StoredCopies
 from dynamo_py.replica.voting import InSyncReplicas
 from dynamo_py.server.admin.cluster_status import spare_warning
 from dynamo_py.server.admin.metrics import metrics_of
+from dynamo_py.storage.directory import IN_MEMORY
 from dynamo_py.wire.peer.membership import NodeFacts
 
 
@@ -46,8 +47,9 @@ class NodeReports:
     def effective_settings(self) -> dict[str, Any]:
         """Return, by name, the settings whose actual values come from the cluster or the system."""
         bound = self._connections.ports.addresses
+        directory = self._data_dir
         return {
-            "data_dir": str(Path(self._data_dir).absolute()),
+            "data_dir": directory if directory == IN_MEMORY else str(Path(directory).absolute()),
             "listen": bound.get("client"),
             "peer_listen": bound.get("peer"),
             "http_listen": bound.get("http"),

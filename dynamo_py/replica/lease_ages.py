@@ -37,7 +37,8 @@ class LeaseAges:
         self, monotonic: Callable[[], float], copy_of: Callable[[int, bytes], bytes | None]
     ) -> None:
         """``copy_of`` returns this node's stored record, given the partition and the key."""
-        self._monotonic = monotonic
+        self._advanced_s = 0.0
+        self._monotonic: Callable[[], float] = lambda: monotonic() + self._advanced_s
         self._copy_of = copy_of
         self._timed: OrderedDict[bytes, _Timed] = OrderedDict()
         """The individually timed locks by key, oldest first."""
@@ -53,6 +54,10 @@ class LeaseAges:
             self._timed[key] = _Timed(writes, self._monotonic())
         if len(self._timed) > TIMED_LOCKS_MAX:
             self._others_since_s = self._timed.popitem(last=False)[1].since_s
+
+    def advance(self, seconds: float) -> None:
+        """Add ``seconds`` to all ages. The tests of an application do this instead of sleeping."""
+        self._advanced_s += seconds
 
     def reset(self) -> None:
         """Reset all ages to zero. Call this if records may have changed without `observe`."""

@@ -40,6 +40,8 @@ from dynamo_py.storage.durable_files import (
 FORMAT_VERSION = 1
 FORMAT_WITH_FIELDS = 2
 """The format of a directory that may hold records with named fields. Release 0.1 cannot read it."""
+IN_MEMORY = ":memory:"
+"""The ``data_dir`` of an embedded node that has no directory."""
 NODE_FILE = "node.json"
 LOCK_FILE = "LOCK"
 DATABASE_FILE = "store.sqlite3"
@@ -68,12 +70,13 @@ def data_directory(named: str, beside: Path | None = None) -> str:
         directory = (beside or Path()) / literal.expanduser()
     except RuntimeError as error:
         raise InvalidRequest(f"data_dir: {named}: {error}") from None
-    if directory != literal and _holds_node(literal) and not _holds_node(directory):
+    if directory != literal and holds_node(literal) and not holds_node(directory):
         directory = literal
     return str(directory)
 
 
-def _holds_node(directory: Path) -> bool:
+def holds_node(directory: Path) -> bool:
+    """Return whether ``directory`` is the data directory of a node."""
     try:
         return (directory / NODE_FILE).exists()
     except OSError:  # The directory is not accessible, which `DataDirectory.open` reports.

@@ -11,7 +11,7 @@ from dynamo_py.client.backends.on_threads import ThreadedRequests
 from dynamo_py.client.bucket import Store as AsyncStore
 from dynamo_py.client.foreign_names import NODE_SUGGESTIONS, answers
 from dynamo_py.client.routing.requests import ClosedLinks
-from dynamo_py.embedded import NodeThread, of_one_node
+from dynamo_py.embedded.thread import NodeThread, of_one_node
 from dynamo_py.errors import WrongState
 from dynamo_py.net.tcp.sockets import Endpoint
 from dynamo_py.runtime.loop.real_clock import clock_and_random
@@ -34,6 +34,13 @@ class EmbeddedNode:
         """The addresses on which the node listens, by role (``client``, ``peer`` or ``http``).
         Empty for a standalone node that opens no port."""
         return self._node.addresses
+
+    def advance_clock(self, seconds: float) -> None:
+        """Move the clock of an in-memory node forward, so that values and locks expire sooner.
+
+        Use it in tests instead of sleeping. Raises `WrongState` if the node has a data directory.
+        """
+        self._node.advance_clock(seconds)
 
     def close(self) -> None:
         """Close the store, and stop the node after it has replied to the requests in flight."""
@@ -69,7 +76,7 @@ def _in_another_process() -> WrongState:
 
 
 def open_node(
-    data_dir: str | Path,
+    data_dir: str | Path | None,
     *,
     seeds: Iterable[str] = (),
     codec: str | None = None,
@@ -79,6 +86,7 @@ def open_node(
 
     The node keeps its data in ``data_dir``. Use ``node.store`` to read and write it.
 
+    - ``data_dir``: a directory, or None to keep the data in memory until the node is closed.
     - ``seeds``: the peer addresses of nodes in a cluster to join. The node then listens for its
       peers at ``peer_listen``, by default on any free port. Without seeds, the node runs standalone
       and opens no port by default.

@@ -7,7 +7,9 @@ from contextlib import contextmanager
 
 import pytest
 
-from dynamo_py import aio, embedded, sync
+from dynamo_py import aio, sync
+from dynamo_py.embedded import node as embedded
+from dynamo_py.embedded.thread import NodeThread
 from dynamo_py.errors import InvalidRequest, WrongState
 
 
@@ -60,7 +62,7 @@ def test_a_connection_to_a_node_that_is_ending_is_closed(tmp_path, monkeypatch):
         late.append(node.connect("", 1.0))
 
     monkeypatch.setattr(embedded, "open_storage", storage_that_is_closed_last)
-    node = embedded.NodeThread(data_dir=tmp_path)
+    node = NodeThread(data_dir=tmp_path)
     node.wait_started()
     node.close()
     with late[0] as connection:

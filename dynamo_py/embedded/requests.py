@@ -1,0 +1,106 @@
+"""The requests of a trio program to a node in the same event loop."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import trio
+
+from dynamo_py.client.backends.on_trio import repeat_in
+from dynamo_py.client.backends.trio_waits import TrioWakeup, run_to_end
+from dynamo_py.client.routing.requests import Step, Task, opened_before_fork, store_closed
+from dynamo_py.node.node import Node
+from dynamo_py.runtime.lifetimes import in_parallel
+from dynamo_py.runtime.process_id import process_id
+from dynamo_py.wire.client.buckets import BucketEntry, BucketProperties
+from dynamo_py.wire.messages import Message
+
+
+class EmbeddedRequests:
+    """Passes a store's requests directly to a node in this process, without sockets or encoding."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self.writes = node.writes
+        self._random = node.environment.random
+        self._process = process_id()
+        self.is_closed = False
+        """Whether the node has stopped. If so, every request fails immediately."""
+
+    @property
+    def cluster(self) -> str:
+        """See `Requests.cluster`."""
+        return self._node.membership.state.cluster
+
+    @property
+    def cluster_id(self) -> str:
+        """See `Requests.cluster_id`."""
+        return self._node.membership.state.cluster_id.hex()
+
+    @property
+    def partitions(self) -> int:
+        """The number of partitions in the ring."""
+        return self._node.view.ring.partitions
+
+    @property
+    def ring_digest(self) -> int:
+        """The digest of the node's own ring."""
+        return self._node.view.client_digest
+
+    def properties_of(self, bucket: str) -> BucketProperties:
+        """Return a bucket's properties as the node currently knows them."""
+        return self._node.view.buckets.properties_of(bucket)
+
+    def bucket_set(self, entry: BucketEntry) -> None:
+        """Do nothing, because the node already knows the properties that it has set."""
+
+    def partition_of(self, key: bytes) -> int:
+        """Return the partition that contains a routing key."""
+        return self._node.view.partition_of(key)
+
+    def coordinator_of(self, partition: int) -> str:
+        """Return an empty address, because the embedded node coordinates all requests."""
+        return ""
+
+    def write_id(self) -> bytes:
+        """See `Requests.write_id`."""
+        return self._random.getrandbits(128).to_bytes(16, "big")
+
+    def monotonic(self) -> float:
+        """Return the time of the node's monotonic clock, in seconds."""
+        return self._node.environment.clock.monotonic()
+
+    async def pause(self, seconds_max: float) -> None:
+        """See `Requests.pause`."""
+        await trio.sleep(self._random.uniform(0, seconds_max))
+
+    def shield(self) -> trio.CancelScope:
+        """See `Requests.shield`."""
+        return trio.CancelScope(shield=True)
+
+    def wakeup(self) -> TrioWakeup:
+        """See `Requests.wakeup`."""
+        return TrioWakeup()
+
+    async def run_to_end(self, task: Task) -> None:
+        """See `Requests.run_to_end`."""
+        await run_to_end(task)
+
+    async def in_parallel(self, task: Task, count: int) -> None:
+        """See `Requests.in_parallel`."""
+        await in_parallel(task, count)
+
+    def repeat(self, step: Step, delay_s: float) -> Callable[[], None]:
+        """See `Requests.repeat`."""
+        return repeat_in(self._node.nursery, step, delay_s)
+
+    async def ask(self, message: Message, *, timeout_s: float) -> Message:
+        """Execute ``message`` on the node and return the reply. Raises the node's error on
+        failure."""
+        if self.is_closed:
+            raise store_closed()
+        if self._process != process_id():
+            raise opened_before_fork()
+        if self.writes.unsettled and self.writes.must_settle_before(message):
+            timeout_s = await self.writes.settle(self.ask, in_parallel, message, timeout_s)
+        return await self._node.requests.ask(message, timeout_s=timeout_s)

@@ -1,0 +1,68 @@
+"""Turns the arguments of `open_node` into the configuration of a node."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import Any
+
+from dynamo_py.config import NAME_CHARACTERS_MAX, NodeConfig, config_from_mapping
+from dynamo_py.errors import InvalidRequest
+from dynamo_py.observability.log import get_logger
+from dynamo_py.storage.directory import IN_MEMORY, data_directory, holds_node
+
+MEMORY_PARTITIONS = 8
+"""Default number of partitions of an in-memory node. Such a node never grows into a cluster, and it
+starts faster with few partitions."""
+
+log = get_logger(__name__)
+
+
+def embedded_config(
+    data_dir: str | Path | None, seeds: Iterable[str], fields: Mapping[str, Any]
+) -> NodeConfig:
+    """Return the validated configuration. Its ``data_dir`` is `IN_MEMORY` for an in-memory node.
+
+    Raises `InvalidRequest` for an invalid argument.
+    """
+    if not isinstance(data_dir, str | os.PathLike | None):
+        raise InvalidRequest(f"data_dir: the path of a directory, not {data_dir!r}")
+    if isinstance(seeds, str) or not isinstance(seeds, Iterable):
+        raise InvalidRequest('seeds: a list of addresses: seeds=["127.0.0.1:7701"]')
+    seeds, directory = tuple(seeds), _directory(data_dir)
+    defaults: dict[str, Any] = {
+        "name": Path(data_dir or "").name[:NAME_CHARACTERS_MAX] or "node",
+        "listen": None,
+        "peer_listen": "127.0.0.1:0" if seeds else None,
+    }
+    if directory == IN_MEMORY:
+        defaults |= {"name": "memory", "partitions": MEMORY_PARTITIONS}
+        if seeds:
+            raise InvalidRequest(
+                "seeds: an in-memory node cannot join a cluster, because it would take its"
+                " replicas with it when it stops; give it a data_dir"
+            )
+    config = config_from_mapping({**defaults, **fields, "data_dir": directory, "seeds": seeds})
+    if config.processes != 1:
+        raise InvalidRequest("processes: a program runs one node; `dyn-cli node run` runs several")
+    return config
+
+
+def _directory(data_dir: str | Path | None) -> str:
+    """Return the path of the data directory, or `IN_MEMORY`."""
+    if data_dir is None:
+        return IN_MEMORY
+    if str(data_dir) != IN_MEMORY:
+        directory = data_directory(str(data_dir))
+    elif holds_node(Path(IN_MEMORY)):
+        # Earlier releases took the name literally, and a program may depend on the data there.
+        directory = IN_MEMORY
+        log.warning(
+            "this store is not in memory, because a data directory named :memory: exists; rename"
+            " the directory, or pass data_dir=None",
+            directory=os.path.abspath(directory),
+        )
+    else:
+        return IN_MEMORY
+    return os.path.abspath(directory) if directory == IN_MEMORY else directory

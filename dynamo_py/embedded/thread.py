@@ -1,0 +1,144 @@
+"""An embedded node in its own thread, for programs that do not use trio."""
+
+from __future__ import annotations
+
+import atexit
+import math
+import socket
+import threading
+from contextlib import suppress
+from queue import SimpleQueue
+from typing import Any
+
+import msgspec
+import trio
+
+from dynamo_py.embedded.memory import advance_clock
+from dynamo_py.embedded.node import open_node
+from dynamo_py.errors import NodeUnavailable, WrongState
+from dynamo_py.net.tcp.real_environment import TcpConnection
+from dynamo_py.node.node import Node
+from dynamo_py.runtime.environment import Connection
+from dynamo_py.runtime.lifetimes import background
+from dynamo_py.runtime.loop.event_loop import TRIO_DELAY_S, event_loop
+from dynamo_py.runtime.process_id import process_id
+from dynamo_py.wire.client.cluster import Ring
+
+
+class NodeThread:
+    """An embedded node that runs in its own trio thread.
+
+    Clients in the same process talk to it over socket pairs, which `connect` creates.
+    """
+
+    def __init__(self, **options: Any) -> None:
+        """Start the node's thread without waiting for the node. ``options`` go to `open_node`."""
+        self.addresses: dict[str, str] = {}
+        """See `EmbeddedNode.addresses`."""
+        self._options = options
+        self._process = process_id()
+        self._serving: Node | None = None
+        """The node, once it has started."""
+        self._failure: BaseException | None = None
+        """The exception that stopped the node, if any."""
+        self._started: SimpleQueue[BaseException | None] = SimpleQueue()
+        self._starting = trio.CancelScope()
+        self._ending = trio.Event()
+        self._arrived, self._arriving = trio.open_memory_channel[socket.socket](math.inf)
+        tokens: SimpleQueue[trio.lowlevel.TrioToken] = SimpleQueue()
+        self._thread = threading.Thread(
+            target=self._run, args=(tokens,), name="dynamo_py node", daemon=True
+        )
+        self._thread.start()
+        self._token = tokens.get()
+        atexit.register(self.close)  # Otherwise the thread would keep running during exit.
+
+    def wait_started(self) -> None:
+        """Block until the node is serving. If `open_node` failed, raise its exception."""
+        failure = self._started.get()
+        if failure is not None:
+            raise failure
+
+    def advance_clock(self, seconds: float) -> None:
+        """See `dynamo_py.embedded.memory.advance_clock`."""
+        assert self._serving is not None, "started first"
+        advance_clock(self._serving, seconds)
+
+    def connect(self, address: str, timeout_s: float) -> socket.socket:
+        """Return a new connection to the node. Raises `NodeUnavailable` if the node has stopped."""
+        if self._process != process_id():
+            raise NodeUnavailable("the node runs in the process that this one was forked from")
+        ours, theirs = socket.socketpair()
+        try:
+            self._token.run_sync_soon(self._hand_over, theirs)
+        except trio.RunFinishedError:
+            ours.close()
+            theirs.close()
+            raise NodeUnavailable(f"the node has ended: {self._failure or 'closed'}") from None
+        return ours
+
+    def _hand_over(self, connected: socket.socket) -> None:
+        try:
+            self._arrived.send_nowait(connected)
+        except trio.BrokenResourceError:  # The node is stopping, and accepts no more connections.
+            connected.close()
+
+    def close(self) -> None:
+        """Shut the node down cleanly. If it has failed since it started, raise that exception."""
+        if self._process != process_id():
+            return
+        atexit.unregister(self.close)
+        with suppress(trio.RunFinishedError):
+            self._token.run_sync_soon(self._end)
+        self._thread.join()
+        if self._serving is not None and self._failure is not None:
+            raise self._failure
+
+    def _run(self, tokens: SimpleQueue[trio.lowlevel.TrioToken]) -> None:
+        try:
+            trio.run(self._main, tokens)
+        except BaseException as error:  # noqa: ASYNC103 - after the end of trio
+            self._failure = error
+        self._started.put(self._failure or WrongState("the node was closed while it started"))
+
+    async def _main(self, tokens: SimpleQueue[trio.lowlevel.TrioToken]) -> None:
+        event_loop().delay_idle_trio(TRIO_DELAY_S)
+        tokens.put(trio.lowlevel.current_trio_token())
+        with self._starting:
+            async with open_node(**self._options) as node, background() as nursery:
+                self._serving = node.node
+                self.addresses = node.addresses
+                nursery.start_soon(node.node.serve, _InProcessListener(self._arriving))
+                self._started.put(None)
+                await self._ending.wait()
+
+    def _end(self) -> None:
+        self._ending.set()
+        if self._serving is None:
+            self._starting.cancel()
+
+
+class _InProcessListener:
+    """A listener that accepts sockets from other threads of this process instead of from a port."""
+
+    address = "this process"
+
+    def __init__(self, arriving: trio.MemoryReceiveChannel[socket.socket]) -> None:
+        self._arriving = arriving
+
+    async def accept(self) -> Connection:
+        """Wait for the next socket, and return it as a connection."""
+        return TcpConnection(await self._arriving.receive(), self.address)
+
+    async def aclose(self) -> None:
+        """Close the sockets that have not been accepted yet, and reject any further sockets."""
+        with suppress(trio.WouldBlock):
+            while True:
+                self._arriving.receive_nowait().close()
+        self._arriving.close()
+
+
+def of_one_node(ring: Ring) -> Ring:
+    """Return ``ring`` without client addresses, so that a client uses only its embedded node."""
+    nodes = [node._replace(client_address="") for node in ring.nodes]
+    return msgspec.structs.replace(ring, nodes=nodes)
