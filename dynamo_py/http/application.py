@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dynamo_py.http.console.browsing import Browser
+from dynamo_py.http.console.buckets import BucketPage
 from dynamo_py.http.console.cluster import ClusterPage
 from dynamo_py.http.console.files import StaticFiles
 from dynamo_py.http.console.members import Members
@@ -18,7 +19,7 @@ from dynamo_py.http.riak.lists import Lists
 from dynamo_py.http.riak.objects import Objects
 from dynamo_py.http.riak.properties import Properties
 from dynamo_py.http.root import Root
-from dynamo_py.http.serving.guard import Guard
+from dynamo_py.http.serving.guard import Guard, accepts_remote_writes
 from dynamo_py.http.serving.logins import Logins
 from dynamo_py.http.serving.node_api import NodeApi
 from dynamo_py.http.serving.resource import Resource
@@ -30,7 +31,7 @@ from dynamo_py.security.machine_names import machine_names
 RESOURCES: tuple[type[Resource], ...] = (
     *(Root, Health, OpenApi),
     *(Objects, Lists, Indexes, Properties, BucketTypes, DataTypeRoutes, CounterRoutes),
-    *(StaticFiles, ClusterPage, RequestsPage, Browser, ObjectPage, Members),
+    *(StaticFiles, ClusterPage, RequestsPage, Browser, BucketPage, ObjectPage, Members),
 )
 """All classes that declare routes. See `dynamo_py.http.serving.resource`."""
 
@@ -45,7 +46,7 @@ def server_of(node: NodeApi) -> HttpServer:
 
     own_machine_names = machine_names()
     guard = Guard(
-        is_writable=lambda: node.config.http.writable or is_required(),
+        is_writable=lambda: accepts_remote_writes(node.config),
         is_read_only=lambda: node.config.http.read_only,
         names=lambda: own_machine_names | _names_of(node),
     )

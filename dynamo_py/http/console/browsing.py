@@ -10,24 +10,33 @@ from __future__ import annotations
 from typing import Any
 
 import trio
+from msgspec.structs import replace
 
+from dynamo_py.client.scans.scan_ranges import GROUP_END, scan_range
+from dynamo_py.client.scans.whole_buckets import records_in
+from dynamo_py.config import KEY_BYTES_MAX
 from dynamo_py.errors import InvalidRequest
+from dynamo_py.http.console.records import row
 from dynamo_py.http.console.requests import bucket_and_key
 from dynamo_py.http.protocol.exchange import HttpRequest, HttpResponse, json_response
-from dynamo_py.http.riak.names import key_of as key_bytes
+from dynamo_py.http.riak.names import key_of, view_of
 from dynamo_py.http.serving.descriptions import DOCUMENT
 from dynamo_py.http.serving.node_api import NodeApi
+from dynamo_py.http.serving.parameters import is_chosen
 from dynamo_py.http.serving.resource import Resource, route
 from dynamo_py.http.serving.server import HttpServer
+from dynamo_py.ring import is_sorted
 from dynamo_py.runtime.lifetimes import in_parallel
 from dynamo_py.wire.client.buckets import CountKeys, KeyCounts
 from dynamo_py.wire.client.values import Quorum, Scan, ScanPage
-from dynamo_py.wire.keys import bucket_prefix
+from dynamo_py.wire.keys import SEPARATOR, bucket_prefix
 
 ANSWER_S = 0.15
 """Time after which the node responds with the names that it has found so far."""
 NAMES_MAX = 100
 """Maximum number of names on one page."""
+ROWS_MAX = 50
+"""Number of keys after which a page with values ends."""
 PARTITIONS_IN_FLIGHT_MAX = 8
 """Maximum number of partitions that are queried concurrently."""
 PARTITION_DIGITS_MAX = 9
@@ -125,7 +134,7 @@ class Browser(Resource):
         listing = self._listings.pop(key, None)
         if listing is None or now_s - listing.started_s > LISTING_S:
             partitions = self.node.view.ring.partitions
-            listing = _Listing(key_bytes(prefix), _from_hex(cursor), partitions, now_s)
+            listing = _Listing(key_of(prefix), _from_hex(cursor), partitions, now_s)
         while len(self._listings) >= LISTINGS_MAX:
             del self._listings[next(iter(self._listings))]
         self._listings[key] = listing
@@ -135,52 +144,100 @@ class Browser(Resource):
     async def console_keys(self, request: HttpRequest) -> HttpResponse:
         """List one page of keys.
 
-        The keys are ordered by partition, following the ring.
+        The keys are ordered by partition, following the ring. In a sorted bucket, each group is
+        listed once, as its name and a ``/``, unless the prefix lies within one group.
         """
-        bucket, prefix, cursor = (
-            request.query.get(name, "") for name in ("bucket", "prefix", "cursor")
-        )
-        partitions = self.node.view.ring.partitions
-        partition, start = _read_cursor(cursor)
-        key_prefix = bucket_prefix(bucket) + key_bytes(prefix)
-        found: list[bytes] = []
-        deadline_s, concurrency = self._monotonic() + ANSWER_S, 1
-        while partition < partitions and len(found) < NAMES_MAX and self._monotonic() < deadline_s:
-            asked = range(partition, min(partition + concurrency, partitions))
-            for page in await self._scan(request, asked, key_prefix, start, NAMES_MAX - len(found)):
-                found += page.keys
+        pages, position = await self._walk(request, NAMES_MAX, with_records=False)
+        keys = [bucket_and_key(key)["key"] for page in pages for key in page.keys]
+        return json_response({"keys": keys, **position})
+
+    @route("GET", "/console/data/rows", {200: DOCUMENT}, query="bucket prefix reverse cursor")
+    async def console_rows(self, request: HttpRequest) -> HttpResponse:
+        """List one page of keys, each with the start of its value.
+
+        Within a group of a sorted bucket, the keys are in ascending or descending order.
+        """
+        pages, position = await self._walk(request, ROWS_MAX, with_records=True)
+        properties = self.node.view.buckets.properties_of(request.query["bucket"])
+
+        def rows() -> list[dict[str, Any]]:
+            return [
+                row(key, record, properties, page.now_ms)
+                for page in pages
+                for key, record in zip(page.keys, records_in(page), strict=True)
+            ]
+
+        return json_response({"rows": await self.node.environment.offload(rows), **position})
+
+    async def _walk(
+        self, request: HttpRequest, keys_max: int, *, with_records: bool
+    ) -> tuple[list[ScanPage], dict[str, Any]]:
+        """Read the request's range from its cursor until there are enough keys or time is up.
+
+        Returns the pages, and the fields that tell the browser how to continue.
+        """
+        query, view = request.query, view_of(self.node)
+        bucket, prefix = bucket_prefix(query.get("bucket", "")), key_of(query.get("prefix", ""))
+        asked = scan_range(bucket, prefix, reverse=is_chosen(query, "reverse"))
+        partition, start = _read_cursor(query.get("cursor", ""))
+        end = view.ring.partitions
+        if asked.is_in_group:
+            partition = view.partition_of(asked.prefix)
+            end = partition + 1
+        lists_groups = is_sorted(bucket) and not (asked.is_in_group or with_records)
+        scan = Scan(0, asked.prefix, b"", 0, Quorum(), view.client_digest)
+        scan = replace(scan, with_records=with_records, reverse=asked.reverse)
+        pages: list[ScanPage] = []
+        deadline_s, concurrency, wanted = self._monotonic() + ANSWER_S, 1, keys_max
+        while partition < end and wanted > 0 and self._monotonic() < deadline_s:
+            first = replace(scan, partition=partition, start=start, limit=wanted)
+            for scanned in await self._scan(request, first, min(concurrency, end - partition)):
+                page = _groups_in(scanned) if lists_groups else scanned
+                pages.append(page)
+                wanted -= len(page.keys)
                 if page.next_start is not None:
                     start = page.next_start
                     break
                 partition, start = partition + 1, b""
-                if len(found) >= NAMES_MAX:
+                if wanted <= 0:
                     break
             # Most partitions hold only a few keys of the bucket.
             concurrency = min(2 * concurrency, PARTITIONS_IN_FLIGHT_MAX)
-        return json_response(
-            {
-                "keys": [bucket_and_key(key)["key"] for key in found],
-                "looked": partition / partitions,
-                "next": f"{partition}.{start.hex()}" if partition < partitions else None,
-            }
-        )
+        return pages, {
+            "looked": partition / end,
+            "next": f"{partition}.{start.hex()}" if partition < end else None,
+            "degraded": any(page.degraded for page in pages),
+        }
 
-    async def _scan(
-        self, request: HttpRequest, partitions: range, key_prefix: bytes, start: bytes, limit: int
-    ) -> list[ScanPage]:
-        """Read one page of keys from each partition. ``start`` applies to the first one only."""
+    async def _scan(self, request: HttpRequest, first: Scan, count: int) -> list[ScanPage]:
+        """Read the page ``first``, and the first pages of the next ``count - 1`` partitions."""
         pages: dict[int, ScanPage] = {}
-        waiting = iter(partitions)
+        waiting = iter(range(count))
 
         async def ask() -> None:
-            partition = next(waiting)
-            after = start if partition == partitions[0] else b""
-            digest = self.node.view.client_digest
-            message = Scan(partition, key_prefix, after, limit, Quorum(), digest)
-            pages[partition] = await self.ask(request, message, ScanPage)
+            offset = next(waiting)
+            start = b"" if offset else first.start
+            message = replace(first, partition=first.partition + offset, start=start)
+            pages[offset] = await self.ask(request, message, ScanPage)
 
-        await in_parallel(ask, len(partitions))
-        return [pages[partition] for partition in partitions]
+        await in_parallel(ask, count)
+        return [pages[offset] for offset in range(count)]
+
+
+def _groups_in(page: ScanPage) -> ScanPage:
+    """Replace the keys of each group by the group's prefix, and skip the rest of the last group."""
+    groups = list(dict.fromkeys(map(_group_of, page.keys)))
+    start = page.next_start
+    if start is not None and groups and groups[-1].endswith(GROUP_END):
+        size_left = KEY_BYTES_MAX - len(groups[-1].partition(SEPARATOR)[2])
+        start = max(start, groups[-1] + b"\xff" * size_left)
+    return replace(page, keys=groups, next_start=start)
+
+
+def _group_of(routing: bytes) -> bytes:
+    """Return the prefix of a routing key's group, or the whole key if it contains no ``/``."""
+    end = routing.find(GROUP_END, routing.index(SEPARATOR))
+    return routing if end < 0 else routing[: end + 1]
 
 
 def _read_cursor(cursor: str) -> tuple[int, bytes]:

@@ -89,7 +89,10 @@ def _part(state: TypeState, path: str, data_type: str) -> dict[str, Any]:
             ]
         case "register":
             value = state.value(path)
-            found |= {"text": text_of(value), "is_text": isinstance(_decode(value), str)}
+            text = text_of(value)
+            # A browser's input field would drop line breaks.
+            is_text = isinstance(_decode(value), str) and "\n" not in text and "\r" not in text
+            found |= {"text": text, "is_text": is_text}
         case "flag":
             found["is_set"] = state.is_set(path)
         case _:

@@ -3,46 +3,32 @@
 from __future__ import annotations
 
 import base64
-import json
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
 import msgspec
 
-from dynamo_py.causality import EMPTY, Sibling, SiblingWithFields, decode_record, encode_context
-from dynamo_py.causality.data_types import (
-    DATA_TYPES,
-    TypeState,
-    data_type_of,
-    encode_change,
-    merged_state,
-)
-from dynamo_py.causality.hlc import milliseconds
+from dynamo_py.causality import EMPTY, Record, Sibling, decode_record, encode_context
+from dynamo_py.causality.data_types import DATA_TYPES, TypeState, data_type_of, encode_change
+from dynamo_py.client.properties import TTL_S_MAX
 from dynamo_py.client.results import dot_text
-from dynamo_py.client.values.codecs import RAW, Codec, codec_named
 from dynamo_py.cluster.maps.buckets import is_last_write_wins
-from dynamo_py.config import LAST_WRITE_WINS
 from dynamo_py.errors import InvalidRequest, WrongState
-from dynamo_py.http.console import data_types
+from dynamo_py.http.console import data_types, records, texts
 from dynamo_py.http.protocol.exchange import HttpRequest, HttpResponse, body_of, json_response
 from dynamo_py.http.riak.bucket_types import data_type_in
-from dynamo_py.http.riak.fields import CONTENT_ENCODING, CONTENT_TYPE
-from dynamo_py.http.riak.names import path_of, routing_key_of
+from dynamo_py.http.riak.fields import INDEX
+from dynamo_py.http.riak.names import path_of, routing_key_of, view_of
 from dynamo_py.http.riak.operations import IN_STORE
 from dynamo_py.http.serving.descriptions import DOCUMENT
 from dynamo_py.http.serving.resource import Resource, route
-from dynamo_py.http.serving.rights import check_key
-from dynamo_py.resolve import named as resolver_named
+from dynamo_py.http.serving.rights import check_key, why_refused, write_to
 from dynamo_py.wire.client.buckets import BucketProperties
 from dynamo_py.wire.client.cluster import Explain, Explanation
 from dynamo_py.wire.client.values import Fetched, Stored
 from dynamo_py.wire.keys import split_routing_key
-
-TEXT_BYTES_MAX = 256 * 1024
-"""Maximum size of an editable value. The console shows only the start of a larger value."""
-HEX_BYTES_MAX = 4096
 
 
 class ObjectEdit(msgspec.Struct, forbid_unknown_fields=True):
@@ -53,8 +39,11 @@ class ObjectEdit(msgspec.Struct, forbid_unknown_fields=True):
     text: str | None = None
     """The new value as text, or None to keep the value of the sibling that ``like`` names."""
     like: str = ""
-    """The dot (unique id) of a sibling whose content type and other fields the new value
-    inherits."""
+    """The dot (unique id) of the edited sibling. The new value inherits its expiry time, its codec,
+    its content type and its other fields."""
+    merged: list[str] = []
+    """The dots of other siblings that were merged into the text. The new value also inherits their
+    fields, and the latest of all expiry times."""
 
 
 class ObjectPage(Resource):
@@ -72,29 +61,35 @@ class ObjectPage(Resource):
         key = self._key(request)
         found = await self.get(request, key)
         # Use a thread, because decoding and formatting a large value takes several milliseconds.
-        document = partial(self._document, key, found)
-        return json_response(await self.node.environment.offload(document))
+        document = await self.node.environment.offload(partial(self._document, key, found))
+        read_only = why_refused(write_to(key), self.node, request)
+        return json_response(document | {"read_only": read_only})
 
     def _document(self, routing: bytes, found: Fetched) -> dict[str, Any]:
-        record = decode_record(found.record) if found.record else EMPTY
+        record, properties = _record_in(found), self._properties(routing)
         values = record.values(found.now_ms)
         bucket, key = split_routing_key(routing)
-        codec, resolver = self._codec(routing), self._properties(routing).resolver
-        winner = record.winner(found.now_ms) if resolver == LAST_WRITE_WINS else None
-        # Concurrent siblings of a counter, set or map form one value, so show only the newest.
-        latest = {data_type_of(each) or each.dot: each for each in _in_order(values)}
-        hidden = {each.dot for each in values} - {each.dot for each in latest.values()}
+        concurrency = records.concurrency_of(routing, properties)
+        winner = record.winner(found.now_ms) if concurrency == "last_write_wins" else None
+        shown = records.distinct(values)
+        hidden = {each.dot for each in values} - {each.dot for each in shown}
+        merged = None
+        if len(values) > 1 and not any(map(data_type_of, values)):
+            siblings = [records.text_of(each, properties) for each in values]
+            merged = texts.merged(siblings, properties.resolver)
         return {
             "siblings": [
-                _sibling(each, found.now_ms, codec, values)
-                for each in _in_order(record.siblings)
+                records.sibling_document(routing, each, values, properties, found.now_ms)
+                for each in records.in_order(record.siblings)
                 if each.dot not in hidden
             ],
-            "values": [dot_text(each.dot) for each in latest.values()],
+            "values": [dot_text(each.dot) for each in shown],
             "winner": dot_text(winner.dot) if winner else None,
             "context": _base64(encode_context(record.context())) if found.record else "",
-            "codec": codec.name,
-            "merged": _merged(values, codec, resolver),
+            "codec": properties.codec or "raw",
+            "concurrency": concurrency,
+            "ttl_s": properties.ttl_ms / 1000 or None,
+            "merged": merged,
             "replied": found.replied,
             "degraded": found.degraded,
             "path": path_of(bucket, key),
@@ -118,26 +113,22 @@ class ObjectPage(Resource):
     async def console_put(self, request: HttpRequest) -> HttpResponse:
         """Store a value that replaces the displayed siblings.
 
-        The text is encoded with the bucket's codec.
+        An edited value keeps its expiry time, its codec and its fields. A new value gets the codec
+        and the TTL of its bucket.
         """
         key, edit = self._key(request), body_of(request, ObjectEdit)
-        value, fields = None, {}
-        if edit.like:
-            found = await self.get(request, key)
-            record = decode_record(found.record) if found.record else EMPTY
-            like = next((s for s in record.siblings if dot_text(s.dot) == edit.like), None)
-            if like is None or data_type_of(like):
-                raise WrongState("this value was replaced meanwhile: look at the key again")
-            value = like.value
-            fields = dict(like.fields) if isinstance(like, SiblingWithFields) else {}
-        if edit.text is not None:
-            encode = partial(_encoded, edit.text, self._codec(key))
-            value = await self.node.environment.offload(encode)
-        if value is None:
-            raise InvalidRequest("there is nothing to store: send a text, or name a value")
-        return _stored_response(
-            await self.put(request, key, value, _context_of(edit), fields=fields)
-        )
+        properties, offload = self._properties(key), self.node.environment.offload
+        if not edit.like:
+            if edit.text is None:
+                raise InvalidRequest("there is nothing to store: send a text, or name a value")
+            empty = texts.ValueText("", "text", properties.codec or "raw")
+            value = await offload(partial(texts.encoded, edit.text, empty))
+            return _stored_response(await self.put(request, key, value, _context_of(edit)))
+        found = await self.get(request, key)
+        sources = _plain_values(found, [*edit.merged, edit.like])
+        value = await offload(partial(_edited, sources[-1], edit.text, properties))
+        kept = {"fields": _merged_fields(sources), **_same_expiry(sources, found.now_ms)}
+        return _stored_response(await self.put(request, key, value, _context_of(edit), **kept))
 
     @route("POST", "/console/data/delete", {200: DOCUMENT}, query="bucket key", body=ObjectEdit)
     async def console_delete(self, request: HttpRequest) -> HttpResponse:
@@ -153,8 +144,13 @@ class ObjectPage(Resource):
         key, step = self._key(request), body_of(request, data_types.Step)
         if step.remove is not None and self._required_type(split_routing_key(key)[0]) == "gset":
             raise InvalidRequest("nothing can be removed from a set of this bucket type")
-        change = encode_change(step.change())
-        return _stored_response(await self.put(request, key, change, data_type=step.data_type))
+        change, kept = encode_change(step.change()), {}
+        if self._properties(key).ttl_ms:  # The bucket's TTL would otherwise start again.
+            found = await self.get(request, key)
+            if values := _record_in(found).values(found.now_ms):
+                kept = _same_expiry(values, found.now_ms)
+        stored = await self.put(request, key, change, data_type=step.data_type, **kept)
+        return _stored_response(stored)
 
     @route("GET", "/console/data/explain", {200: DOCUMENT}, query="bucket key")
     async def console_explain(self, request: HttpRequest) -> HttpResponse:
@@ -180,11 +176,56 @@ class ObjectPage(Resource):
         return key
 
     def _properties(self, routing: bytes) -> BucketProperties:
-        return self.node.view.buckets.properties_of_key(routing)
+        return view_of(self.node).buckets.properties_of_key(routing)
 
-    def _codec(self, routing: bytes) -> Codec:
-        name = self._properties(routing).codec
-        return codec_named(name) if name else RAW
+
+def _record_in(found: Fetched) -> Record:
+    return decode_record(found.record) if found.record else EMPTY
+
+
+def _plain_values(found: Fetched, dots: Sequence[str]) -> list[Sibling]:
+    """Return the siblings with these dots. Raises `WrongState` if any is no longer a value."""
+    current = {
+        dot_text(each.dot): each
+        for each in _record_in(found).siblings
+        if each.is_value_at(found.now_ms) and not data_type_of(each)
+    }
+    if not current.keys() >= set(dots):
+        raise WrongState(
+            "nothing was stored, because this value was replaced, deleted or has expired since you"
+            " read it: look at the key again"
+        )
+    return [current[dot] for dot in dots]
+
+
+def _edited(sibling: Sibling, text: str | None, properties: BucketProperties) -> bytes:
+    """Return the sibling's value after an edit. An unchanged text keeps exactly the same bytes."""
+    original = records.text_of(sibling, properties)
+    if text is None or text == texts.for_editor(original):
+        return sibling.value or b""
+    return texts.encoded(text, original)
+
+
+def _merged_fields(siblings: Sequence[Sibling]) -> dict[str, bytes]:
+    """Return the fields of all siblings. The last sibling wins, but index terms are combined."""
+    merged: dict[str, bytes] = {}
+    for sibling in siblings:
+        for name, value in records.fields_of(sibling).items():
+            if name.startswith(INDEX) and name in merged:
+                terms = (term.strip() for term in (merged[name] + b"," + value).split(b","))
+                merged[name] = b", ".join(dict.fromkeys(terms))
+            else:
+                merged[name] = value
+    return merged
+
+
+def _same_expiry(values: Sequence[Sibling], now_ms: int) -> dict[str, Any]:
+    """Return the fields of a `Put` whose value expires when the last of ``values`` would."""
+    times_ms = [each.expires_ms for each in values]
+    if not all(times_ms):
+        return {"expires_ms": 0}
+    # A coordinator of release 0.3 understands only `ttl_ms`.
+    return {"expires_ms": max(times_ms), "ttl_ms": min(max(times_ms) - now_ms, TTL_S_MAX * 1000)}
 
 
 def _context_of(edit: ObjectEdit) -> bytes:
@@ -233,101 +274,6 @@ def _and(names: Sequence[str]) -> str:
 
 def _has(names: Sequence[str]) -> str:
     return "has" if len(names) == 1 else "have"
-
-
-# --- values as text -------------------------------------------------------------------------------
-
-
-def _in_order(siblings: Iterable[Sibling]) -> list[Sibling]:
-    return sorted(siblings, key=lambda sibling: sibling.timestamp)
-
-
-def _sibling(each: Sibling, now_ms: int, codec: Codec, values: Sequence[Sibling]) -> dict[str, Any]:
-    fields = dict(each.fields) if isinstance(each, SiblingWithFields) else {}
-    text, form = _displayed(each, fields, codec)
-    if form != "deleted" and not each.is_value_at(now_ms):
-        form = "expired"
-    return {
-        "dot": dot_text(each.dot),
-        "written_ms": milliseconds(each.timestamp),
-        "expires_s": (each.expires_ms - now_ms) / 1000 if each.expires_ms else None,
-        "bytes": len(each.value or b""),
-        "content_type": fields.get(CONTENT_TYPE, b"").decode(errors="replace"),
-        "form": form,
-        "text": text,
-        "parts": data_types.document(merged_state(values, form), form)
-        if form in DATA_TYPES
-        else None,
-    }
-
-
-def _displayed(each: Sibling, fields: dict[str, bytes], codec: Codec) -> tuple[str, str]:
-    """Return a sibling's value as text, and the name of its display form.
-
-    Only values in the form ``text`` can be edited.
-    """
-    data = each.value
-    if data is None:
-        return "", "deleted"
-    if data_type := data_type_of(each):
-        return "", data_type
-    if len(data) > TEXT_BYTES_MAX:
-        return data[:TEXT_BYTES_MAX].decode(errors="replace"), "cut"
-    if codec is not RAW:
-        try:
-            return _decoded(data, codec)
-        except InvalidRequest:
-            pass  # The value was written with a different codec.
-    try:
-        if CONTENT_ENCODING not in fields:
-            return data.decode(), "text"
-    except UnicodeDecodeError:
-        pass
-    return data[:HEX_BYTES_MAX].hex(" "), "bytes"
-
-
-def _decoded(data: bytes, codec: Codec) -> tuple[str, str]:
-    """Decode a value, and return it as JSON text with the name of its display form.
-
-    A CBOR value that JSON cannot represent exactly can be displayed, but not edited.
-    """
-    value = codec.decode(data)
-    text = _pretty(value)
-    is_the_same = codec.encode(json.loads(text)) == codec.encode(value)
-    return text, "text" if is_the_same else codec.name
-
-
-def _encoded(text: str, codec: Codec) -> bytes:
-    """Encode edited text with the bucket's codec.
-
-    Unless the codec is raw, the text must be JSON. Otherwise this raises `InvalidRequest`.
-    """
-    if codec is RAW:
-        return text.encode()
-    try:
-        return codec.encode(json.loads(text))
-    except ValueError as error:
-        raise InvalidRequest(
-            f"values of this bucket are written here as JSON, and this is none: {error}"
-        ) from None
-
-
-_pretty: Callable[[Any], str] = partial(json.dumps, indent=2, ensure_ascii=False, default=str)
-
-
-def _merged(values: Sequence[Sibling], codec: Codec, resolver: str) -> str | None:
-    """Merge the siblings with the bucket's resolver (by default, a union), and return the text.
-
-    Returns None if there is nothing to merge, or if the siblings cannot be merged.
-    """
-    if len(values) < 2 or any(data_type_of(each) for each in values):
-        return None
-    try:
-        decoded = [codec.decode(each.value or b"") for each in values]
-        merged = resolver_named(resolver or "union")(decoded)
-        return merged.decode() if isinstance(merged, bytes) else _pretty(merged)
-    except (InvalidRequest, UnicodeDecodeError):
-        return None
 
 
 def _base64(data: bytes) -> str:

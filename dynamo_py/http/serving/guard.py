@@ -18,6 +18,7 @@ from collections.abc import Callable, Collection, Mapping
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address, ip_address
 
+from dynamo_py.config import NodeConfig
 from dynamo_py.http.protocol.exchange import HttpError, HttpRequest
 from dynamo_py.runtime.environment import Connection
 
@@ -59,17 +60,7 @@ class Guard:
             return
         if "origin" in headers or "referer" in headers:
             _check_origin(headers)
-        if self._is_read_only():
-            raise HttpError(403, "this node takes no writes over HTTP: http.read_only is true")
-        if self._is_writable():
-            return
-        if _is_loopback(request.remote) and headers.keys().isdisjoint(_FORWARDED):
-            return
-        raise HttpError(
-            403,
-            "this node takes no writes over HTTP from other machines, since anybody could make"
-            " them: set http.writable=true to allow them",
-        )
+        check_writer(request, is_writable=self._is_writable(), is_read_only=self._is_read_only())
 
     def _check_host(self, host: str) -> None:
         """Reject a ``Host`` header that names a public domain which is not this node's own.
@@ -85,6 +76,26 @@ class Guard:
                 f"this node does not know itself as {name}, and without TLS it serves nobody by"
                 f" that name: use its IP address, or set http.names={name}",
             )
+
+
+def accepts_remote_writes(config: NodeConfig) -> bool:
+    """Return whether a node with these settings lets other machines write over HTTP."""
+    return config.http.writable or config.security.mode_in_force == "required"
+
+
+def check_writer(request: HttpRequest, *, is_writable: bool, is_read_only: bool) -> None:
+    """Raise `HttpError` 403 unless the node accepts writes from the request's machine."""
+    if is_read_only:
+        raise HttpError(403, "this node takes no writes over HTTP: http.read_only is true")
+    if is_writable:
+        return
+    if _is_loopback(request.remote) and request.headers.keys().isdisjoint(_FORWARDED):
+        return
+    raise HttpError(
+        403,
+        "this node takes no writes over HTTP from other machines, since anybody could make"
+        " them: set http.writable=true to allow them",
+    )
 
 
 def _check_origin(headers: Mapping[str, str]) -> None:

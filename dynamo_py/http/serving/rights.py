@@ -7,8 +7,9 @@ because of that state.
 
 from __future__ import annotations
 
-from dynamo_py.errors import DynamoError
-from dynamo_py.http.protocol.exchange import HttpRequest
+from dynamo_py.errors import DynamoError, PermissionDenied
+from dynamo_py.http.protocol.exchange import HttpError, HttpRequest
+from dynamo_py.http.serving.guard import accepts_remote_writes, check_writer
 from dynamo_py.http.serving.node_api import NodeApi
 from dynamo_py.server.access.access_control import AccessControl
 from dynamo_py.wire.client.cluster import GetStatus
@@ -36,7 +37,30 @@ def check_key(key: bytes, node: NodeApi, request: HttpRequest) -> None:
     if request.method in ("GET", "HEAD"):
         check_as(Get(key, Quorum(), 0), node, request)
     else:
-        check_as(Put(key, None, b"", bytes(16), 0, Quorum(), 0), node, request)
+        check_as(write_to(key), node, request)
+
+
+def write_to(key: bytes) -> Put:
+    """Return a message that needs the same right as any write to the routing key ``key``."""
+    return Put(key, None, b"", bytes(16), 0, Quorum(), 0)
+
+
+def why_refused(change: Message, node: NodeApi, request: HttpRequest) -> str:
+    """Return the reason why the request's sender may not make ``change``, or "" if they may.
+
+    The audit log records nothing, because the user has not attempted the change.
+    """
+    config, control = node.config, _control_of(node)
+    is_writable = accepts_remote_writes(config)
+    try:
+        check_writer(request, is_writable=is_writable, is_read_only=config.http.read_only)
+        if control is not None:
+            control.check(request.user, change)
+    except HttpError as error:
+        return error.text
+    except PermissionDenied as error:
+        return error.message
+    return ""
 
 
 def check_bucket(bucket: str, node: NodeApi, request: HttpRequest) -> None:
