@@ -40,7 +40,10 @@ from dynamo_py.errors import UNREADABLE, InvalidRequest, ProtocolError, WrongSta
 DataType = Literal["counter", "set", "map"]
 DATA_TYPES: tuple[str, ...] = get_args(DataType)
 END = "end"
-"""Sent instead of a data type to change only the expiry time of a value, whatever its type."""
+"""Sent instead of a data type to rewrite a value of any type with a new expiry time. The caches of
+release 0.3 use it. Unlike `EXPIRE`, it is a new write, so it survives a concurrent delete."""
+EXPIRE = "expire"
+"""Sent instead of a data type to change the expiry time of a key's values in place."""
 TYPE_FIELD = "type"
 """Name of the sibling field that stores the value's data type."""
 AMOUNT_MAX = 2**63 - 1

@@ -20,13 +20,15 @@ from dynamo_py.causality.data_types import (
     Operation,
     encode_change,
 )
+from dynamo_py.client import strong
 from dynamo_py.client.foreign_names import needs_async
 from dynamo_py.client.properties import TtlLike, ttl_ms
-from dynamo_py.client.results import Fetched
+from dynamo_py.client.results import Fetched, fetched
 from dynamo_py.client.routing.requests import TIMEOUT_S, Requests
 from dynamo_py.client.values.refused_values import reason_and_advice
-from dynamo_py.errors import InvalidRequest, WrongState
+from dynamo_py.errors import ConditionFailed, InvalidRequest, WrongState
 from dynamo_py.wire.client import values as wire
+from dynamo_py.wire.keys import SEPARATOR, text_or_bytes
 
 Member = str | bytes | int
 """A member of a set."""
@@ -46,7 +48,9 @@ class TypedKey:
         self._data_type = data_type
         self._get = get
 
-    async def change(self, change: Operation, ttl: TtlLike, timeout_s: float) -> wire.Stored:
+    async def change(
+        self, change: Operation, ttl: TtlLike, timeout_s: float, bounds: wire.Bounds | None = None
+    ) -> wire.Stored:
         """Send the operation ``change`` to a node, which applies it."""
         message = wire.Put(
             self._key,
@@ -58,8 +62,15 @@ class TypedKey:
             self._requests.ring_digest,
             ttl_ms=ttl_ms(ttl),
             data_type=self._data_type,
+            bounds=bounds,
         )
-        return await self._requests.writes.put(self._requests.ask, message, timeout_s)
+        try:
+            return await self._requests.writes.put(self._requests.ask, message, timeout_s)
+        except ConditionFailed as error:
+            if (now := strong.found_by(error)) is not None:
+                key = text_or_bytes(self._key.partition(SEPARATOR)[2])
+                error.found = fetched(key, now, bytes)
+            raise
 
     async def value(self, missing: Any, timeout_s: float) -> Any:
         """Return the value, or ``missing``. Raises `WrongState` if the key holds another type."""
@@ -78,18 +89,31 @@ class Counter:
     def __init__(self, key: TypedKey) -> None:
         self._key = key
 
-    async def add(self, amount: int = 1, *, ttl: TtlLike = None, timeout: float = TIMEOUT_S) -> int:
+    async def add(
+        self,
+        amount: int = 1,
+        *,
+        minimum: int | None = None,
+        maximum: int | None = None,
+        ttl: TtlLike = None,
+        timeout: float = TIMEOUT_S,
+    ) -> int:
         """Add ``amount``, which may be negative, and return the new value.
 
         A new counter starts at 0. With ``ttl``, the counter expires that many seconds after its
         first addition, so it counts the events in a fixed time window.
+
+        In a strong bucket, you can limit the new value with ``minimum`` and ``maximum``, both
+        inclusive. If the new value would lie outside them, the call adds nothing and raises
+        `ConditionFailed`, whose ``found.one(0)`` is the current value. The bounds apply only to
+        this call. Other buckets reject them with `InvalidRequest`.
 
         Each addition is counted once, even if the client has to retry it. If the call raises a
         `DynamoError` whose ``outcome`` is ``"unknown"``, the addition may or may not have been
         counted. Raises `WrongState` if the key holds another type.
         """
         change = Operation(amounts={"": _amount(amount)})
-        return (await self._key.change(change, ttl, timeout)).amount
+        return (await self._key.change(change, ttl, timeout, _bounds(minimum, maximum))).amount
 
     async def value(self, *, timeout: float = TIMEOUT_S) -> int:
         """Return the current value, or 0 if the counter does not exist.
@@ -374,11 +398,21 @@ def _is_encodable(value: Any) -> bool:
     return True
 
 
-def _amount(amount: Any) -> int:
+def _bounds(minimum: int | None, maximum: int | None) -> wire.Bounds | None:
+    if minimum is None and maximum is None:
+        return None
+    low = None if minimum is None else _amount(minimum, "minimum")
+    high = None if maximum is None else _amount(maximum, "maximum")
+    if low is not None and high is not None and low > high:
+        raise InvalidRequest(f"minimum: {low} is above the maximum of {high}")
+    return wire.Bounds(low, high)
+
+
+def _amount(amount: Any, name: str = "amount") -> int:
     # `Integral` also matches numpy's integers.
     is_number = not isinstance(amount, bool) and isinstance(amount, Integral)
     if not is_number or abs(int(amount)) > AMOUNT_MAX:
-        raise InvalidRequest(f"amount: a whole number up to {AMOUNT_MAX}, not {amount!r}")
+        raise InvalidRequest(f"{name}: a whole number up to {AMOUNT_MAX}, not {amount!r}")
     return int(amount)
 
 

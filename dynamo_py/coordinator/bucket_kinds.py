@@ -6,11 +6,11 @@ from dynamo_py.causality.data_types import TYPE_FIELD
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.config import STRONG_VALUE_BYTES_MAX
 from dynamo_py.errors import InvalidRequest, WrongState
-from dynamo_py.replica.data_types import STATE_BYTES_MAX
+from dynamo_py.replica.data_types import COUNTER, STATE_BYTES_MAX
 from dynamo_py.ring import is_sorted
 from dynamo_py.wire.client.values import Get, Put, Scan
 from dynamo_py.wire.keys import SEPARATOR
-from dynamo_py.wire.levels import LEVEL_WITH_SORTED, release_of
+from dynamo_py.wire.levels import LEVEL_WITH_BOUNDS, LEVEL_WITH_SORTED, release_of
 
 
 def check_strong(message: Get | Put, view: ClusterView) -> None:
@@ -56,16 +56,27 @@ def check_scan(scan: Scan, view: ClusterView) -> None:
         check_members("scans with a start, a stop or in reverse", view)
 
 
-def check_members(what: str, view: ClusterView) -> None:
-    """Raise `WrongState` if some member's release does not support the feature ``what``."""
-    if older := older_members(view):
+def check_bounds(put: Put, view: ClusterView) -> None:
+    """Raise an error unless the nodes can enforce the bounds of ``put``."""
+    if not put.is_decided or put.data_type != COUNTER:
+        raise InvalidRequest(
+            "only a counter in a strong bucket can have a minimum or a maximum, because other"
+            " buckets accept concurrent additions independently: name the bucket strong/…"
+        )
+    check_members("counters with a minimum or a maximum", view, LEVEL_WITH_BOUNDS)
+
+
+def check_members(what: str, view: ClusterView, level: int = LEVEL_WITH_SORTED) -> None:
+    """Raise `WrongState` if a member is known to be below ``level``, which ``what`` needs."""
+    if older := older_members(view, level):
         raise WrongState(
-            f"{what} need release {release_of(LEVEL_WITH_SORTED)} on every node: upgrade"
-            f" {', '.join(older)}"
+            f"{what} need release {release_of(level)} on every node: upgrade {', '.join(older)}"
         )
 
 
-def older_members(view: ClusterView) -> list[str]:
-    """Return the names of the members known to support neither strong nor sorted buckets."""
-    members = view.nodes.values()
-    return sorted(node.name for node in members if 0 <= node.level < LEVEL_WITH_SORTED)
+def older_members(view: ClusterView, level: int = LEVEL_WITH_SORTED) -> list[str]:
+    """Return the names of the members known to be below ``level``.
+
+    The default is the level that added strong and sorted buckets.
+    """
+    return sorted(node.name for node in view.nodes.values() if 0 <= node.level < level)

@@ -39,6 +39,7 @@ from dynamo_py.config import (
 )
 from dynamo_py.coordinator.batch import CoordinatorDependencies, OnOutcome, Outcomes
 from dynamo_py.coordinator.bucket_kinds import (
+    check_bounds,
     check_scan,
     check_sorted,
     check_strong,
@@ -247,6 +248,7 @@ class Coordinator:
             put.if_unchanged,
             (),
             put.attempt > 0 and _is_in_lane(put, view),
+            put.bounds,
         )
         return PutRequest(partition, put.key, write, put.quorum, answer)
 
@@ -557,6 +559,8 @@ def _check(put: Put, view: ClusterView) -> None:
         raise InvalidRequest(f"{put.data_type!r} is no data type: {', '.join(DATA_TYPES)}")
     if put.fields or put.data_type:
         view.check_level(LEVEL_WITH_FIELDS, "named fields")
+    if put.bounds is not None:
+        check_bounds(put, view)
 
 
 def _ignore(error: object) -> None:

@@ -47,6 +47,7 @@ from dynamo_py.replica.data_types import (
 )
 from dynamo_py.replica.tombstones.collection_candidates import is_overgrown, trimmed
 from dynamo_py.replica.trees.hash_tree import digest_of
+from dynamo_py.wire.client.values import Bounds
 
 
 class Write(msgspec.Struct, frozen=True, gc=False):
@@ -73,6 +74,8 @@ class Write(msgspec.Struct, frozen=True, gc=False):
     """Additional values for the key, which are stored as siblings in the same step."""
     is_in_lane: bool = False
     """Whether this is a retry that records can recognize by its lane (a client's write series)."""
+    bounds: Bounds | None = None
+    """The limits for the new value of a counter in a strong bucket."""
 
     @property
     def is_plain(self) -> bool:

@@ -41,7 +41,7 @@ from dynamo_py.causality import (
     with_fields,
 )
 from dynamo_py.causality.attempts import attempt_of
-from dynamo_py.causality.data_types import END
+from dynamo_py.causality.data_types import END, decode_state
 from dynamo_py.causality.siblings import unmatchable_context
 from dynamo_py.causality.version_vector import ORDERED
 from dynamo_py.causality.write_ids import TICKS_PER_MS, strong_sequence_of
@@ -58,6 +58,7 @@ from dynamo_py.replica.writes import Write, cannot_retry, with_change_applied
 from dynamo_py.strong.ballots import Proposal
 from dynamo_py.strong.proposer import Proposer
 from dynamo_py.strong.receipts import Receipts, WriteReceipt, lane_of
+from dynamo_py.wire.client.values import Bounds
 
 AGE_ERROR_MS = 5000
 """Margin for error in the age that a retry reports if its write id has no lane. Only
@@ -241,12 +242,22 @@ class StrongRegister:
         is_deleted = bool(siblings) and all(each.value is None for each in siblings)
         return (has_value or is_deleted) and all(each.attempt in seen.seen for each in siblings)
 
-    def _condition_failed(self) -> ConditionFailed:
-        return ConditionFailed(
-            "the key has been written since it was read",
-            record=b64encode(self.get()).decode(),
-            now_ms=self._limits.now_ms,
-        )
+    def _check_bounds(self, bounds: Bounds, state: bytes) -> None:
+        """Raise `ConditionFailed` if the counter's new ``state`` lies outside ``bounds``."""
+        amount, (minimum, maximum) = decode_state(state).amount(), bounds
+        if minimum is not None and amount < minimum:
+            limit = f"below the minimum of {minimum}"
+        elif maximum is not None and amount > maximum:
+            limit = f"above the maximum of {maximum}"
+        else:
+            return
+        raise self._condition_failed(f"the counter would be {amount}, {limit}: nothing was added")
+
+    def _condition_failed(
+        self, reason: str = "the key has been written since it was read"
+    ) -> ConditionFailed:
+        record = b64encode(self.get()).decode()
+        return ConditionFailed(reason, record=record, now_ms=self._limits.now_ms)
 
     def _expired(self) -> WriteExpired:
         return self._limits.expired(own_floor=self._receipts.floor)
@@ -263,6 +274,8 @@ class StrongRegister:
             write = with_change_applied(
                 write, held, actor=ACTOR, timestamp=timestamp, now_ms=self._limits.now_ms
             )
+        if write.bounds is not None:
+            self._check_bounds(write.bounds, write.value or b"")
         for replaced in held.siblings:
             has_lane = lane_of(replaced.write_id) != replaced.write_id
             if (has_lane or replaced.retried) and replaced.dot.boot == ORDERED:

@@ -515,17 +515,32 @@ class Counter:
         self._calls = calls
         self._runner = runner
 
-    def add(self, amount: int = 1, *, ttl: TtlLike = None, timeout: float = TIMEOUT_S) -> int:
+    def add(
+        self,
+        amount: int = 1,
+        *,
+        minimum: int | None = None,
+        maximum: int | None = None,
+        ttl: TtlLike = None,
+        timeout: float = TIMEOUT_S,
+    ) -> int:
         """Add ``amount``, which may be negative, and return the new value.
 
         A new counter starts at 0. With ``ttl``, the counter expires that many seconds after its
         first addition, so it counts the events in a fixed time window.
 
+        In a strong bucket, you can limit the new value with ``minimum`` and ``maximum``, both
+        inclusive. If the new value would lie outside them, the call adds nothing and raises
+        `ConditionFailed`, whose ``found.one(0)`` is the current value. The bounds apply only to
+        this call. Other buckets reject them with `InvalidRequest`.
+
         Each addition is counted once, even if the client has to retry it. If the call raises a
         `DynamoError` whose ``outcome`` is ``"unknown"``, the addition may or may not have been
         counted. Raises `WrongState` if the key holds another type.
         """
-        return self._runner.run(self._calls.add(amount, ttl=ttl, timeout=timeout))
+        return self._runner.run(
+            self._calls.add(amount, minimum=minimum, maximum=maximum, ttl=ttl, timeout=timeout)
+        )
 
     def value(self, *, timeout: float = TIMEOUT_S) -> int:
         """Return the current value, or 0 if the counter does not exist.

@@ -16,6 +16,7 @@ from typing import Any, cast
 
 import msgspec
 
+from dynamo_py.causality.data_types import EXPIRE
 from dynamo_py.config import LARGE_VALUE_BYTES
 from dynamo_py.errors import UNREADABLE, ProtocolError
 from dynamo_py.ring import is_sorted
@@ -45,6 +46,8 @@ from dynamo_py.wire.client.values import (
 )
 from dynamo_py.wire.levels import (
     LEVEL,
+    LEVEL_WITH_BOUNDS,
+    LEVEL_WITH_EXPIRE,
     LEVEL_WITH_SORTED,
     LEVEL_WITH_STRONG,
     RELEASES,
@@ -132,6 +135,10 @@ def _missing_feature(level: int, message: Message) -> str:
     match message:
         case Get() | Put() if level < LEVEL_WITH_STRONG and is_strong(message.key):
             return "strong buckets"
+        case Put() if level < LEVEL_WITH_BOUNDS and message.bounds is not None:
+            return "counters with a minimum or a maximum"
+        case Put() if level < LEVEL_WITH_EXPIRE and message.data_type == EXPIRE:
+            return "expire"
         case Get() | Put() | GetCopy():
             key = message.key
         case Scan():

@@ -57,6 +57,10 @@ LEVEL_WITH_LANES = 3
 client), in order to recognize retries."""
 LEVEL_WITH_ORIGINAL_TIMES = 3
 """The first level at which restored values keep their original timestamp and exact expiry time."""
+LEVEL_WITH_BOUNDS = 3
+"""The first level at which nodes check the bounds of an addition to a strong counter."""
+LEVEL_WITH_EXPIRE = 3
+"""The first level at which nodes can change a value's expiry time without a new write."""
 UNKNOWN_LEVEL = -1
 """The placeholder level for a member that has not been up since this node started."""
 

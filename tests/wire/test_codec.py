@@ -162,6 +162,7 @@ def test_fields_missing_at_the_end_have_their_defaults():
         if_unchanged=False,
         replaces_all=False,
         expires_ms=None,
+        bounds=None,
     )
 
 

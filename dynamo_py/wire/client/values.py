@@ -43,6 +43,15 @@ class Quorum(NamedTuple):
     for a write."""
 
 
+class Bounds(NamedTuple):
+    """The range in which a counter's value must lie after an addition."""
+
+    minimum: int | None
+    """The lowest allowed value, or None for no limit."""
+    maximum: int | None
+    """The highest allowed value, or None for no limit."""
+
+
 class Hinted(NamedTuple):
     """A fallback node that stored a write as a hint, to deliver it to a primary later."""
 
@@ -141,6 +150,9 @@ class Put(Request[Stored], frozen=True):
     expires_ms: Counter | None = None
     """The exact expiry time in milliseconds since 1970, or 0 for no expiry. Unless it is None, it
     overrides ``ttl_ms`` and the bucket's TTL. It is meant for restoring backups."""
+    bounds: Bounds | None = None
+    """The limits for a change to a counter in a strong bucket. If the new value would lie outside
+    them, the put fails with `ConditionFailed`."""
 
     @property
     def is_decided(self) -> bool:

@@ -30,8 +30,10 @@ _members = click.argument("members", metavar="MEMBER...", nargs=-1, required=Tru
     type=SECONDS,
     help="Reset the counter to 0 this many seconds after the first increment.",
 )
+@click.option("--minimum", type=int, help="Fail if the new value would be lower (strong buckets).")
+@click.option("--maximum", type=int, help="Fail if the new value would be higher (strong buckets).")
 async def incr(
-    store: Store, timeout_s: float, key: bytes, bucket: str, amount: int, ttl: float | None
+    store: Store, timeout_s: float, key: bytes, bucket: str, amount: int, **options: Any
 ) -> Answer:
     """Add AMOUNT to a counter and print its new value.
 
@@ -41,8 +43,9 @@ async def incr(
     Examples:
       dyn-cli incr visits
       dyn-cli incr stock -3
+      dyn-cli incr tea -1 --minimum 0 --bucket strong/stock
     """
-    value = await store.bucket(bucket).counter(key).add(amount, ttl=ttl, timeout=timeout_s)
+    value = await store.bucket(bucket).counter(key).add(amount, timeout=timeout_s, **options)
     return Answer({"bucket": bucket, "key": shown(key), "value": value}, (str(value),))
 
 
