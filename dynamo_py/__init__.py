@@ -34,6 +34,7 @@ from dynamo_py.errors import (
     StorageError,
     SyncFailed,
     TooManySiblings,
+    UnreadableValue,
     WriteExpired,
     WrongState,
 )
@@ -43,8 +44,9 @@ if TYPE_CHECKING:
     from dynamo_py.client.bucket import Bucket, Store
     from dynamo_py.client.connecting import connect
     from dynamo_py.client.properties import BucketProperties
-    from dynamo_py.client.results import Context, Fetched, Hinted, Sibling, Stored
-    from dynamo_py.client.updates.update import DELETE
+    from dynamo_py.client.results import Context, Fetched, Hinted, Sibling, Stored, Updated
+    from dynamo_py.client.updates.update import DELETE, Deletion
+    from dynamo_py.client.values.codecs import ValueCodec
     from dynamo_py.config import NodeConfig
     from dynamo_py.embedded import EmbeddedNode, open_node
 
@@ -52,6 +54,8 @@ __version__ = "0.4.0"
 
 _MODULES = {
     "DELETE": "client.updates.update",
+    "Deletion": "client.updates.update",
+    "ValueCodec": "client.values.codecs",
     "Bucket": "client.bucket",
     "Store": "client.bucket",
     "connect": "client.connecting",
@@ -61,6 +65,7 @@ _MODULES = {
     "Hinted": "client.results",
     "Sibling": "client.results",
     "Stored": "client.results",
+    "Updated": "client.results",
     "NodeConfig": "config",
     "EmbeddedNode": "embedded",
     "open_node": "embedded",
@@ -88,6 +93,7 @@ __all__ = [
     "Context",
     "Damaged",
     "DeadlineExceeded",
+    "Deletion",
     "DiskFull",
     "DynamoError",
     "EmbeddedNode",
@@ -110,6 +116,9 @@ __all__ = [
     "Stored",
     "SyncFailed",
     "TooManySiblings",
+    "UnreadableValue",
+    "Updated",
+    "ValueCodec",
     "WriteExpired",
     "WrongState",
     "carts",

@@ -14,11 +14,15 @@ Every error has two attributes that help a caller decide whether to retry:
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, ClassVar, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, Literal, TypeVar
 
 import msgspec
 
 from dynamo_py.observability.printable import printable
+from dynamo_py.value_types import V_co
+
+if TYPE_CHECKING:
+    from dynamo_py.client.results import Fetched
 
 UNREADABLE = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 """The exceptions that msgspec raises for malformed input, which may come from an untrusted peer."""
@@ -260,6 +264,34 @@ class InvalidRequest(DynamoError, ValueError):
     """A key, value, bucket name, quorum or setting is invalid, so the request can never succeed."""
 
 
+class UnreadableValue(InvalidRequest):
+    """A stored value does not fit the bucket's model, or a custom codec cannot decode it.
+
+    You can still overwrite or delete the key. A scan that raises this error continues with the next
+    key if you iterate over it again.
+    """
+
+    key: str | bytes = ""
+    """The key that holds the value."""
+    field: str = ""
+    """The path of the field that does not fit, such as ``"address.city"``. Empty if the error is
+    about the value as a whole."""
+
+    def __init__(self, message: str, *, key: str | bytes = "", field: str = "") -> None:
+        super().__init__(message)
+        self.key = key
+        self.field = field
+
+    def facts(self) -> dict[str, object]:
+        key = self.key if isinstance(self.key, str) else self.key.decode(errors="backslashreplace")
+        return {"key": key, "field": self.field}
+
+
+def naming_key(error: UnreadableValue, key: str | bytes) -> UnreadableValue:
+    """Return a copy of a codec's ``error`` that names ``key``, which the codec does not know."""
+    return UnreadableValue(f"the value of {key!r} {error.message}", key=key, field=error.field)
+
+
 class PermissionDenied(DynamoError, PermissionError):
     """The credential is wrong, or the user lacks the right that this request needs."""
 
@@ -268,11 +300,22 @@ class WrongState(DynamoError):
     """The key, node or cluster is not in a state that allows the request."""
 
 
-class ConditionFailed(WrongState):
-    """A compare-and-set failed because the key has changed since you read it."""
+class ConditionFailed(WrongState, Generic[V_co]):
+    """A compare-and-set failed because the key has changed since you read it.
 
-    found: Any = None
-    """In a strong bucket, the key's current state as a `Fetched`. None in other buckets."""
+    To tell a type checker the model of ``found``, write ``except ConditionFailed[User] as error:``.
+    This catches the same errors as ``except ConditionFailed``.
+    """
+
+    found: Fetched[V_co] | Any = None
+    """In a strong bucket, the key's current state as a `Fetched`. None in other buckets, and if the
+    current value cannot be decoded."""
+
+    if not TYPE_CHECKING:
+
+        def __class_getitem__(cls, model: object) -> type:
+            """Return the class itself, because an ``except`` clause accepts no generic alias."""
+            return cls
 
     def __init__(
         self,

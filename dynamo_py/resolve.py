@@ -12,8 +12,9 @@ from typing import Any
 
 from dynamo_py.config import LAST_WRITE_WINS
 from dynamo_py.errors import InvalidRequest
+from dynamo_py.value_types import V
 
-Resolver = Callable[[Sequence[Any]], Any]
+Resolver = Callable[[Sequence[V]], V]
 """A function that receives the values of a key's siblings, oldest first, and returns one value."""
 
 

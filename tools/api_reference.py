@@ -32,6 +32,8 @@ SECTIONS = {
         "Store",
         "Bucket",
         "DELETE",
+        "Deletion",
+        "ValueCodec",
         "client.scans.scanned.Scanned",
         "client.locks.Lease",
     ),
@@ -46,7 +48,7 @@ SECTIONS = {
         "client.data_types.Flag",
         "client.data_types.MapField",
     ),
-    "Results": ("Fetched", "Stored", "Sibling", "Context", "Hinted"),
+    "Results": ("Fetched", "Stored", "Updated", "Sibling", "Context", "Hinted"),
     "Errors": (
         "DynamoError",
         "QuorumNotMet",
@@ -61,6 +63,7 @@ SECTIONS = {
         "SomeFailed",
         "TooManySiblings",
         "InvalidRequest",
+        "UnreadableValue",
         "WriteExpired",
         "WrongState",
         "ConditionFailed",
@@ -162,7 +165,14 @@ class _Page:
         yield _text(module)
         names = module.exports or [each for each in module.members if module[each].is_public]
         for each in map(str, names):
+            if each in self._names and module[each].canonical_path == self._original(each):
+                continue  # Exported here too, but the same object.
             yield from self._described(module[each], f"{name}.{each}")
+
+    def _original(self, name: str) -> str | None:
+        """Return the full path of the object that `dynamo_py` exports as ``name``, if any."""
+        found = self._package.members.get(name)
+        return None if found is None else str(found.canonical_path)
 
     def _described(self, found: Documented, title: str) -> Iterator[str]:
         """Yield the Markdown for a function, constant or class.

@@ -6,9 +6,9 @@ For each public method of the classes in `SOURCES`, the script writes a blocking
 same arguments, types and docstring, and that runs the async method. tests/test_layout.py fails if
 the generated file is out of date.
 
-Besides regular and ``async`` methods, the script supports properties, attributes that the class
-declares, ``__aiter__`` with ``__anext__``, and ``__aenter__`` with ``__aexit__``. It also wraps
-results and unwraps arguments that are instances of these classes.
+Besides regular and ``async`` methods, the script supports generic classes, overloads, properties,
+attributes that the class declares, ``__aiter__`` with ``__anext__``, and ``__aenter__`` with
+``__aexit__``. It also wraps results and unwraps arguments that are instances of these classes.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ import sys
 from collections.abc import Iterator
 from inspect import cleandoc
 from pathlib import Path
+from typing import TypeGuard
 
 ROOT = Path(__file__).resolve().parent.parent
 TARGET = ROOT / "dynamo_py/sync/calls.py"
@@ -95,13 +96,16 @@ def _without_docstrings(source: str) -> str:
 def _class(node: ast.ClassDef) -> Iterator[str]:
     for decorator in node.decorator_list:
         yield f"@{ast.unparse(decorator)}"
-    yield f"class {node.name}:"
+    generic = next((text for text in map(ast.unparse, node.bases) if "Generic[" in text), "")
+    yield f"class {node.name}({generic}):" if generic else f"class {node.name}:"
+    parameters = generic.removeprefix("Generic")
     yield _quoted(ast.get_docstring(node), 4)
     yield f"""
-    def __init__(self, calls: Async{node.name}, runner: Runner) -> None:
+    def __init__(self, calls: Async{node.name}{parameters}, runner: Runner) -> None:
         self._calls = calls
         self._runner = runner
 """
+    overloaded = {each.name for each in node.body if _is_overload(each)}
     for at, member in enumerate(node.body):
         if isinstance(member, ast.AnnAssign) and isinstance(member.target, ast.Name):
             if not member.target.id.startswith("_"):
@@ -109,7 +113,13 @@ def _class(node: ast.ClassDef) -> Iterator[str]:
         elif isinstance(member, ast.FunctionDef | ast.AsyncFunctionDef) and (
             not member.name.startswith("_") or member.name in {*WITHOUT_ASYNC, "__aiter__"}
         ):
-            yield from _method(member)
+            yield from _method(member, is_overloaded=member.name in overloaded)
+
+
+def _is_overload(node: ast.stmt) -> TypeGuard[ast.FunctionDef | ast.AsyncFunctionDef]:
+    if not isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+        return False
+    return "overload" in map(ast.unparse, node.decorator_list)
 
 
 def _attribute(member: ast.AnnAssign, name: str, text: ast.stmt) -> Iterator[str]:
@@ -120,8 +130,11 @@ def _attribute(member: ast.AnnAssign, name: str, text: ast.stmt) -> Iterator[str
     yield f"        return {_wrapped(kind, f'self._calls.{name}')}\n"
 
 
-def _method(node: ast.FunctionDef | ast.AsyncFunctionDef) -> Iterator[str]:
+def _method(node: ast.FunctionDef | ast.AsyncFunctionDef, *, is_overloaded: bool) -> Iterator[str]:
     result = "None" if node.returns is None else ast.unparse(node.returns)
+    if "overload" in map(ast.unparse, node.decorator_list):
+        yield f"    @overload\n    def {node.name}({ast.unparse(node.args)}) -> {result}: ..."
+        return
     text = _quoted(ast.get_docstring(node), 8)
     if node.name == "__aiter__":
         yield f"    def __iter__(self) -> {result}:\n{text}\n        return self\n"
@@ -132,6 +145,9 @@ def _method(node: ast.FunctionDef | ast.AsyncFunctionDef) -> Iterator[str]:
     yield f"    def {name}({ast.unparse(node.args)}) -> {result}:"
     yield text
     call = f"self._calls.{node.name}"
+    if is_overloaded:  # The arguments of an implementation may match none of its overloads.
+        yield f"        call: Callable[..., Any] = {call}"
+        call = "call"
     if "property" not in map(ast.unparse, node.decorator_list):
         call += f"({_passed(node.args)})"
     if isinstance(node, ast.AsyncFunctionDef):
@@ -159,7 +175,8 @@ def _original(argument: ast.arg) -> str:
 
 
 def _wrapped(kind: str, value: str) -> str:
-    return f"{kind}({value}, self._runner)" if kind in CLASSES else value
+    name = kind.partition("[")[0]
+    return f"{name}({value}, self._runner)" if name in CLASSES else value
 
 
 def _quoted(text: str | None, indent: int) -> str:

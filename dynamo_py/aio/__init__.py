@@ -9,7 +9,8 @@
 
 In a long-running program, open one store with ``store = await connect(...)``, and call ``await
 store.aclose()`` at shutdown. All tasks of one event loop can share the store, and uvloop is
-supported. Buckets, results, errors and resolvers are the same as in `dynamo_py`.
+supported. Buckets, results and errors are the same classes as in `dynamo_py`, and you can import
+them from either module.
 """
 
 from __future__ import annotations
@@ -24,8 +25,34 @@ from dynamo_py.client.arguments import checked_access
 from dynamo_py.client.backends.on_asyncio import AsyncioRequests
 from dynamo_py.client.bucket import Bucket
 from dynamo_py.client.foreign_names import OPENING, answers, suggests_keywords
+from dynamo_py.client.properties import BucketProperties
+from dynamo_py.client.results import Context, Fetched, Hinted, Sibling, Stored, Updated
 from dynamo_py.client.scans.scanned import Scanned
-from dynamo_py.errors import WrongState
+from dynamo_py.client.updates.update import DELETE, Deletion
+from dynamo_py.client.values.codecs import ValueCodec
+from dynamo_py.errors import (
+    ConditionFailed,
+    Damaged,
+    DeadlineExceeded,
+    DiskFull,
+    DynamoError,
+    InvalidRequest,
+    Locked,
+    LockLost,
+    NodeUnavailable,
+    Overloaded,
+    PermissionDenied,
+    ProtocolError,
+    QuorumNotMet,
+    SiblingsFound,
+    SomeFailed,
+    StorageError,
+    SyncFailed,
+    TooManySiblings,
+    UnreadableValue,
+    WriteExpired,
+    WrongState,
+)
 from dynamo_py.runtime.loop.real_clock import clock_and_random
 
 if TYPE_CHECKING:
@@ -34,12 +61,43 @@ if TYPE_CHECKING:
     from dynamo_py.aio.node import EmbeddedNode, open_node
 
 __all__ = [
+    "DELETE",
     "Admin",
     "Bucket",
+    "BucketProperties",
+    "ConditionFailed",
+    "Context",
+    "Damaged",
+    "DeadlineExceeded",
+    "Deletion",
+    "DiskFull",
+    "DynamoError",
     "EmbeddedNode",
+    "Fetched",
+    "Hinted",
+    "InvalidRequest",
+    "LockLost",
+    "Locked",
+    "NodeUnavailable",
     "Opening",
+    "Overloaded",
+    "PermissionDenied",
+    "ProtocolError",
+    "QuorumNotMet",
     "Scanned",
+    "Sibling",
+    "SiblingsFound",
+    "SomeFailed",
+    "StorageError",
     "Store",
+    "Stored",
+    "SyncFailed",
+    "TooManySiblings",
+    "UnreadableValue",
+    "Updated",
+    "ValueCodec",
+    "WriteExpired",
+    "WrongState",
     "connect",
     "open_node",
 ]
@@ -58,7 +116,7 @@ def __getattr__(name: str) -> object:
 class Store(bucket.Store):
     """A connection to a cluster or to an embedded node. Call `bucket` to read and write keys."""
 
-    def __init__(self, requests: AsyncioRequests, *, codec: str | None = None) -> None:
+    def __init__(self, requests: AsyncioRequests, *, codec: str | ValueCodec | None = None) -> None:
         """See `dynamo_py.Store`."""
         super().__init__(requests, codec=codec)
         self._close = requests.aclose
@@ -137,7 +195,7 @@ def _check_loop() -> None:
 def connect(
     *addresses: str,
     cluster: str | None = None,
-    codec: str | None = None,
+    codec: str | ValueCodec | None = None,
     credential: str | None = None,
     tls: bool | str | ssl.SSLContext | None = None,
 ) -> Opening[Store]:
@@ -170,7 +228,7 @@ def connect(
     return Opening(open_store)
 
 
-async def connected(requests: AsyncioRequests, codec: str | None) -> Store:
+async def connected(requests: AsyncioRequests, codec: str | ValueCodec | None) -> Store:
     """Connect ``requests`` and return a store that uses it. On failure, close ``requests``."""
     try:
         store = Store(requests, codec=codec)

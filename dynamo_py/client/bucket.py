@@ -5,12 +5,13 @@ The same classes serve a cluster and an embedded node, because `Requests` hides 
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from copy import copy
 from datetime import timedelta
 from functools import partial
 from operator import itemgetter
-from typing import Any, TypeVar, cast
+from typing import Any, Generic, Literal, TypeVar, cast, overload
 
 import msgspec
 
@@ -33,6 +34,7 @@ from dynamo_py.client.results import (
     ContextLike,
     Fetched,
     Stored,
+    Updated,
     context_bytes,
     fetched,
     nothing_deleted,
@@ -45,33 +47,49 @@ from dynamo_py.client.scans.finding import ANY, Finding, find_message
 from dynamo_py.client.scans.scan_ranges import scan_range
 from dynamo_py.client.scans.scanned import Found, Scanned, key_of, keys_left
 from dynamo_py.client.scans.scanning import BucketScan
-from dynamo_py.client.siblings import merged, resolver_from
+from dynamo_py.client.siblings import (
+    merged,
+    refuse_data_types,
+    resolver_from,
+    without_unreadable_losers,
+)
 from dynamo_py.client.updates.update import Target, Update, wait_for_abandoned
 from dynamo_py.client.updates.update_queue import UpdateQueues
-from dynamo_py.client.values.codecs import RAW, Codec, codec_named
+from dynamo_py.client.values.codecs import (
+    MODEL_IN_CBOR,
+    RAW,
+    Codec,
+    ValueCodec,
+    codec_from,
+    codec_named,
+)
 from dynamo_py.config import LAST_WRITE_WINS, STRONG_VALUE_BYTES_MAX, VALUE_BYTES_MAX
 from dynamo_py.errors import (
     ConditionFailed,
     DynamoError,
     InvalidRequest,
     SomeFailed,
+    UnreadableValue,
     with_final_outcome,
 )
 from dynamo_py.observability.tracing import recorder
 from dynamo_py.resolve import Resolver, last_write_wins
 from dynamo_py.resolve import named as resolver_named
 from dynamo_py.runtime.process_id import host_and_pid
+from dynamo_py.value_types import Deletes, Nothing, Untyped, V
 from dynamo_py.wire.client import values as wire
-from dynamo_py.wire.client.buckets import BucketProperties, is_strong
+from dynamo_py.wire.client.buckets import BucketProperties, GetBuckets, is_strong
 from dynamo_py.wire.keys import bucket_prefix, prefixed_key
 from dynamo_py.wire.locks import LOCKS
 
 IN_FLIGHT_MAX = 64
 """Maximum number of keys that a bulk call such as `Bucket.get_many` requests concurrently."""
+PROPERTIES_S = 1.0
+"""Timeout for checking whether a bucket has a new codec, after its codec has rejected a value."""
 
 Key = str | bytes
 """A key. A `str` is encoded as UTF-8."""
-Values = Mapping[str, Any] | Mapping[bytes, Any] | Mapping[Key, Any]
+Values = Mapping[str, V] | Mapping[bytes, V] | Mapping[Key, V]
 """Values by key. This is a union because type checkers reject a mapping with `str` keys as a
 mapping with `Key` keys."""
 R = TypeVar("R")
@@ -94,7 +112,7 @@ class Store:
         self,
         requests: Requests,
         *,
-        codec: str | None = None,
+        codec: str | ValueCodec | None = None,
         process_name: Callable[[], str] = host_and_pid,
     ) -> None:
         """``codec`` is the default for buckets that get none from `bucket` or their properties.
@@ -103,34 +121,80 @@ class Store:
         """
         self._process_name = process_name
         self._requests = requests = recorder().requests(requests)
-        self._codec = RAW if codec is None else codec_named(codec)
+        self._codec = RAW if codec is None else codec_from(codec)
         self._queues = UpdateQueues(requests.monotonic)
         self.admin = Admin(requests)
         self.low_level = LowLevelClient(requests)
         self._claim_ages = ClaimAges(requests.monotonic)
 
+    @overload
     def bucket(
-        self, name: str, *, codec: str | None = None, resolver: str | Resolver | None = None
+        self,
+        name: str,
+        *,
+        model: None = None,
+        codec: str | None = None,
+        resolver: str | Resolver | None = None,
+    ) -> Bucket: ...
+    @overload
+    def bucket(
+        self,
+        name: str,
+        *,
+        model: type[V],
+        codec: Literal["json"] | None = None,
+        resolver: str | Resolver[V] | None = None,
+    ) -> Bucket[V]: ...
+    @overload
+    def bucket(
+        self,
+        name: str,
+        *,
+        model: None = None,
+        codec: ValueCodec[V],
+        resolver: str | Resolver[V] | None = None,
+    ) -> Bucket[V]: ...
+    def bucket(
+        self,
+        name: str,
+        *,
+        model: type[Any] | None = None,
+        codec: str | ValueCodec | None = None,
+        resolver: str | Resolver | None = None,
     ) -> Bucket:
         """Return the bucket called ``name``. You do not have to create a bucket first.
 
-        ``codec`` determines how values are serialized: ``"json"``, ``"cbor"``, or ``"raw"`` for
-        bytes. It defaults to the codec in the bucket's properties, then to the store's codec, and
-        finally to ``"raw"``.
+        ``model`` is a pydantic model, dataclass, attrs class, msgspec struct or TypedDict. The
+        bucket then accepts and returns instances of it, and stores them as plain JSON. Reading a
+        value that does not fit the model raises `UnreadableValue`.
+
+        Without a model, ``codec`` determines how values are serialized: ``"json"``, ``"cbor"``,
+        ``"raw"`` for bytes, or your own `ValueCodec`. It defaults to the codec in the bucket's
+        properties, then to the store's codec, and finally to ``"raw"``.
 
         ``resolver`` merges conflicting values (siblings) into one value on every read. Pass a
         function like those in `dynamo_py.resolve`, or the name of one of them.
 
-        Raises `InvalidRequest` if the bucket name is invalid, or the codec or resolver is unknown.
+        Raises `InvalidRequest` if the bucket name, model, codec or resolver is invalid.
         """
         strong.warn_of_wrong_order(name)
-        given = None if codec is None else codec_named(codec)
+        if model is None:
+            typed, given = None, None if codec is None else codec_from(codec)
+        elif codec in (None, "json"):
+            # Imported here, so that programs without models start faster.
+            from dynamo_py.client.values.models import model_codec
+
+            typed = model_codec(model)
+            given = None if codec is None else typed
+        else:
+            raise InvalidRequest("a model is always stored as JSON: pass either model= or codec=")
         merge = resolver_from(resolver)
         return Bucket(
             self._requests,
             name,
             given,
             usual_codec=self._codec,
+            model=typed,
             resolver=merge,
             queues=self._queues,
         )
@@ -161,8 +225,10 @@ class Store:
 
 
 @answers(BUCKET_SUGGESTIONS)
-class Bucket:
+class Bucket(Generic[V]):
     """A named collection of keys and their values. You get a bucket from `Store.bucket`.
+
+    A ``Bucket[User]`` holds instances of the model ``User``. A bare ``Bucket`` holds any values.
 
     An ordinary bucket is eventually consistent, and keeps conflicting writes of a key as
     *siblings*. A bucket whose name starts with ``strong/`` is linearizable: a majority of the key's
@@ -187,11 +253,13 @@ class Bucket:
         codec: Codec | None,
         *,
         usual_codec: Codec = RAW,
+        model: Codec | None = None,
         resolver: Resolver | None = None,
         queues: UpdateQueues | None = None,
     ) -> None:
         """``codec`` defaults to the codec in the bucket's properties, and then to ``usual_codec``.
 
+        ``model`` is the codec of a typed bucket, which takes precedence over those defaults.
         ``resolver`` defaults to the resolver in the properties, which only `update` uses. `Bucket`
         objects that share ``queues`` queue their updates of a key together.
         """
@@ -205,6 +273,7 @@ class Bucket:
         self._value_bytes_max = STRONG_VALUE_BYTES_MAX if self._is_strong else VALUE_BYTES_MAX
         self._given_codec = codec
         self._default_codec = usual_codec
+        self._model = model
         # Decoded from the prefix, because ``name`` may be bytes and properties are looked up by
         # str.
         self.name = self._prefix[:-1].decode(errors="replace")
@@ -217,7 +286,27 @@ class Bucket:
     def _codec(self, properties: BucketProperties) -> Codec:
         if self._given_codec is not None:
             return self._given_codec
+        if self._model is not None:
+            return MODEL_IN_CBOR if properties.codec == "cbor" else self._model
         return codec_named(properties.codec) if properties.codec else self._default_codec
+
+    def _current_codec(self) -> Codec:
+        return self._codec(self._properties())
+
+    async def _has_new_codec(self, used: Codec, left: Countdown) -> bool:
+        """Fetch the bucket's properties, and return whether its codec now differs from ``used``.
+
+        A client learns of new properties from the replies to its requests. If the codec rejects all
+        of its writes, it sends none, so it has to ask.
+        """
+        if self._given_codec is None and self._current_codec() is used:
+            with suppress(DynamoError):  # The codec's error is the more useful one.
+                timeout_s = min(left(), PROPERTIES_S)
+                found = await ask_for(self._requests, GetBuckets(), timeout_s=timeout_s)
+                for entry in found.entries:
+                    if entry.bucket == self.name:
+                        self._requests.bucket_set(entry)
+        return self._current_codec() is not used
 
     def _is_last_write_wins(self, properties: BucketProperties) -> bool:
         """Return whether reads of this bucket return only the newest of a key's siblings."""
@@ -233,7 +322,7 @@ class Bucket:
         pr: QuorumLike = None,
         node: str | None = None,
         timeout: float = TIMEOUT_S,
-    ) -> Fetched:
+    ) -> Fetched[V]:
         """Read a key, and return a `Fetched` with its values and its context.
 
         A missing key is not an error: the result's ``exists`` is False.
@@ -259,7 +348,12 @@ class Bucket:
         properties, resolver = self._properties(), self._resolver
         is_last_write_wins = self._is_last_write_wins(properties)
         decode = self._codec(properties).decode
-        found = fetched(key, reply, decode, is_last_write_wins=is_last_write_wins)
+        try:
+            found = fetched(key, reply, decode, is_last_write_wins=is_last_write_wins)
+        except UnreadableValue:
+            found = without_unreadable_losers(self._undecoded(key, reply), decode)
+        if self._model is not None:
+            refuse_data_types(found)
         if resolver is None or is_last_write_wins or len(found.siblings) < 2:
             return found
         chosen = msgspec.structs.replace(found.siblings[-1], value=merged(found, resolver))
@@ -269,15 +363,17 @@ class Bucket:
         """Read a key in order to replace it. The values stay encoded, because decoding may fail."""
         message = wire.Get(self._key(key), wire.Quorum(), self._requests.ring_digest, None)
         reply = await self._requests.ask(message, timeout_s=timeout_s)
-        answer = expected(wire.Fetched, reply, message)
+        return self._undecoded(key, expected(wire.Fetched, reply, message))
+
+    def _undecoded(self, key: Key, reply: wire.Fetched) -> Fetched:
         is_last_write_wins = self._is_last_write_wins(self._properties())
-        return fetched(key, answer, bytes, is_last_write_wins=is_last_write_wins)
+        return fetched(key, reply, bytes, is_last_write_wins=is_last_write_wins)
 
     @suggests_keywords(WRITING)
     async def put(
         self,
         key: Key,
-        value: Any,
+        value: V,
         *,
         context: ContextLike = None,
         if_absent: bool = False,
@@ -307,9 +403,16 @@ class Bucket:
         seen = context_bytes(context)
         if self._is_strong and if_absent:  # An empty context matches only a key without a value.
             seen, if_absent = b"", False
+        try:
+            data: bytes | None = self._within_limit(self._codec(self._properties()).encode(value))
+        except InvalidRequest:
+            data = None
+        if data is None:
+            left = Countdown(self._requests, timeout)
+            data, timeout = await self._encoded_by_latest_codec(value, left), left()
         return await self._write(
             key,
-            self._encoded(value),
+            data,
             seen,
             self._write_quorum(w, dw, pw),
             timeout,
@@ -317,8 +420,26 @@ class Bucket:
             ttl_ms=ttl_ms(ttl),
         )
 
-    def _encoded(self, value: Any) -> bytes:
-        data = self._codec(self._properties()).encode(value)
+    def _encoded(self, value: Any, replaced: Sequence[bytes] = ()) -> bytes:
+        """Encode ``value``, keeping any fields of ``replaced`` that the model does not know."""
+        codec = self._current_codec()
+        data = codec.encode(value)
+        if codec.keep_unknown is not None and replaced:
+            data = codec.keep_unknown(data, replaced)
+        return self._within_limit(data)
+
+    async def _encoded_by_latest_codec(self, value: Any, left: Countdown) -> bytes:
+        """Encode ``value``. If the codec rejects it, check whether the bucket has a new codec."""
+        codec = self._current_codec()
+        try:
+            data = codec.encode(value)
+        except InvalidRequest:
+            if not await self._has_new_codec(codec, left):
+                raise
+            return self._encoded(value)
+        return self._within_limit(data)
+
+    def _within_limit(self, data: bytes) -> bytes:
         if len(data) > self._value_bytes_max:
             if self._is_strong:
                 raise strong.too_large(data)
@@ -357,7 +478,7 @@ class Bucket:
 
     @suggests_keywords(WRITING)
     async def overwrite(
-        self, key: Key, value: Any, *, ttl: TtlLike = None, timeout: float = TIMEOUT_S
+        self, key: Key, value: V, *, ttl: TtlLike = None, timeout: float = TIMEOUT_S
     ) -> Stored:
         """Replace all current values of ``key`` with ``value``, like SET in Redis.
 
@@ -368,13 +489,14 @@ class Bucket:
         split, however, the values from both sides are kept as siblings. If the call fails with the
         outcome ``"unknown"``, the write may still be applied.
         """
-        return await self._overwrite(key, value, ttl, timeout)
+        left = Countdown(self._requests, timeout)
+        data = await self._encoded_by_latest_codec(value, left)
+        return await self._overwrite(key, data, ttl, left)
 
     async def _overwrite(
-        self, key: Key, value: Any, ttl: TtlLike, timeout_s: float, earlier: Attempted | None = None
+        self, key: Key, data: bytes, ttl: TtlLike, left: Countdown, earlier: Attempted | None = None
     ) -> Stored:
-        left = Countdown(self._requests, timeout_s)
-        data, lifetime_ms = self._encoded(value), ttl_ms(ttl)
+        lifetime_ms = ttl_ms(ttl)
         seen = b"" if self._is_strong else context_bytes(await self._read_encoded(key, left()))
         return await self._write(
             key,
@@ -387,6 +509,26 @@ class Bucket:
             earlier=earlier,
         )
 
+    @overload
+    async def update(
+        self: Bucket[Untyped],
+        key: Key,
+        change: Callable[[Any], Any],
+        resolve: str | Resolver | None = None,
+        *,
+        ttl: TtlLike = None,
+        timeout: float = TIMEOUT_S,
+    ) -> Updated: ...
+    @overload
+    async def update(
+        self,
+        key: Key,
+        change: Callable[[V | None], V | Deletes[Nothing]],
+        resolve: str | Resolver[V] | None = None,
+        *,
+        ttl: TtlLike = None,
+        timeout: float = TIMEOUT_S,
+    ) -> Updated[V | Nothing]: ...
     @suggests_keywords(WRITING)
     async def update(
         self,
@@ -396,13 +538,16 @@ class Bucket:
         *,
         ttl: TtlLike = None,
         timeout: float = TIMEOUT_S,
-    ) -> Stored:
+    ) -> Updated:
         """Replace the value of ``key`` with ``change(value)``, without losing concurrent updates.
 
         ``change`` is a regular function, not a coroutine. It receives the current value, or None if
         there is none, and returns the new value or `DELETE`. If another client writes the key in
         the meantime, the call backs off, reads the key and calls ``change`` again. Concurrent
         updates of a key through the same `Store` are queued, and share reads and writes.
+
+        Returns an `Updated`, whose ``value`` is the value that was stored. In a typed bucket,
+        stored fields that the model does not know are kept.
 
         The new value expires after ``ttl`` seconds. Without ``ttl``, the bucket's TTL applies. If
         the bucket has none, the value keeps its expiry time.
@@ -436,8 +581,9 @@ class Bucket:
             self._key(key),
             self._is_strong,
             bool(properties.ttl_ms),
-            self._codec(properties),
+            self._current_codec,
             self._fetched,
+            self._undecoded,
             self._encoded,
             self._write,
         )
@@ -457,8 +603,64 @@ class Bucket:
         return MapOf(self._typed_key(key, "map"))
 
     def _typed_key(self, key: Key, data_type: DataType) -> TypedKey:
-        return TypedKey(self._requests, self._key(key), data_type, partial(self.get, key))
+        reader = self
+        if self._model is not None:  # A model does not apply to CRDTs.
+            reader = copy(self)
+            reader._model, reader._given_codec = None, RAW
+        return TypedKey(self._requests, self._key(key), data_type, partial(reader.get, key))
 
+    @overload
+    def scan(
+        self: Bucket[Untyped],
+        prefix: Key = "",
+        *,
+        start: Key | None = None,
+        stop: Key | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+        values: bool = False,
+        cursor: str | None = None,
+        timeout: float | None = None,
+    ) -> Scanned: ...
+    @overload
+    def scan(
+        self,
+        prefix: Key = "",
+        *,
+        start: Key | None = None,
+        stop: Key | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+        values: Literal[False] = False,
+        cursor: str | None = None,
+        timeout: float | None = None,
+    ) -> Scanned[str | Any]: ...
+    @overload
+    def scan(
+        self,
+        prefix: Key = "",
+        *,
+        start: Key | None = None,
+        stop: Key | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+        values: Literal[True],
+        cursor: str | None = None,
+        timeout: float | None = None,
+    ) -> Scanned[Fetched[V]]: ...
+    @overload
+    def scan(
+        self,
+        prefix: Key = "",
+        *,
+        start: Key | None = None,
+        stop: Key | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+        values: bool,
+        cursor: str | None = None,
+        timeout: float | None = None,
+    ) -> Scanned[Key | Fetched[V]]: ...
     @suggests_keywords(SCANNING)
     def scan(
         self,
@@ -500,6 +702,30 @@ class Bucket:
             self._requests, asked, show=show, limit=limit, cursor=cursor, timeout_s=timeout
         )
 
+    @overload
+    def find(
+        self: Bucket[Untyped],
+        field: str,
+        value: Any = ANY,
+        to: Any = ANY,
+        *,
+        reverse: bool = False,
+        limit: int | None = None,
+        cursor: str | None = None,
+        timeout: float | None = None,
+    ) -> Scanned: ...
+    @overload
+    def find(
+        self,
+        field: str,
+        value: Any = ANY,
+        to: Any = ANY,
+        *,
+        reverse: bool = False,
+        limit: int | None = None,
+        cursor: str | None = None,
+        timeout: float | None = None,
+    ) -> Scanned[Fetched[V]]: ...
     @suggests_keywords(SCANNING)
     def find(
         self,
@@ -541,7 +767,7 @@ class Bucket:
 
     async def get_many(
         self, keys: Iterable[Key] | Scanned, *, r: QuorumLike = None, timeout: float | None = None
-    ) -> dict[Key, Fetched | DynamoError]:
+    ) -> dict[Key, Fetched[V] | DynamoError]:
         """Read many keys concurrently. ``keys`` is an iterable of keys, or the result of `scan`.
 
         Returns a dict that maps each key to its `Fetched`, or to the `DynamoError` with which its
@@ -556,7 +782,7 @@ class Bucket:
 
     @suggests_keywords(WRITING)
     async def overwrite_many(
-        self, values: Values, *, ttl: TtlLike = None, timeout: float | None = None
+        self, values: Values[V], *, ttl: TtlLike = None, timeout: float | None = None
     ) -> dict[Key, Stored]:
         """Overwrite many keys, and return a dict that maps each key to its `Stored`.
 
@@ -573,18 +799,32 @@ class Bucket:
 
         by_key, left = cast(Mapping[Key, Any], values), Countdown(self._requests, timeout)
 
+        codec = self._current_codec()
+        found = await self._overwrite_each(by_key, ttl, left)
+        rejected = {
+            key: by_key[key]
+            for key, each in found.items()
+            if isinstance(each, InvalidRequest) and each.outcome == "not_applied"
+        }
+        if rejected and await self._has_new_codec(codec, left):
+            found |= await self._overwrite_each(rejected, ttl, left)
+        return _all_stored({key: found[key] for key in by_key})
+
+    async def _overwrite_each(
+        self, by_key: Mapping[Key, Any], ttl: TtlLike, left: Countdown
+    ) -> dict[Key, Stored | DynamoError]:
         in_bulk = await self._overwrite_in_bulk(by_key, ttl, left)
         found = {key: each for key, each in in_bulk.items() if not isinstance(each, Attempted)}
 
         async def overwrite(key: Key) -> Stored:
             earlier = cast(Attempted | None, in_bulk.get(key))
             try:
-                return await self._overwrite(key, by_key[key], ttl, left(), earlier)
+                data, left_for_key = self._encoded(by_key[key]), Countdown(self._requests, left())
+                return await self._overwrite(key, data, ttl, left_for_key, earlier)
             except DynamoError as error:
                 raise with_final_outcome(error, has_earlier_attempt=earlier is not None) from None
 
-        found |= await self._for_each([key for key in by_key if key not in found], overwrite)
-        return _all_stored({key: found[key] for key in by_key})
+        return found | await self._for_each([key for key in by_key if key not in found], overwrite)
 
     async def _overwrite_in_bulk(
         self, values: Mapping[Key, Any], ttl: TtlLike, left: Countdown

@@ -11,6 +11,7 @@ from dynamo_py.client.backends.on_trio import TrioRequests
 from dynamo_py.client.bucket import Store
 from dynamo_py.client.foreign_names import OPENING, suggests_keywords
 from dynamo_py.client.routing.node_stats import NodeStats, of_this_event_loop
+from dynamo_py.client.values.codecs import ValueCodec
 from dynamo_py.net.tcp.real_environment import real_environment
 from dynamo_py.runtime.environment import Environment
 from dynamo_py.runtime.lifetimes import background
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
 async def connect(
     *addresses: str,
     cluster: str | None = None,
-    codec: str | None = None,
+    codec: str | ValueCodec | None = None,
     credential: str | None = None,
     tls: bool | str | ssl.SSLContext | None = None,
 ) -> AsyncIterator[Store]:
@@ -69,7 +70,7 @@ async def connect_in(
     addresses: tuple[str, ...],
     *,
     cluster: str | None = None,
-    codec: str | None = None,
+    codec: str | ValueCodec | None = None,
     access: ClientSecurity = OPEN,
     stats: NodeStats | None = None,
 ) -> AsyncIterator[Store]:

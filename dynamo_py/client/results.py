@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, Generic, TypeVar, overload
 
 import msgspec
 
@@ -15,7 +15,10 @@ from dynamo_py.causality.write_ids import CHANGE
 from dynamo_py.client.foreign_names import RESULT_SUGGESTIONS, answers
 from dynamo_py.client.values.codecs import value_of
 from dynamo_py.errors import InvalidRequest, SiblingsFound
+from dynamo_py.value_types import Untyped, V_co
 from dynamo_py.wire.client import values as wire
+
+D = TypeVar("D")
 
 
 class Context(msgspec.Struct, frozen=True, gc=False):
@@ -37,10 +40,10 @@ class Context(msgspec.Struct, frozen=True, gc=False):
         return self.data
 
 
-class Sibling(msgspec.Struct, frozen=True):
+class Sibling(msgspec.Struct, Generic[V_co], frozen=True):
     """One value of a key, with its metadata. A key has several siblings after concurrent writes."""
 
-    value: Any
+    value: V_co
     timestamp: float
     """The time of the write in seconds since 1970, from the coordinator's hybrid logical clock."""
     dot: str
@@ -52,11 +55,11 @@ class Sibling(msgspec.Struct, frozen=True):
 
 
 @answers(RESULT_SUGGESTIONS)
-class Fetched(msgspec.Struct, frozen=True):
+class Fetched(msgspec.Struct, Generic[V_co], frozen=True):
     """The result of a read. Call `one` to get the value."""
 
     key: str | bytes
-    siblings: tuple[Sibling, ...]
+    siblings: tuple[Sibling[V_co], ...]
     """All values that no later write has replaced, oldest first. There is nearly always only
     one."""
     context: Context
@@ -68,7 +71,7 @@ class Fetched(msgspec.Struct, frozen=True):
     """The names of the nodes that replied."""
     primaries: int
     """The number of primaries among the nodes in ``replied``."""
-    chosen: tuple[Sibling, ...] | None = None
+    chosen: tuple[Sibling[V_co], ...] | None = None
     """The result of conflict resolution, or None if no resolver was applied. With
     ``last_write_wins``, it holds the newest write, or nothing if that write was a delete. With
     another resolver, it holds the merged value. If it is set, ``values`` and `one` use it, while
@@ -86,14 +89,20 @@ class Fetched(msgspec.Struct, frozen=True):
         return bool(self._shown)
 
     @property
-    def values(self) -> tuple[Any, ...]:
+    def values(self) -> tuple[V_co, ...]:
         """The values of the key without their metadata, oldest first."""
         return tuple(sibling.value for sibling in self._shown)
 
     @property
-    def _shown(self) -> tuple[Sibling, ...]:
+    def _shown(self) -> tuple[Sibling[V_co], ...]:
         return self.siblings if self.chosen is None else self.chosen
 
+    @overload
+    def one(self: Fetched[Untyped], default: Any = None) -> Any: ...
+    @overload
+    def one(self) -> V_co | None: ...
+    @overload
+    def one(self, default: D) -> V_co | D: ...
     def one(self, default: Any = None) -> Any:
         """Return the key's value, or ``default`` if it has none.
 
@@ -142,6 +151,42 @@ class Stored(msgspec.Struct, frozen=True, gc=False):
     means a conflict."""
     primaries: int
     """The number of primaries among the nodes in ``acked``."""
+
+
+class Updated(Stored, Generic[V_co], frozen=True, gc=True):
+    """The result of `Bucket.update`: a `Stored` that also has the new value."""
+
+    value: V_co
+    """The value that this update stored, as a read would return it. None if it deleted the key."""
+
+    def __eq__(self, other: object) -> bool:
+        """Compare like a `Stored`, without ``value``."""
+        return isinstance(other, Stored) and _without_value(self) == _without_value(other)
+
+    def __ne__(self, other: object) -> bool:
+        """Return the opposite of ``==``."""
+        return not self == other
+
+    def __hash__(self) -> int:
+        """Hash like a `Stored`, because ``value`` may be unhashable."""
+        return hash(_without_value(self))
+
+
+def updated(done: Stored, value: D) -> Updated[D]:
+    """Return the result of an update that has stored ``value`` with the write ``done``."""
+    return Updated(
+        done.context,
+        done.acked,
+        done.hinted,
+        done.degraded,
+        done.siblings_count,
+        done.primaries,
+        value,
+    )
+
+
+def _without_value(done: Stored) -> Stored:
+    return Stored(*msgspec.structs.astuple(done)[: len(Stored.__struct_fields__)])
 
 
 ContextLike = Fetched | Stored | Context | bytes | None

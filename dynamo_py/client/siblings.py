@@ -1,12 +1,15 @@
-"""Applies a user's resolver to the siblings that a get has found."""
+"""Applies a user's resolver to the siblings that a get has found, and handles unreadable ones."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
+
+from msgspec.structs import replace
 
 from dynamo_py.client.results import Fetched
 from dynamo_py.client.values.codecs import refuse_coroutine
-from dynamo_py.errors import InvalidRequest
+from dynamo_py.errors import InvalidRequest, UnreadableValue, naming_key
 from dynamo_py.resolve import Resolver
 from dynamo_py.resolve import named as resolver_named
 
@@ -44,3 +47,29 @@ def merged(found: Fetched, resolver: Resolver) -> Any:
             " that it makes of them"
         )
     return value
+
+
+def without_unreadable_losers(encoded: Fetched, decode: Callable[[bytes], Any]) -> Fetched:
+    """Decode a result, and omit the unreadable siblings that have lost to a later write.
+
+    Raises `UnreadableValue`, with the key, if any other sibling is unreadable.
+    """
+    decoded = {}
+    for sibling in encoded.siblings:
+        try:
+            value = sibling.value if sibling.type else decode(sibling.value)
+            decoded[sibling.dot] = replace(sibling, value=value)
+        except UnreadableValue as error:
+            if encoded.chosen is None or sibling in encoded.chosen:
+                raise naming_key(error, encoded.key) from error.__cause__
+    chosen = encoded.chosen and tuple(decoded[each.dot] for each in encoded.chosen)
+    return replace(encoded, siblings=tuple(decoded.values()), chosen=chosen)
+
+
+def refuse_data_types(found: Fetched) -> None:
+    """Raise `UnreadableValue` if a key of a typed bucket holds a CRDT, which fits no model."""
+    for sibling in found.siblings:
+        if sibling.type:
+            call = "set_of" if sibling.type == "set" else sibling.type
+            text = f"is a {sibling.type}: read it with bucket.{call}({found.key!r}).value()"
+            raise naming_key(UnreadableValue(text), found.key)

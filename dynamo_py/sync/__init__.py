@@ -9,8 +9,8 @@
 
 It has the same methods as the trio client, without ``await``. In a long-running program, open one
 store with ``store = connect(...)``, and call ``store.close()`` at shutdown. Any number of threads
-can share the store. After a fork, the child process opens its own connections. Results, errors and
-resolvers are the same as in `dynamo_py`.
+can share the store. After a fork, the child process opens its own connections. Results and errors
+are the same classes as in `dynamo_py`, and you can import them from either module.
 """
 
 from __future__ import annotations
@@ -21,6 +21,33 @@ from dynamo_py.client.arguments import checked_access
 from dynamo_py.client.backends.on_threads import Runner, ThreadedRequests
 from dynamo_py.client.bucket import Store as AsyncStore
 from dynamo_py.client.foreign_names import OPENING, suggests_keywords
+from dynamo_py.client.properties import BucketProperties
+from dynamo_py.client.results import Context, Fetched, Hinted, Sibling, Stored, Updated
+from dynamo_py.client.updates.update import DELETE, Deletion
+from dynamo_py.client.values.codecs import ValueCodec
+from dynamo_py.errors import (
+    ConditionFailed,
+    Damaged,
+    DeadlineExceeded,
+    DiskFull,
+    DynamoError,
+    InvalidRequest,
+    Locked,
+    LockLost,
+    NodeUnavailable,
+    Overloaded,
+    PermissionDenied,
+    ProtocolError,
+    QuorumNotMet,
+    SiblingsFound,
+    SomeFailed,
+    StorageError,
+    SyncFailed,
+    TooManySiblings,
+    UnreadableValue,
+    WriteExpired,
+    WrongState,
+)
 from dynamo_py.runtime.loop.real_clock import clock_and_random
 from dynamo_py.sync import calls
 from dynamo_py.sync.calls import Admin, Bucket, Scanned
@@ -30,7 +57,46 @@ if TYPE_CHECKING:
 
     from dynamo_py.sync.node import EmbeddedNode, open_node
 
-__all__ = ["Admin", "Bucket", "EmbeddedNode", "Scanned", "Store", "connect", "open_node"]
+__all__ = [
+    "DELETE",
+    "Admin",
+    "Bucket",
+    "BucketProperties",
+    "ConditionFailed",
+    "Context",
+    "Damaged",
+    "DeadlineExceeded",
+    "Deletion",
+    "DiskFull",
+    "DynamoError",
+    "EmbeddedNode",
+    "Fetched",
+    "Hinted",
+    "InvalidRequest",
+    "LockLost",
+    "Locked",
+    "NodeUnavailable",
+    "Overloaded",
+    "PermissionDenied",
+    "ProtocolError",
+    "QuorumNotMet",
+    "Scanned",
+    "Sibling",
+    "SiblingsFound",
+    "SomeFailed",
+    "StorageError",
+    "Store",
+    "Stored",
+    "SyncFailed",
+    "TooManySiblings",
+    "UnreadableValue",
+    "Updated",
+    "ValueCodec",
+    "WriteExpired",
+    "WrongState",
+    "connect",
+    "open_node",
+]
 
 
 def __getattr__(name: str) -> object:
@@ -62,7 +128,7 @@ class Store(calls.Store):
 def connect(
     *addresses: str,
     cluster: str | None = None,
-    codec: str | None = None,
+    codec: str | ValueCodec | None = None,
     credential: str | None = None,
     tls: bool | str | ssl.SSLContext | None = None,
 ) -> Store:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from datetime import timedelta
-from typing import Any
+from typing import Any, Generic, Literal, overload
 
 from dynamo_py.client.admin import PLAN_S
 from dynamo_py.client.admin import Admin as AsyncAdmin
@@ -33,15 +33,17 @@ from dynamo_py.client.locks import Lease as AsyncLease
 from dynamo_py.client.low_level import NO_FIELDS
 from dynamo_py.client.low_level import LowLevelClient as AsyncLowLevelClient
 from dynamo_py.client.properties import KEEP, BucketProperties, Keep, QuorumLike, TtlLike
-from dynamo_py.client.results import ContextLike, Fetched, Stored
+from dynamo_py.client.results import ContextLike, Fetched, Stored, Updated
 from dynamo_py.client.routing.requests import TIMEOUT_S, Requests
 from dynamo_py.client.scans.finding import ANY
 from dynamo_py.client.scans.partition_walk import OnProgress
 from dynamo_py.client.scans.scanned import Scanned as AsyncScanned
 from dynamo_py.client.scans.whole_buckets import BucketSizes
 from dynamo_py.client.users import User
+from dynamo_py.client.values.codecs import ValueCodec
 from dynamo_py.errors import DynamoError
 from dynamo_py.resolve import Resolver
+from dynamo_py.value_types import Deletes, Nothing, Untyped, V, V_co
 from dynamo_py.wire.client import cluster as wire
 from dynamo_py.wire.client import values as messages
 from dynamo_py.wire.client.activity import Activity
@@ -419,14 +421,14 @@ class Admin:
         return self._runner.run(self._calls.take_role(user, role, timeout=timeout))
 
 
-class Scanned:
+class Scanned(Generic[V_co]):
     """An iterator over the results of `Bucket.scan` or `Bucket.find`.
 
     Each result is a key or a `Fetched`. Pages of results are fetched as you iterate, so any step
-    may raise a `DynamoError`.
+    may raise a `DynamoError`. If a value cannot be decoded, iterate again to continue after it.
     """
 
-    def __init__(self, calls: AsyncScanned, runner: Runner) -> None:
+    def __init__(self, calls: AsyncScanned[V_co], runner: Runner) -> None:
         self._calls = calls
         self._runner = runner
 
@@ -446,11 +448,11 @@ class Scanned:
         """
         return self._calls.degraded
 
-    def __iter__(self) -> Scanned:
+    def __iter__(self) -> Scanned[V_co]:
         """Return the iterator itself."""
         return self
 
-    def __next__(self) -> Any:
+    def __next__(self) -> V_co:
         """Return the next key, or its `Fetched` if values were requested."""
         try:
             return self._runner.run(self._calls.__anext__())
@@ -723,21 +725,58 @@ class Store:
         """
         return LowLevelClient(self._calls.low_level, self._runner)
 
+    @overload
     def bucket(
-        self, name: str, *, codec: str | None = None, resolver: str | Resolver | None = None
+        self,
+        name: str,
+        *,
+        model: None = None,
+        codec: str | None = None,
+        resolver: str | Resolver | None = None,
+    ) -> Bucket: ...
+    @overload
+    def bucket(
+        self,
+        name: str,
+        *,
+        model: type[V],
+        codec: Literal["json"] | None = None,
+        resolver: str | Resolver[V] | None = None,
+    ) -> Bucket[V]: ...
+    @overload
+    def bucket(
+        self,
+        name: str,
+        *,
+        model: None = None,
+        codec: ValueCodec[V],
+        resolver: str | Resolver[V] | None = None,
+    ) -> Bucket[V]: ...
+    def bucket(
+        self,
+        name: str,
+        *,
+        model: type[Any] | None = None,
+        codec: str | ValueCodec | None = None,
+        resolver: str | Resolver | None = None,
     ) -> Bucket:
         """Return the bucket called ``name``. You do not have to create a bucket first.
 
-        ``codec`` determines how values are serialized: ``"json"``, ``"cbor"``, or ``"raw"`` for
-        bytes. It defaults to the codec in the bucket's properties, then to the store's codec, and
-        finally to ``"raw"``.
+        ``model`` is a pydantic model, dataclass, attrs class, msgspec struct or TypedDict. The
+        bucket then accepts and returns instances of it, and stores them as plain JSON. Reading a
+        value that does not fit the model raises `UnreadableValue`.
+
+        Without a model, ``codec`` determines how values are serialized: ``"json"``, ``"cbor"``,
+        ``"raw"`` for bytes, or your own `ValueCodec`. It defaults to the codec in the bucket's
+        properties, then to the store's codec, and finally to ``"raw"``.
 
         ``resolver`` merges conflicting values (siblings) into one value on every read. Pass a
         function like those in `dynamo_py.resolve`, or the name of one of them.
 
-        Raises `InvalidRequest` if the bucket name is invalid, or the codec or resolver is unknown.
+        Raises `InvalidRequest` if the bucket name, model, codec or resolver is invalid.
         """
-        return Bucket(self._calls.bucket(name, codec=codec, resolver=resolver), self._runner)
+        call: Callable[..., Any] = self._calls.bucket
+        return Bucket(call(name, model=model, codec=codec, resolver=resolver), self._runner)
 
     def lock(
         self, name: str, *, ttl: TtlLike = 30, wait: float | timedelta = 10, renew: bool = False
@@ -755,8 +794,10 @@ class Store:
 
 
 @answers(BUCKET_SUGGESTIONS)
-class Bucket:
+class Bucket(Generic[V]):
     """A named collection of keys and their values. You get a bucket from `Store.bucket`.
+
+    A ``Bucket[User]`` holds instances of the model ``User``. A bare ``Bucket`` holds any values.
 
     An ordinary bucket is eventually consistent, and keeps conflicting writes of a key as
     *siblings*. A bucket whose name starts with ``strong/`` is linearizable: a majority of the key's
@@ -771,7 +812,7 @@ class Bucket:
     read the key before you write it again.
     """
 
-    def __init__(self, calls: AsyncBucket, runner: Runner) -> None:
+    def __init__(self, calls: AsyncBucket[V], runner: Runner) -> None:
         self._calls = calls
         self._runner = runner
 
@@ -788,7 +829,7 @@ class Bucket:
         pr: QuorumLike = None,
         node: str | None = None,
         timeout: float = TIMEOUT_S,
-    ) -> Fetched:
+    ) -> Fetched[V]:
         """Read a key, and return a `Fetched` with its values and its context.
 
         A missing key is not an error: the result's ``exists`` is False.
@@ -808,7 +849,7 @@ class Bucket:
     def put(
         self,
         key: Key,
-        value: Any,
+        value: V,
         *,
         context: ContextLike = None,
         if_absent: bool = False,
@@ -875,7 +916,7 @@ class Bucket:
 
     @suggests_keywords(WRITING)
     def overwrite(
-        self, key: Key, value: Any, *, ttl: TtlLike = None, timeout: float = TIMEOUT_S
+        self, key: Key, value: V, *, ttl: TtlLike = None, timeout: float = TIMEOUT_S
     ) -> Stored:
         """Replace all current values of ``key`` with ``value``, like SET in Redis.
 
@@ -888,6 +929,26 @@ class Bucket:
         """
         return self._runner.run(self._calls.overwrite(key, value, ttl=ttl, timeout=timeout))
 
+    @overload
+    def update(
+        self: Bucket[Untyped],
+        key: Key,
+        change: Callable[[Any], Any],
+        resolve: str | Resolver | None = None,
+        *,
+        ttl: TtlLike = None,
+        timeout: float = TIMEOUT_S,
+    ) -> Updated: ...
+    @overload
+    def update(
+        self,
+        key: Key,
+        change: Callable[[V | None], V | Deletes[Nothing]],
+        resolve: str | Resolver[V] | None = None,
+        *,
+        ttl: TtlLike = None,
+        timeout: float = TIMEOUT_S,
+    ) -> Updated[V | Nothing]: ...
     @suggests_keywords(WRITING)
     def update(
         self,
@@ -897,13 +958,16 @@ class Bucket:
         *,
         ttl: TtlLike = None,
         timeout: float = TIMEOUT_S,
-    ) -> Stored:
+    ) -> Updated:
         """Replace the value of ``key`` with ``change(value)``, without losing concurrent updates.
 
         ``change`` is a regular function, not a coroutine. It receives the current value, or None if
         there is none, and returns the new value or `DELETE`. If another client writes the key in
         the meantime, the call backs off, reads the key and calls ``change`` again. Concurrent
         updates of a key through the same `Store` are queued, and share reads and writes.
+
+        Returns an `Updated`, whose ``value`` is the value that was stored. In a typed bucket,
+        stored fields that the model does not know are kept.
 
         The new value expires after ``ttl`` seconds. Without ``ttl``, the bucket's TTL applies. If
         the bucket has none, the value keeps its expiry time.
@@ -917,7 +981,8 @@ class Bucket:
         `DeadlineExceeded` if other clients keep writing the key until the timeout expires. If an
         error's ``outcome`` is ``"unknown"``, the change may have been applied.
         """
-        return self._runner.run(self._calls.update(key, change, resolve, ttl=ttl, timeout=timeout))
+        call: Callable[..., Any] = self._calls.update
+        return self._runner.run(call(key, change, resolve, ttl=ttl, timeout=timeout))
 
     def counter(self, key: Key) -> Counter:
         """Return a handle for the counter (a CRDT) stored under ``key``. This sends no request."""
@@ -931,6 +996,58 @@ class Bucket:
         """Return a handle for the map (a CRDT) stored under ``key``. This sends no request."""
         return MapOf(self._calls.map(key), self._runner)
 
+    @overload
+    def scan(
+        self: Bucket[Untyped],
+        prefix: Key = "",
+        *,
+        start: Key | None = None,
+        stop: Key | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+        values: bool = False,
+        cursor: str | None = None,
+        timeout: float | None = None,
+    ) -> Scanned: ...
+    @overload
+    def scan(
+        self,
+        prefix: Key = "",
+        *,
+        start: Key | None = None,
+        stop: Key | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+        values: Literal[False] = False,
+        cursor: str | None = None,
+        timeout: float | None = None,
+    ) -> Scanned[str | Any]: ...
+    @overload
+    def scan(
+        self,
+        prefix: Key = "",
+        *,
+        start: Key | None = None,
+        stop: Key | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+        values: Literal[True],
+        cursor: str | None = None,
+        timeout: float | None = None,
+    ) -> Scanned[Fetched[V]]: ...
+    @overload
+    def scan(
+        self,
+        prefix: Key = "",
+        *,
+        start: Key | None = None,
+        stop: Key | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+        values: bool,
+        cursor: str | None = None,
+        timeout: float | None = None,
+    ) -> Scanned[Key | Fetched[V]]: ...
     @suggests_keywords(SCANNING)
     def scan(
         self,
@@ -966,8 +1083,9 @@ class Bucket:
         The scan sees every write that was acknowledged before the call, unless its ``degraded``
         attribute is true. It may or may not see concurrent writes.
         """
+        call: Callable[..., Any] = self._calls.scan
         return Scanned(
-            self._calls.scan(
+            call(
                 prefix,
                 start=start,
                 stop=stop,
@@ -980,6 +1098,30 @@ class Bucket:
             self._runner,
         )
 
+    @overload
+    def find(
+        self: Bucket[Untyped],
+        field: str,
+        value: Any = ANY,
+        to: Any = ANY,
+        *,
+        reverse: bool = False,
+        limit: int | None = None,
+        cursor: str | None = None,
+        timeout: float | None = None,
+    ) -> Scanned: ...
+    @overload
+    def find(
+        self,
+        field: str,
+        value: Any = ANY,
+        to: Any = ANY,
+        *,
+        reverse: bool = False,
+        limit: int | None = None,
+        cursor: str | None = None,
+        timeout: float | None = None,
+    ) -> Scanned[Fetched[V]]: ...
     @suggests_keywords(SCANNING)
     def find(
         self,
@@ -1005,16 +1147,15 @@ class Bucket:
         You must first declare the indexed fields in the bucket's properties, as in
         ``admin.set_bucket(..., index="city,age")``.
         """
+        call: Callable[..., Any] = self._calls.find
         return Scanned(
-            self._calls.find(
-                field, value, to, reverse=reverse, limit=limit, cursor=cursor, timeout=timeout
-            ),
+            call(field, value, to, reverse=reverse, limit=limit, cursor=cursor, timeout=timeout),
             self._runner,
         )
 
     def get_many(
         self, keys: Iterable[Key] | Scanned, *, r: QuorumLike = None, timeout: float | None = None
-    ) -> dict[Key, Fetched | DynamoError]:
+    ) -> dict[Key, Fetched[V] | DynamoError]:
         """Read many keys concurrently. ``keys`` is an iterable of keys, or the result of `scan`.
 
         Returns a dict that maps each key to its `Fetched`, or to the `DynamoError` with which its
@@ -1024,7 +1165,7 @@ class Bucket:
 
     @suggests_keywords(WRITING)
     def overwrite_many(
-        self, values: Values, *, ttl: TtlLike = None, timeout: float | None = None
+        self, values: Values[V], *, ttl: TtlLike = None, timeout: float | None = None
     ) -> dict[Key, Stored]:
         """Overwrite many keys, and return a dict that maps each key to its `Stored`.
 

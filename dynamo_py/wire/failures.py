@@ -39,7 +39,7 @@ _FACTS: dict[type[DynamoError], dict[str, tuple[Any, Any]]] = {
 is missing."""
 SETTLED = "settled"
 """The name of the fact which says that no attempt of the write was applied, or ever will be."""
-OF_CLIENTS = (errors.SomeFailed, errors.Locked, errors.LockLost)
+OF_CLIENTS = (errors.SomeFailed, errors.Locked, errors.LockLost, errors.UnreadableValue)
 """The errors that are raised only by the client library, and are never sent by a node."""
 _BY_NAME: dict[str, type[DynamoError]] = {
     name: kind

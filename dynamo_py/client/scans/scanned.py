@@ -5,11 +5,12 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, cast
 
 from dynamo_py.client.foreign_names import needs_async
 from dynamo_py.client.routing.requests import RequestSender
 from dynamo_py.errors import InvalidRequest
+from dynamo_py.value_types import V_co
 from dynamo_py.wire.keys import text_or_bytes
 
 
@@ -33,11 +34,11 @@ def key_of(found: Found) -> str | bytes:
     return text_or_bytes(found.key)
 
 
-class Scanned(ABC):
+class Scanned(ABC, Generic[V_co]):
     """An asynchronous iterator over the results of `Bucket.scan` or `Bucket.find`.
 
     Each result is a key or a `Fetched`. Pages of results are fetched as you iterate, so any step
-    may raise a `DynamoError`.
+    may raise a `DynamoError`. If a value cannot be decoded, iterate again to continue after it.
     """
 
     def __init__(
@@ -83,16 +84,16 @@ class Scanned(ABC):
     if not TYPE_CHECKING:
         __iter__ = __next__ = needs_async("async for key in bucket.scan():")
 
-    def __aiter__(self) -> Scanned:
+    def __aiter__(self) -> Scanned[V_co]:
         """Return the iterator itself."""
         return self
 
-    async def __anext__(self) -> Any:
+    async def __anext__(self) -> V_co:
         """Return the next key, or its `Fetched` if values were requested."""
         found = await self._next()
         if found is None:
             raise StopAsyncIteration
-        return key_of(found) if self._show is None else self._show(found)
+        return cast(V_co, key_of(found) if self._show is None else self._show(found))
 
     async def _next(self) -> Found | None:
         if self._keys_left == 0:

@@ -8,7 +8,7 @@ Updates of one client take turns and share reads and writes
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextvars import ContextVar
 from copy import copy
 from enum import Enum
@@ -20,7 +20,14 @@ from msgspec.structs import replace
 
 from dynamo_py.client import strong
 from dynamo_py.client.properties import TtlLike, ttl_ms
-from dynamo_py.client.results import Context, Fetched, Stored, nothing_deleted
+from dynamo_py.client.results import (
+    Context,
+    Fetched,
+    Stored,
+    Updated,
+    nothing_deleted,
+    updated,
+)
 from dynamo_py.client.routing.requests import TIMEOUT_S, Countdown, Requests, expected
 from dynamo_py.client.siblings import resolved
 from dynamo_py.client.updates import backoff
@@ -40,7 +47,9 @@ from dynamo_py.errors import (
     InvalidRequest,
     NodeUnavailable,
     SiblingsFound,
+    UnreadableValue,
     WrongState,
+    naming_key,
     with_final_outcome,
 )
 from dynamo_py.resolve import Resolver
@@ -54,13 +63,16 @@ ABANDONED_POLL_S = 0.05
 """Maximum interval at which a get checks whether the write of a cancelled update has ended."""
 
 
-class _Delete(Enum):
-    """The type of `DELETE`, which lets type checkers distinguish it from real values."""
+class Deletion(Enum):
+    """The type of `DELETE`. Annotate a function that may return it with ``-> User | Deletion``."""
 
     DELETE = "DELETE"
 
+    def _stored_value(self) -> None:
+        """Tell type checkers the value after a delete. See `dynamo_py.value_types.Deletes`."""
 
-DELETE: Final = _Delete.DELETE
+
+DELETE: Final = Deletion.DELETE
 """Return this from the function that you pass to `Bucket.update` to delete the key."""
 
 _changing: ContextVar[Ticket | None] = ContextVar("changing", default=None)
@@ -92,9 +104,11 @@ class Target(Struct, frozen=True):
     routing_key: bytes
     is_strong: bool
     has_bucket_ttl: bool
-    codec: Codec
+    codec: Callable[[], Codec]
     fetched: Callable[[str | bytes, wire.Fetched], Fetched]
-    encoded: Callable[[Any], bytes]
+    undecoded: Callable[[str | bytes, wire.Fetched], Fetched]
+    encoded: Callable[[Any, Sequence[bytes]], bytes]
+    """Encodes a value, given the encoded values that it replaces."""
     write: SendWrite
 
 
@@ -123,9 +137,15 @@ class Update:
         self._error: Exception | None = None
         """The exception that ``change`` raised for a draft. It is re-raised once the draft is
         stored."""
+        self._value: Any = None
+        """The value in this update's latest draft."""
 
-    async def run(self, *, merges_siblings: bool) -> Stored:
-        """Apply the change exactly once, and return the result of the write."""
+    async def run(self, *, merges_siblings: bool) -> Updated:
+        """Apply the change exactly once, and return the result of the write with the new value."""
+        done = await self._apply(merges_siblings=merges_siblings)
+        return updated(done, self._value)
+
+    async def _apply(self, *, merges_siblings: bool) -> Stored:
         ticket, outer = self._ticket, _changing.get()
         # An update called from inside another update's function must not queue, because the outer
         # update holds the turn.
@@ -196,13 +216,13 @@ class Update:
             current.arrivals_before_read = arrivals
         if queue.last_writes_s[0] and self._is_too_late_to_write():
             raise self._timed_out()
-        draft, self._error = current.draft, None
+        draft, self._error, self._value = current.draft, None, None
         ticket.changing_since_s = self._requests.monotonic()
         token = _changing.set(ticket)
         try:
             if draft is None:
                 found = self._target.fetched(self._target.key, current.read)
-                changed = self._change_stored(found)
+                changed = self._change_stored(found, current.read)
                 if changed is None:
                     queue.leave(ticket)
                     return nothing_deleted(found)
@@ -236,7 +256,7 @@ class Update:
         message = wire.Get(self._target.routing_key, wire.Quorum(), requests.ring_digest, None)
         return expected(wire.Fetched, await requests.ask(message, timeout_s=self._left()), message)
 
-    def _change_stored(self, found: Fetched) -> Draft | None:
+    def _change_stored(self, found: Fetched, read: wire.Fetched) -> Draft | None:
         """Apply the user's function to the stored value, and return the draft to write.
 
         Returns None if the function deletes a key that has no value, which needs no write.
@@ -247,7 +267,7 @@ class Update:
         value = _checked(self._change(resolved(found, self._resolve)))
         if value is DELETE and not found.exists:
             return None
-        return self._draft(value, _ttl_ms_of(found), found.context.data)
+        return self._draft(value, _ttl_ms_of(found), found.context.data, self._replaced(read))
 
     def _change_draft(self, draft: Draft) -> Draft | None:
         """Apply the user's function to the previous update's draft, and return the new draft.
@@ -256,20 +276,37 @@ class Update:
         """
         try:
             # Decoding gives the function its own copy of the value, exactly as a read would.
-            before = None if draft.data is None else self._target.codec.decode(draft.data)
+            before = None if draft.data is None else self._decoded(draft.data)
             value = _checked(self._change(before))
             if value is DELETE and draft.data is None:
                 return None
-            return self._draft(value, draft.ttl_ms, draft.context)
+            replaced = () if draft.data is None else (draft.data,)
+            return self._draft(value, draft.ttl_ms, draft.context, replaced)
         except Exception as error:
             self._error = error
             return None
 
-    def _draft(self, value: Any, ttl_ms_before: int, context: bytes) -> Draft:
+    def _decoded(self, data: bytes) -> Any:
+        try:
+            return self._target.codec().decode(data)
+        except UnreadableValue as error:
+            raise naming_key(error, self._target.key) from error.__cause__
+
+    def _replaced(self, read: wire.Fetched) -> Sequence[bytes]:
+        """Return the encoded values that the update is based on, if the codec needs them."""
+        if self._target.codec().keep_unknown is None:
+            return ()
+        return self._target.undecoded(self._target.key, read).values
+
+    def _draft(
+        self, value: Any, ttl_ms_before: int, context: bytes, replaced: Sequence[bytes]
+    ) -> Draft:
         if value is DELETE:
             return Draft(None, 0, context)
         kept_ms = 0 if self._target.has_bucket_ttl else ttl_ms_before
-        return Draft(self._target.encoded(value), self._ttl_ms or kept_ms, context)
+        data = self._target.encoded(value, replaced)
+        self._value = self._decoded(data)
+        return Draft(data, self._ttl_ms or kept_ms, context)
 
     async def _write(self) -> None:
         """Write the round's draft, and report the result to the queue."""
@@ -309,7 +346,8 @@ class Update:
         """
         key, pause_s = self._target.key, MERGE_PAUSE_S
         while done.siblings_count > 1:
-            found = self._target.fetched(key, await self._read())
+            read = await self._read()
+            found = self._target.fetched(key, read)
             if len(found.siblings) < 2:
                 return replace(done, siblings_count=1)
             value = resolved(found, self._resolve)
@@ -319,7 +357,7 @@ class Update:
                     " call more time, or use a counter, a set or a map",
                     count=done.siblings_count,
                 )
-            merged = self._draft(value, _ttl_ms_of(found), found.context.data)
+            merged = self._draft(value, _ttl_ms_of(found), found.context.data, self._replaced(read))
             done = await self._put(merged, is_change=False)
             if done.siblings_count > 1:
                 await self._requests.pause(pause_s)

@@ -1,13 +1,13 @@
-"""The codecs ``raw``, ``json`` and ``cbor``, which serialize users' values, and CRDT decoding."""
+"""The codecs that serialize users' values (``raw``, ``json``, ``cbor``, custom), and CRDTs."""
 
 from __future__ import annotations
 
 import io
 import json
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from inspect import iscoroutine
 from itertools import chain
-from typing import Any
+from typing import Any, NoReturn, Protocol
 
 import cbor2
 import msgspec
@@ -15,7 +15,20 @@ import msgspec
 from dynamo_py.causality.data_types import PATH_SEPARATOR, TypeState
 from dynamo_py.client.values.refused_values import reason_and_advice
 from dynamo_py.config import CBOR_DEPTH_MAX
-from dynamo_py.errors import InvalidRequest
+from dynamo_py.errors import InvalidRequest, UnreadableValue
+from dynamo_py.value_types import V
+
+
+class ValueCodec(Protocol[V]):
+    """The interface of a custom codec, which you can pass as ``codec`` to `Store.bucket`."""
+
+    def encode(self, value: V, /) -> bytes:
+        """Return the bytes to store for ``value``."""
+        ...
+
+    def decode(self, data: bytes, /) -> V:
+        """Return the value for the stored bytes ``data``."""
+        ...
 
 
 class Codec(msgspec.Struct, frozen=True):
@@ -24,6 +37,9 @@ class Codec(msgspec.Struct, frozen=True):
     name: str
     encode: Callable[[Any], bytes]
     decode: Callable[[bytes], Any]
+    keep_unknown: Callable[[bytes, Sequence[bytes]], bytes] | None = None
+    """Adds the fields that ``decode`` ignores in the values that an update replaces to the update's
+    encoded result. None if ``decode`` ignores nothing."""
 
 
 _BYTES = (bytes, bytearray, memoryview)
@@ -157,12 +173,51 @@ _CODECS = {
 }
 
 
+def _refuse_cbor(_: object) -> NoReturn:
+    raise InvalidRequest(
+        'a model is stored as JSON, but this bucket has the property codec="cbor": use a bucket'
+        ' with codec="json", or leave out model='
+    )
+
+
+MODEL_IN_CBOR = Codec("cbor", _refuse_cbor, _refuse_cbor)
+"""Replaces a model's codec in a CBOR bucket, whose other readers could not decode JSON."""
+
+
 def codec_named(name: object) -> Codec:
     """Return the codec called ``name``. Raises `InvalidRequest` if there is none."""
     found = _CODECS.get(name) if isinstance(name, str) else None
     if found is None:
         raise InvalidRequest(f'there is no codec {name!r}: use "json", "cbor" or "raw"')
     return found
+
+
+def codec_from(given: str | ValueCodec[Any]) -> Codec:
+    """Return the codec for a name or a `ValueCodec`. Raises `InvalidRequest` for anything else."""
+    if isinstance(given, str) or not all(
+        callable(getattr(given, name, None)) for name in ("encode", "decode")
+    ):
+        if isinstance(given, type):
+            raise InvalidRequest(f"{given.__name__} is not a codec: pass model={given.__name__}")
+        return codec_named(given)
+
+    def encode(value: Any) -> bytes:
+        refuse_coroutine(value)
+        try:
+            data: object = given.encode(value)
+        except Exception as error:
+            raise InvalidRequest(f"the codec cannot encode the value: {error!r}") from error
+        if not isinstance(data, _BYTES):
+            raise InvalidRequest(f"the codec's encode returned {type(data).__name__}, not bytes")
+        return bytes(data)
+
+    def decode(data: bytes) -> Any:
+        try:
+            return given.decode(data)
+        except Exception as error:
+            raise UnreadableValue(f"cannot be decoded: {type(error).__name__}: {error}") from error
+
+    return Codec("custom", encode, decode)
 
 
 _decode = msgspec.msgpack.Decoder().decode

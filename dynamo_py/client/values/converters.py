@@ -1,0 +1,125 @@
+"""Selects the library that converts a model to JSON and back: pydantic or msgspec.
+
+msgspec converts structs, dataclasses, attrs classes and TypedDicts. pydantic is imported only for a
+model that contains one of its types, in which case the program has imported it already.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import partial
+from typing import Any, NamedTuple, get_args, get_origin, get_type_hints
+
+import msgspec
+import msgspec.inspect
+
+
+class Converter(NamedTuple):
+    """A library's functions for one model."""
+
+    dump: Callable[[Any], bytes]
+    load: Callable[[bytes], Any]
+    explain: Callable[[Exception], tuple[str, str]]
+    """Returns the path of the field that an error is about, which may be empty, and the reason."""
+
+
+def converter_for(model: Any) -> Converter:
+    """Return the converter for ``model``. Raises the library's error if it is not supported."""
+    if "pydantic" in sys.modules and any(map(_is_from_pydantic, _types_in(model, set()))):
+        return _pydantic_converter(model)
+    if isinstance(msgspec.inspect.type_info(model), msgspec.inspect.CustomType):
+        raise TypeError(
+            "pass the class of a pydantic 2 model, dataclass, attrs class, msgspec struct or"
+            " TypedDict. For other classes, pass an object with encode and decode as codec="
+        )
+    return Converter(msgspec.json.encode, msgspec.json.Decoder(model).decode, _explain_msgspec)
+
+
+def _types_in(annotation: Any, seen: set[int]) -> Iterator[Any]:
+    """Yield ``annotation``, and all types and `Annotated` metadata in it and in its fields."""
+    yield annotation
+    inner = list(get_args(annotation))
+    if (origin := get_origin(annotation)) is not None:
+        inner.append(origin)
+    elif hasattr(annotation, "__supertype__"):  # A `NewType`.
+        inner.append(annotation.__supertype__)
+    elif id(annotation) not in seen:
+        seen.add(id(annotation))
+        if isinstance(annotation, type):
+            with suppress(NameError, TypeError):  # The library reports an invalid annotation.
+                inner += get_type_hints(annotation, include_extras=True).values()
+        elif hasattr(annotation, "__value__"):  # An alias from a `type` statement.
+            inner.append(annotation.__value__)
+    for each in inner:
+        yield from _types_in(each, seen)
+
+
+def _is_from_pydantic(annotation: Any) -> bool:
+    if isinstance(annotation, type):
+        names = ("__get_pydantic_core_schema__", "__pydantic_validator__", "__pydantic_config__")
+        return any(hasattr(annotation, name) for name in names)
+    return type(annotation).__module__.startswith("pydantic.")  # Metadata, such as `Field(gt=0)`.
+
+
+_MSGSPEC_ERROR = re.compile(r"(.*?)(?: - at `(?:key` in `)?\$\.?(.*)`)?", re.S)
+_MSGSPEC_FIELD = re.compile(r"Object (?:missing required|contains unknown) field `(.*)`")
+
+
+def _explain_msgspec(error: Exception) -> tuple[str, str]:
+    parts = _MSGSPEC_ERROR.fullmatch(str(error))
+    if parts is None or not isinstance(error, msgspec.MsgspecError):
+        return "", f"{type(error).__name__}: {error}"
+    named = _MSGSPEC_FIELD.fullmatch(parts[1])
+    return ".".join(filter(None, (parts[2], named and named[1]))), parts[1]
+
+
+def _pydantic_converter(model: Any) -> Converter:
+    import pydantic
+
+    adapter = pydantic.TypeAdapter(model)
+    # This comes first, because it completes a model that has forward references.
+    load: Callable[[bytes], Any] = adapter.validator.validate_json
+    aliases = list(_aliases_in(adapter.core_schema))
+    if aliases and tuple(map(int, pydantic.VERSION.split(".")[:2])) >= (2, 11):
+        load = partial(adapter.validator.validate_json, by_alias=True, by_name=True)
+    # An alias that is only for output cannot be read back, so such a model is stored by field name.
+    by_alias = all(_can_read(read, written) for read, written in aliases)
+    # `round_trip` omits computed fields. Warnings are off, because the caller checks the result.
+    dump = partial(adapter.dump_json, by_alias=by_alias, round_trip=True, warnings=False)
+
+    def explain(error: Exception) -> tuple[str, str]:
+        if not isinstance(error, pydantic.ValidationError):
+            return "", f"{type(error).__name__}: {error}"
+        first, *others = error.errors()
+        more = f" (and {len(others)} more)" if others else ""
+        return _path(first["loc"]), first["msg"] + more
+
+    return Converter(dump, load, explain)
+
+
+def _aliases_in(schema: object) -> Iterator[tuple[Any, Any]]:
+    """Yield the validation and serialization alias of each field in a schema that has either."""
+    if isinstance(schema, dict):
+        pair = schema.get("validation_alias"), schema.get("serialization_alias")
+        if schema.get("type") in _FIELD_SCHEMAS and any(pair):
+            yield pair
+        schema = list(schema.values())
+    if isinstance(schema, list | tuple):
+        for each in schema:
+            yield from _aliases_in(each)
+
+
+_FIELD_SCHEMAS = ("model-field", "dataclass-field", "typed-dict-field")
+
+
+def _can_read(read: object, written: str | None) -> bool:
+    """Return whether the validation alias ``read``, or one of its choices, matches ``written``."""
+    return written in (None, read) or (isinstance(read, list) and [written] in read)
+
+
+def _path(location: tuple[int | str, ...]) -> str:
+    steps = (f"[{step}]" if isinstance(step, int) else f".{step}" for step in location)
+    return "".join(steps).removeprefix(".")

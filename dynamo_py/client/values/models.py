@@ -1,0 +1,82 @@
+"""The codec of a typed bucket, which stores instances of a model as plain JSON.
+
+Every write decodes its own result and compares it with the instance. This one check rejects values
+of the wrong type, invalid mutations, and anything that the library would drop or mask, such as the
+fields of a subclass or a pydantic secret.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import lru_cache
+from typing import Any
+
+from dynamo_py.client.values.codecs import Codec, refuse_coroutine
+from dynamo_py.client.values.converters import converter_for
+from dynamo_py.client.values.differences import first_difference
+from dynamo_py.client.values.unknown_fields import with_unknown_fields
+from dynamo_py.errors import InvalidRequest, UnreadableValue
+
+MODELS_CACHED_MAX = 512
+"""Maximum number of models whose codecs are cached. Building a codec can take milliseconds, and
+programs call `Store.bucket` for every request."""
+
+
+def model_codec(model: object) -> Codec:
+    """Return the codec for ``model``. Raises `InvalidRequest` if no library can convert it."""
+    try:
+        return _cached_codec(model)
+    except TypeError:  # It is not hashable.
+        return _new_codec(model)
+
+
+def _new_codec(model: object) -> Codec:
+    typed = _Model(model)
+    return Codec("json", typed.encode, typed.decode, typed.keep_unknown)
+
+
+_cached_codec = lru_cache(MODELS_CACHED_MAX)(_new_codec)
+
+
+class _Model:
+    """Converts the instances of one model, and translates its library's errors."""
+
+    def __init__(self, model: object) -> None:
+        self._name = model.__name__ if isinstance(model, type) else repr(model)
+        try:
+            converter = converter_for(model)
+        except Exception as error:
+            raise InvalidRequest(f"model: cannot use {self._name}: {error}") from error
+        self._dump, self._load, self._explain = converter
+
+    def decode(self, data: bytes) -> Any:
+        try:
+            return self._load(data)
+        except Exception as error:  # A validator may raise anything.
+            field, reason = self._explain(error)
+            text = f"does not fit {self._name}: {_about(field, reason)}"
+            raise UnreadableValue(text, field=field) from error
+
+    def encode(self, value: Any) -> bytes:
+        refuse_coroutine(value)
+        try:
+            data = self._dump(value)
+            read_back = self._load(data)
+        except Exception as error:
+            raise self._rejection(value, *self._explain(error)) from error
+        if difference := first_difference(value, read_back):
+            raise self._rejection(value, *difference)
+        return data
+
+    def _rejection(self, value: Any, field: str, reason: str) -> InvalidRequest:
+        return InvalidRequest(
+            f"cannot store this {type(value).__name__} in a bucket of {self._name}:"
+            f" {_about(field, reason)}"
+        )
+
+    def keep_unknown(self, data: bytes, replaced: Sequence[bytes]) -> bytes:
+        return with_unknown_fields(data, replaced, lambda each: self._dump(self._load(each)))
+
+
+def _about(field: str, reason: str) -> str:
+    return f"field {field!r}: {reason}" if field else reason
