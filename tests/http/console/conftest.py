@@ -62,6 +62,18 @@ class Console:
         parameters = "&".join(f"{name}={quote(value, safe='')}" for name, value in query.items())
         return self.ask("GET", f"/console/data/{path}?{parameters}").json()
 
+    def gather(self, path: str, **query: str) -> list[Any]:
+        """Fetch all pages of a list as the browser does, and return the items in them."""
+        found: list[Any] = []
+        cursor = ""
+        while cursor is not None:
+            page = self.get(path, cursor=cursor, **query)
+            if path == "buckets" and page["looked"] < 1:
+                continue
+            found += page["rows" if "rows" in page else path]
+            cursor = page["next"]
+        return found
+
 
 # A longer scope would leave the node running during simulations, which replace trio's clock.
 @pytest.fixture(scope="module")

@@ -7,8 +7,10 @@ from urllib.parse import quote, unquote_to_bytes
 
 import pytest
 
+from dynamo_py.causality import decode_record
 from dynamo_py.http.console.objects import verdict
 from dynamo_py.wire.client.cluster import Explanation, Holding
+from dynamo_py.wire.keys import routing_key
 from tests.http.console.conftest import ODD
 
 fresh = map("key-{}".format, count())
@@ -19,17 +21,20 @@ def object_of(bucket: str, key: str) -> str:
     return f"/console/data/object?bucket={quote(bucket, safe='')}&key={quote(key, safe='')}"
 
 
-def gathered(console, path: str, names: str, **query: str) -> list[str]:
-    """Fetch all pages of a list as the browser does, and return the names in them."""
-    found: list[str] = []
-    cursor = ""
-    while cursor is not None:
-        page = console.get(path, cursor=cursor, **query)
-        if path == "buckets" and page["looked"] < 1:
-            continue
-        found += page[names]
-        cursor = page["next"]
-    return found
+def edit(console, bucket: str, key: str, text: str):
+    """Edit the key's newest value, and merge any other siblings into it, as the page does."""
+    found = console.get("object", bucket=bucket, key=key)
+    *merged, like = found["values"]
+    body = {"context": found["context"], "text": text, "like": like, "merged": merged}
+    return console.ask("PUT", object_of(bucket, key), body)
+
+
+def stored(console, bucket: str, key: str):
+    """Return the key's only sibling as the node stores it."""
+    (sibling,) = decode_record(
+        console.store.low_level.get(routing_key(bucket, key)).record
+    ).siblings
+    return sibling
 
 
 def test_the_first_view_has_the_sentence_and_the_members(console):
@@ -52,12 +57,12 @@ def test_requests_are_measured_once_somebody_looks(console):
 
 
 def test_keys_and_buckets_are_found_whatever_their_names(console):
-    keys = gathered(console, "keys", "keys", bucket="odd")
+    keys = console.gather("keys", bucket="odd")
     assert {unquote_to_bytes(key) for key in keys} == {*(k.encode() for k in ODD), b"\xff\x00"}
-    assert {name[:60] for name in ODD} < set(gathered(console, "buckets", "buckets"))
+    assert {name[:60] for name in ODD} < set(console.gather("buckets"))
     for name in ODD:
-        assert gathered(console, "keys", "keys", bucket="odd", prefix=name[:5])
-        assert name[:60] in gathered(console, "buckets", "buckets", prefix=name[:5])
+        assert console.gather("keys", bucket="odd", prefix=name[:5])
+        assert name[:60] in console.gather("buckets", prefix=name[:5])
         (sibling,) = console.get("object", bucket="odd", key=name)["siblings"]
         assert sibling["text"] == name
 
@@ -65,7 +70,7 @@ def test_keys_and_buckets_are_found_whatever_their_names(console):
 def test_each_key_is_on_one_page(console):
     names = [f"{number:03}" for number in range(450)]
     console.store.bucket("many").overwrite_many(dict.fromkeys(names, b"v"))
-    assert sorted(gathered(console, "keys", "keys", bucket="many")) == names
+    assert sorted(console.gather("keys", bucket="many")) == names
 
 
 def test_bytes_that_are_no_text_are_shown_and_not_edited(console):
@@ -99,6 +104,65 @@ def test_a_value_that_the_bucket_could_not_read_is_refused(console):
     answer = console.ask("PUT", object_of("carts", "broken"), {"text": "{", "context": ""})
     assert answer.status == 400
     assert b"written here as JSON" in answer.body
+
+
+@pytest.mark.parametrize("bucket", ["pages", "strong/pages", "no_siblings/pages"])
+@pytest.mark.parametrize("ttl", [None, 600])
+def test_an_edit_keeps_the_expiry_time_whatever_the_ttl_of_the_bucket(console, bucket, ttl):
+    name = f"{bucket}-{next(fresh)}"
+    console.store.bucket(name).put("plain", b"old", ttl=ttl)
+    console.store.admin.set_bucket(name, ttl=30)
+    before = stored(console, name, "plain")
+    assert edit(console, name, "plain", "new").status == 200
+    after = stored(console, name, "plain")
+    assert (after.value, after.expires_ms) == (b"new", before.expires_ms)
+
+
+def test_a_change_of_a_set_keeps_its_expiry_time(console):
+    console.store.bucket("brief").set_of("tags").add("old", ttl=600)
+    console.store.admin.set_bucket("brief", ttl=30)
+    before = stored(console, "brief", "tags").expires_ms
+    path = object_of("brief", "tags").replace("object", "change", 1)
+    assert console.ask("POST", path, {"data_type": "set", "add": "new"}).status == 200
+    assert stored(console, "brief", "tags").expires_ms == before
+
+
+def test_a_merge_keeps_the_headers_and_the_latest_expiry_time_of_all_siblings(console):
+    key, put = next(fresh), console.store.low_level.put
+    first = {"ct": b"text/csv", "m:owner": b"ann", "i:tag_bin": b"a, b"}
+    put(routing_key("pages", key), b"1", b"", ttl_ms=900_000, fields=first)
+    latest = stored(console, "pages", key).expires_ms
+    put(routing_key("pages", key), b"2", b"", ttl_ms=600_000, fields={"i:tag_bin": b"b,c"})
+    assert edit(console, "pages", key, "3").status == 200
+    after = stored(console, "pages", key)
+    assert (after.expires_ms, dict(after.fields)) == (latest, first | {"i:tag_bin": b"a, b, c"})
+    (shown,) = console.get("object", bucket="pages", key=key)["siblings"]
+    assert ["X-Riak-Meta-owner", "ann"] in shown["headers"]
+
+
+def test_an_edit_does_not_bring_back_a_deleted_value(console):
+    pages, key = console.store.bucket("pages"), next(fresh)
+    written = pages.put(key, b"session")
+    found = console.get("object", bucket="pages", key=key)
+    pages.delete(key, context=written)
+    body = {"context": found["context"], "text": "edited", "like": found["values"][0]}
+    assert console.ask("PUT", object_of("pages", key), body).status == 409
+    assert not pages.get(key)
+
+
+@pytest.mark.parametrize("codec", ["json", "cbor"])
+def test_no_value_causes_a_server_error(console, codec):
+    bucket, put = f"sorted/{codec}", console.store.low_level.put
+    console.store.admin.set_bucket(bucket, codec=codec)
+    deep = [b"[" * depth + b"]" * depth for depth in (500, 900, 100_000)]
+    values = [*deep, b'"\\ud800"', b"9" * 5000, b"\x81" * 5000, b"\xa1\x80\x00", b""]
+    for number, value in enumerate(values):
+        for _ in range(2):
+            put(routing_key(bucket, f"g/{number}"), value, b"")
+        assert console.get("object", bucket=bucket, key=f"g/{number}")["values"]
+    assert len(console.gather("rows", bucket=bucket, prefix="g/")) == len(values)
+    body = {"context": "", "text": deep[-1].decode()}
+    assert console.ask("PUT", object_of(bucket, "g/new"), body).status == 400
 
 
 def test_only_what_was_seen_is_deleted(console):

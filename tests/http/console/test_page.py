@@ -12,10 +12,15 @@ from playwright.sync_api import Page, expect
 
 from browser import needs_chromium, open_page
 from dynamo_py import InvalidRequest
+from dynamo_py.sync import open_node
+from dynamo_py.wire.locks import LOCKS, Claim, encode_claim
 from tests.http.console.conftest import ODD, Console
 
 PHONE = {"width": 360, "height": 740}
-VIEWS = ["#/", "#/requests", "#/data", "#/data/odd", "#/members"]
+VIEWS = [
+    *("#/", "#/requests", "#/data", "#/data/odd", "#/locks", "#/members"),
+    *("#/data/carts?tab=properties", "#/data/sorted%2Flog/ann/"),
+]
 INVISIBLE = {"\u202e": "\\u202e", "\n": "\\n", " spaces ": "␣spaces␣"}
 """Maps invisible characters to the text that the page shows for them."""
 
@@ -121,8 +126,80 @@ def test_a_delete_is_confirmed_first(page, console):
     assert not pages.get(key)
 
 
+def test_the_editor_of_a_strong_key_says_that_a_concurrent_write_makes_it_fail(page, console):
+    stock, key = console.store.bucket("strong/stock"), next(fresh)
+    stock.put(key, b"1", ttl=600)
+    open_view(page, f"#/data/strong%2Fstock/{key}")
+    page.get_by_role("button", name="Edit").click()
+    expect(page.locator(".editor")).to_contain_text("still expires in")
+    expect(page.locator(".editor")).to_contain_text("nothing is stored")
+    expect(page.locator(".editor")).not_to_contain_text("sibling")
+
+
+def test_a_group_is_paged_in_either_order(page, console):
+    group = "<b>ü?&#%"
+    values = {f"{group}/{number:02}": b"<i>%d</i>" % number for number in range(60)}
+    console.store.bucket("sorted/paged").overwrite_many(values)
+    open_view(page, "#/data/sorted%2Fpaged")
+    page.get_by_role("link", name=f"{group}/").click()
+    expect(page.locator(".preview")).to_have_text([f"<i>{n}</i>" for n in range(50)])
+    page.get_by_label("Order").select_option("Descending")
+    expect(page.locator(".preview").first).to_have_text("<i>59</i>")
+    page.get_by_role("button", name="Show more").click()
+    expect(page.locator(".preview")).to_have_text([f"<i>{n}</i>" for n in reversed(range(60))])
+    page.get_by_role("link", name=f"{group}/07").click()
+    expect(page.locator("pre")).to_have_text("<i>7</i>")
+    page.go_back()
+    page.get_by_label("Key", exact=True).fill("1")
+    expect(page.locator(".preview")).to_have_text([f"<i>{n}</i>" for n in range(19, 9, -1)])
+
+
+def test_properties_are_changed_after_a_confirmation(page, console):
+    admin, bucket = console.store.admin, next(fresh)
+    open_view(page, f"#/data/{bucket}?tab=properties")
+    page.get_by_label("TTL in seconds").fill("90")
+    admin.set_bucket(bucket, codec="json")
+    page.keyboard.press("Enter")
+    page.get_by_role("dialog").get_by_role("button", name="Change").click()
+    expect(page.get_by_text("Saved the properties.")).to_be_visible()
+    expect(page.get_by_label("Codec")).to_have_value("json")
+    assert console.get("properties", bucket=bucket)["own"]["ttl"] == "90"
+
+
+def test_a_lock_is_shown_with_its_holder_and_can_be_released(page, console):
+    name = next(fresh)
+    console.store.bucket(LOCKS).put(name, encode_claim(Claim("id", 600, "<b>host</b>:1")))
+    open_view(page, "#/locks")
+    expect(page.get_by_role("row", name=name)).to_contain_text("<b>host</b>:1")
+    page.get_by_role("link", name=name).click()
+    expect(page.locator("article")).to_contain_text("of 10 min left")
+    expect(page.get_by_role("button", name="Edit")).to_have_count(0)
+    page.get_by_role("button", name="Release…").click()
+    page.get_by_role("dialog").get_by_role("button", name="Release").click()
+    expect(page.get_by_role("status").filter(has_text="Released on")).to_be_visible()
+    assert not console.store.bucket(LOCKS).get(name)
+
+
+def test_a_read_only_node_shows_no_controls_for_changes(page, tmp_path):
+    with open_node(
+        data_dir=tmp_path, partitions=1, http_listen="127.0.0.1:0", http={"read_only": True}
+    ) as node:
+        node.store.bucket("b").put("plain", b"1")
+        with node.store.bucket("b").map("map").change() as user:
+            user.set_of("tags").add("new")
+            user.counter("visits").add(1)
+        other = page.context.new_page()
+        for view in ("b/plain", "b/map", "b?tab=properties"):
+            other.goto("about:blank")
+            other.goto(f"http://{node.addresses['http']}/#/data/{view}")
+            expect(other.get_by_text("http.read_only is true")).to_be_visible()
+            expect(other.locator("main").locator("button, input, select")).to_have_count(0)
+        other.close()
+
+
 @pytest.mark.parametrize("theme", ["light", "dark"])
-def test_all_text_can_be_read_in_both_themes_and_on_a_phone(page, theme):
+def test_all_text_can_be_read_in_both_themes_and_on_a_phone(page, console, theme):
+    console.store.bucket("sorted/log").overwrite("ann/" + "k" * 200, b"v" * 500, ttl=600)
     page.emulate_media(color_scheme=theme)
     page.set_viewport_size(PHONE)
     for view in VIEWS:

@@ -98,6 +98,7 @@ async def test_each_route_checks_the_rights_of_its_user(tmp_path, monkeypatch):
             assert server is not None
             await check_unauthorized(send, server.routes.all())
             await check_users(send)
+            await check_console_controls(send)
     lines = map(json.loads, (tmp_path / "n" / "audit.log").read_text().splitlines())
     remotes = {line["remote"] for line in lines if line["action"] == "bucket set"}
     assert remotes
@@ -168,9 +169,22 @@ async def check_users(send: Client) -> None:
         ),
         ("GET", "/buckets/carts/keys?values=true&limit=1", {"reader", "writer", "owner", "admin"}),
         ("GET", "/buckets/carts/index/$key/a?stream=true", {"reader", "writer", "owner", "admin"}),
+        ("GET", "/console/data/rows?bucket=carts", {"reader", "writer", "owner", "admin"}),
         ("GET", "/status", {"admin"}),
         ("GET", "/stats", {"admin"}),
     ):
         statuses = {user: await send(method, path, user) for user in USERS}
         assert {user for user, status in statuses.items() if status < 300} == allowed, path
         assert {status for user, status in statuses.items() if user not in allowed} == {403}, path
+
+
+async def check_console_controls(send: Client) -> None:
+    """The console offers a change only to the users who may make it."""
+    for path, allowed in (
+        ("/console/data/object?bucket=carts&key=alice", {"writer", "owner", "admin"}),
+        ("/console/data/properties?bucket=carts", {"owner", "admin"}),
+    ):
+        answers = {user: (await send.ask("GET", path, user))[1] for user in USERS}
+        assert {user for user, told in answers.items() if '"read_only":""' in told} == allowed
+        assert "reader has no right to" in answers["reader"]
+        assert {user for user in USERS if await send("PUT", path, user) != 403} == allowed

@@ -1,67 +1,17 @@
-// The Data view: lists the buckets and their keys, and shows and edits a key's values.
+// The Data view: lists the buckets, and shows and edits a key's values.
 
+import { bucketPage, groupPage } from "./bucket.js";
 import { parts } from "./data_types.js";
-import { bucketPath, button, confirmed, count, h, keyLink, keyText, name, number, show, size, span, table, typed } from "./dom.js";
+import { bucketPath, button, confirmed, count, expiry, groupPath, h, isSorted, keyText, name, problem, readOnlyNote, size, span, table, trail } from "./dom.js";
+import { browse } from "./lists.js";
+import { lease } from "./locks.js";
 import { get, ofKey, post, put } from "./node.js";
 
-export function data(main, [bucket, key], { signal }) {
+export function data(main, [bucket, key, slash], { signal, query }) {
+  if (key && slash !== undefined) return groupPage(main, decodeURIComponent(bucket), key, query, signal);
   if (key) return object(main, decodeURIComponent(bucket), key, signal);
-  if (bucket) return keys(main, decodeURIComponent(bucket), signal);
+  if (bucket) return bucketPage(main, decodeURIComponent(bucket), query, signal);
   return buckets(main, signal);
-}
-
-const trail = (...steps) =>
-  h("nav", { class: "trail", "aria-label": "Breadcrumb" },
-    h("a", { href: "#/data" }, "Buckets"), steps.map((step) => [" › ", step]));
-
-// --- lists -------------------------------------------------------------------------------------
-
-// Shows a paginated list with a prefix filter. `load(prefix, cursor)` returns one page.
-function browse(main, { head, label, hint, load, item, none, onEnter, signal }) {
-  const found = h("ul", { class: "names" });
-  const foot = h("div", { class: "foot", role: "status" });
-  let turn = 0;
-
-  async function more(prefix, cursor, mine) {
-    const before = found.children.length;
-    for (;;) {
-      const page = await load(prefix, cursor);
-      if (mine !== turn || signal.aborted) return;
-      // An incomplete page is requested again, and then contains more names.
-      page.names.slice(0).forEach((each, i) => {
-        const line = item(each);
-        const shown = found.children[before + i];
-        if (page.isWhole && shown) shown.replaceWith(line);
-        else if (!shown || !page.isWhole) found.append(line);
-      });
-      cursor = page.next ?? cursor;
-      const enough = found.children.length - before >= 100 || page.isDone;
-      const looked = `Scanned ${Math.round(100 * page.looked)} % of the ring`;
-      foot.replaceChildren(page.isDone
-        ? h("p", { class: "quiet" }, found.children.length ? `${number(found.children.length)} in total` : none(prefix, page))
-        : enough ? button("Show more", () => more(prefix, page.next, mine)) : h("p", { class: "quiet" }, looked));
-      if (enough) return;
-    }
-  }
-
-  const restart = (prefix) => {
-    found.replaceChildren();
-    turn += 1;
-    return more(prefix, "", turn).catch((error) => {
-      if (!signal.aborted) foot.replaceChildren(h("p", { class: "told problem" }, error.message));
-    });
-  };
-  const field = h("input", { type: "search", id: "find", autocomplete: "off", spellcheck: "false", oninput: () => {
-    clearTimeout(restart.timer);
-    restart.timer = setTimeout(() => restart(typed(field.value)), 200);
-  } });
-  main.replaceChildren(h("div", { class: "browse" }, head,
-    h("form", { class: "find", role: "search", onsubmit: (event) => {
-      event.preventDefault();
-      if (field.value) onEnter(typed(field.value));
-    } }, h("label", { for: "find" }, label), field, h("button", null, "Open"), h("small", null, hint)),
-    found, foot));
-  restart("");
 }
 
 function buckets(main, signal) {
@@ -83,29 +33,15 @@ function buckets(main, signal) {
   });
 }
 
-function keys(main, bucket, signal) {
-  browse(main, {
-    signal,
-    head: [trail(), h("h1", null, name(bucket))],
-    label: "Key",
-    hint: "Type a prefix to filter the list, or type a whole key and press Open to view or create it.",
-    none: (prefix) => (prefix ? "No key has this prefix." : "This bucket has no keys."),
-    onEnter: (text) => { location.hash = `${bucketPath(bucket)}/${encodeURIComponent(text)}`; },
-    item: (key) => h("li", null, keyLink(bucket, key)),
-    load: async (prefix, cursor) => {
-      const page = await get("keys", { bucket, prefix, cursor }, signal);
-      return { names: page.keys, isWhole: false, looked: page.looked, next: page.next, isDone: page.next === null };
-    },
-  });
-}
-
 // --- one key -----------------------------------------------------------------------------------
 
 function object(main, bucket, key, signal) {
   const values = h("div", null);
   const where = h("div", null);
+  const group = isSorted(bucket) && key.match(/^(.+?)%2F/i)?.[1];
   main.replaceChildren(h("div", { class: "object" },
-    trail(h("a", { href: bucketPath(bucket) }, name(bucket))),
+    trail(h("a", { href: bucketPath(bucket) }, name(bucket)),
+      group && h("a", { href: groupPath(bucket, group) }, name(`${keyText(group)}/`))),
     h("h1", null, name(keyText(key))), values, where));
 
   async function refresh(done) {
@@ -114,58 +50,81 @@ function object(main, bucket, key, signal) {
       values.replaceChildren(siblings(found, { bucket, key, refresh }));
       if (done) values.prepend(h("p", { class: "told done", role: "status" }, done));
     } catch (error) {
-      if (!signal.aborted) values.replaceChildren(h("p", { class: "told problem" }, error.message));
+      if (!signal.aborted) values.replaceChildren(problem(error));
     }
     get(ofKey("explain", bucket, key), null, signal).then(
       (found) => where.replaceChildren(explained(found)),
-      (error) => signal.aborted || where.replaceChildren(h("p", { class: "told problem" }, error.message)));
+      (error) => signal.aborted || where.replaceChildren(problem(error)));
   }
   refresh();
 }
 
+// The effect of a concurrent write on an edit and on a delete, in each kind of bucket.
+const CONCURRENT = {
+  siblings: {
+    write: "A concurrent write by another client is kept as a sibling.",
+    remove: "Concurrent writes by other clients are kept.",
+  },
+  last_write_wins: {
+    write: "The last write wins in this bucket, so this may also replace a concurrent write by another client.",
+    remove: "The last write wins in this bucket, so this may also delete a concurrent write by another client.",
+  },
+  strong: {
+    write: "This bucket is strong: if another client has changed the key since you read it, nothing is stored.",
+    remove: "If another client has changed the key since you read it, nothing is deleted.",
+  },
+};
+
 function siblings(found, at) {
   const values = found.siblings.filter((each) => found.values.includes(each.dot));
   const all = `${values.length > 1 ? `the ${values.length} values` : "the value"} that you have read`;
-  const edit = (text, like) => (event) =>
-    event.currentTarget.closest(".values").replaceWith(editor(found, text, like, all, at));
+  // `sources` are the siblings from which the text comes.
+  const edit = (text, sources) => (event) =>
+    event.currentTarget.closest(".values").replaceWith(editor(found, text, sources, all, at));
   const isText = values.every((each) => each.form === "text");
+  const remove = (question, text, act, done) => button(`${act}…`, async () => {
+    if (await confirmed([question, name(keyText(at.key)), "?"], text, act))
+      await at.refresh(stored(done, await post(ofKey("delete", at.bucket, at.key), null, { context: found.context })));
+  });
   return h("div", { class: "values" },
-    values.length === 0 && h("p", null, found.siblings.length ? "This key was deleted." : "This key has no value."),
+    values.length === 0 && h("p", null, found.siblings.some((each) => each.form === "expired") ? "This key has expired."
+      : found.siblings.length ? "This key was deleted." : "This key has no value."),
     values.length > 1 && !found.winner &&
       h("p", { class: "verdict warning" }, `${values.length} siblings: these values were written without knowledge of each other. Keep one, or merge them.`),
     found.winner && values.length > 1 && h("p", { class: "quiet" }, "In this bucket the last write wins, so readers see the highlighted value."),
     found.degraded && h("p", { class: "verdict warning" }, "Recent writes may be missing, because too few in-sync replicas responded."),
     h("div", { class: "siblings" }, found.siblings.map((each) => sibling(each, found, values, edit, at))),
-    h("div", { class: "acts" },
-      values.length === 0 && found.new.length !== 1 && button("Write a value", edit("", ""), "primary"),
+    found.read_only ? readOnlyNote(found.read_only) : h("div", { class: "acts" },
+      values.length === 0 && found.new.length !== 1 && button("Write a value", edit("", []), "primary"),
       found.new.map((each) => button(`New ${each.type}`, (event) =>
         event.currentTarget.closest(".acts").replaceWith(emptyDataType(each, at)))),
-      values.length > 1 && isText && button("Merge…", edit(found.merged ?? values.map((each) => each.text).join("\n"), values.at(-1).dot), "primary"),
-      values.length > 0 && button("Delete…", async () => {
-        const text = `This deletes ${all} from all nodes, and cannot be undone. Concurrent writes by other clients are kept.`;
-        if (await confirmed(["Delete ", name(keyText(at.key)), "?"], text, "Delete"))
-          await at.refresh(stored("Deleted", await post(ofKey("delete", at.bucket, at.key), null, { context: found.context })));
-      })));
+      values.length > 1 && isText && button("Merge…", edit(found.merged ?? values.map((each) => each.text).join("\n"), values), "primary"),
+      values.length > 0 && (values[0].lock
+        ? remove("Release the lock ", "Another program can then take the lock while its holder may still be working. If the holder has renewed the lock since you read it, nothing changes.", "Release", "Released")
+        : remove("Delete ", `This deletes ${all} from all nodes, and cannot be undone. ${CONCURRENT[found.concurrency].remove}`, "Delete", "Deleted"))));
 }
 
-const FORMS = { deleted: "tombstone", expired: "expired", cut: "preview truncated", bytes: "bytes", cbor: "CBOR" };
+const FORMS = { deleted: "tombstone", expired: "expired", cut: "preview truncated", bytes: "bytes", cbor: "CBOR", lines: "mixed line endings" };
+
+const facts = (pairs) => h("dl", { class: "facts" }, pairs.map(([term, value]) => [h("dt", null, term), h("dd", null, value)]));
 
 function sibling(each, found, values, edit, at) {
-  const isValue = values.includes(each);
-  const seconds = (Date.now() - each.written_ms) / 1000;
+  const mayChange = values.includes(each) && !found.read_only;
   const about = [size(each.bytes), each.content_type, FORMS[each.form] ?? (each.form !== "text" && `a ${each.form}`),
-    each.expires_s > 0 && `expires in ${span(each.expires_s)}`].filter(Boolean).join(", ");
-  const isOneOfMany = isValue && values.length > 1 && !["counter", "set", "map"].includes(each.form);
+    expiry(each.expires_s)].filter(Boolean).join(", ");
+  const written = new Date(each.written_ms);
   return h("article", { class: each.dot === found.winner ? "value chosen" : "value" },
     h("header", null,
-      h("time", { datetime: new Date(each.written_ms).toISOString(), title: new Date(each.written_ms).toLocaleString() },
-        `written ${span(Math.max(0, seconds))} ago`),
-      h("small", null, about)),
-    each.parts ? parts(each.parts, changing(each.parts, at))
-      : each.form !== "deleted" && h("pre", { tabindex: "0", dir: "auto", "aria-label": "Value" }, each.text),
+      h("time", { datetime: written.toISOString(), title: written.toLocaleString() },
+        `${each.lock ? "taken or renewed" : "written"} ${span(each.age_s)} ago`),
+      h("small", null, name(about))),
+    each.lock ? facts([["Holder", name(each.lock.holder)], ["Lease", lease(each.lock)]])
+      : each.parts ? parts(each.parts, mayChange && changing(each.parts, at))
+        : each.form !== "deleted" && h("pre", { tabindex: "0", dir: "auto", "aria-label": "Value" }, each.text),
+    each.headers.length > 0 && h("div", { class: "headers" }, facts(each.headers.map((pair) => pair.map(name)))),
     h("footer", null,
-      isValue && each.form === "text" && button("Edit", edit(each.text, each.dot)),
-      isOneOfMany && button("Keep this one", async () =>
+      mayChange && each.form === "text" && !each.lock && button("Edit", edit(each.text, [each])),
+      mayChange && values.length > 1 && !each.parts && button("Keep this one", async () =>
         at.refresh(stored("Kept", await put(ofKey("object", at.bucket, at.key), null, { context: found.context, like: each.dot })))),
       h("small", { class: "dot", title: "Dot: the ID of the write that stored this value" }, each.dot)));
 }
@@ -180,20 +139,30 @@ const changing = ({ type, context }, at) => async (step, done, id) => {
 // Shows an empty counter, set or map. It is only stored once the user adds something to it.
 const emptyDataType = (value, at) => h("article", { class: "value" }, parts(value, changing(value, at)));
 
-function editor(found, text, like, all, at) {
+function editor(found, text, sources, all, at) {
   const area = h("textarea", { id: "text", rows: "12", spellcheck: "false", dir: "auto" });
   area.value = text;
-  const kind = found.codec === "raw" ? "text" : `JSON, stored as ${found.codec}`;
+  const { codec } = sources.at(-1) ?? found;
+  const kind = { raw: "text", json: "JSON", cbor: "JSON, stored as CBOR" }[codec];
+  const dots = sources.map((each) => each.dot);
+  const edit = { context: found.context, like: dots.at(-1) ?? "", merged: dots.slice(0, -1) };
   queueMicrotask(() => area.focus());
   return h("form", { class: "editor", onsubmit: (event) => event.preventDefault() },
     h("label", { for: "text" }, `Value (${kind})`), area,
-    h("p", { class: "quiet" }, found.values.length
-      ? `This replaces ${all}. A concurrent write by another client is kept as a sibling.`
-      : "This key has no value yet."),
+    h("p", { class: "quiet" }, sources.length ? `This replaces ${all}. ` : "This key has no value yet. ",
+      expiryAfterEdit(sources, found.ttl_s),
+      sources.length > 0 && found.concurrency !== "strong" && "If another client has already replaced it, nothing is stored. ",
+      CONCURRENT[found.concurrency].write),
     h("div", { class: "acts" },
       button("Save", async () =>
-        at.refresh(stored("Stored", await put(ofKey("object", at.bucket, at.key), null, { context: found.context, text: area.value, like }))), "primary"),
+        at.refresh(stored("Stored", await put(ofKey("object", at.bucket, at.key), null, { ...edit, text: area.value }))), "primary"),
       button("Cancel", () => at.refresh())));
+}
+
+function expiryAfterEdit(sources, bucketTtl) {
+  if (sources.length === 0) return bucketTtl && `The value will expire after ${span(bucketTtl)}, the bucket's TTL. `;
+  if (sources.some((each) => each.expires_s === null)) return "";
+  return `The value still ${expiry(Math.max(...sources.map((each) => each.expires_s)))}. `;
 }
 
 function stored(what, { acked, hinted, siblings: left }) {

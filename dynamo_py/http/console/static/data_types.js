@@ -11,36 +11,36 @@ const text = (id, label, value = "", more = { required: true }) =>
 
 // Renders a value with the forms that edit it. `send(step, done, id)` applies a change, shows the
 // message `done`, and focuses the element `id` in the refreshed view. `path` is the path of a field
-// within a map.
+// within a map. Without `send`, the value is read-only.
 export function parts(part, send, path = []) {
   const id = `part/${path.map(encodeURIComponent).join("/")}`;
-  const act = (step, done, focus = id) => send({ field: path, ...step }, done, focus);
+  const act = send && ((step, done, focus = id) => send({ field: path, ...step }, done, focus));
   return RENDERERS[part.type](part, act, id, send, path);
 }
 
 const RENDERERS = {
   counter: (part, act, id) => h("div", { class: "part" },
     h("output", { class: "amount" }, part.text),
-    line(number(id, "Amount to add (negative to subtract)"), "Add",
+    act && line(number(id, "Amount to add (negative to subtract)"), "Add",
       (amount) => act({ amount: Number(amount) }, "Added"))),
 
   set: (part, act, id) => h("div", { class: "part" },
     part.members.length > 0 && h("ul", { class: "set" }, part.members.map((each) => h("li", null, name(each.text),
-      button("×", () => act({ remove: each.id }, "Removed"), "small", `Remove ${each.text}`)))),
+      act && button("×", () => act({ remove: each.id }, "Removed"), "small", `Remove ${each.text}`)))),
     part.total > part.members.length &&
       h("p", { class: "quiet" }, `Showing the first ${part.members.length} of ${count(part.total, "member")}.`),
-    line(text(id, "New member"), "Add", (add) => act({ add }, "Added"))),
+    act && line(text(id, "New member"), "Add", (add) => act({ add }, "Added"))),
 
-  register: (part, act, id) => h("div", { class: "part" }, part.is_text
+  register: (part, act, id) => h("div", { class: "part" }, act && part.is_text
     ? line(text(id, "Text", part.text), "Set", (assign) => act({ assign }, "Set"))
     : name(part.text)),
 
   flag: (part, act, id) => h("div", { class: "part" }, part.is_set ? "yes" : "no",
-    button(part.is_set ? "Unset" : "Set", () => act({ flag: !part.is_set }, part.is_set ? "Unset" : "Set"), null, null, id)),
+    act && button(part.is_set ? "Unset" : "Set", () => act({ flag: !part.is_set }, part.is_set ? "Unset" : "Set"), null, null, id)),
 
   map: (part, act, id, send, path) => h("div", { class: "part map" },
     part.fields.length > 0 && h("ul", { class: "fields" }, part.fields.map((each) => field(each, send, [...path, each.name], id))),
-    newField(send, path, id)),
+    send && newField(send, path, id)),
 };
 
 function field(part, send, path, parentId) {
@@ -51,13 +51,16 @@ function field(part, send, path, parentId) {
   return h("li", null,
     h("div", { class: "about" }, name(part.name), h("small", null, part.type)),
     parts(part, send, path),
-    button("×", drop, "small", `Remove ${part.name}`));
+    send && button("×", drop, "small", `Remove ${part.name}`));
 }
 
 // The operation that creates a new field of each type. A map has no such operation, because it
 // exists as soon as it contains a field.
 const INITIAL_CHANGE = {
-  counter: (value) => ({ amount: Number(value || 0) }),
+  counter: (value) => {
+    if (!Number.isSafeInteger(Number(value))) throw new Error(`A counter starts at a whole number from -${SAFE} to ${SAFE}.`);
+    return { amount: Number(value) };
+  },
   set: (value) => ({ add: value }),
   register: (value) => ({ assign: value }),
   flag: () => ({ flag: true }),

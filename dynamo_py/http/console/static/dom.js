@@ -88,6 +88,11 @@ export function keyText(key) {
 
 export const bucketPath = (bucket) => `#/data/${encodeURIComponent(bucket)}`;
 
+// `group` must already be percent-encoded, like a key.
+export const groupPath = (bucket, group) => `${bucketPath(bucket)}/${group}/`;
+
+export const isSorted = (bucket) => /^(strong\/)?sorted\//.test(bucket);
+
 export const keyLink = (bucket, key) =>
   h("a", { href: `${bucketPath(bucket)}/${key}` }, name(keyText(key)));
 
@@ -111,6 +116,8 @@ export function span(seconds) {
   return `${Math.round(seconds / 86400)} d`;
 }
 
+export const expiry = (seconds) => seconds > 0 && `expires in ${span(seconds)}`;
+
 export function latency(us) {
   if (us === null) return "–";
   if (us < 9950) return `${(us / 1000).toFixed(us < 995 ? 2 : 1)} ms`;
@@ -126,6 +133,15 @@ export const count = (value, noun, plural = `${noun}s`) =>
   `${number(value)} ${value === 1 ? noun : plural}`;
 
 // --- components --------------------------------------------------------------------------------
+
+export const trail = (...steps) =>
+  h("nav", { class: "trail", "aria-label": "Breadcrumb" },
+    h("a", { href: "#/data" }, "Buckets"), steps.filter(Boolean).map((step) => [" › ", step]));
+
+export const problem = (error) => h("p", { class: "told problem" }, error.message);
+
+// Explains why a page has no controls for making changes.
+export const readOnlyNote = (reason) => h("p", { class: "told note" }, h("b", null, "Read-only: "), name(reason), ".");
 
 // Renders a metric with its unit and a note about its normal value.
 export const figure = (label, value, unit, normal, tone) =>
@@ -149,7 +165,7 @@ export const table = (caption, columns, rows) =>
           h(i ? "td" : "th", { scope: i ? null : "row", class: columns[i][1] }, cell)))))));
 
 // Calls `action` while the button `pressed` is disabled, and shows any error next to the button.
-async function runAction(pressed, action) {
+export async function runAction(pressed, action) {
   pressed.disabled = true;
   try {
     await action();

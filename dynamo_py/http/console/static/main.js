@@ -3,6 +3,7 @@
 import { cluster, consoleOf } from "./cluster.js";
 import { data } from "./data.js";
 import { h, name, show, span } from "./dom.js";
+import { locks } from "./locks.js";
 import { members } from "./members.js";
 import { get, repeat } from "./node.js";
 import { requests } from "./requests.js";
@@ -11,8 +12,8 @@ const EVERY_MS = 2000;
 const REFUSED_MS = 30_000;
 // Each poll causes work on every node, so large clusters are polled less often.
 const PAUSE_MS_PER_NODE = 75;
-const VIEWS = { "": cluster, node: cluster, requests, data, members };
-const TITLES = { requests: "Requests", data: "Data", members: "Members" };
+const VIEWS = { "": cluster, node: cluster, requests, data, locks, members };
+const TITLES = { requests: "Requests", data: "Data", locks: "Locks", members: "Members" };
 
 const main = document.getElementById("main");
 const summary = document.getElementById("summary");
@@ -26,14 +27,15 @@ let viewLifetime = new AbortController();
 function open(event) {
   viewLifetime.abort();
   viewLifetime = new AbortController();
-  const path = (location.href.split("#/")[1] ?? "").split("/");
+  const [address, query] = (location.href.split("#/")[1] ?? "").split("?");
+  const path = address.split("/");
   const view = path[0] in VIEWS ? path[0] : "";
-  for (const link of document.querySelectorAll("nav a"))
+  for (const link of document.querySelectorAll("header nav a"))
     if (link.hash === `#/${view === "node" ? "" : view}`) link.setAttribute("aria-current", "page");
     else link.removeAttribute("aria-current");
   document.body.dataset.view = view === "node" ? "" : view;
   Object.assign(latest, { onUpdate: null, next: 0 });
-  VIEWS[view](main, path.slice(1), { signal: viewLifetime.signal, latest });
+  VIEWS[view](main, path.slice(1), { signal: viewLifetime.signal, latest, query: new URLSearchParams(query) });
   updateTitle();
   if (event && view !== "node") {
     main.focus({ preventScroll: true });

@@ -1,0 +1,120 @@
+// Paginated lists of names, and paginated tables of keys with their values.
+
+import { button, count, expiry, h, keyLink, number, problem, show, span, table, typed } from "./dom.js";
+
+const ROWS_PER_PAGE = 50;
+
+// Shows a paginated list with a prefix filter. `load(prefix, cursor)` returns one page.
+export function browse(main, { head, label, hint, load, item, none, onEnter, signal }) {
+  const found = h("ul", { class: "names" });
+  const foot = h("div", { class: "foot", role: "status" });
+  let turn = 0;
+
+  async function more(prefix, cursor, mine) {
+    const before = found.children.length;
+    for (;;) {
+      const page = await load(prefix, cursor);
+      if (mine !== turn || signal.aborted) return;
+      // An incomplete page is requested again, and then contains more names.
+      page.names.slice(0).forEach((each, i) => {
+        const line = item(each);
+        const shown = found.children[before + i];
+        if (page.isWhole && shown) shown.replaceWith(line);
+        else if (!shown || !page.isWhole) found.append(line);
+      });
+      cursor = page.next ?? cursor;
+      const enough = found.children.length - before >= 100 || page.isDone;
+      const looked = `Scanned ${Math.round(100 * page.looked)} % of the ring`;
+      foot.replaceChildren(page.isDone
+        ? h("p", { class: "quiet" }, found.children.length ? `${number(found.children.length)} in total` : none(prefix, page))
+        : enough ? button("Show more", () => more(prefix, page.next, mine)) : h("p", { class: "quiet" }, looked));
+      if (enough) return;
+    }
+  }
+
+  const restart = (prefix) => {
+    found.replaceChildren();
+    turn += 1;
+    return more(prefix, "", turn).catch((error) => {
+      if (!signal.aborted) foot.replaceChildren(problem(error));
+    });
+  };
+  const field = filterField("", () => restart(typed(field.value)));
+  main.replaceChildren(h("div", { class: "browse" }, head,
+    h("form", { class: "find", role: "search", onsubmit: (event) => {
+      event.preventDefault();
+      if (field.value) onEnter(typed(field.value));
+    } }, h("label", { for: "find" }, label), field, h("button", null, "Open"), h("small", null, hint)),
+    found, foot));
+  restart("");
+}
+
+// Creates a list that grows when the user presses "Show more". `load(cursor)` returns some rows, and
+// `render(rows)` draws all rows so far. `restart()` empties the list and reads its first page.
+// `refresh()` reads all visible pages again, and replaces them when it has finished.
+export function paged({ load, render, none, noun, signal }) {
+  const element = h("div", null);
+  let turn = 0;
+  let wanted = ROWS_PER_PAGE;
+
+  function draw(rows, degraded, foot) {
+    show(element, h("div", null,
+      degraded && h("p", { class: "verdict warning" }, "Recent writes may be missing, because too few in-sync replicas responded."),
+      rows.length > 0 && render(rows),
+      h("div", { class: "foot", role: "status" }, foot)));
+  }
+
+  async function read(before, cursor, isQuiet) {
+    const mine = ++turn;
+    const rows = [...before];
+    let degraded = false;
+    try {
+      do {
+        const page = await load(cursor);
+        if (mine !== turn) return;
+        rows.push(...page.rows);
+        degraded ||= page.degraded;
+        cursor = page.next;
+        if (!isQuiet && cursor !== null) draw(rows, degraded, h("p", { class: "quiet" }, "Loading…"));
+      } while (cursor !== null && rows.length < wanted);
+      draw(rows, degraded, cursor === null
+        ? h("p", { class: "quiet" }, rows.length ? `${count(rows.length, ...noun)} in total` : none())
+        : more("Show more", rows, cursor));
+    } catch (error) {
+      if (mine === turn && !signal.aborted) draw(rows, degraded, [problem(error), rows.length > 0 && more("Retry", rows, cursor)]);
+    }
+  }
+
+  const more = (label, rows, cursor) => button(label, () => {
+    wanted = rows.length + ROWS_PER_PAGE;
+    return read(rows, cursor, true);
+  });
+  function restart() {
+    wanted = ROWS_PER_PAGE;
+    draw([], false, h("p", { class: "quiet" }, "Loading…"));
+    return read([], "", false);
+  }
+  return { element, restart, refresh: () => read([], "", true) };
+}
+
+// Creates a search field that calls `onChange` once the user has stopped typing.
+export function filterField(value, onChange) {
+  let timer;
+  return h("input", { type: "search", id: "find", autocomplete: "off", spellcheck: "false", value, oninput: () => {
+    clearTimeout(timer);
+    timer = setTimeout(onChange, 200);
+  } });
+}
+
+const NOTES = { bytes: "bytes", cbor: "CBOR", counter: "counter", set: "set", map: "map", deleted: "deleted" };
+
+// Renders keys with the start of their values.
+export const valueTable = (caption, bucket, rows) =>
+  h("div", { class: "rows" }, table(caption, [["Key"], ["Value"], ["Written", "n minor"]], rows.map((row) => {
+    const notes = [NOTES[row.form], row.values > 1 && `the newest of ${row.values} siblings`, expiry(row.expires_s)].filter(Boolean);
+    return { cells: [
+      keyLink(bucket, row.key),
+      [h("code", { class: "preview", dir: "ltr" }, row.text), notes.length > 0 && h("small", null, notes.join(", "))],
+      row.values > 0 && `${span(row.age_s)} ago`,
+    ] };
+  })));
