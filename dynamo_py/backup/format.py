@@ -17,7 +17,7 @@ from typing import Any
 
 import msgspec
 
-from dynamo_py.causality import SiblingWithFields, decode_record
+from dynamo_py.causality import decode_record
 from dynamo_py.errors import UNREADABLE, WrongState
 from dynamo_py.wire.keys import SEPARATOR
 from dynamo_py.wire.locks import LOCKS
@@ -222,9 +222,7 @@ def row_of(routing_key: bytes, record: bytes) -> BackupRow:
             data_of(sibling.value or b""),
             sibling.original_timestamp,
             sibling.expires_ms,
-            {name: data_of(content) for name, content in sibling.fields}
-            if isinstance(sibling, SiblingWithFields)
-            else {},
+            {name: data_of(content) for name, content in sibling.value_fields.items()},
         )
         for sibling in decode_record(record).values(0)
     ]

@@ -28,7 +28,7 @@ from dynamo_py.client.results import Fetched, Sibling, Stored, stored
 from dynamo_py.client.routing.requests import Countdown
 from dynamo_py.client.updates.backoff import pause_s_max
 from dynamo_py.client.values.codecs import RAW
-from dynamo_py.errors import DynamoError, InvalidRequest, SomeFailed, WrongState
+from dynamo_py.errors import DynamoError, InvalidRequest, ProtocolError, SomeFailed, WrongState
 from dynamo_py.resolve import last_write_wins
 from dynamo_py.sync import Bucket, Store, connect
 from dynamo_py.sync.calls import LowLevelClient
@@ -215,6 +215,15 @@ class CacheEntries:
 
     def touch(self, key: str, ttl: float | None) -> bool:
         """Make a value expire ``ttl`` seconds from now, and return whether the key has a value."""
+        # As in `set`, the bucket's TTL applies to a value that has none.
+        bucket_ttl_ms = self._low_level.requests.properties_of(self._bucket.name).ttl_ms
+        try:
+            return self._bucket.expire(key, (bucket_ttl_ms / 1000 or None) if ttl is None else ttl)
+        except (WrongState, ProtocolError):
+            return self._rewrite(key, ttl)
+
+    def _rewrite(self, key: str, ttl: float | None) -> bool:
+        """Implement `touch` for nodes before release 0.4. This can undo a concurrent delete."""
 
         def copy(held: HeldValue) -> bool:
             if held.winner is None:
@@ -229,8 +238,8 @@ class CacheEntries:
         try:
             self._send(key, b"", ttl, None, data_type=END)
         except (WrongState, InvalidRequest):
-            # The key is missing, or the node runs an earlier release that cannot change an expiry
-            # time by itself. Fall back to rewriting the value.
+            # The key is missing, or the node runs a release before 0.3, which cannot rewrite a
+            # value by itself.
             return self._replace(key, copy)
         return True
 

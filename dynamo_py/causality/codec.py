@@ -23,12 +23,14 @@ import msgspec
 from dynamo_py.causality.attempts import Attempt
 from dynamo_py.causality.data_types import TYPE_FIELD
 from dynamo_py.causality.siblings import (
+    EXPIRY_FIELD,
     NOTHING_SEEN,
     Context,
     Record,
     Sibling,
     SiblingWithFields,
     with_fields,
+    without_stamp,
 )
 from dynamo_py.causality.version_vector import VersionVector
 from dynamo_py.config import LARGE_VALUE_BYTES
@@ -148,6 +150,15 @@ def without_fields(data: bytes) -> bytes:
         if type(sibling) is SiblingWithFields and TYPE_FIELD in dict(sibling.fields):
             raise WrongState("this key holds a counter, set or map: use a client of release 0.2")
     siblings: tuple[Sibling, ...] = tuple(with_fields(s, {}) for s in record.siblings)
+    return encode_record(msgspec.structs.replace(record, siblings=siblings))
+
+
+def without_expiry_stamps(data: bytes) -> bytes:
+    """Remove the expiry stamps from an encoded record. Release 0.3 would back them up."""
+    if not has_fields(data) or EXPIRY_FIELD.encode() not in data:
+        return data
+    record = decode_record(data)
+    siblings = tuple(map(without_stamp, record.siblings))
     return encode_record(msgspec.structs.replace(record, siblings=siblings))
 
 

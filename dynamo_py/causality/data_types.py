@@ -34,6 +34,7 @@ from typing import Any, Literal, TypeVar, get_args
 
 import msgspec
 
+from dynamo_py.causality.siblings import TYPE_FIELD as TYPE_FIELD
 from dynamo_py.causality.siblings import Sibling, SiblingWithFields
 from dynamo_py.errors import UNREADABLE, InvalidRequest, ProtocolError, WrongState
 
@@ -44,8 +45,6 @@ END = "end"
 release 0.3 use it. Unlike `EXPIRE`, it is a new write, so it survives a concurrent delete."""
 EXPIRE = "expire"
 """Sent instead of a data type to change the expiry time of a key's values in place."""
-TYPE_FIELD = "type"
-"""Name of the sibling field that stores the value's data type."""
 AMOUNT_MAX = 2**63 - 1
 """Maximum absolute value of the net amount that one actor adds to a counter."""
 PATH_SEPARATOR = "\0"

@@ -27,6 +27,12 @@ evicted from them, merging is commutative, associative and idempotent. After an 
 of merges can affect which attempts are recognized as the same write. The result is still an upper
 bound of both inputs, so replicas that keep merging converge on the same record.
 
+The expiry time is the only part of a sibling that can change. A changed sibling keeps its dot, and
+gets an `ExpiryStamp` in a reserved named field. In a merge, each remaining sibling takes the expiry
+time from the latest change to the same write. A CRDT also takes it from the other versions of that
+CRDT, even superseded ones, because each operation replaces the CRDT's sibling. That last rule is
+not associative, but stamps only increase, so replicas still converge.
+
 Invariants:
 
 - The version vector contains the dot of every sibling.
@@ -40,13 +46,14 @@ version vector set).
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
 import msgspec
 
 from dynamo_py.causality.attempts import (
     ATTEMPTS_MAX,
     LANES_MAX,
+    TIMESTAMP_BYTES,
     Attempt,
     attempt_of,
     has_attempt_of,
@@ -61,10 +68,27 @@ from dynamo_py.causality.attempts import (
     write_ids_of,
     youngest,
 )
+from dynamo_py.causality.hlc import milliseconds
 from dynamo_py.causality.version_vector import Dot, VersionVector
 from dynamo_py.causality.write_ids import original_timestamp_of
 
 NEVER_EXPIRES = 0
+TYPE_FIELD = "type"
+"""Name of the sibling field that stores the value's data type."""
+EXPIRY_FIELD = ":expiry"
+"""Name of the sibling field that stores the `ExpiryStamp`. Only nodes set this field."""
+
+
+class ExpiryStamp(NamedTuple):
+    """The time at which a sibling's expiry time was set. A later stamp is greater."""
+
+    timestamp: int
+    is_change: bool
+    """True if `expire` set the expiry time, and False if a write did. Only changes spread to other
+    siblings."""
+
+
+NO_STAMP = ExpiryStamp(0, is_change=False)
 
 
 class Sibling(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
@@ -93,6 +117,16 @@ class Sibling(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_field
         value."""
         return original_timestamp_of(self.write_id) or self.timestamp
 
+    @property
+    def expiry_stamp(self) -> ExpiryStamp:
+        """The stamp of ``expires_ms``. Most siblings have `NO_STAMP`."""
+        return NO_STAMP
+
+    @property
+    def value_fields(self) -> dict[str, bytes]:
+        """The named fields that belong to the value, which excludes the expiry stamp."""
+        return {}
+
     def is_value_at(self, now_ms: int) -> bool:
         """Return whether this sibling is neither a tombstone nor expired at ``now_ms``."""
         if self.value is None:
@@ -108,6 +142,19 @@ class SiblingWithFields(Sibling, frozen=True, array_like=True, forbid_unknown_fi
     """
 
     fields: tuple[tuple[str, bytes], ...] = ()
+
+    @property
+    def expiry_stamp(self) -> ExpiryStamp:
+        """See `Sibling.expiry_stamp`. It is stored as a big-endian timestamp and a flag byte."""
+        stamp = dict(self.fields).get(EXPIRY_FIELD, b"")
+        if len(stamp) != TIMESTAMP_BYTES + 1:
+            return NO_STAMP
+        return ExpiryStamp(timestamp_of(stamp), is_change=bool(stamp[-1]))
+
+    @property
+    def value_fields(self) -> dict[str, bytes]:
+        """See `Sibling.value_fields`."""
+        return {name: content for name, content in self.fields if name != EXPIRY_FIELD}
 
 
 class Context(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
@@ -237,6 +284,19 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
             return self
         if self.vector.number != other.vector.number:
             return self if self.vector.number > other.vector.number else other
+        merged = self._merge_writes(other)
+        changes = [
+            each
+            for each in (*self.siblings, *other.siblings)
+            if type(each) is SiblingWithFields and each.expiry_stamp.is_change
+        ]
+        if not changes:
+            return merged
+        siblings = tuple(_with_latest_expiry(each, changes) for each in merged.siblings)
+        return Record(merged.vector, siblings, merged.retired, merged.superseded)
+
+    def _merge_writes(self, other: Record) -> Record:
+        """Merge two records, without regard to changed expiry times."""
         kept, gone = self._split_by(other)
         theirs_kept, theirs_gone = other._split_by(self)
         vector = self.vector.merge(other.vector)
@@ -285,6 +345,10 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
         for sibling in self.siblings:
             highest = max(highest, sibling.timestamp)
         return highest
+
+    def expiry_timestamp(self) -> int:
+        """Return the highest timestamp of any sibling's expiry stamp, or 0 if none has a stamp."""
+        return max((each.expiry_stamp.timestamp for each in self.siblings), default=0)
 
     def has_write(self, write_id: bytes) -> bool:
         """Return whether this record knows any attempt of the write, even a superseded one."""
@@ -382,6 +446,35 @@ def with_fields(sibling: Sibling, fields: Mapping[str, bytes]) -> Sibling:
     return SiblingWithFields(**known, fields=tuple(sorted(fields.items())))
 
 
+def with_expiry(sibling: Sibling, expires_ms: int, stamp: ExpiryStamp) -> Sibling:
+    """Return a copy of ``sibling`` with another expiry time and its stamp."""
+    encoded = stamp.timestamp.to_bytes(TIMESTAMP_BYTES, "big") + bytes((stamp.is_change,))
+    changed = msgspec.structs.replace(sibling, expires_ms=expires_ms)
+    return with_fields(changed, {**sibling.value_fields, EXPIRY_FIELD: encoded})
+
+
+def without_stamp(sibling: Sibling) -> Sibling:
+    """Return ``sibling`` without its expiry stamp."""
+    return with_fields(sibling, sibling.value_fields)
+
+
+def _with_latest_expiry(sibling: Sibling, changes: Iterable[Sibling]) -> Sibling:
+    """Return ``sibling`` with the expiry time from the latest of ``changes`` that applies to it."""
+    data_type, written_ms = sibling.value_fields.get(TYPE_FIELD), milliseconds(sibling.timestamp)
+
+    def applies(change: Sibling) -> bool:
+        if change.write_id == sibling.write_id:
+            return True
+        # An operation that was made after the new expiry time must not be lost.
+        is_in_time = change.is_value_at(written_ms)
+        return is_in_time and bool(data_type) and change.value_fields.get(TYPE_FIELD) == data_type
+
+    latest = max((sibling, *filter(applies, changes)), key=_by_expiry_change)
+    if latest is sibling:
+        return sibling
+    return with_expiry(sibling, latest.expires_ms, latest.expiry_stamp)
+
+
 def merge_all(records: Iterable[Record]) -> Record:
     """Merge all ``records``. Return the empty record if there are none."""
     merged = EMPTY
@@ -420,6 +513,10 @@ def _build_record(
 
 def _by_dot(sibling: Sibling) -> Dot:
     return sibling.dot
+
+
+def _by_expiry_change(sibling: Sibling) -> tuple[ExpiryStamp, int]:
+    return (sibling.expiry_stamp, sibling.expires_ms)
 
 
 def _by_age(sibling: Sibling) -> tuple[int, Dot]:

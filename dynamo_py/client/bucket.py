@@ -46,13 +46,14 @@ from dynamo_py.client.routing.requests import TIMEOUT_S, Countdown, Requests, as
 from dynamo_py.client.scans.finding import ANY, Finding, find_message
 from dynamo_py.client.scans.scan_ranges import scan_range
 from dynamo_py.client.scans.scanned import Found, Scanned, key_of, keys_left
-from dynamo_py.client.scans.scanning import BucketScan
+from dynamo_py.client.scans.scanning import BucketScan, count_keys
 from dynamo_py.client.siblings import (
     merged,
     refuse_data_types,
     resolver_from,
     without_unreadable_losers,
 )
+from dynamo_py.client.updates.expiry import change_expiry, expiry_change, has_expired_value, ttl_of
 from dynamo_py.client.updates.update import Target, Update, wait_for_abandoned
 from dynamo_py.client.updates.update_queue import UpdateQueues
 from dynamo_py.client.values.codecs import (
@@ -361,9 +362,12 @@ class Bucket(Generic[V]):
 
     async def _read_encoded(self, key: Key, timeout_s: float) -> Fetched:
         """Read a key in order to replace it. The values stay encoded, because decoding may fail."""
+        return self._undecoded(key, await self._read_record(key, timeout_s))
+
+    async def _read_record(self, key: Key, timeout_s: float) -> wire.Fetched:
         message = wire.Get(self._key(key), wire.Quorum(), self._requests.ring_digest, None)
         reply = await self._requests.ask(message, timeout_s=timeout_s)
-        return self._undecoded(key, expected(wire.Fetched, reply, message))
+        return expected(wire.Fetched, reply, message)
 
     def _undecoded(self, key: Key, reply: wire.Fetched) -> Fetched:
         is_last_write_wins = self._is_last_write_wins(self._properties())
@@ -462,16 +466,19 @@ class Bucket(Generic[V]):
         value that another client writes concurrently survives. In a strong bucket, a delete without
         a context is unconditional, and a delete with an outdated context raises `ConditionFailed`.
 
-        ``w``, ``dw`` and ``pw`` are write quorums, as in `put`. Deleting a missing key writes
-        nothing, and returns a `Stored` whose ``acked`` is empty. If the call fails with the outcome
+        ``w``, ``dw`` and ``pw`` are write quorums, as in `put`. Deleting a missing or expired key
+        returns a `Stored` whose ``acked`` is empty. If the call fails with the outcome
         ``"unknown"``, the key may still be deleted.
         """
         quorum, left = self._write_quorum(w, dw, pw), Countdown(self._requests, timeout)
         if context is None and self._is_strong:
             return await self._write(key, None, b"", quorum, left(), replaces_all=True)
         if context is None:
-            found = await self._read_encoded(key, left())
+            reply = await self._read_record(key, left())
+            found = self._undecoded(key, reply)
             if not found.exists:
+                if has_expired_value(reply):  # A replica that is cut off may have extended it.
+                    await self._write(key, None, found.context.data, quorum, left())
                 return nothing_deleted(found)
             context = found
         return await self._write(key, None, context_bytes(context), quorum, left())
@@ -589,6 +596,31 @@ class Bucket(Generic[V]):
         )
         update = Update(self._requests, self._queues, target, change, resolve, ttl, timeout)
         return await update.run(merges_siblings=merges_siblings)
+
+    async def expire(self, key: Key, ttl: TtlLike, *, timeout: float = TIMEOUT_S) -> bool:
+        """Make ``key`` expire ``ttl`` seconds from now, or never if ``ttl`` is None.
+
+        Returns False if the key is missing or has already expired. The new time may be earlier or
+        later than the old one, and applies to all siblings and to counters, sets and maps.
+
+        The value is not written again, so contexts remain valid, and a concurrent `delete` or
+        `overwrite` always wins, even across a network split. If the call fails with the outcome
+        ``"unknown"``, you can safely repeat it. It needs the rights to read and write the key, and
+        release 0.4 on every node.
+        """
+        requests, left = self._requests, Countdown(self._requests, timeout)
+        put = expiry_change(self._key(key), ttl_ms(ttl), wire.Quorum(), requests.ring_digest)
+        is_last_write_wins = self._is_last_write_wins(self._properties())
+        return await change_expiry(
+            requests.ask, requests.writes, put, left, is_last_write_wins=is_last_write_wins
+        )
+
+    async def ttl(self, key: Key, *, timeout: float = TIMEOUT_S) -> float | None:
+        """Return the seconds until ``key`` expires, or None if it is missing or never expires.
+
+        If the key has siblings, the result is the time until the last of them expires.
+        """
+        return ttl_of(await self._read_encoded(key, timeout))
 
     def counter(self, key: Key) -> Counter:
         """Return a handle for the counter (a CRDT) stored under ``key``. This sends no request."""
@@ -765,6 +797,22 @@ class Bucket(Generic[V]):
         reply = wire.Fetched(found.record, found.now_ms, [], found.degraded, 0)
         return self._fetched(key_of(found), reply)
 
+    async def count(
+        self,
+        prefix: Key = "",
+        *,
+        start: Key | None = None,
+        stop: Key | None = None,
+        timeout: float | None = None,
+    ) -> int:
+        """Return the number of keys that `scan` would return with the same arguments.
+
+        No values are transferred, but the nodes visit every matching key, so the time grows with
+        the result. Deleted and expired keys are not counted, and a key with siblings counts once.
+        """
+        asked = scan_range(self._prefix, prefix, start, stop)
+        return await count_keys(self._requests, asked, timeout)
+
     async def get_many(
         self, keys: Iterable[Key] | Scanned, *, r: QuorumLike = None, timeout: float | None = None
     ) -> dict[Key, Fetched[V] | DynamoError]:
@@ -913,6 +961,7 @@ class Bucket(Generic[V]):
         ttl_ms: int = 0,
         replaces_all: bool = False,
         is_change: bool = False,
+        expiry_seen: int | None = None,
         earlier: Attempted | None = None,
     ) -> Stored:
         requests = self._requests
@@ -928,6 +977,7 @@ class Bucket(Generic[V]):
             ttl_ms,
             if_unchanged=is_change or (self._is_strong and not replaces_all),
             replaces_all=replaces_all,
+            expiry_seen=expiry_seen,
         )
         if earlier is not None:
             again = earlier.again(message, requests.monotonic())

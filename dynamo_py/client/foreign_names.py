@@ -33,7 +33,10 @@ BUCKET_SUGGESTIONS = {
     "smembers sismember scard": "set_of(key).value()",
     "hset hincrby hdel": "map(key).change()",
     "hget hgetall hmget": "map(key).value()",
-    "expire persist touch": "overwrite(key, value, ttl=60)",
+    "touch pexpire expireat": "expire(key, ttl=60)",
+    "persist": "expire(key, ttl=None)",
+    "pttl": "ttl(key)",
+    "dbsize count_documents": "count()",
     "__getitem__": "get(key).one()",
     "__setitem__": "overwrite(key, value)",
     "__delitem__": "delete(key)",
@@ -47,7 +50,7 @@ RESULT_SUGGESTIONS = {
 NODE_SUGGESTIONS = {"bucket": 'store.bucket("carts")'}
 STORE_SUGGESTIONS = {
     **dict.fromkeys(
-        ("get set put overwrite update delete scan", *BUCKET_SUGGESTIONS),
+        ("get set put overwrite update delete scan expire ttl count", *BUCKET_SUGGESTIONS),
         'bucket("carts"), which has the keys',
     ),
     "collection table database keyspace db": 'bucket("carts")',

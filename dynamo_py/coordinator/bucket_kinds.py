@@ -1,7 +1,8 @@
-"""Rejects the requests that strong buckets and sorted buckets do not support."""
+"""Rejects the requests that a kind of bucket, or a member's release, does not support."""
 
 from __future__ import annotations
 
+from dynamo_py.causality.attempts import TIMESTAMP_BYTES
 from dynamo_py.causality.data_types import TYPE_FIELD
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.config import STRONG_VALUE_BYTES_MAX
@@ -10,7 +11,12 @@ from dynamo_py.replica.data_types import COUNTER, STATE_BYTES_MAX
 from dynamo_py.ring import is_sorted
 from dynamo_py.wire.client.values import Get, Put, Scan
 from dynamo_py.wire.keys import SEPARATOR
-from dynamo_py.wire.levels import LEVEL_WITH_BOUNDS, LEVEL_WITH_SORTED, release_of
+from dynamo_py.wire.levels import (
+    LEVEL_WITH_BOUNDS,
+    LEVEL_WITH_EXPIRE,
+    LEVEL_WITH_SORTED,
+    release_of,
+)
 
 
 def check_strong(message: Get | Put, view: ClusterView) -> None:
@@ -64,6 +70,13 @@ def check_bounds(put: Put, view: ClusterView) -> None:
             " buckets accept concurrent additions independently: name the bucket strong/…"
         )
     check_members("counters with a minimum or a maximum", view, LEVEL_WITH_BOUNDS)
+
+
+def check_expire(put: Put, view: ClusterView) -> None:
+    """Raise an error unless ``put`` is a valid change of an expiry time that all members merge."""
+    if not put.is_decided and len(put.value or b"") != TIMESTAMP_BYTES:
+        raise InvalidRequest(f"the value of an expire is a timestamp of {TIMESTAMP_BYTES} bytes")
+    check_members("calls of expire", view, LEVEL_WITH_EXPIRE)
 
 
 def check_members(what: str, view: ClusterView, level: int = LEVEL_WITH_SORTED) -> None:

@@ -24,7 +24,7 @@ from msgspec.structs import replace
 
 from dynamo_py.causality import EMPTY, decode_context, decode_record, encode_context
 from dynamo_py.causality.attempts import LANE_KEPT_MS
-from dynamo_py.causality.data_types import DATA_TYPES, END
+from dynamo_py.causality.data_types import DATA_TYPES, END, EXPIRE
 from dynamo_py.causality.write_ids import MARKER
 from dynamo_py.cluster.maps.buckets import (
     apply_put_defaults,
@@ -40,6 +40,7 @@ from dynamo_py.config import (
 from dynamo_py.coordinator.batch import CoordinatorDependencies, OnOutcome, Outcomes
 from dynamo_py.coordinator.bucket_kinds import (
     check_bounds,
+    check_expire,
     check_scan,
     check_sorted,
     check_strong,
@@ -132,7 +133,7 @@ class Coordinator:
         self.is_voting = is_voting
         is_durable = config.durability == "commit"
         self.gets = GetCoordinator(own_copies, dependencies, config.coordinator)
-        self._earlier = EarlierWrites(replica, self.gets, dependencies.clock.monotonic)
+        self._earlier = EarlierWrites(replica, self.gets, dependencies.clock)
         self.puts = PutCoordinator(
             replica, dependencies, config.coordinator, is_durable=is_durable, is_voting=is_voting
         )
@@ -249,6 +250,7 @@ class Coordinator:
             (),
             put.attempt > 0 and _is_in_lane(put, view),
             put.bounds,
+            put.expiry_seen,
         )
         return PutRequest(partition, put.key, write, put.quorum, answer)
 
@@ -425,7 +427,9 @@ class Coordinator:
         if put.if_absent:
             put = await self._check_absent(put, deadline)
         if put.data_type:
-            found = await self._earlier.find_state(view, partition, put, deadline)
+            is_expire = put.data_type == EXPIRE
+            find = self._earlier.find_values if is_expire else self._earlier.find_state
+            found = await find(view, partition, put, deadline)
             if self._view().placement.digest(partition) != view.placement.digest(partition):
                 raise PlacementChanged(outcome="not_applied")
         elif put.attempt and not self._earlier.knows(partition, put):
@@ -555,8 +559,10 @@ def _check(put: Put, view: ClusterView) -> None:
         raise InvalidRequest(
             f"a value has at most {VALUE_BYTES_MAX} bytes; this one has {len(put.value)}"
         )
-    if put.data_type and (put.data_type not in (*DATA_TYPES, END) or put.value is None):
+    if put.data_type and (put.data_type not in (*DATA_TYPES, END, EXPIRE) or put.value is None):
         raise InvalidRequest(f"{put.data_type!r} is no data type: {', '.join(DATA_TYPES)}")
+    if put.data_type == EXPIRE:
+        check_expire(put, view)
     if put.fields or put.data_type:
         view.check_level(LEVEL_WITH_FIELDS, "named fields")
     if put.bounds is not None:

@@ -1,16 +1,15 @@
-"""Reads the stored state that a put depends on: its earlier attempts, or the CRDT it changes."""
+"""Reads the stored state that a put depends on: its earlier attempts, or the value it changes."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
-from dynamo_py.causality import decode_record
+from dynamo_py.causality import EMPTY, Record, decode_context, decode_outline, decode_record
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.coordinator.get import GetCoordinator, GetRequest
 from dynamo_py.coordinator.replicas.quorum import retry_read_quorum
 from dynamo_py.errors import Damaged, NodeUnavailable, QuorumNotMet
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.replica.replica import Replica
+from dynamo_py.runtime.environment import Clock
 from dynamo_py.wire.client.values import Fetched, Put
 
 READ_SHARE = 0.5
@@ -20,20 +19,32 @@ READ_SHARE = 0.5
 class EarlierWrites:
     """Looks up the earlier writes to a key, before a put that depends on them."""
 
-    def __init__(
-        self, replica: Replica, gets: GetCoordinator, monotonic: Callable[[], float]
-    ) -> None:
+    def __init__(self, replica: Replica, gets: GetCoordinator, clock: Clock) -> None:
         self._replica = replica
         self._gets = gets
-        self._monotonic = monotonic
+        self._clock = clock
 
     def knows(self, partition: int, put: Put) -> bool:
         """Return whether this node's record or hint for the key contains an attempt of ``put``."""
+        return self._held(partition, put.key).has_write(put.write_id)
+
+    def _held(self, partition: int, key: bytes) -> Record:
         try:
-            held, _ = self._replica.read(partition, put.key)
+            held, _ = self._replica.read(partition, key)
         except Damaged:
-            return False
-        return held is not None and decode_record(held).has_write(put.write_id)
+            return EMPTY
+        return EMPTY if held is None else decode_outline(held)
+
+    async def _read(
+        self, view: ClusterView, partition: int, put: Put, deadline: float
+    ) -> bytes | None:
+        quorum = retry_read_quorum(put.quorum, len(view.route(partition).primaries))
+        wait_s = max(0.0, deadline - self._clock.monotonic()) * READ_SHARE
+        reply = AwaitedReply()
+        self._gets.begin(view, [GetRequest(partition, put.key, quorum, reply)], wait_s=wait_s)
+        fetched = await reply.wait()
+        assert isinstance(fetched, Fetched)
+        return fetched.record
 
     async def find(
         self, view: ClusterView, partition: int, put: Put, deadline: float
@@ -44,13 +55,8 @@ class EarlierWrites:
         retry in that case, because an earlier attempt may have been applied and since been
         superseded. May also raise `PlacementChanged`.
         """
-        quorum = retry_read_quorum(put.quorum, len(view.route(partition).primaries))
-        now_s = self._monotonic()
-        reply = AwaitedReply()
-        get = GetRequest(partition, put.key, quorum, reply)
-        self._gets.begin(view, [get], wait_s=max(0.0, deadline - now_s) * READ_SHARE)
         try:
-            fetched = await reply.wait()
+            return await self._read(view, partition, put, deadline)
         except QuorumNotMet as error:
             raise QuorumNotMet(
                 f"{len(error.acked)} of the {error.required} replicas needed have said whether"
@@ -59,8 +65,20 @@ class EarlierWrites:
                 required=error.required,
                 down=error.down,
             ) from error
-        assert isinstance(fetched, Fetched)
-        return fetched.record
+
+    async def find_values(
+        self, view: ClusterView, partition: int, put: Put, deadline: float
+    ) -> bytes | None:
+        """Read the values whose expiry time ``put`` changes from a quorum, or raise `QuorumNotMet`.
+
+        Returns None without a read if this node has all values that the client has read. A value
+        that has expired here needs the read too, because other replicas may have extended it.
+        """
+        held, now_ms = self._held(partition, put.key), self._clock.wall_ms()
+        is_alive = all(each.value is None or each.is_value_at(now_ms) for each in held.siblings)
+        if is_alive and held.vector.descends(decode_context(put.context).vector):
+            return None
+        return await self._read(view, partition, put, deadline)
 
     async def find_state(
         self, view: ClusterView, partition: int, put: Put, deadline: float

@@ -9,6 +9,7 @@ from dynamo_py.http.console.files import StaticFiles
 from dynamo_py.http.console.members import Members
 from dynamo_py.http.console.objects import ObjectPage
 from dynamo_py.http.console.requests import RequestsPage
+from dynamo_py.http.expiry import ExpiryRoutes
 from dynamo_py.http.health import Health
 from dynamo_py.http.openapi import OpenApi
 from dynamo_py.http.riak.bucket_types import BucketTypes
@@ -29,7 +30,7 @@ from dynamo_py.observability.tracing import recorder
 from dynamo_py.security.machine_names import machine_names
 
 RESOURCES: tuple[type[Resource], ...] = (
-    *(Root, Health, OpenApi),
+    *(Root, Health, OpenApi, ExpiryRoutes),
     *(Objects, Lists, Indexes, Properties, BucketTypes, DataTypeRoutes, CounterRoutes),
     *(StaticFiles, ClusterPage, RequestsPage, Browser, BucketPage, ObjectPage, Members),
 )

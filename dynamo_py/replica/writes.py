@@ -21,7 +21,6 @@ from dynamo_py.causality import (
     Minter,
     Record,
     Sibling,
-    SiblingWithFields,
     VersionVector,
     decode_context,
     decode_outline,
@@ -33,8 +32,9 @@ from dynamo_py.causality import (
     timestamp_at,
     with_fields,
 )
-from dynamo_py.causality.attempts import attempt_of, with_attempt
-from dynamo_py.causality.data_types import END, TYPE_FIELD
+from dynamo_py.causality.attempts import attempt_of, timestamp_of, with_attempt
+from dynamo_py.causality.data_types import END, EXPIRE, TYPE_FIELD
+from dynamo_py.causality.siblings import EXPIRY_FIELD
 from dynamo_py.config import LARGE_VALUE_BYTES, SIBLINGS_BYTES_MAX, SIBLINGS_MAX, SIBLINGS_WARNING
 from dynamo_py.errors import ConditionFailed, DeadlineExceeded, InvalidRequest, TooManySiblings
 from dynamo_py.replica.conflicts import SiblingWarnings
@@ -44,6 +44,12 @@ from dynamo_py.replica.data_types import (
     joined,
     kept,
     reject_sibling_of_data_type,
+)
+from dynamo_py.replica.expiry import (
+    check_expiry_change,
+    expiry_changed_since,
+    with_inherited_stamp,
+    with_new_expiry,
 )
 from dynamo_py.replica.tombstones.collection_candidates import is_overgrown, trimmed
 from dynamo_py.replica.trees.hash_tree import digest_of
@@ -76,6 +82,13 @@ class Write(msgspec.Struct, frozen=True, gc=False):
     """Whether this is a retry that records can recognize by its lane (a client's write series)."""
     bounds: Bounds | None = None
     """The limits for the new value of a counter in a strong bucket."""
+    expiry_seen: int | None = None
+    """If set, a change of the expiry time after this timestamp overrides ``expires_ms``."""
+
+    @property
+    def value_fields(self) -> dict[str, bytes]:
+        """The fields to store. An expiry stamp that a client has copied from a read is omitted."""
+        return {name: content for name, content in self.fields.items() if name != EXPIRY_FIELD}
 
     @property
     def is_plain(self) -> bool:
@@ -163,12 +176,15 @@ class RecordMaker:
         seen = decode_context(sent) if isinstance(sent, bytes) else sent or held.context()
         if seen.vector.number > held.vector.number:
             raise InvalidRequest("this context is of a strong bucket: pass one of this key")
-        if held.has_write(write.write_id):
+        if write.data_type == EXPIRE:
+            record, sibling = self._with_new_expiry(held, seen, write), None
+        elif held.has_write(write.write_id):
             record = held
             sibling = held.sibling_of(write.write_id)
         else:
             if write.if_unchanged and held.siblings_surviving(seen):
                 raise ConditionFailed("the key has been written since it was read")
+            write = with_current_expiry(write, held, seen)
             if write.data_type:
                 write = self._applied(partition, held, write)
             elif write.fields:
@@ -192,6 +208,12 @@ class RecordMaker:
         """Record the loss of a record or hint that may have contained this process's changes."""
         self._losses[partition] = self._losses.get(partition, 0) + 1
 
+    def _with_new_expiry(self, held: Record, seen: Context, write: Write) -> Record:
+        """Apply a change of the expiry time. The value of ``write`` is the change's timestamp."""
+        timestamp, now_ms = timestamp_of(write.value or b""), self._wall_ms()
+        check_expiry_change(held, seen, timestamp, now_ms)
+        return with_new_expiry(held, timestamp, write.expires_ms, now_ms)
+
     def _updated(
         self, key: bytes, held: Record, context: Context, write: Write
     ) -> tuple[Record, Sibling]:
@@ -213,7 +235,8 @@ class RecordMaker:
                 each.expires_ms,
             )
             if each.fields:
-                sibling = with_fields(sibling, each.fields)
+                sibling = with_fields(sibling, each.value_fields)
+                sibling = with_inherited_stamp(sibling, held, self._wall_ms())
             record = record.update(context, sibling)
             first, before = first or sibling, timestamp
         assert first is not None, "there is one write"
@@ -229,6 +252,8 @@ class RecordMaker:
         if len(held.siblings) != 1 or held.siblings[0].retried or write.retried:
             return None
         if write.fields or write.data_type or write.siblings:
+            return None
+        if write.expiry_seen is not None and held.expiry_timestamp() > write.expiry_seen:
             return None
         is_large = len(copy) >= LARGE_VALUE_BYTES  # Searching its bytes would take milliseconds.
         if held.has_write(write.write_id) if is_large else write.write_id in copy:
@@ -310,9 +335,8 @@ def with_change_applied(
     assert write.value is not None, "a change is no delete"
     if write.data_type == END:
         sibling = kept(held, now_ms)
-        fields = dict(sibling.fields) if isinstance(sibling, SiblingWithFields) else {}
         return msgspec.structs.replace(
-            write, value=sibling.value, fields=fields, is_last_alone=True
+            write, value=sibling.value, fields=sibling.value_fields, is_last_alone=True
         )
     value, expires_ms = changed(
         held,
@@ -328,6 +352,14 @@ def with_change_applied(
     return msgspec.structs.replace(
         write, value=value, expires_ms=expires_ms, fields=fields, is_last_alone=True
     )
+
+
+def with_current_expiry(write: Write, held: Record, seen: Context) -> Write:
+    """If ``write`` should keep the key's expiry time, return it with any change that it missed."""
+    if write.expiry_seen is None:
+        return write
+    expires_ms = expiry_changed_since(held, seen, write.expiry_seen)
+    return write if expires_ms is None else msgspec.structs.replace(write, expires_ms=expires_ms)
 
 
 def _write_to_new_key(write: Write, dot: Dot, timestamp: int) -> Written:

@@ -41,7 +41,7 @@ from dynamo_py.causality import (
     with_fields,
 )
 from dynamo_py.causality.attempts import attempt_of
-from dynamo_py.causality.data_types import END, decode_state
+from dynamo_py.causality.data_types import END, EXPIRE, decode_state
 from dynamo_py.causality.siblings import unmatchable_context
 from dynamo_py.causality.version_vector import ORDERED
 from dynamo_py.causality.write_ids import TICKS_PER_MS, strong_sequence_of
@@ -54,7 +54,8 @@ from dynamo_py.errors import (
     without_frames,
 )
 from dynamo_py.replica.data_types import COUNTER, amount_of
-from dynamo_py.replica.writes import Write, cannot_retry, with_change_applied
+from dynamo_py.replica.expiry import with_new_expiry
+from dynamo_py.replica.writes import Write, cannot_retry, with_change_applied, with_current_expiry
 from dynamo_py.strong.ballots import Proposal
 from dynamo_py.strong.proposer import Proposer
 from dynamo_py.strong.receipts import Receipts, WriteReceipt, lane_of
@@ -265,8 +266,11 @@ class StrongRegister:
     # --- changes --------------------------------------------------------------------------------
 
     def _apply(self, write: Write, seen: Context) -> Applied:
-        """Replace all siblings with the write's value. If this raises, nothing has changed."""
+        """Apply a write to the record. If this raises, nothing has changed."""
+        if write.data_type == EXPIRE:
+            return self._change_expiry(write)
         held, before = self._record, self._record.context()
+        write = with_current_expiry(write, held, seen)
         latest = max(seen.timestamp, before.timestamp)
         # A write that only changes the expiry time does not make the value newer.
         timestamp = later(0, latest) if write.data_type == END else self._clock.after(latest)
@@ -286,10 +290,22 @@ class StrongRegister:
             dot, write.value, timestamp, write.write_id, write.retried, write.expires_ms
         )
         if write.fields:
-            sibling = with_fields(sibling, write.fields)
+            sibling = with_fields(sibling, write.value_fields)
         self._record = Record(held.vector.with_dot(dot), (sibling,), held.retired, before.seen)
         self._is_changed = True
         return _applied(self._receipt_of(sibling), write)
+
+    def _change_expiry(self, write: Write) -> Applied:
+        """Change the expiry time in place, so that contexts which cover the value still match."""
+        held, now_ms = self._record, self._limits.now_ms
+        if not held.values(now_ms):
+            raise self._condition_failed("the key has no value")
+        timestamp = self._clock.after(held.expiry_timestamp())
+        self._record = with_new_expiry(held, timestamp, write.expires_ms, now_ms)
+        self._renumber()
+        receipt = WriteReceipt(write.write_id, timestamp, self._record.vector.number)
+        self._receipts.add(receipt)
+        return _applied(receipt, write)
 
     def _ensure_own_number(self) -> None:
         """Give the record a number from this ballot, so that no older proposal can replace it."""

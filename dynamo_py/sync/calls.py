@@ -906,8 +906,8 @@ class Bucket(Generic[V]):
         value that another client writes concurrently survives. In a strong bucket, a delete without
         a context is unconditional, and a delete with an outdated context raises `ConditionFailed`.
 
-        ``w``, ``dw`` and ``pw`` are write quorums, as in `put`. Deleting a missing key writes
-        nothing, and returns a `Stored` whose ``acked`` is empty. If the call fails with the outcome
+        ``w``, ``dw`` and ``pw`` are write quorums, as in `put`. Deleting a missing or expired key
+        returns a `Stored` whose ``acked`` is empty. If the call fails with the outcome
         ``"unknown"``, the key may still be deleted.
         """
         return self._runner.run(
@@ -983,6 +983,26 @@ class Bucket(Generic[V]):
         """
         call: Callable[..., Any] = self._calls.update
         return self._runner.run(call(key, change, resolve, ttl=ttl, timeout=timeout))
+
+    def expire(self, key: Key, ttl: TtlLike, *, timeout: float = TIMEOUT_S) -> bool:
+        """Make ``key`` expire ``ttl`` seconds from now, or never if ``ttl`` is None.
+
+        Returns False if the key is missing or has already expired. The new time may be earlier or
+        later than the old one, and applies to all siblings and to counters, sets and maps.
+
+        The value is not written again, so contexts remain valid, and a concurrent `delete` or
+        `overwrite` always wins, even across a network split. If the call fails with the outcome
+        ``"unknown"``, you can safely repeat it. It needs the rights to read and write the key, and
+        release 0.4 on every node.
+        """
+        return self._runner.run(self._calls.expire(key, ttl, timeout=timeout))
+
+    def ttl(self, key: Key, *, timeout: float = TIMEOUT_S) -> float | None:
+        """Return the seconds until ``key`` expires, or None if it is missing or never expires.
+
+        If the key has siblings, the result is the time until the last of them expires.
+        """
+        return self._runner.run(self._calls.ttl(key, timeout=timeout))
 
     def counter(self, key: Key) -> Counter:
         """Return a handle for the counter (a CRDT) stored under ``key``. This sends no request."""
@@ -1152,6 +1172,21 @@ class Bucket(Generic[V]):
             call(field, value, to, reverse=reverse, limit=limit, cursor=cursor, timeout=timeout),
             self._runner,
         )
+
+    def count(
+        self,
+        prefix: Key = "",
+        *,
+        start: Key | None = None,
+        stop: Key | None = None,
+        timeout: float | None = None,
+    ) -> int:
+        """Return the number of keys that `scan` would return with the same arguments.
+
+        No values are transferred, but the nodes visit every matching key, so the time grows with
+        the result. Deleted and expired keys are not counted, and a key with siblings counts once.
+        """
+        return self._runner.run(self._calls.count(prefix, start=start, stop=stop, timeout=timeout))
 
     def get_many(
         self, keys: Iterable[Key] | Scanned, *, r: QuorumLike = None, timeout: float | None = None

@@ -19,10 +19,9 @@ from typing import Any, get_args, get_type_hints
 import msgspec
 
 from dynamo_py.causality import without_fields
+from dynamo_py.causality.codec import without_expiry_stamps
 from dynamo_py.errors import UNREADABLE
-from dynamo_py.wire.client.values import (
-    Fetched,
-)
+from dynamo_py.wire.client.values import Fetched, ScanPage
 from dynamo_py.wire.messages import FIELDS_BEFORE
 
 LEVEL = 3
@@ -144,6 +143,9 @@ def fields_at(message: object, level: int) -> Any:
     """Convert ``message`` to nested lists, omitting the fields that were added after ``level``."""
     if isinstance(message, Fetched) and message.record and level < LEVEL_WITH_FIELDS:
         message = msgspec.structs.replace(message, record=without_fields(message.record))
+    elif isinstance(message, ScanPage) and level < LEVEL_WITH_EXPIRE:
+        records = list(map(without_expiry_stamps, message.records))
+        message = msgspec.structs.replace(message, records=records)
     if isinstance(message, msgspec.Struct):
         values = msgspec.structs.astuple(message)
     elif isinstance(message, list | tuple):

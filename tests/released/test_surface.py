@@ -16,6 +16,8 @@ HERE = Path(__file__).parent
 RELEASES = ("ec85b52", "4aae3d3", "cfbaeca")
 RESULTS = {"dynamo_py.aio.Scanned"}
 """What calls return. No program makes one: that takes the inside of a store."""
+SUGGESTIONS = {f"dynamo_py{client}.Bucket.expire" for client in ("", ".aio", ".sync")}
+"""Names that only raised an `AttributeError` with a suggestion, and are now real calls."""
 
 
 @pytest.fixture(scope="module", params=RELEASES)
@@ -65,7 +67,7 @@ def test_every_python_name_takes_the_arguments_that_it_took(
         name
         for name, parameters in released["python"].items()
         if name not in names
-        or not (name in RESULTS or is_callable_as_before(parameters, names[name]))
+        or not (name in RESULTS | SUGGESTIONS or is_callable_as_before(parameters, names[name]))
     ]
     assert not changed
 

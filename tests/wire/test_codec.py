@@ -163,6 +163,7 @@ def test_fields_missing_at_the_end_have_their_defaults():
         replaces_all=False,
         expires_ms=None,
         bounds=None,
+        expiry_seen=None,
     )
 
 

@@ -21,7 +21,7 @@ from dynamo_py.backup.restore.expected import (
     fingerprint_of,
 )
 from dynamo_py.backup.sending import MESSAGE_S, until_answered
-from dynamo_py.causality import EMPTY, Record, SiblingWithFields, decode_record, encode_context
+from dynamo_py.causality import EMPTY, Record, decode_record, encode_context
 from dynamo_py.causality.write_ids import original_timestamp_of
 from dynamo_py.client.routing.requests import Requests, ask_for
 from dynamo_py.client.scans.partition_walk import PartitionWalk, WalkedRange
@@ -212,11 +212,7 @@ def status_of(expected: ExpectedKey, record: Record, now_ms: int) -> KeyStatus:
         return KeyStatus.MISSING
     found = [
         FINGERPRINT.unpack(
-            fingerprint_of(
-                each.value or b"",
-                each.expires_ms,
-                each.fields if isinstance(each, SiblingWithFields) else (),
-            )
+            fingerprint_of(each.value or b"", each.expires_ms, each.value_fields.items())
         )
         for each in values
     ]

@@ -148,3 +148,11 @@ class BucketScan(Scanned):
             for key, record in zip(page.keys, records, strict=True)
         ]
         return _Page(found, sum(map(len, records)), page.next_start)
+
+
+async def count_keys(requests: RequestSender, asked: ScanRange, timeout_s: float | None) -> int:
+    """Return the number of keys in a range, without reading their values."""
+    count = 0
+    async for _ in BucketScan(requests, asked, timeout_s=timeout_s):
+        count += 1
+    return count

@@ -31,6 +31,7 @@ from dynamo_py.client.results import (
 from dynamo_py.client.routing.requests import TIMEOUT_S, Countdown, Requests, expected
 from dynamo_py.client.siblings import resolved
 from dynamo_py.client.updates import backoff
+from dynamo_py.client.updates.expiry import expiry_timestamp_in
 from dynamo_py.client.updates.update_queue import (
     STALL_S,
     Draft,
@@ -92,6 +93,7 @@ class SendWrite(Protocol):
         *,
         ttl_ms: int,
         is_change: bool,
+        expiry_seen: int | None,
     ) -> Awaitable[Stored]:
         """With ``is_change``, raise `ConditionFailed` if the key was written since ``context``."""
         ...
@@ -267,7 +269,7 @@ class Update:
         value = _checked(self._change(resolved(found, self._resolve)))
         if value is DELETE and not found.exists:
             return None
-        return self._draft(value, _ttl_ms_of(found), found.context.data, self._replaced(read))
+        return self._draft(value, _unchanged(found, read), self._replaced(read))
 
     def _change_draft(self, draft: Draft) -> Draft | None:
         """Apply the user's function to the previous update's draft, and return the new draft.
@@ -281,7 +283,7 @@ class Update:
             if value is DELETE and draft.data is None:
                 return None
             replaced = () if draft.data is None else (draft.data,)
-            return self._draft(value, draft.ttl_ms, draft.context, replaced)
+            return self._draft(value, draft, replaced)
         except Exception as error:
             self._error = error
             return None
@@ -298,15 +300,14 @@ class Update:
             return ()
         return self._target.undecoded(self._target.key, read).values
 
-    def _draft(
-        self, value: Any, ttl_ms_before: int, context: bytes, replaced: Sequence[bytes]
-    ) -> Draft:
+    def _draft(self, value: Any, before: Draft, replaced: Sequence[bytes]) -> Draft:
         if value is DELETE:
-            return Draft(None, 0, context)
-        kept_ms = 0 if self._target.has_bucket_ttl else ttl_ms_before
+            return Draft(None, 0, before.context)
         data = self._target.encoded(value, replaced)
         self._value = self._decoded(data)
-        return Draft(data, self._ttl_ms or kept_ms, context)
+        if self._ttl_ms or self._target.has_bucket_ttl:
+            return Draft(data, self._ttl_ms, before.context)
+        return replace(before, data=data)
 
     async def _write(self) -> None:
         """Write the round's draft, and report the result to the queue."""
@@ -336,6 +337,7 @@ class Update:
             self._left(),
             ttl_ms=draft.ttl_ms,
             is_change=is_change,
+            expiry_seen=draft.expiry_seen,
         )
 
     async def _merge_siblings(self, done: Stored) -> Stored:
@@ -357,7 +359,7 @@ class Update:
                     " call more time, or use a counter, a set or a map",
                     count=done.siblings_count,
                 )
-            merged = self._draft(value, _ttl_ms_of(found), found.context.data, self._replaced(read))
+            merged = self._draft(value, _unchanged(found, read), self._replaced(read))
             done = await self._put(merged, is_change=False)
             if done.siblings_count > 1:
                 await self._requests.pause(pause_s)
@@ -414,10 +416,14 @@ def _may_be_changed(key: str | bytes) -> NodeUnavailable:
     )
 
 
-def _ttl_ms_of(found: Fetched) -> int:
-    """Return the longest remaining TTL of the values, or 0 if any of them never expires."""
+def _unchanged(found: Fetched, read: wire.Fetched) -> Draft:
+    """Return a draft without data that has the context and the expiry time of a read.
+
+    The TTL is the longest remaining TTL of the values, or 0 if any of them never expires.
+    """
     left = [sibling.ttl for sibling in found.siblings]
-    return 0 if None in left else ttl_ms(max(filter(None, left), default=None))
+    left_ms = 0 if None in left else ttl_ms(max(filter(None, left), default=None))
+    return Draft(None, left_ms, found.context.data, expiry_timestamp_in(read) if left else None)
 
 
 def _refuse_data_type(found: Fetched) -> None:

@@ -74,6 +74,8 @@ class Draft(msgspec.Struct, frozen=True, gc=False):
     ttl_ms: int
     context: bytes
     """The context of the read that the round started from."""
+    expiry_seen: int | None = None
+    """Set if the value should keep the key's expiry time. See `Put.expiry_seen`."""
 
 
 class Ticket:

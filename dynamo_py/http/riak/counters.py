@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 
 from dynamo_py.causality.data_types import AMOUNT_MAX, Operation, encode_change
 from dynamo_py.cluster.maps.buckets import is_last_write_wins
 from dynamo_py.http.protocol.exchange import TEXT, HttpError, HttpRequest, HttpResponse
 from dynamo_py.http.riak.data_types import state_in
 from dynamo_py.http.riak.names import key_of, requested_bucket
-from dynamo_py.http.serving.descriptions import COUNT, DONE, NUMBER, READ, WRITE
+from dynamo_py.http.serving.descriptions import CHANGED, COUNT, DONE, NUMBER, READ, WRITE
 from dynamo_py.http.serving.parameters import check_choices, is_chosen
 from dynamo_py.http.serving.resource import Resource, route
 from dynamo_py.http.serving.rights import check_key
+from dynamo_py.wire.client.values import Bounds
 from dynamo_py.wire.keys import routing_key
 
 _COUNTER = "counter"
@@ -33,12 +35,19 @@ class CounterRoutes(Resource):
             raise HttpError(404, "not found")
         return _number(state.amount())
 
-    @route("POST", PATH, {200: COUNT, 204: DONE}, query=f"{WRITE} returnvalue", body=NUMBER)
+    @route(
+        "POST",
+        PATH,
+        {200: COUNT, 204: DONE, 412: CHANGED},
+        query=f"{WRITE} returnvalue minimum maximum",
+        body=NUMBER,
+    )
     async def add_to_counter(self, request: HttpRequest) -> HttpResponse:
         """Add a positive or negative number to a counter."""
         key = self._key(request)
         change = encode_change(Operation(amounts={"": _amount_in(request.body)}))
-        amount = (await self.put(request, key, change, data_type=_COUNTER)).amount
+        bounds = _bounds_in(request.query)
+        amount = (await self.put(request, key, change, data_type=_COUNTER, bounds=bounds)).amount
         return _number(amount) if is_chosen(request.query, "returnvalue") else HttpResponse(204)
 
     def _key(self, request: HttpRequest) -> bytes:
@@ -51,13 +60,21 @@ class CounterRoutes(Resource):
         return key
 
 
-def _amount_in(body: bytes) -> int:
+def _bounds_in(query: Mapping[str, str]) -> Bounds | None:
+    minimum, maximum = (
+        _amount_in(query[name].encode(errors="replace"), name) if name in query else None
+        for name in ("minimum", "maximum")
+    )
+    return None if minimum is None and maximum is None else Bounds(minimum, maximum)
+
+
+def _amount_in(body: bytes, name: str = "the body") -> int:
     text = body.strip()
     if _AMOUNT.fullmatch(text):
         amount = int(text)
         if abs(amount) <= AMOUNT_MAX:
             return amount
-    raise HttpError(400, f"the body must be a whole number up to {AMOUNT_MAX}")
+    raise HttpError(400, f"{name} must be a whole number up to {AMOUNT_MAX}")
 
 
 def _number(value: int) -> HttpResponse:

@@ -9,6 +9,7 @@ from functools import partial
 import trio
 
 from dynamo_py.client.updates.backoff import pause_s_max
+from dynamo_py.client.updates.expiry import has_expired_value
 from dynamo_py.client.values.codecs import codec_named
 from dynamo_py.errors import (
     ConditionFailed,
@@ -248,6 +249,8 @@ class Objects(Resource):
                 await write(given)
                 return
             if is_delete and not found.values:
+                if has_expired_value(reply):  # A replica that is cut off may have extended it.
+                    await write(found.context)
                 raise HttpError(404, "not found")
             with suppress(ConditionFailed):
                 await write(found.context if is_delete or is_strong(key) else b"")

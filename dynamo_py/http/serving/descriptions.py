@@ -185,10 +185,13 @@ def _text(about: str, **schema: Any) -> Described:
 
 
 _STREAM = "`stream` sends the list as a sequence of JSON objects."
+_BOUND: Described = {"schema": _INTEGER}
 QUERY: dict[str, Described] = {
     **dict.fromkeys(("r", "pr", "w", "dw", "pw"), _QUORUM),
     "returnbody": {"description": "Return the stored value after the write."} | _CHOICE,
     "returnvalue": {"description": "Return the counter's new value."} | _CHOICE,
+    "minimum": {"description": "The lowest allowed result. Strong buckets only."} | _BOUND,
+    "maximum": {"description": "The highest allowed result. Strong buckets only."} | _BOUND,
     "include_context": {"description": "Include the `context` in the response."} | _CHOICE,
     "vtag": _text("Return only the sibling with this `ETag`, given without quotes."),
     "timeout": {
@@ -300,6 +303,11 @@ CREATED = answer(
 )
 MADE = answer("The value.", as_json(schema_named("Value")), Location="The path of the new value.")
 COUNT = answer("The value.", {"text/plain": {"schema": _TEXT, "example": "5"}})
+TTL = answer(
+    "The seconds until the key expires, or null if it never expires.",
+    _json_object(ttl={"type": ["number", "null"]}),
+)
+KEY_COUNT = answer("The number of keys.", _json_object(count={"type": "integer"}))
 NUMBER = {
     **as_json({"type": "integer"}, 5),
     "text/plain": {"schema": _TEXT | {"pattern": "^-?[0-9]{1,9}$"}, "example": "5"},

@@ -3,7 +3,9 @@
 For each key that differs, the two version vectors are compared. A replica whose vector descends
 from the other vector has seen all its writes, and has nothing to fetch. If neither vector descends
 from the other, each replica needs the other's record. The same is true if the vectors are equal but
-the records differ, which happens if only one replica has retired a write.
+the records differ, which happens if only one replica has retired a write. A change of an expiry
+time does not appear in the vector, so records are also exchanged both ways if the replica that is
+behind may have such a change.
 
 Two replicas never hold different values for the same dot, because each dot is issued only once. If
 they do, a disk or a program is faulty, and a merge cannot determine which value is right.
@@ -16,8 +18,10 @@ from collections.abc import Callable, Iterable, Sequence
 
 import msgspec
 
-from dynamo_py.causality import Dot, Record, VersionVector, decode_context, decode_record
+from dynamo_py.causality import Dot, Record, Sibling, VersionVector, decode_context, decode_record
+from dynamo_py.causality.data_types import data_type_of
 from dynamo_py.causality.hlc import milliseconds
+from dynamo_py.causality.siblings import without_stamp
 from dynamo_py.errors import InvalidRequest, ProtocolError
 from dynamo_py.replica.trees.hash_tree import digest_of
 from dynamo_py.wire.peer.anti_entropy import LeafRow
@@ -83,11 +87,18 @@ def _compare(copy: bytes | None, theirs: VersionVector) -> tuple[bool, bool]:
     """Return whether this node needs the peer's record, and whether the peer needs this node's."""
     if copy is None:
         return True, False
-    mine = decode_record(copy).vector
-    has_theirs, has_mine = mine.descends(theirs), theirs.descends(mine)
+    record = decode_record(copy)
+    has_theirs, has_mine = record.vector.descends(theirs), theirs.descends(record.vector)
     if has_theirs == has_mine:
         return True, True
-    return has_mine, has_theirs
+    if has_mine:
+        return True, any(each.expiry_stamp.is_change for each in record.siblings)
+    return any(_may_have_other_expiry(each, theirs) for each in record.siblings), True
+
+
+def _may_have_other_expiry(sibling: Sibling, theirs: VersionVector) -> bool:
+    """Return whether a peer that has seen fewer writes may know a later expiry of ``sibling``."""
+    return sibling.value is not None and (theirs.covers(sibling.dot) or bool(data_type_of(sibling)))
 
 
 def _vector(row: LeafRow) -> VersionVector:
@@ -100,7 +111,14 @@ def _vector(row: LeafRow) -> VersionVector:
 def reused_dots(mine: Record, theirs: Record) -> list[Dot]:
     """Return the dots for which the records hold different values. Only a fault causes any."""
     held = {sibling.dot: sibling for sibling in mine.siblings}
-    return [s.dot for s in theirs.siblings if held.get(s.dot, s) != s]
+    return [s.dot for s in theirs.siblings if not _is_same_write(held.get(s.dot, s), s)]
+
+
+def _is_same_write(one: Sibling, other: Sibling) -> bool:
+    if one.expiry_stamp.is_change or other.expiry_stamp.is_change:
+        one = msgspec.structs.replace(without_stamp(one), expires_ms=other.expires_ms)
+        other = without_stamp(other)
+    return one == other
 
 
 def newest_ms(record: Record) -> int:

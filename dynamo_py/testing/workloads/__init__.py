@@ -17,6 +17,7 @@ from dynamo_py.testing.workloads.listed import IndexedRegisters, SortedRegisters
 from dynamo_py.testing.workloads.locks import Locks
 from dynamo_py.testing.workloads.recreate import Recreate
 from dynamo_py.testing.workloads.registers import Registers
+from dynamo_py.testing.workloads.sessions import Sessions
 from dynamo_py.testing.workloads.sets import Sets
 from dynamo_py.testing.workloads.strong import StrongCounters, StrongRegisters
 from dynamo_py.testing.workloads.workload import (
@@ -101,7 +102,12 @@ def bulk_mix() -> list[Weighted]:
     ]
 
 
-MIXES = {"strong": strong_mix, "listed": listed_mix, "bulk": bulk_mix}
+def sessions_mix() -> list[Weighted]:
+    """Return a mix in which `expire` races with deletes."""
+    return [Weighted(4, Sessions()), Weighted(1, Sessions("strong/sessions"))]
+
+
+MIXES = {"strong": strong_mix, "listed": listed_mix, "bulk": bulk_mix, "sessions": sessions_mix}
 """The alternatives to the standard mix, by their names on the command line."""
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from dynamo_py.causality import Sibling, SiblingWithFields
+from dynamo_py.causality import Sibling
 from dynamo_py.wire.messages import (
     AboutKeys,
     Counter,
@@ -103,8 +103,7 @@ class SavedValue(NamedTuple):
 
 def saved_value(sibling: Sibling) -> SavedValue:
     """Return a sibling's value, expiry time and fields, without the metadata of its write."""
-    fields = dict(sibling.fields) if isinstance(sibling, SiblingWithFields) else {}
-    return SavedValue(sibling.value or b"", sibling.expires_ms, fields)
+    return SavedValue(sibling.value or b"", sibling.expires_ms, sibling.value_fields)
 
 
 class SavedKey(NamedTuple):

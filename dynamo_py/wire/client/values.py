@@ -137,8 +137,10 @@ class Put(Request[Stored], frozen=True):
     data_type: str = ""
     """Empty for an ordinary put. With ``counter``, ``set`` or ``map``, ``value`` is an encoded
     change to a CRDT of that type. A change is applied at most once, so a retry has the outcome
-    ``unknown`` if the node cannot confirm that the change was applied. With ``end``, the key keeps
-    its current value, which now expires after ``ttl_ms``."""
+    ``unknown`` if the node cannot confirm that the change was applied. With ``expire``, the key's
+    values get a new expiry time but keep their dots. Set ``if_unchanged``, and, except in a strong
+    bucket, send the ``context`` of a read and the hybrid timestamp of the change as ``value`` (8
+    bytes, big-endian). With ``end``, the current value is written again with a new expiry time."""
     if_unchanged: bool = False
     """Whether to fail with `ConditionFailed` if the key has a write that ``context`` does not cover
     (compare-and-set). Except in strong buckets, the first primary that is up checks only its own
@@ -153,6 +155,10 @@ class Put(Request[Stored], frozen=True):
     bounds: Bounds | None = None
     """The limits for a change to a counter in a strong bucket. If the new value would lie outside
     them, the put fails with `ConditionFailed`."""
+    expiry_seen: Counter | None = None
+    """For a put that should keep the key's expiry time, the timestamp of the last ``expire`` that
+    the client has read, or 0 if it has read none. If a later ``expire`` has changed the value that
+    the put replaces, the expiry time from that change overrides ``ttl_ms``."""
 
     @property
     def is_decided(self) -> bool:

@@ -43,14 +43,15 @@ def plan(mine: Record | None, theirs: Record | None, *, unknown_there: tuple[byt
     ("mine", "theirs", "fetch", "push"),
     [
         (record(A), record(A), False, False),
-        (record(A, B), record(A), False, True),
+        (record(A, B), record(A), True, True),  # They may have changed the expiry time of A.
+        (Record(record(A, B).vector, record(B).siblings), record(A), False, True),
         (record(A), record(A, B), True, False),
         (record(A), record(B), True, True),
         (None, record(A), True, False),
         (record(A), record(A, retired=(b"r" * 16,)), True, True),
         (record(A), record(A, value=b"other"), True, True),
     ],
-    ids=["equal", "ahead", "behind", "concurrent", "missing", "retired", "clash"],
+    ids=["equal", "ahead", "replaced", "behind", "concurrent", "missing", "retired", "clash"],
 )
 def test_a_record_goes_to_each_copy_that_lacks_a_part_of_it(mine, theirs, fetch, push):
     assert plan(mine, theirs) == ((KEY,) if fetch else (), (KEY,) if push else ())

@@ -1,0 +1,113 @@
+"""`Bucket.expire`: change the expiry time of a key without writing its value again.
+
+In an ordinary bucket, the client reads the key, and derives the timestamp of the change from the
+reply. All attempts carry this timestamp, so a delayed attempt cannot override a later change. In a
+strong bucket, consensus orders the changes, and no read is needed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from msgspec.structs import replace
+
+from dynamo_py.causality import (
+    EMPTY,
+    NOTHING_SEEN,
+    Record,
+    decode_outline,
+    encode_context,
+    has_fields,
+    later,
+    timestamp_at,
+)
+from dynamo_py.causality.attempts import TIMESTAMP_BYTES
+from dynamo_py.causality.data_types import EXPIRE, data_type_of
+from dynamo_py.causality.siblings import NEVER_EXPIRES
+from dynamo_py.client import strong
+from dynamo_py.client.results import Fetched
+from dynamo_py.client.routing.requests import expected
+from dynamo_py.client.routing.writes import Ask, Writes
+from dynamo_py.errors import ConditionFailed, DynamoError, with_final_outcome
+from dynamo_py.wire.client import values as wire
+
+
+def expiry_change(key: bytes, ttl_ms: int, quorum: wire.Quorum, ring: int) -> wire.Put:
+    """Return the request for `change_expiry`. A ``ttl_ms`` of 0 removes the expiry time."""
+    return wire.Put(
+        key,
+        b"",
+        b"",
+        b"",
+        0,
+        quorum,
+        ring,
+        ttl_ms=ttl_ms,
+        data_type=EXPIRE,
+        if_unchanged=True,
+        expires_ms=None if ttl_ms else NEVER_EXPIRES,  # This overrides the bucket's TTL.
+    )
+
+
+async def change_expiry(
+    ask: Ask, writes: Writes, put: wire.Put, left: Callable[[], float], *, is_last_write_wins: bool
+) -> bool:
+    """Carry out ``put``, which comes from `expiry_change`. Return False if the key has no value.
+
+    ``left`` returns the seconds that are left of the call's timeout.
+    """
+    if put.is_decided:
+        try:
+            await writes.put(ask, put, left())
+        except ConditionFailed as error:
+            if error.outcome == "unknown":
+                raise
+            return False
+        return True
+    get = wire.Get(put.key, wire.Quorum(), put.ring)
+    found = expected(wire.Fetched, await ask(get, timeout_s=left()), get)
+    seen, timestamp, may_be_applied = NOTHING_SEEN, 0, False
+    while _has_value(record := _record_in(found), found.now_ms, is_last_write_wins):
+        seen = seen.merge(record.context())
+        latest = max(timestamp, seen.timestamp, record.expiry_timestamp())
+        timestamp = later(timestamp_at(found.now_ms), latest)
+        value = timestamp.to_bytes(TIMESTAMP_BYTES, "big")
+        try:
+            await writes.put(ask, replace(put, value=value, context=encode_context(seen)), left())
+        except DynamoError as error:
+            current = strong.found_by(error) if isinstance(error, ConditionFailed) else None
+            if current is None:
+                raise with_final_outcome(error, has_earlier_attempt=may_be_applied) from None
+            # There is no need to back off, because this call never makes another write fail.
+            found, may_be_applied = current, may_be_applied or error.outcome == "unknown"
+        else:
+            return True
+    return False
+
+
+def ttl_of(found: Fetched) -> float | None:
+    """Return the seconds until the last value expires, or None if there is no such time."""
+    left = [each.ttl for each in (found.siblings if found.chosen is None else found.chosen)]
+    return None if None in left else max(filter(None, left), default=None)
+
+
+def has_expired_value(found: wire.Fetched) -> bool:
+    """Return whether a get found an expired value, which another replica may have extended."""
+    siblings = _record_in(found).siblings
+    return any(each.value is not None and not each.is_value_at(found.now_ms) for each in siblings)
+
+
+def expiry_timestamp_in(found: wire.Fetched) -> int:
+    """Return the timestamp of the last change of the expiry time that a get found, or 0."""
+    return _record_in(found).expiry_timestamp() if has_fields(found.record or b"") else 0
+
+
+def _record_in(found: wire.Fetched) -> Record:
+    return EMPTY if found.record is None else decode_outline(found.record)
+
+
+def _has_value(record: Record, now_ms: int, is_last_write_wins: bool) -> bool:
+    values = record.values(now_ms)
+    if is_last_write_wins and not any(map(data_type_of, values)):
+        return record.winner(now_ms) is not None
+    return bool(values)

@@ -1,0 +1,72 @@
+"""The routes that read and change the TTL of a key: ``/buckets/B/keys/K/ttl``."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import msgspec
+
+from dynamo_py.client.properties import ttl_ms
+from dynamo_py.client.results import fetched
+from dynamo_py.client.updates.expiry import change_expiry, expiry_change, ttl_of
+from dynamo_py.cluster.maps.buckets import is_last_write_wins
+from dynamo_py.http.protocol.exchange import (
+    HttpError,
+    HttpRequest,
+    HttpResponse,
+    body_of,
+    json_response,
+)
+from dynamo_py.http.riak.names import key_of, requested_bucket, view_of
+from dynamo_py.http.serving.descriptions import DONE, NOT_FOUND, READ, TTL, WRITE
+from dynamo_py.http.serving.parameters import timeout_s_of, write_quorum
+from dynamo_py.http.serving.resource import Resource, route
+from dynamo_py.wire.keys import prefixed_key
+from dynamo_py.wire.messages import Message
+
+_PATHS = "/buckets/{bucket}/keys/{key}/ttl /types/{type}/buckets/{bucket}/keys/{key}/ttl"
+
+
+class NewTtl(msgspec.Struct, forbid_unknown_fields=True):
+    """The number of seconds after which the key expires, or null if it should never expire."""
+
+    ttl: float | None
+
+
+class ExpiryRoutes(Resource):
+    """The HTTP equivalents of `Bucket.ttl` and `Bucket.expire`."""
+
+    tag = "objects"
+
+    @route("GET", _PATHS, {200: TTL, 404: NOT_FOUND}, query=READ)
+    async def get_ttl(self, request: HttpRequest) -> HttpResponse:
+        """Get the number of seconds until a key expires."""
+        key = self._key(request)
+        reply = await self.get(request, key)
+        found = fetched(key, reply, bytes, is_last_write_wins=self._is_last_write_wins(key))
+        if not found.exists:
+            raise HttpError(404, "not found")
+        return json_response({"ttl": ttl_of(found)})
+
+    @route("PUT", _PATHS, {204: DONE, 404: NOT_FOUND}, query=WRITE, body=NewTtl)
+    async def set_ttl(self, request: HttpRequest) -> HttpResponse:
+        """Change when a key expires, without writing its value again."""
+        key, monotonic = self._key(request), self.node.environment.clock.monotonic
+        new = body_of(request, NewTtl)
+        deadline = monotonic() + timeout_s_of(request.query)
+        if not await change_expiry(
+            partial(self.ask, request, kind=Message),
+            self.node.writes,
+            expiry_change(key, ttl_ms(new.ttl), write_quorum(request.query), 0),
+            lambda: max(0.0, deadline - monotonic()),
+            is_last_write_wins=self._is_last_write_wins(key),
+        ):
+            raise HttpError(404, "not found")
+        return HttpResponse(204)
+
+    def _key(self, request: HttpRequest) -> bytes:
+        prefix = requested_bucket(self.node, request).prefix
+        return prefixed_key(prefix, key_of(request.parameters["key"]))
+
+    def _is_last_write_wins(self, key: bytes) -> bool:
+        return is_last_write_wins(view_of(self.node).buckets.properties_of_key(key))
