@@ -5,7 +5,7 @@ from __future__ import annotations
 import io
 import json
 from collections.abc import Callable, Iterable, Sequence
-from inspect import iscoroutine
+from inspect import getattr_static, iscoroutine, isfunction
 from itertools import chain
 from typing import Any, NoReturn, Protocol
 
@@ -194,11 +194,14 @@ def codec_named(name: object) -> Codec:
 
 def codec_from(given: str | ValueCodec[Any]) -> Codec:
     """Return the codec for a name or a `ValueCodec`. Raises `InvalidRequest` for anything else."""
-    if isinstance(given, str) or not all(
-        callable(getattr(given, name, None)) for name in ("encode", "decode")
-    ):
-        if isinstance(given, type):
-            raise InvalidRequest(f"{given.__name__} is not a codec: pass model={given.__name__}")
+    has_methods = hasattr(given, "encode") and hasattr(given, "decode")
+    if isinstance(given, type):
+        name = given.__name__
+        if not has_methods:
+            raise InvalidRequest(f"{name} is not a codec: pass model={name}")
+        if isfunction(getattr_static(given, "decode")):  # Not a static method or a class method.
+            raise InvalidRequest(f"codec: pass an instance, as in codec={name}()")
+    if isinstance(given, str) or not has_methods:
         return codec_named(given)
 
     def encode(value: Any) -> bytes:

@@ -1,7 +1,7 @@
 """Compares an instance of a model with the instance that a read would return for it.
 
-``==`` alone is too strict. A class may not define it, pydantic includes private attributes in it,
-and NaN is not equal to itself.
+The comparison goes field by field, because a model's ``==`` is unsuitable. A class may not define
+it or may compare only an id, and pydantic includes private attributes, which are never stored.
 """
 
 from __future__ import annotations
@@ -12,9 +12,15 @@ from contextlib import suppress
 from datetime import datetime
 from decimal import Decimal
 from enum import Enum
+from functools import lru_cache
 from typing import Any
+from uuid import UUID
+
+CLASSES_CACHED_MAX = 1024
+"""Maximum number of classes whose field names are cached."""
 
 _ABSENT = object()
+_PLAIN = frozenset({str, int, float, bool, type(None), bytes, Decimal, datetime, UUID})
 
 
 def first_difference(written: Any, read: Any, path: str = "") -> tuple[str, str] | None:
@@ -22,42 +28,45 @@ def first_difference(written: Any, read: Any, path: str = "") -> tuple[str, str]
 
     The reason never contains a value, which may be confidential.
     """
-    with suppress(TypeError, ValueError, ArithmeticError):  # An array has no single truth value.
-        if written == read:
-            return None
     if read is _ABSENT:
         return path, "the model has no such field, or does not store it"
     before, after = _parts(written), _parts(read)
-    if before is None or after is None or _kind(written) is not _kind(read):
+    if before is None or after is None:
         return None if _is_equivalent(written, read) else (path, _reason(written, read))
-    if _kind(written) is list and len(before) != len(after):
+    if type(written) is not type(read) and _kind(written) is not _kind(read):
+        return path, _reason(written, read)
+    if len(before) != len(after) and _kind(written) is list:
         return path, "it would be read back with a different length"
     for name, part in before.items():  # A read may add defaults, which loses nothing.
+        other = after.get(name, _ABSENT)
+        if type(part) in _PLAIN and part == other:
+            continue
         inner = f"{path}[{name}]" if isinstance(name, int) else f"{path}.{name}".removeprefix(".")
-        if difference := first_difference(part, after.get(name, _ABSENT), inner):
+        if difference := first_difference(part, other, inner):
             return difference
     return None
 
 
 def _parts(value: Any) -> Mapping[Any, Any] | None:
     """Return the fields or elements of ``value`` by name or index, or None if it has none."""
-    kind = type(value)
-    if isinstance(value, Mapping):
-        return value
+    kind: type = type(value)
+    if (names := _field_names(kind)) is not None:
+        fields = {name: getattr(value, name) for name in names if hasattr(value, name)}
+        return fields | (getattr(value, "__pydantic_extra__", None) or {})
     if isinstance(value, list | tuple):
         return dict(enumerate(value))
+    return value if isinstance(value, Mapping) else None
+
+
+@lru_cache(CLASSES_CACHED_MAX)
+def _field_names(kind: Any) -> tuple[str, ...] | None:
     if dataclasses.is_dataclass(kind):
-        names = [field.name for field in dataclasses.fields(kind)]
-    elif hasattr(kind, "__attrs_attrs__"):
-        names = [field.name for field in kind.__attrs_attrs__]
-    elif hasattr(kind, "__struct_fields__"):
-        names = kind.__struct_fields__
-    elif hasattr(kind, "__pydantic_generic_metadata__"):
-        names = kind.model_fields
-    else:
-        return None
-    fields = {name: getattr(value, name) for name in names if hasattr(value, name)}
-    return fields | (getattr(value, "__pydantic_extra__", None) or {})
+        return tuple(field.name for field in dataclasses.fields(kind))
+    if hasattr(kind, "__attrs_attrs__"):
+        return tuple(field.name for field in kind.__attrs_attrs__)
+    if hasattr(kind, "__pydantic_generic_metadata__"):
+        return tuple(kind.model_fields)
+    return getattr(kind, "__struct_fields__", None)
 
 
 def _kind(value: Any) -> type:
@@ -70,7 +79,10 @@ def _kind(value: Any) -> type:
 
 
 def _is_equivalent(written: Any, read: Any) -> bool:
-    """Return whether two values that are not equal nevertheless hold the same data."""
+    """Return whether two values without fields or elements hold the same data."""
+    with suppress(TypeError, ValueError):  # An array has no single truth value.
+        if written == read:
+            return True
     if isinstance(written, datetime) and isinstance(read, datetime):
         # A time in the repeated hour at the end of summer time equals no time in another zone.
         return written.isoformat() == read.isoformat()

@@ -61,10 +61,10 @@ class _Model:
         refuse_coroutine(value)
         try:
             data = self._dump(value)
-            read_back = self._load(data)
+            difference = first_difference(value, self._load(data))
         except Exception as error:
             raise self._rejection(value, *self._explain(error)) from error
-        if difference := first_difference(value, read_back):
+        if difference is not None:
             raise self._rejection(value, *difference)
         return data
 
@@ -75,7 +75,17 @@ class _Model:
         )
 
     def keep_unknown(self, data: bytes, replaced: Sequence[bytes]) -> bytes:
-        return with_unknown_fields(data, replaced, lambda each: self._dump(self._load(each)))
+        return with_unknown_fields(data, replaced, self._round_trip, self._are_read_alike)
+
+    def _round_trip(self, data: bytes) -> bytes:
+        return self._dump(self._load(data))
+
+    def _are_read_alike(self, first: bytes, second: bytes) -> bool:
+        try:
+            one, other = self.decode(first), self.decode(second)
+        except UnreadableValue:
+            return False
+        return not (first_difference(one, other) or first_difference(other, one))
 
 
 def _about(field: str, reason: str) -> str:

@@ -24,6 +24,8 @@ _BY_ATTRIBUTE = {
     "__reversed__": "list({})",  # Dict views, such as `dict.keys()`.
 }
 """Expressions that convert an object to plain values, by an attribute that identifies its type."""
+_MODEL_ATTRIBUTES = ("model_dump", "__struct_fields__", "__attrs_attrs__", "__dataclass_fields__")
+"""Attributes that identify a class which a typed bucket can store."""
 _STRING_MODULES = ("decimal", "uuid", "pathlib", "ipaddress", "fractions")
 """Modules whose objects can be stored as `str(value)` and parsed again."""
 
@@ -48,6 +50,8 @@ def reason_and_advice(
     options = [f"store {instead}"] if (instead := _conversion(path, part)) else []
     if cbor_can_encode is not None and cbor_can_encode(part):
         options.append('use codec="cbor", which takes it')
+    if path == "value" and any(hasattr(type(part), name) for name in _MODEL_ATTRIBUTES):
+        options.append(f"use store.bucket(name, model={type(part).__name__})")
     options = options or ["make dicts, lists, texts and numbers of it"]
     return f"{path} is of type {_name_of(type(part))}: {', or '.join(options)}"
 

@@ -32,12 +32,16 @@ class _Unknown(NamedTuple):
 
 
 def with_unknown_fields(
-    data: bytes, replaced: Sequence[bytes], round_trip: Callable[[bytes], bytes]
+    data: bytes,
+    replaced: Sequence[bytes],
+    round_trip: Callable[[bytes], bytes],
+    are_read_alike: Callable[[bytes, bytes], bool],
 ) -> bytes:
     """Return the JSON ``data`` with the unknown fields of the ``replaced`` values added.
 
     ``replaced`` is ordered oldest first, and the newest value of a field wins. ``round_trip``
-    converts JSON to the model and back.
+    converts JSON to the model and back. ``are_read_alike`` tests whether the model reads the same
+    instance from two documents.
     """
     pairs = [(old, known) for old in reversed(replaced) if (known := round_trip(old)) != old]
     if not pairs:
@@ -52,7 +56,6 @@ def with_unknown_fields(
         return data
     if not unknown:
         return data
-    expected = round_trip(data)
 
     def add(fields: Sequence[_Unknown]) -> bool:
         """Add ``fields`` to the new document, unless that changes how the model reads it."""
@@ -61,11 +64,8 @@ def with_unknown_fields(
             if each.name not in each.owner:
                 each.owner[each.name] = each.value
                 added.append(each)
-        try:
-            if round_trip(_format(new)) == expected:
-                return True
-        except Exception:  # A validator may raise anything.
-            pass
+        if are_read_alike(data, _format(new)):
+            return True
         for each in added:
             del each.owner[each.name]
         return False
@@ -86,8 +86,26 @@ def _unknown(old: Any, known: Any, new: Any) -> Iterator[_Unknown]:
                 yield _Unknown(new, name, value)
             elif name in new:
                 yield from _unknown(value, known[name], new[name])
-    elif all(isinstance(each, list) for each in (old, known, new)) and len(old) == len(known):
-        yield from _unknown_in_list(old, known, new)
+    elif isinstance(old, list) and isinstance(known, list) and isinstance(new, list):
+        if len(old) == len(known) and all(map(_may_be_same, old, known)):
+            yield from _unknown_in_list(old, known, new)
+        elif _names_in(old) - _names_in(known):  # The model reorders the list, as a set does.
+            _warn_of_loss(_names_in(old) - _names_in(known))
+
+
+def _may_be_same(old: Any, known: Any) -> bool:
+    """Return whether two list elements agree in all fields of a simple type that both have."""
+    if not (isinstance(old, dict) and isinstance(known, dict)):
+        return True
+    return all(
+        _may_be_same(value, known[name]) if isinstance(value, dict | list) else value == known[name]
+        for name, value in old.items()
+        if name in known
+    )
+
+
+def _names_in(elements: list[Any]) -> set[str]:
+    return {name for element in elements if isinstance(element, dict) for name in element}
 
 
 def _unknown_in_list(old: list[Any], known: list[Any], new: list[Any]) -> Iterator[_Unknown]:
@@ -106,5 +124,9 @@ def _unknown_in_list(old: list[Any], known: list[Any], new: list[Any]) -> Iterat
         else:
             lost.update(each.name for each in _unknown(before, read, read))
     if lost and any(unmatched.values()):
-        event = "an update replaces list elements that have fields unknown to its model"
-        log.warning(event, fields=",".join(sorted(lost)))
+        _warn_of_loss(lost)
+
+
+def _warn_of_loss(names: set[str]) -> None:
+    event = "an update drops fields of list elements that its model does not know"
+    log.warning(event, fields=",".join(sorted(names)))

@@ -1,0 +1,396 @@
+"""A model's codec stores plain JSON that reads back unchanged, or rejects the value."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import logging
+import math
+import subprocess
+import sys
+from dataclasses import dataclass
+from datetime import UTC, date, datetime, timedelta, tzinfo
+from decimal import Decimal
+from typing import Annotated, Any, Generic, NotRequired, TypedDict, TypeVar
+from uuid import UUID
+
+import attrs
+import msgspec
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from dynamo_py import InvalidRequest, UnreadableValue
+from dynamo_py.client.values.models import model_codec
+
+pydantic = pytest.importorskip("pydantic")
+BaseModel, Field = pydantic.BaseModel, pydantic.Field
+
+T = TypeVar("T")
+
+
+@dataclass
+class Address:
+    city: str
+
+
+class PydanticUser(BaseModel):
+    age: int
+    address: Address
+
+
+@dataclass
+class DataclassUser:
+    age: int
+    address: Address
+
+
+@pydantic.dataclasses.dataclass
+class PydanticDataclassUser:
+    age: int
+    address: Address
+
+
+@attrs.define
+class AttrsUser:
+    age: int
+    address: Address
+
+
+class StructUser(msgspec.Struct):
+    age: int
+    address: Address
+
+
+class DictUser(TypedDict):
+    age: int
+    address: Address
+
+
+USERS = [PydanticUser, DataclassUser, PydanticDataclassUser, AttrsUser, StructUser, DictUser]
+each_library = pytest.mark.parametrize("model", USERS)
+
+
+def stored(value: Any, model: Any = None) -> Any:
+    """Return the JSON document of ``value``, after checking that it is read back equal."""
+    codec = model_codec(model or type(value))
+    data = codec.encode(value)
+    assert codec.decode(data) == value
+    return json.loads(data)
+
+
+def rejection(value: Any, model: Any = None) -> str:
+    with pytest.raises(InvalidRequest, match="cannot store") as caught:
+        model_codec(model or type(value)).encode(value)
+    return caught.value.message
+
+
+@each_library
+def test_an_instance_is_stored_as_plain_json(model):
+    user = model(age=30, address=Address("Oslo"))
+    assert stored(user, model) == {"age": 30, "address": {"city": "Oslo"}}
+
+
+@each_library
+@pytest.mark.parametrize(
+    ("data", "field"),
+    [
+        (b'{"age": "old", "address": {"city": "Oslo"}}', "age"),
+        (b'{"address": {"city": "Oslo"}}', "age"),
+        (b'{"age": 1, "address": {"city": 5}}', "address.city"),
+        (b'{"age": 1, "address": {}}', "address.city"),
+        (b"[]", ""),
+        (b"\xff", ""),
+        (b"", ""),
+    ],
+)
+def test_a_value_that_does_not_fit_names_the_field(model, data, field):
+    with pytest.raises(UnreadableValue, match=model.__name__) as caught:
+        model_codec(model).decode(data)
+    assert caught.value.field == field
+    assert field in caught.value.message
+
+
+@each_library
+@pytest.mark.parametrize("age", ["old", "30", None, object()])
+def test_an_invalid_mutation_is_rejected(model, age):
+    user = model(age=30, address=Address("Oslo"))
+    if isinstance(user, dict):
+        user["age"] = age
+    else:
+        user.age = age
+    assert "age" in rejection(user, model) or type(age) is object
+
+
+@each_library
+def test_a_value_of_another_type_is_rejected(model):
+    for other in [each(age=30, address=Address("Oslo")) for each in USERS if each is not model]:
+        assert model.__name__ in rejection(other, model)
+    for other in (None, b"{}", 5):
+        assert model.__name__ in rejection(other, model)
+
+
+@dataclass
+class Times:
+    at: datetime
+    day: date
+    price: Decimal
+    id: UUID
+
+
+@pytest.mark.parametrize("model", [Times, pydantic.dataclasses.dataclass(Times)])
+def test_times_decimals_and_uuids_have_their_standard_forms(model):
+    value = model(datetime(2026, 1, 2, tzinfo=UTC), date(2026, 1, 2), Decimal("1.10"), UUID(int=1))
+    assert list(stored(value).values()) == [
+        "2026-01-02T00:00:00Z",
+        "2026-01-02",
+        "1.10",
+        "00000000-0000-0000-0000-000000000001",
+    ]
+
+
+class EndOfSummer(tzinfo):
+    def utcoffset(self, at):
+        return timedelta(hours=2 - at.fold)
+
+
+def test_a_time_in_the_repeated_hour_is_accepted():
+    at = datetime(2026, 10, 25, 2, 30, fold=1, tzinfo=EndOfSummer())
+    assert model_codec(list[datetime]).encode([at]) == b'["2026-10-25T02:30:00+01:00"]'
+
+
+class Aliased(BaseModel):
+    user_name: str = Field("", alias="userName")
+
+
+class OutputAlias(BaseModel):
+    user_name: str = Field("", serialization_alias="userName")
+
+
+class InputAlias(BaseModel):
+    user_name: str = Field("", validation_alias="userName")
+
+
+def test_an_alias_is_stored_only_if_it_can_be_read_back():
+    assert stored(Aliased(userName="ann")) == {"userName": "ann"}
+    assert stored(OutputAlias(user_name="ann")) == {"user_name": "ann"}
+    assert stored(InputAlias(userName="ann")) == {"user_name": "ann"}
+    assert model_codec(Aliased).decode(b'{"user_name": "ann"}').user_name == "ann"
+
+
+class Computed(BaseModel, extra="forbid", strict=True):
+    day: date
+    _cache: int = 0
+
+    @pydantic.computed_field
+    def year(self) -> int:
+        return self.day.year
+
+
+def test_computed_fields_and_private_attributes_are_not_stored():
+    value = Computed(day=date(2026, 1, 2))
+    value._cache = 5
+    assert model_codec(Computed).encode(value) == b'{"day":"2026-01-02"}'
+
+
+class Account(BaseModel):
+    id: int = 1
+    password: pydantic.SecretStr | None = None
+    digest: str = Field("", exclude=True)
+    score: float | None = None
+    notes: dict[str, Any] = Field(default_factory=dict)
+
+    def __eq__(self, other):
+        return self.id == other.id
+
+
+class Admin(Account):
+    level: int = 1
+
+
+class OpenAccount(BaseModel):
+    password: pydantic.SecretStr
+
+    @pydantic.field_serializer("password", when_used="json")
+    def reveal(self, password):
+        return password.get_secret_value()
+
+
+@pytest.mark.parametrize(
+    ("value", "text"),
+    [
+        (Account(password="hunter2"), "'password': pydantic would store asterisks"),
+        (Account(digest="hunter2"), "'digest': it would be read back changed"),
+        (Account(score=math.inf), "'score': it has type float, but would be read as NoneType"),
+        (Account(notes={"a": [date.min]}), "'notes.a[0]': it has type date"),
+        (Admin(), "it has type Admin, but would be read as Account"),
+    ],
+)
+def test_data_that_would_be_lost_is_rejected(value, text):
+    message = rejection(value, Account)
+    assert text in message
+    assert "hunter2" not in message
+
+
+def test_a_secret_with_a_serializer_is_stored():
+    assert stored(OpenAccount(password="hunter2")) == {"password": "hunter2"}
+
+
+def test_a_key_that_a_typed_dict_does_not_declare_is_rejected():
+    assert "'nick'" in rejection({"age": 1, "address": Address(""), "nick": "a"}, DictUser)
+
+
+class Hashing(BaseModel):
+    password: Annotated[str, pydantic.AfterValidator(lambda text: f"hash of {text}")]
+
+
+class Fragile(BaseModel):
+    name: Annotated[str, pydantic.BeforeValidator(lambda text: text.strip())]
+
+
+def test_a_validator_that_changes_the_value_on_every_read_is_rejected():
+    assert "'password'" in rejection(Hashing(password="a"))
+
+
+def test_any_exception_of_a_validator_means_that_the_value_does_not_fit():
+    with pytest.raises(UnreadableValue, match="AttributeError"):
+        model_codec(Fragile).decode(b'{"name": 5}')
+
+
+class Page(BaseModel, Generic[T]):
+    items: list[T]
+    following: Page[T] | None = None
+
+
+@dataclass
+class Box(Generic[T]):
+    item: T
+
+
+@dataclass
+class Constrained:
+    age: Annotated[int, Field(gt=0)]
+
+
+@dataclass(eq=False)
+class WithoutEquality:
+    items: list[int]
+
+
+def test_generic_recursive_and_mixed_models_are_stored():
+    ann = PydanticUser(age=1, address=Address("Oslo"))
+    assert stored(Page(items=[ann]), Page[PydanticUser])["items"][0]["age"] == 1
+    assert stored(Page[int](items=[], following=Page[int](items=[2])))["following"]["items"] == [2]
+    assert stored(Box(Address("Oslo")), Box[Address]) == {"item": {"city": "Oslo"}}
+    assert stored(Box(ann), Box[PydanticUser])["item"]["age"] == 1
+    assert stored([ann], list[PydanticUser])[0]["age"] == 1
+    assert model_codec(WithoutEquality).encode(WithoutEquality([1])) == b'{"items":[1]}'
+    assert "greater than 0" in rejection(Constrained(0))
+
+
+class Plain:
+    pass
+
+
+class Incomplete(BaseModel):
+    other: Missing  # noqa: F821
+
+
+@pytest.mark.parametrize("model", [Plain, Incomplete, "User", Address("Oslo"), [Address], 5])
+def test_an_unsupported_model_is_rejected_immediately(model):
+    with pytest.raises(InvalidRequest, match="model: cannot use"):
+        model_codec(model)
+
+
+def test_a_dataclass_does_not_import_pydantic():
+    program = """
+import dataclasses, sys
+from dynamo_py.client.values.models import model_codec
+User = dataclasses.make_dataclass("User", [("age", int)])
+print(model_codec(User).encode(User(1)), "pydantic" in sys.modules)
+"""
+    output = subprocess.check_output([sys.executable, "-c", program], text=True)
+    assert output == "b'{\"age\":1}' False\n"
+
+
+# --- fields that the model does not know -------------------------------------------------------
+
+
+def after_update(model: Any, change, *documents: Any) -> Any:
+    codec, replaced = model_codec(model), [json.dumps(each).encode() for each in documents]
+    data = codec.encode(change(codec.decode(replaced[-1])))
+    return json.loads(codec.keep_unknown(data, replaced))
+
+
+@each_library
+def test_unknown_fields_are_kept_at_every_depth(model):
+    old = {"age": 1, "nick": "a", "address": {"city": "Oslo", "zip": [1]}}
+    new = after_update(model, lambda _: model(age=2, address=Address("Rome")), old)
+    assert new == {"age": 2, "nick": "a", "address": {"city": "Rome", "zip": [1]}}
+
+
+def test_the_unknown_fields_of_all_siblings_are_kept_and_the_newest_wins():
+    siblings = {"city": "", "a": 1, "b": 1}, {"city": "", "b": 2}
+    assert after_update(Address, lambda same: same, *siblings) == {"city": "", "a": 1, "b": 2}
+
+
+def test_an_unknown_number_keeps_all_of_its_digits():
+    old = b'{"city":"","a":0.12345678901234567890123,"b":123456789012345678901234567890}'
+    assert model_codec(Address).keep_unknown(b'{"city":""}', [old]) == old
+
+
+class Optional(TypedDict):
+    nick: NotRequired[str]
+    homes: dict[str, Address]
+
+
+def test_a_known_field_that_the_update_removes_stays_removed():
+    old = {"nick": "a", "homes": {"first": {"city": "Oslo", "zip": 1}}}
+    assert after_update(Optional, lambda _: {"homes": {}}, old) == {"homes": {}}
+
+
+class Renamed(BaseModel):
+    full_name: str
+    digest: str = Field("", exclude=True)
+
+    @pydantic.model_validator(mode="before")
+    @classmethod
+    def migrate(cls, fields):
+        return fields | {"full_name": fields["name"]} if "name" in fields else fields
+
+
+def test_a_field_that_the_model_reads_but_does_not_write_cannot_undo_the_update():
+    old = {"name": "Ann", "digest": "x", "nick": "a"}
+    new = after_update(Renamed, lambda _: Renamed(full_name="Bo"), old)
+    assert new == {"full_name": "Bo", "nick": "a"}
+
+
+@settings(derandomize=True, max_examples=50, deadline=None)
+@given(st.data())
+def test_list_elements_keep_their_own_unknown_fields_wherever_they_move(data):
+    cities = data.draw(st.lists(st.text("abc", max_size=2), unique=True, max_size=6))
+    kept = data.draw(st.permutations(cities))[: data.draw(st.integers(0, 6))]
+    old = [{"city": city, "zip": f"zip of {city}"} for city in cities]
+    new = after_update(list[Address], lambda _: [Address(city) for city in kept], old)
+    assert new == [{"city": city, "zip": f"zip of {city}"} for city in kept]
+
+
+Sorted = Annotated[
+    list[Address], pydantic.AfterValidator(lambda homes: sorted(homes, key=dataclasses.astuple))
+]
+
+
+@pytest.mark.parametrize(
+    ("model", "change", "expected"),
+    [
+        (list[Address], lambda old: [Address("c"), old[1]], [{"city": "c"}, {"city": "a", "z": 2}]),
+        (Sorted, lambda old: old, [{"city": "a"}, {"city": "b"}]),
+    ],
+)
+def test_an_element_that_cannot_be_matched_loses_its_unknown_fields_with_a_warning(
+    model, change, expected, caplog
+):
+    with caplog.at_level(logging.WARNING, "dynamo_py"):
+        new = after_update(model, change, [{"city": "b", "z": 1}, {"city": "a", "z": 2}])
+    assert new == expected
+    assert "fields=z" in caplog.text
