@@ -82,13 +82,15 @@ def _pydantic_converter(model: Any) -> Converter:
     adapter = pydantic.TypeAdapter(model)
     # This comes first, because it completes a model that has forward references.
     load: Callable[[bytes], Any] = adapter.validator.validate_json
-    aliases = list(_aliases_in(adapter.core_schema))
+    schemas = list(_schemas_in(adapter.core_schema))
+    aliases = list(_aliases_in(schemas))
     if aliases and tuple(map(int, pydantic.VERSION.split(".")[:2])) >= (2, 11):
         load = partial(adapter.validator.validate_json, by_alias=True, by_name=True)
     # An alias that is only for output cannot be read back, so such a model is stored by field name.
     by_alias = all(_can_read(read, written) for read, written in aliases)
-    # `round_trip` omits computed fields. Warnings are off, because the caller checks the result.
-    dump = partial(adapter.dump_json, by_alias=by_alias, round_trip=True, warnings=False)
+    round_trip = any(map(_needs_round_trip_mode, schemas))
+    # Warnings are off, because the caller checks the result.
+    dump = partial(adapter.dump_json, by_alias=by_alias, round_trip=round_trip, warnings=False)
 
     def explain(error: Exception) -> tuple[str, str]:
         if not isinstance(error, pydantic.ValidationError):
@@ -100,19 +102,37 @@ def _pydantic_converter(model: Any) -> Converter:
     return Converter(dump, load, explain)
 
 
-def _aliases_in(schema: object) -> Iterator[tuple[Any, Any]]:
-    """Yield the validation and serialization alias of each field in a schema that has either."""
+def _schemas_in(schema: object) -> Iterator[dict[str, Any]]:
+    """Yield every dict in a pydantic core schema: the schemas of types and fields, and configs."""
     if isinstance(schema, dict):
-        pair = schema.get("validation_alias"), schema.get("serialization_alias")
-        if schema.get("type") in _FIELD_SCHEMAS and any(pair):
-            yield pair
+        yield schema
         schema = list(schema.values())
     if isinstance(schema, list | tuple):
         for each in schema:
-            yield from _aliases_in(each)
+            yield from _schemas_in(each)
 
 
-_FIELD_SCHEMAS = ("model-field", "dataclass-field", "typed-dict-field")
+def _aliases_in(schemas: list[dict[str, Any]]) -> Iterator[tuple[Any, Any]]:
+    """Yield the validation and serialization alias of each field that has either."""
+    for schema in schemas:
+        pair = schema.get("validation_alias"), schema.get("serialization_alias")
+        if schema.get("type") in ("model-field", "dataclass-field", "typed-dict-field") and any(
+            pair
+        ):
+            yield pair
+
+
+def _needs_round_trip_mode(schema: dict[str, Any]) -> bool:
+    """Return whether pydantic's usual output could not be read back because of ``schema``.
+
+    The usual output is preferable, because it includes computed fields, which can then be indexed.
+    However, a model that does not ignore extra fields cannot read them, and a `Json` field would be
+    written in parsed form.
+    """
+    return schema.get("type") == "json" or schema.get("extra_fields_behavior") in (
+        "forbid",
+        "allow",
+    )
 
 
 def _can_read(read: object, written: str | None) -> bool:

@@ -187,10 +187,32 @@ class Computed(BaseModel, extra="forbid", strict=True):
         return self.day.year
 
 
-def test_computed_fields_and_private_attributes_are_not_stored():
+def test_private_attributes_and_computed_fields_that_could_not_be_read_are_not_stored():
     value = Computed(day=date(2026, 1, 2))
     value._cache = 5
     assert model_codec(Computed).encode(value) == b'{"day":"2026-01-02"}'
+
+
+class Line(BaseModel):
+    count: int
+
+    @pydantic.computed_field
+    def total(self) -> int:
+        return 2 * self.count
+
+
+class Embedded(BaseModel, extra="allow"):
+    numbers: pydantic.Json[list[int]]
+
+
+def test_a_computed_field_is_stored_and_follows_updates():
+    assert stored(Line(count=1)) == {"count": 1, "total": 2}
+    new = after_update(Line, lambda _: Line(count=2), {"count": 1, "total": 2})
+    assert new == {"count": 2, "total": 4}
+
+
+def test_extra_fields_and_json_fields_are_stored():
+    assert stored(Embedded(numbers="[1]", nick="a")) == {"numbers": "[1]", "nick": "a"}
 
 
 class Account(BaseModel):
