@@ -17,6 +17,7 @@ import msgspec
 
 from dynamo_py.backup.format import BackupError, BackupFile
 from dynamo_py.backup.urls import without_secrets
+from dynamo_py.storage.durable_files import sync_file
 
 TEMP_PREFIX = ".made-"
 """The name prefix of temporary files that are still being written."""
@@ -182,7 +183,7 @@ class Folder(BackupPlace):
     def store(self, temp_file: IO[bytes], name: str) -> None:
         """See `BackupPlace.store`."""
         temp_file.flush()
-        os.fsync(temp_file.fileno())
+        sync_file(temp_file.fileno())
         target = self._path / name
         try:
             os.link(temp_file.name, target)  # Unlike a rename, this fails if the target exists.
@@ -233,7 +234,7 @@ class Folder(BackupPlace):
 def _sync(path: Path) -> None:
     folder = os.open(path, os.O_RDONLY)
     try:
-        os.fsync(folder)
+        sync_file(folder)
     except OSError as error:
         # Other errors mean that this file system cannot sync folders.
         if error.errno in (errno.EIO, errno.ENOSPC, errno.EDQUOT):

@@ -6,7 +6,7 @@
   own supervisor, such as systemd or a container engine, then decides what to do.
 - A node that has left its cluster is not restarted.
 - SIGTERM, SIGINT and SIGHUP are forwarded to all nodes. This process exits after the last node.
-- If this process is killed, the kernel sends SIGTERM to the nodes, so none is left behind.
+- If this process is killed, the nodes receive SIGTERM, so none is left behind.
 
 The children are forked. The program is therefore loaded only once, and a restarted node runs the
 same release as the others, even while a new release is being installed.
@@ -14,9 +14,9 @@ same release as the others, even while a new release is being installed.
 
 from __future__ import annotations
 
-import ctypes
 import math
 import os
+import select
 import signal
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -26,15 +26,16 @@ import dynamo_py.http.metrics
 import dynamo_py.node.node  # noqa: F401  # Load the program before forking; see above.
 from dynamo_py.config import NodeConfig
 from dynamo_py.observability.log import get_logger, write_repeated_lines
+from dynamo_py.runtime.parent_exit import terminate_with_parent
 
 PAUSE_S_MIN = 1.0
 """The initial delay before a node is restarted. It doubles with each exit, up to `PAUSE_S_MAX`."""
 PAUSE_S_MAX = 60.0
 STEADY_S = 300.0
 """After a node has run for this long, its restart delay is reset to `PAUSE_S_MIN`."""
+POLL_S = 0.05
+"""Interval between checks for signals and exited nodes, on systems without ``sigtimedwait``."""
 _STOP = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
-_PR_SET_PDEATHSIG = 1
-"""Linux's prctl(2) option that sends a process a signal when its parent dies."""
 
 log = get_logger(__name__)
 
@@ -64,7 +65,7 @@ def run_each(configs: Sequence[NodeConfig], monotonic: Callable[[], float]) -> N
     awaited = {signal.SIGCHLD, *_STOP}
     if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN:  # nohup ignores SIGHUP.
         awaited.remove(signal.SIGHUP)
-    # Blocked signals are received only by `sigtimedwait`, so they interrupt nothing.
+    # Blocked signals are received only by `_next_signal`, so they interrupt nothing.
     before = signal.pthread_sigmask(signal.SIG_BLOCK, awaited)
     processes = _Processes(configs, monotonic)
     while True:
@@ -75,10 +76,22 @@ def run_each(configs: Sequence[NodeConfig], monotonic: Callable[[], float]) -> N
         if not processes.are_running:
             write_repeated_lines(is_end=True)
             return processes.status
-        received = signal.sigtimedwait(awaited, processes.idle_s)
-        if received is not None and received.si_signo != signal.SIGCHLD:
-            processes.stop(signal.Signals(received.si_signo))
+        received = _next_signal(awaited, processes.idle_s)
+        if received is not None and received != signal.SIGCHLD:
+            processes.stop(signal.Signals(received))
         processes.collect()
+
+
+def _next_signal(awaited: set[signal.Signals], timeout_s: float) -> int | None:
+    """Return one of the blocked signals, or None after at most ``timeout_s``."""
+    if hasattr(signal, "sigtimedwait"):
+        received = signal.sigtimedwait(awaited, timeout_s)
+        return None if received is None else received.si_signo
+    # macOS has no sigtimedwait. It also discards a SIGCHLD that has no handler, so return early
+    # to let the caller check its children.
+    select.select([], [], [], min(timeout_s, POLL_S))
+    pending = awaited & signal.sigpending()
+    return signal.sigwait(pending) if pending else None
 
 
 class _Processes:
@@ -161,10 +174,9 @@ class _Processes:
 
 
 def _exit_with_parent(parent: int) -> None:
-    """Ask the kernel to stop this process when ``parent`` exits, for whatever reason."""
+    """Stop this process when ``parent`` exits, for whatever reason."""
     # Leave the parent's process group. Otherwise the node would receive Ctrl-C both directly and
     # from the parent, and the second SIGINT would kill it immediately.
     os.setpgid(0, 0)
-    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGTERM)
-    if os.getppid() != parent:  # The parent exited before the prctl call.
+    if not terminate_with_parent(parent):
         os._exit(0)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import mmap
 import os
+import sys
 from contextlib import suppress
 
 _WIPE_ON_FORK = 18
@@ -31,7 +32,8 @@ def host_and_pid() -> str:
 
 def _fetch_and_cache() -> int:
     found = os.getpid()
-    with suppress(OSError):  # If the kernel cannot wipe the page at a fork, cache nothing.
-        _page.madvise(_WIPE_ON_FORK)
-        _cached[0] = found
+    if sys.platform == "linux":  # On other systems, the number may have another meaning.
+        with suppress(OSError):  # If the kernel cannot wipe the page at a fork, cache nothing.
+            _page.madvise(_WIPE_ON_FORK)
+            _cached[0] = found
     return found

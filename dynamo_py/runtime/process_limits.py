@@ -10,10 +10,16 @@ import errno
 import os
 import resource
 from collections.abc import Callable
+from contextlib import suppress
 
 import msgspec
 
 from dynamo_py.errors import DynamoError, Overloaded
+
+FILES_MAX_IF_UNLIMITED = 10_240
+"""The soft limit on file descriptors to request if the hard limit is infinite, as it is on macOS.
+This is that system's ``OPEN_MAX``. Depending on its version, it rejects a higher soft limit, or
+accepts it and enforces a lower limit."""
 
 _FILES = "out of file descriptors: ulimit -n is {}; raise it (LimitNOFILE= of a systemd service)"
 _ALL_FILES = "the machine is out of file descriptors: raise the sysctl fs.file-max"
@@ -78,10 +84,14 @@ def metrics() -> dict[str, float]:
 def allow_all_files() -> None:
     """Raise this process's soft limit on file descriptors to its hard limit.
 
-    Systems set the soft limit to 1024 for the sake of old programs that use ``select``.
+    The soft limit is usually 1024 on Linux and 256 on macOS. If the system refuses the change, the
+    limit stays as it is.
     """
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+    wanted = FILES_MAX_IF_UNLIMITED if hard == resource.RLIM_INFINITY else hard
+    if wanted > files_max():
+        with suppress(ValueError, OSError):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
 def _value(limit: int, *, bytes_in_unit: int = 1) -> str:

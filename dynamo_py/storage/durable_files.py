@@ -33,9 +33,17 @@ def sync_file(file: int) -> None:
             fcntl.fcntl(file, _FULL_SYNC)
             return
         except OSError as error:
-            if error.errno not in (errno.ENOTSUP, errno.EINVAL, errno.ENOTTY):
+            if error.errno not in (errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOTTY):
                 raise  # A second sync could report success without writing the data.
     os.fsync(file)
+
+
+def sync_data(file: int) -> None:
+    """Like `sync_file`, but skip metadata such as the modification time if the system can."""
+    if _FULL_SYNC is None and hasattr(os, "fdatasync"):
+        os.fdatasync(file)
+    else:
+        sync_file(file)
 
 
 def rewrite(path: Path, size_bytes: int | None = None) -> None:

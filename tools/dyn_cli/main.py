@@ -100,8 +100,9 @@ def run(arguments: Sequence[str], program: click.Group = cli, name: str = PROGRA
     try:
         status = program.main(list(arguments), prog_name=name, standalone_mode=False)
         return int(status or ExitStatus.DONE)
-    except SystemExit:  # Only click raises this, if stdout is closed while it prints help.
-        return ExitStatus.OUTPUT_CLOSED
+    except SystemExit as ending:
+        # Only click raises this: after shell completion, or if stdout closes while it prints help.
+        return ExitStatus.OUTPUT_CLOSED if ending.code else ExitStatus.DONE
     except (Exception, KeyboardInterrupt, BaseExceptionGroup) as error:
         cause = _unwrapped(error)
         _report(cause, arguments)

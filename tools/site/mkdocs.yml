@@ -129,4 +129,5 @@ nav:
           - Throttling background work: docs/design/throttle.md
           - Users and permissions: docs/design/users.md
           - The simulator: docs/design/simulation.md
+          - Linux and macOS: docs/design/platforms.md
           - Dependencies: docs/design/dependencies.md

@@ -21,9 +21,9 @@ from dynamo_py.net.tcp.sockets import (
     CONNECT_S,
     LOOK_UP_S,
     Endpoint,
-    enable_keepalive,
     not_found_in_time,
     places,
+    set_tcp_options,
     split_address,
     translated_errors,
     unacknowledged_bytes,
@@ -54,8 +54,7 @@ async def connect_tcp(address: str) -> socket.socket:
         except TimeoutError:
             raise NodeUnavailable(f"no answer within {CONNECT_S:g} s") from None
         on_failure.pop_all()
-    connecting.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    enable_keepalive(connecting)
+    set_tcp_options(connecting)
     return connecting
 
 

@@ -6,6 +6,7 @@ import _socket
 import select
 import socket
 import struct
+import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING
@@ -16,9 +17,9 @@ from dynamo_py.net.links.handshake import Handshake, Incoming
 from dynamo_py.net.tcp.sockets import (
     CLIENT_READ_BYTES,
     Endpoint,
-    enable_keepalive,
     not_found_in_time,
     places,
+    set_tcp_options,
     split_address,
     translated_errors,
     unacknowledged_bytes,
@@ -64,8 +65,7 @@ def connect_tcp(endpoint: Endpoint, timeout_s: float) -> socket.socket:
             connected = socket.create_connection((endpoint.numeric_host, port), timeout_s)
         except TimeoutError:
             raise NodeUnavailable(f"no answer within {timeout_s:g} s") from None
-    connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    enable_keepalive(connected)
+    set_tcp_options(connected)
     return connected
 
 
@@ -102,12 +102,15 @@ class Socket:
 
     def __init__(self, connected: socket.socket, remote: str, session: TlsSession | None) -> None:
         """``session`` is the TLS session after its handshake, or None without TLS."""
-        self._is_green = not isinstance(connected, _socket.socket)
-        """Whether this is a gevent socket, which never blocks in the kernel."""
-        connected.settimeout(0 if self._is_green else None)
-        # Let the kernel time out a `recv` after `RECEIVE_S`. Python's own timeouts would cost an
-        # extra system call.
-        connected.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, _RECEIVE_TIME)
+        self._is_polled = not isinstance(connected, _socket.socket) or sys.platform != "linux"
+        """Whether the socket is non-blocking, and `receive` polls it first. A gevent socket never
+        blocks in the kernel. On macOS, ``MSG_DONTWAIT`` does not keep a blocking socket from
+        waiting in ``send``."""
+        connected.settimeout(0 if self._is_polled else None)
+        if not self._is_polled:
+            # Let the kernel time out a `recv` after `RECEIVE_S`. Python's own timeouts would cost
+            # an extra system call.
+            connected.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, _RECEIVE_TIME)
         self.socket = connected
         self.remote = remote
         self._session = session
@@ -145,7 +148,7 @@ class Socket:
 
         Raises `NodeUnavailable` if the connection is lost.
         """
-        if self._is_green and not self.wait(RECEIVE_S):
+        if self._is_polled and not self.wait(RECEIVE_S):
             return None
         try:
             data = self.socket.recv(CLIENT_READ_BYTES)

@@ -22,7 +22,7 @@ nodes and the trio client use. The sync and asyncio clients (`dynamo_py.client`)
 tasks.
 
 A connection can die without notice. The kernel detects this if the other host stops acknowledging
-data (`dynamo_py.net.tcp.sockets.enable_keepalive`). But a host can also acknowledge data and never
+data (`dynamo_py.net.tcp.sockets.set_tcp_options`). But a host can also acknowledge data and never
 reply, for example if it is a proxy whose onward connection is dead. `sweep` detects that case by
 measuring how long nothing has arrived while requests are pending:
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import errno
 import random
 import socket
+import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, TypeVar
@@ -21,10 +22,10 @@ from dynamo_py.net.tcp.sockets import (
     CONNECT_S,
     LOOK_UP_S,
     Endpoint,
-    enable_keepalive,
     not_found_in_time,
     places,
     reason_of,
+    set_tcp_options,
     split_address,
     translated_errors,
     unacknowledged_bytes,
@@ -141,8 +142,8 @@ class TcpConnection:
     def __init__(self, connected: socket.socket, remote: str) -> None:
         self._socket = connected
         connected.setblocking(False)
-        _set_low_latency(connected)
-        enable_keepalive(connected)
+        set_tcp_options(connected)
+        _limit_unsent_bytes(connected)
         self._remote = remote
         self._event_loop = event_loop()
         self.send_later = self._event_loop.phases.send_later
@@ -184,8 +185,10 @@ class TcpConnection:
 
     def gather(self, size_bytes: int) -> None:
         """See `dynamo_py.runtime.environment.Connection.gather`."""
-        with suppress(OSError):  # The connection is lost, and the next read will report that.
-            self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, size_bytes)
+        # On BSD systems, this option would also keep `recv` from returning fewer bytes.
+        if sys.platform == "linux":
+            with suppress(OSError):  # The connection is lost, and the next read will report that.
+                self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, size_bytes)
 
     def may_contain(self, text: bytes) -> bool:
         """See `dynamo_py.runtime.environment.Connection.may_contain`."""
@@ -296,6 +299,9 @@ class TcpListening:
                 for listening in self._sockets:
                     with suppress(BlockingIOError):
                         connected, remote = listening.accept()
+                        if remote is None:  # On macOS, the client has already disconnected.
+                            connected.close()
+                            continue
                         if _has_spare_descriptors(connected.fileno()):
                             return TcpConnection(connected, _text(remote))
                         connected.close()  # The client can try another node immediately.
@@ -342,13 +348,11 @@ class TcpListening:
                 nursery.start_soon(wait, listening)
 
 
-def _set_low_latency(connected: socket.socket) -> None:
-    """Disable Nagle's algorithm and limit the kernel's queue of unsent bytes, as trio does."""
-    options = {"TCP_NODELAY": 1, "TCP_NOTSENT_LOWAT": UNSENT_BYTES}
-    with suppress(OSError):  # The connection is already lost, or does not use TCP.
-        for name, value in options.items():
-            if hasattr(socket, name):  # Not every operating system has these options.
-                connected.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+def _limit_unsent_bytes(connected: socket.socket) -> None:
+    """Limit the kernel's queue of unsent bytes, as trio does, if the system has that option."""
+    if hasattr(socket, "TCP_NOTSENT_LOWAT"):
+        with suppress(OSError):  # The connection is already lost, or does not use TCP.
+            connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, UNSENT_BYTES)
 
 
 def _has_spare_descriptors(newest: int) -> bool:

@@ -36,6 +36,8 @@ KEEPALIVE_S = 10
 """The kernel sends a keepalive probe after a connection has received nothing for this long."""
 CLIENT_READ_BYTES = 64 * 1024
 """Maximum size of one socket read in the sync and asyncio clients."""
+_SO_NWRITE = 0x1024
+"""The macOS socket option for the size of the send queue, for which `socket` has no constant."""
 
 
 class HandshakeRefused(NodeUnavailable):
@@ -120,19 +122,23 @@ def not_found_in_time(host: str, wait_s: float = LOOK_UP_S) -> NodeUnavailable:
 def unacknowledged_bytes(connected: socket.socket) -> int:
     """Return the number of sent bytes that the kernel still holds for possible retransmission."""
     try:
+        if sys.platform == "darwin":
+            return connected.getsockopt(socket.SOL_SOCKET, _SO_NWRITE)
         return int.from_bytes(ioctl(connected, TIOCOUTQ, bytes(4)), sys.byteorder)
     except (OSError, ValueError):  # ValueError means that this process has closed the socket.
         return 0
 
 
-def enable_keepalive(connected: socket.socket) -> None:
-    """Set keepalive and timeout options, so that the kernel detects if the other host vanishes."""
+def set_tcp_options(connected: socket.socket) -> None:
+    """Disable Nagle's algorithm, and let the kernel detect if the other host vanishes."""
     options = {
+        "TCP_NODELAY": 1,
         "TCP_KEEPIDLE": KEEPALIVE_S,
+        "TCP_KEEPALIVE": KEEPALIVE_S,  # The macOS name of TCP_KEEPIDLE.
         "TCP_KEEPINTVL": math.ceil(UNACKED_S),
         "TCP_USER_TIMEOUT": int(UNACKED_S * 1000),
     }
-    with suppress(OSError):  # Some kernels reject options on a connection that is already lost.
+    with suppress(OSError):  # The socket does not use TCP, or (on macOS) is already disconnected.
         connected.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for name, value in options.items():
             if hasattr(socket, name):  # Not every operating system has these options.

@@ -82,7 +82,8 @@ class EventLoop(trio.abc.Instrument):
 
     async def run(self) -> None:
         """Run iterations until `trio.run` ends."""
-        epoll, phases = self._selector.fileno(), self.phases
+        # An epoll or kqueue descriptor is readable while any of its sockets is readable.
+        selector, phases = self._selector.fileno(), self.phases
         try:
             while True:
                 has_work_left = phases.run_iteration()
@@ -93,7 +94,7 @@ class EventLoop(trio.abc.Instrument):
                 elif self._poll_while_trio_is_idle():
                     continue
                 else:
-                    await trio.lowlevel.wait_readable(epoll)
+                    await trio.lowlevel.wait_readable(selector)
                 if not phases.readable:  # Otherwise the read phase might never finish.
                     self._poll(0)
         finally:

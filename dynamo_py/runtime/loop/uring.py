@@ -44,6 +44,8 @@ def syncing_by_uring() -> Iterator[SyncFile | None]:
 
 
 def _ring() -> _Ring | None:
+    if not hasattr(os, "fdatasync"):  # `_sync` needs it.
+        return None
     try:
         native = _extension("caio._native")  # An optional dependency, for Linux only.
         return _Ring(native.RingContext(1), native.Operation)

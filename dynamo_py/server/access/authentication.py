@@ -16,6 +16,7 @@ from __future__ import annotations
 import hmac
 import os
 import re
+import sys
 import threading
 from base64 import b64decode, b64encode
 from collections.abc import Callable
@@ -356,7 +357,8 @@ def _scrypt(password: str, salt: bytes, cost: tuple[int, int, int], niceness: in
 
 def _lower_priority(niceness: int) -> None:
     """Lower this thread's priority, so that password guessing cannot slow down other clients."""
-    thread = threading.get_native_id()
-    # Reducing the nice value would need a privilege.
-    niceness = max(niceness, os.getpriority(os.PRIO_PROCESS, thread))
-    os.setpriority(os.PRIO_PROCESS, thread, niceness)
+    if sys.platform == "linux":  # Other systems would take the thread's id for a process id.
+        thread = threading.get_native_id()
+        # Reducing the nice value would need a privilege.
+        niceness = max(niceness, os.getpriority(os.PRIO_PROCESS, thread))
+        os.setpriority(os.PRIO_PROCESS, thread, niceness)

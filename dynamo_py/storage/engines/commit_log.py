@@ -29,7 +29,7 @@ from __future__ import annotations
 import errno
 import os
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -45,6 +45,7 @@ from dynamo_py.observability.log import get_logger
 from dynamo_py.runtime.large_values import encode_in_segments
 from dynamo_py.runtime.process_limits import explanation, msgpack_encode
 from dynamo_py.storage.durable_files import rewrite, sync_directory
+from dynamo_py.storage.durable_files import sync_data as sync_file
 from dynamo_py.storage.durable_files import sync_file as sync_whole_file
 from dynamo_py.storage.engine import DamagedStore, RowChange
 
@@ -75,9 +76,6 @@ _SUM = Struct("<I")
 _ARRAY = Struct(">BI")
 """The header of a MessagePack array: the byte 0xDD, followed by the number of items."""
 _HEAD_BYTES = _NUMBERS.size + _SUM.size
-
-# macOS has no fdatasync.
-sync_file: Callable[[int], None] = getattr(os, "fdatasync", sync_whole_file)
 
 _LOST_BATCHES_MAX = 1 << 24
 """Maximum gap in batch numbers after a damaged region. No segment can hold this many batches."""
@@ -488,7 +486,13 @@ def _write(file: int, parts: Sequence[bytes], at: int) -> None:
     Short writes occur if the disk is nearly full.
     """
     # Joining the parts first would copy large values, and block the event loop.
-    written = os.pwritev(file, parts, at)
+    written = _write_some(file, parts, at)
     size_bytes = sum(map(len, parts))
     while written < size_bytes:
-        written += os.pwritev(file, (b"".join(parts)[written:],), at + written)
+        written += _write_some(file, (b"".join(parts)[written:],), at + written)
+
+
+def _write_some(file: int, parts: Sequence[bytes], at: int) -> int:
+    if hasattr(os, "pwritev"):  # Missing if Python was built for a macOS older than 11.
+        return os.pwritev(file, parts, at)
+    return os.pwrite(file, b"".join(parts), at)

@@ -264,3 +264,16 @@ async def test_bytes_are_received_once_as_many_have_gathered_as_were_asked_for()
     assert pieces == [b"abc"]
     await connection.aclose()
     await listening.aclose()
+
+
+async def test_a_connection_that_is_accepted_without_an_address_is_skipped(monkeypatch):
+    """macOS accepts such a connection if its client has already disconnected."""
+    accept, addresses = socket.socket.accept, [("127.0.0.1", 2), None]
+    monkeypatch.setattr(socket.socket, "accept", lambda own: (accept(own)[0], addresses.pop()))
+    listening = await TcpTransport().listen("127.0.0.1:0")
+    address = split_address(listening.address)
+    with socket.create_connection(address), socket.create_connection(address):
+        connection = await listening.accept()
+    await connection.aclose()
+    await listening.aclose()
+    assert connection.remote == "127.0.0.1:2"

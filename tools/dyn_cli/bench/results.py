@@ -106,8 +106,9 @@ class Results(msgspec.Struct, frozen=True, kw_only=True):
 
 def this_machine() -> MeasuringMachine:
     """Describe the machine that this program is running on."""
+    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
     return MeasuringMachine(
-        cores=len(os.sched_getaffinity(0)),
+        cores=cores or 1,
         system=platform.platform(),
         python=platform.python_version(),
     )

@@ -12,6 +12,7 @@ import subprocess
 from collections.abc import Sequence
 from contextlib import suppress
 from enum import Enum
+from functools import partial
 from pathlib import Path
 
 import trio
@@ -39,7 +40,8 @@ def spawn(arguments: Sequence[str], *, log: Path) -> ProcessEntry:
     try:
         with suppress(OSError):  # Earlier releases created logs that all users can read.
             restrict_to_owner(output)
-        pid = os.posix_spawn(
+        start = partial(
+            os.posix_spawn,
             arguments[0],
             list(arguments),
             os.environ,
@@ -48,8 +50,11 @@ def spawn(arguments: Sequence[str], *, log: Path) -> ProcessEntry:
                 (os.POSIX_SPAWN_DUP2, output, 1),
                 (os.POSIX_SPAWN_DUP2, output, 2),
             ],
-            setsid=True,
         )
+        try:
+            pid = start(setsid=True)
+        except NotImplementedError:  # Python was built for a macOS older than 10.15.
+            pid = start(setpgroup=0)  # This also keeps Ctrl-C from reaching the process.
     finally:
         os.close(output)
         os.close(no_input)
@@ -125,7 +130,13 @@ def _look_up_in_proc(pid: int) -> tuple[str, str] | None:
 
 def _look_up_by_ps(pid: int) -> tuple[str, str] | None:
     """Look up a process with ps, on systems without /proc, such as macOS."""
-    command = ["ps", "-o", "state=,lstart=", "-p", str(pid)]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    command = ["ps", "-o", "state=", "-o", "lstart=", "-p", str(pid)]
+    # ps prints the start time in the local language and time zone. If either changed between two
+    # commands, a running node would look like another process.
+    environment = {**os.environ, "LC_ALL": "C", "TZ": "UTC"}
+    # In a session of its own, ps survives a Ctrl-C. Its empty output would mean "no such process".
+    done = subprocess.run(
+        command, capture_output=True, text=True, env=environment, start_new_session=True
+    )
     state, _, started = done.stdout.strip().partition(" ")
     return (state[0], started.strip()) if state else None

@@ -29,6 +29,7 @@ from dynamo_py.backup.jobs import ResumableJob
 from dynamo_py.client.bucket import Store
 from dynamo_py.client.scans.partition_walk import PartitionWalk, WalkedRange
 from dynamo_py.client.scans.whole_buckets import RecordPages
+from dynamo_py.storage.durable_files import sync_file
 from dynamo_py.wire.client.values import ScanPage
 from dynamo_py.wire.keys import bucket_prefix
 
@@ -188,7 +189,7 @@ class Exporter:
                 with self._part.open("rb") as lines:
                     parquet_file.write_rows(new, map(from_line, lines))
             with new.open("rb") as file:
-                os.fsync(file.fileno())
+                sync_file(file.fileno())
             os.replace(new, self._path)
         except OSError as error:
             raise self._failed(error) from None

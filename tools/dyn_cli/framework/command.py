@@ -16,6 +16,7 @@ option is repeated, the last value wins, except that the values of ``--node`` ac
 from __future__ import annotations
 
 import os
+import re
 from collections import UserDict
 from collections.abc import Callable
 from functools import partial
@@ -42,6 +43,8 @@ from dyn_cli.framework.suggestions import suggestion_for
 _META_KEY = "dyn_cli.framework.command"
 _SHOWN_DEFAULT_TYPES = int, float, str, tuple, Path
 """``--help`` shows an option's default if it has one of these types."""
+_PATH_PARAMETER = re.compile(r"FILE|DIR|PARENT")
+"""Matches the upper-case placeholder or name of a parameter that may be a path."""
 
 
 def settings_of(ctx: click.Context) -> Settings:
@@ -105,6 +108,14 @@ def _common_options() -> list[click.Parameter]:
     ]
 
 
+class _PathText(click.types.StringParamType):
+    """A text that the shell completes as a path, although it may also be a URL."""
+
+    def shell_complete(self, ctx: click.Context, param: click.Parameter, incomplete: str) -> Any:
+        """Tell the shell to offer the names of files and directories."""
+        return click.Path().shell_complete(ctx, param, incomplete)
+
+
 class _WithCommonOptions(click.Command):
     """A command that accepts the common options and lists them in a separate help section."""
 
@@ -114,6 +125,10 @@ class _WithCommonOptions(click.Command):
             if isinstance(each, click.Option) and isinstance(each.default, _SHOWN_DEFAULT_TYPES):
                 each.show_default = each.default not in ("", False)
         self._common = _common_options()
+        for each in (*self.params, *self._common):
+            placeholder = (each.metavar or each.name or "").upper()
+            if each.type is click.STRING and _PATH_PARAMETER.search(placeholder):
+                each.type = _PathText()
         self.params = [*self.params, *self._common]
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import math
+import os
 import re
 import signal
+import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 import click
 
 from dyn_cli.framework.command import command
+from dyn_cli.framework.failures import Refused
 from dyn_cli.framework.options import Settings, Type, seconds
 from dyn_cli.framework.output import note
 
@@ -71,6 +74,11 @@ def lock(
       dyn-cli lock nightly -- ./report.sh --all
       dyn-cli lock nightly --wait 0 -- sh -c 'echo $DYN_LOCK_TOKEN'
     """
+    if sys.platform != "linux" or not os.path.exists("/proc/self"):
+        raise Refused(
+            "lock needs Linux with /proc, to find and end all of the command's processes if the"
+            " lock is lost: on other systems, call store.lock() from Python"
+        )
     from dyn_cli.lock.job import KILLED, LockedJob
     from dyn_cli.lock.signals import Interrupted, die_of, held_signals, interruptible
     from dynamo_py.client.locks import DRIFT, POLL_S_MAX

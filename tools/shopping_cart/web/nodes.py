@@ -7,19 +7,14 @@ It restarts nodes that are killed. It stops all nodes on SIGTERM, or when its pa
 
 from __future__ import annotations
 
-import ctypes
-import os
-import signal
 import sys
 import time
 from pathlib import Path
 
 from dyn_cli.node.run import run_nodes
 from dynamo_py.observability.log import log_to_stderr
+from dynamo_py.runtime.parent_exit import terminate_with_parent
 from shopping_cart.web.sides import config_of, demo_nodes
-
-_PR_SET_PDEATHSIG = 1
-"""The Linux prctl(2) option that sends this process a signal when its parent exits."""
 
 
 def main(directory: str, base_port: str, parent: str) -> int:
@@ -27,9 +22,7 @@ def main(directory: str, base_port: str, parent: str) -> int:
 
     ``parent`` is the process ID of the program that started this process.
     """
-    if sys.platform == "linux":
-        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGTERM)
-    if os.getppid() != int(parent):  # The parent exited before the call to prctl.
+    if not terminate_with_parent(int(parent)):
         return 0
     first, *others = demo_nodes(int(base_port))
     configs = [config_of(each, first, Path(directory)) for each in (first, *others)]
