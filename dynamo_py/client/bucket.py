@@ -43,7 +43,8 @@ from dynamo_py.client.results import (
 from dynamo_py.client.routing.bulk import VALUE_BYTES_MAX as BULK_VALUE_BYTES_MAX
 from dynamo_py.client.routing.bulk import Attempted, NumberedValue, overwrite_in_bulk
 from dynamo_py.client.routing.requests import TIMEOUT_S, Countdown, Requests, ask_for, expected
-from dynamo_py.client.scans.finding import ANY, Finding, find_message
+from dynamo_py.client.scans.conditions import ANY, find_message
+from dynamo_py.client.scans.finding import Finding
 from dynamo_py.client.scans.scan_ranges import scan_range
 from dynamo_py.client.scans.scanned import Found, Scanned, key_of, keys_left
 from dynamo_py.client.scans.scanning import BucketScan, count_keys
@@ -64,6 +65,7 @@ from dynamo_py.client.values.codecs import (
     codec_from,
     codec_named,
 )
+from dynamo_py.client.values.field_types import declared_types
 from dynamo_py.config import LAST_WRITE_WINS, STRONG_VALUE_BYTES_MAX, VALUE_BYTES_MAX
 from dynamo_py.errors import (
     ConditionFailed,
@@ -741,6 +743,7 @@ class Bucket(Generic[V]):
         value: Any = ANY,
         to: Any = ANY,
         *,
+        prefix: str | None = None,
         reverse: bool = False,
         limit: int | None = None,
         cursor: str | None = None,
@@ -753,6 +756,7 @@ class Bucket(Generic[V]):
         value: Any = ANY,
         to: Any = ANY,
         *,
+        prefix: str | None = None,
         reverse: bool = False,
         limit: int | None = None,
         cursor: str | None = None,
@@ -765,6 +769,7 @@ class Bucket(Generic[V]):
         value: Any = ANY,
         to: Any = ANY,
         *,
+        prefix: str | None = None,
         reverse: bool = False,
         limit: int | None = None,
         cursor: str | None = None,
@@ -773,8 +778,13 @@ class Bucket(Generic[V]):
         """Query a secondary index: ``async for person in people.find("city", "Oslo"):``.
 
         The query matches the stored values whose ``field`` equals ``value``. With ``to``, it
-        matches the range from ``value`` to ``to``, both inclusive. With neither, it matches all
+        matches the range from ``value`` to ``to``, both inclusive, and None leaves an end open.
+        With ``prefix``, it matches the texts that start with it. With none of these, it matches all
         values that have the field. If the field holds a list, any of its elements can match.
+
+        ``field`` can be a path such as ``address.city``, or a compound such as ``state+created``.
+        For a compound, pass tuples with the values of the leading fields. ``prefix`` then applies
+        to the next field.
 
         Each match is a `Fetched`, as from `get`, with the key in its ``key`` attribute. Matches are
         sorted by the field, in descending order with ``reverse=True``. ``limit``, ``cursor`` and
@@ -783,10 +793,21 @@ class Bucket(Generic[V]):
         You must first declare the indexed fields in the bucket's properties, as in
         ``admin.set_bucket(..., index="city,age")``.
         """
-        asked = find_message(self._prefix, field, value, to, reverse=reverse)
+        codec = self._properties().codec
+        asked = find_message(
+            self._prefix,
+            field,
+            value,
+            to,
+            reverse=reverse,
+            prefix=prefix,
+            codec=codec,
+            declared=declared_types(self._model and self._model.model, field),
+        )
         return Finding(
             self._requests,
             asked,
+            codec=codec,
             show=self._scanned,
             limit=limit,
             cursor=cursor,

@@ -1,12 +1,12 @@
-"""Ordered, paginated range scans: ``/buckets/B/keys`` with at least one of `PARAMETERS`.
+"""Paginated scans and index queries: ``/buckets/B/keys`` with at least one of `PARAMETERS`.
 
-This runs the same scan code as the Python client, with the rights of the request's user.
+This runs the same code as the Python client, with the rights of the request's user.
 """
 
 from __future__ import annotations
 
 import base64
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -14,9 +14,12 @@ from typing import Any
 import msgspec
 
 from dynamo_py.client.routing.requests import Task
+from dynamo_py.client.scans.conditions import find_message
+from dynamo_py.client.scans.finding import Finding
 from dynamo_py.client.scans.scan_ranges import scan_range
 from dynamo_py.client.scans.scanned import Found, Scanned
 from dynamo_py.client.scans.scanning import BucketScan
+from dynamo_py.client.scans.written_queries import written_range
 from dynamo_py.client.values.codecs import codec_named
 from dynamo_py.errors import UNREADABLE, DynamoError, InvalidRequest
 from dynamo_py.http.protocol.exchange import JSON, HttpError, HttpRequest, HttpResponse
@@ -27,10 +30,11 @@ from dynamo_py.http.serving.parameters import timeout_s_of, whole_number
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.runtime.lifetimes import in_parallel
 from dynamo_py.wire.client.buckets import BucketProperties
+from dynamo_py.wire.client.finding import Find
 from dynamo_py.wire.client.values import Fetched
 from dynamo_py.wire.messages import Message
 
-PARAMETERS = "prefix start stop reverse limit values cursor"
+PARAMETERS = "prefix start stop reverse limit values cursor field value from to"
 PAGE_S = 60.0
 """Default timeout for reading one page of a partition. A request can override it."""
 CHUNK_BYTES = 64 * 1024
@@ -59,29 +63,53 @@ class _LocalRequester:
 
 
 async def scan_response(node: NodeApi, request: HttpRequest, bucket: bytes) -> HttpResponse:
-    """Run the scan that the query parameters describe, and return its results as JSON.
+    """Run the scan or find that the query parameters describe, and return its results as JSON.
 
     ``bucket`` is the prefix that all routing keys of the bucket start with.
     """
     query = request.query
-    prefix, start, stop = (key_of(query.get(name, "")) for name in ("prefix", "start", "stop"))
     reverse, values = (_is_true(request, name) for name in ("reverse", "values"))
     limit = None
     if "limit" in query and (limit := whole_number(query["limit"])) is None:
         raise HttpError(400, f"limit={query['limit'][:40]}: a whole number")
     properties = view_of(node).buckets.properties_of_key(bucket)
-    scan = BucketScan(
-        _LocalRequester(node, request),
-        scan_range(bucket, prefix, start, stop, reverse=reverse),
-        show=partial(_item, properties) if values else None,
-        limit=limit,
-        cursor=query.get("cursor") or None,
-    )
+    requests, cursor = _LocalRequester(node, request), query.get("cursor") or None
+    show = partial(_item, properties) if values else None
+    scan: Scanned
+    if query.keys().isdisjoint(("field", "value", "from", "to")):
+        prefix, start, stop = (key_of(query.get(name, "")) for name in ("prefix", "start", "stop"))
+        within = scan_range(bucket, prefix, start, stop, reverse=reverse)
+        scan = BucketScan(requests, within, show=show, limit=limit, cursor=cursor)
+    else:
+        scan = Finding(
+            requests,
+            _find_in(query, bucket, properties, reverse=reverse),
+            codec=properties.codec,
+            show=show,
+            limit=limit,
+            cursor=cursor,
+            timeout_s=timeout_s_of(query, PAGE_S),  # This limits only the wait for a new index.
+        )
     chunks = _chunks(scan)
     first = await anext(chunks)  # An error in the first chunk can still set the HTTP status.
     second = await anext(chunks, None)
     body = first if second is None else _joined(first, second, chunks)
     return HttpResponse(200, body, {"Content-Type": JSON})
+
+
+def _find_in(
+    query: Mapping[str, str], bucket: bytes, properties: BucketProperties, *, reverse: bool
+) -> Find:
+    """Return the index query that the parameters describe."""
+    if not query.get("field"):
+        raise HttpError(400, "value, from and to need the name of an index, as in field=city")
+    if "start" in query or "stop" in query:
+        raise HttpError(400, "start and stop select keys; for a range of a field, use from and to")
+    field, names = query["field"], properties.indexed.split(",")
+    if field not in names:  # A URL turns the + of a compound index into a space.
+        field = next((name for name in names if name.replace("+", " ") == field), field)
+    ends = written_range(field, query.get("value"), query.get("from"), query.get("to"))
+    return find_message(bucket, field, *ends, reverse=reverse, prefix=query.get("prefix"))
 
 
 async def _joined(first: bytes, second: bytes, rest: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
@@ -112,6 +140,8 @@ async def _chunks(scan: Scanned) -> AsyncIterator[bytes]:
         if not is_started:
             raise
         end = {"error": error.message}
+    if isinstance(scan, Finding) and scan.warning:
+        end["warning"] = scan.warning
     yield text + b"]," + msgspec.json.encode({"cursor": scan.cursor, **end})[1:]
 
 

@@ -3,8 +3,8 @@
 *Building* adds the entries for records that were written before their field was indexed. *Sweeping*
 removes the entries that no longer match a record. Both read one page of rows per throttle permit.
 
-If a `find` needs an index that is not complete yet, building bypasses the throttle, because until
-the index is complete, each page of that `find` has to read all records of the bucket.
+If a `find` needs an index that is not complete yet, building bypasses the throttle, because that
+`find` waits for the build.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from dynamo_py.cluster.view import ClusterView
 from dynamo_py.maintenance.pages import Pages
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.commits import commit
-from dynamo_py.replica.index.index import ENTRIES, marker_of, split_row
+from dynamo_py.replica.index.index import ENTRIES, key_of_row, marker_of
 from dynamo_py.replica.index.index_parts import COMPLETE, IndexParts
 from dynamo_py.replica.stored_copies import StoredCopies
 from dynamo_py.replica.trees.hash_tree import digest_of
@@ -85,6 +85,7 @@ class IndexBuilder:
             return
         read = partial(copies.replica.scan, partition, limit=PAGE_ROWS, within=_key_range_of(name))
         async for page in Pages(self._permit_to_build, read):
+            self._parts.progress += 1
             lacking = [each for row in page.rows for each in index.lacking(*row)]
             if lacking:
                 await commit(copies.store, lacking)
@@ -110,8 +111,7 @@ class IndexBuilder:
             before, known = known, {}
             changes: list[RowChange] = []
             for row in (*(key for key, _ in page.rows), *page.damaged_keys):
-                bucket, _, own_key = split_row(row)
-                key = bucket + SEPARATOR + own_key
+                key = key_of_row(row)
                 if key not in known:
                     known[key] = self._expected_entries(key, before.get(key))
                 entries = known[key].entries

@@ -35,7 +35,7 @@ from dynamo_py.client.low_level import LowLevelClient as AsyncLowLevelClient
 from dynamo_py.client.properties import KEEP, BucketProperties, Keep, QuorumLike, TtlLike
 from dynamo_py.client.results import ContextLike, Fetched, Stored, Updated
 from dynamo_py.client.routing.requests import TIMEOUT_S, Requests
-from dynamo_py.client.scans.finding import ANY
+from dynamo_py.client.scans.conditions import ANY
 from dynamo_py.client.scans.partition_walk import OnProgress
 from dynamo_py.client.scans.scanned import Scanned as AsyncScanned
 from dynamo_py.client.scans.whole_buckets import BucketSizes
@@ -1125,6 +1125,7 @@ class Bucket(Generic[V]):
         value: Any = ANY,
         to: Any = ANY,
         *,
+        prefix: str | None = None,
         reverse: bool = False,
         limit: int | None = None,
         cursor: str | None = None,
@@ -1137,6 +1138,7 @@ class Bucket(Generic[V]):
         value: Any = ANY,
         to: Any = ANY,
         *,
+        prefix: str | None = None,
         reverse: bool = False,
         limit: int | None = None,
         cursor: str | None = None,
@@ -1149,6 +1151,7 @@ class Bucket(Generic[V]):
         value: Any = ANY,
         to: Any = ANY,
         *,
+        prefix: str | None = None,
         reverse: bool = False,
         limit: int | None = None,
         cursor: str | None = None,
@@ -1157,8 +1160,13 @@ class Bucket(Generic[V]):
         """Query a secondary index: ``for person in people.find("city", "Oslo"):``.
 
         The query matches the stored values whose ``field`` equals ``value``. With ``to``, it
-        matches the range from ``value`` to ``to``, both inclusive. With neither, it matches all
+        matches the range from ``value`` to ``to``, both inclusive, and None leaves an end open.
+        With ``prefix``, it matches the texts that start with it. With none of these, it matches all
         values that have the field. If the field holds a list, any of its elements can match.
+
+        ``field`` can be a path such as ``address.city``, or a compound such as ``state+created``.
+        For a compound, pass tuples with the values of the leading fields. ``prefix`` then applies
+        to the next field.
 
         Each match is a `Fetched`, as from `get`, with the key in its ``key`` attribute. Matches are
         sorted by the field, in descending order with ``reverse=True``. ``limit``, ``cursor`` and
@@ -1169,7 +1177,16 @@ class Bucket(Generic[V]):
         """
         call: Callable[..., Any] = self._calls.find
         return Scanned(
-            call(field, value, to, reverse=reverse, limit=limit, cursor=cursor, timeout=timeout),
+            call(
+                field,
+                value,
+                to,
+                prefix=prefix,
+                reverse=reverse,
+                limit=limit,
+                cursor=cursor,
+                timeout=timeout,
+            ),
             self._runner,
         )
 

@@ -35,6 +35,7 @@ from dynamo_py.wire.client import (
     values,
 )
 from dynamo_py.wire.client.buckets import is_strong
+from dynamo_py.wire.client.finding import Find
 from dynamo_py.wire.client.values import (
     Copy,
     Fetched,
@@ -47,6 +48,7 @@ from dynamo_py.wire.client.values import (
 from dynamo_py.wire.levels import (
     LEVEL,
     LEVEL_WITH_BOUNDS,
+    LEVEL_WITH_CONDITIONS,
     LEVEL_WITH_EXPIRE,
     LEVEL_WITH_SORTED,
     LEVEL_WITH_STRONG,
@@ -139,6 +141,8 @@ def _missing_feature(level: int, message: Message) -> str:
             return "counters with a minimum or a maximum"
         case Put() if level < LEVEL_WITH_EXPIRE and message.data_type == EXPIRE:
             return "expire"
+        case Find() if level < LEVEL_WITH_CONDITIONS and message.conditions:
+            return "queries for nested fields, compound indexes, times or decimals"
         case Get() | Put() | GetCopy():
             key = message.key
         case Scan():

@@ -1,35 +1,101 @@
 """Index terms: an encoding of field values whose bytes sort in the same order as the values.
 
 A secondary index stores one term for each value of a field. The first byte gives the type, so
-numbers sort first (integers and floats together), then strings by code point, then times, booleans
-and bytes. Values of other types have no term, and are not indexed.
+numbers sort first (integers, floats and decimals together), then strings by code point, then times,
+booleans and bytes. A UUID has the term of its text. Values of other types have no term, and are not
+indexed.
 
     number   "n", a sign byte, the length of the integer part, the integer part, the fraction
     text     "t", UTF-8
     time     "u", the seconds since 1970, encoded like a number
     boolean  "v", 0 or 1
     bytes    "x", the bytes
+
+JSON has no times or decimals, so programs store them as text. `parse_text` recognizes such a text,
+and returns a value whose term sorts by time or by number.
 """
 
 from __future__ import annotations
 
 import math
+import re
 import struct
 from collections.abc import Collection, Iterable, Iterator
 from datetime import UTC, date, datetime
+from decimal import ROUND_FLOOR, Decimal
+from functools import lru_cache
 from typing import Any
+from uuid import UUID
 
 HEADER_INDEX = "i:"
 """The prefix of the named fields that hold the index values of HTTP clients, as in
 ``i:age_int``."""
 
+FIELDS_MAX = 4
+"""Maximum number of fields in a compound index. A query reads each combination of the fields' types
+separately, so its worst case grows exponentially with this number."""
+MISSING = b"0"
+"""The term of a missing or null field in a compound index. It sorts before all other terms."""
+TIME_BOUND = b"w"
+"""The first byte of a query's bound that is a time. A `TimeText` follows. The node converts the
+bound to a term, because the term of a time depends on the bucket's codec."""
+
 _pack_fraction = struct.Struct(">d").pack
 _INVERTED = bytes(255 - byte for byte in range(256))
 _SHORT_LENGTH_MAX = 0xFD
 """Maximum length of an integer part that is encoded in a single length byte."""
-_INDEXABLE_TYPES = (str, int, float, date, bytes)
+_INTEGER_MAX = Decimal("1E+4300")
+"""Largest decimal that is converted to an integer, which takes quadratic time."""
+_EXACT_FLOAT_MAX = 2**52
+"""The size from which floats have no fraction."""
+_INDEXABLE_TYPES = (str, int, float, date, bytes, Decimal, UUID)
 _SORTED_AS_TERMS = (str, int, float, bool, bytes)
 """The types for which Python's own sort order equals the order of their terms."""
+_FIRST_CHARACTERS = frozenset("0123456789-I")
+_DECIMAL = re.compile(r"-?(?:(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][+-]?[0-9]{1,9})?|Infinity)")
+"""A number as `Decimal` writes it. A text with leading zeros, such as a postcode, is no number."""
+_TIME = re.compile(
+    r"\d{4}-\d\d-\d\d(?:[Tt ]\d\d:\d\d(?::\d\d(?:[.,]\d+)?)?(?:[Zz]|[+-]\d\d[\d:.]*)?)?", re.ASCII
+)
+
+
+class TimeText(str):
+    """A time in UTC as ISO 8601 text of a fixed length, which sorts in chronological order."""
+
+    __slots__ = ()
+
+
+class DecimalText(Decimal):
+    """A number that was parsed from a text."""
+
+    __slots__ = ()
+
+
+def time_text(moment: date) -> TimeText:
+    """Convert a time to UTC. A time without a zone counts as UTC, and a date as its midnight."""
+    if not isinstance(moment, datetime):
+        return TimeText(f"{moment.isoformat()}T00:00:00.000000")
+    naive = moment.replace(tzinfo=None)
+    if offset := moment.utcoffset():
+        try:
+            naive -= offset
+        except OverflowError:
+            naive = datetime.min if naive.year == datetime.min.year else datetime.max
+    return TimeText(datetime.isoformat(naive, timespec="microseconds"))
+
+
+def parse_text(text: str) -> TimeText | DecimalText | None:
+    """Return the ISO 8601 time or the decimal number that a text holds, or None for other texts."""
+    if text[:1] not in _FIRST_CHARACTERS:
+        return None
+    if _DECIMAL.fullmatch(text):
+        return DecimalText(text)
+    if _TIME.fullmatch(text):
+        try:
+            return time_text(datetime.fromisoformat(text.upper()))
+        except ValueError:
+            return None
+    return None
 
 
 def term_of(value: object) -> bytes | None:
@@ -44,7 +110,24 @@ def term_of(value: object) -> bytes | None:
         if not isinstance(value, datetime):
             value = datetime(value.year, value.month, value.day, tzinfo=UTC)
         return b"u" + _number(value.timestamp())
+    if isinstance(value, Decimal):
+        return None if value.is_nan() else b"n" + _decimal(value)
+    if isinstance(value, UUID):
+        return term_of(str(value))
     return b"x" + value if isinstance(value, bytes) else None
+
+
+@lru_cache(maxsize=1024)
+def fields_of(index: str) -> tuple[str, ...]:
+    """Split the name of an index into its fields. Only a compound index has several."""
+    parts = index.split("+")
+    is_compound = all(parts) and len(parts) <= FIELDS_MAX and not index.startswith(HEADER_INDEX)
+    return tuple(parts) if is_compound else (index,)
+
+
+def is_top_level(index: str) -> bool:
+    """Return whether the name of an index can only mean a top-level field or an HTTP header."""
+    return index.startswith(HEADER_INDEX) or ("." not in index and len(fields_of(index)) == 1)
 
 
 def elements_of(value: object) -> Collection[object]:
@@ -53,14 +136,12 @@ def elements_of(value: object) -> Collection[object]:
     return value if isinstance(value, list | tuple | set | frozenset) else (value,)
 
 
-def terms_of(value: object) -> Iterator[bytes]:
-    """Yield the index terms of a field: one term for a single value, or one per element of a
-    list."""
-    for each in elements_of(value):
-        # `term_of` checks the type too, but this check skips a long list of objects several times
-        # faster.
-        if isinstance(each, _INDEXABLE_TYPES) and (term := term_of(each)) is not None:
-            yield term
+def indexable(values: Iterable[object]) -> Iterator[object]:
+    """Yield the values that have an indexable type.
+
+    `term_of` checks the type too, but this skips a long list of objects several times faster.
+    """
+    return (each for each in values if isinstance(each, _INDEXABLE_TYPES))
 
 
 def sorted_by_term(values: Collection[Any]) -> Iterator[list[Any]]:
@@ -76,7 +157,9 @@ def sorted_by_term(values: Collection[Any]) -> Iterator[list[Any]]:
             group = (each for each in values if type(each) is kind)
         if kind is float:
             yield sorted({each for each in group if not math.isnan(each)})
-        elif kind in _SORTED_AS_TERMS:
+        elif issubclass(kind, Decimal):
+            yield sorted({each for each in group if not each.is_nan()})
+        elif kind in _SORTED_AS_TERMS or kind is TimeText:
             yield sorted(set(group))
         elif issubclass(kind, _INDEXABLE_TYPES):
             yield sorted(set(group), key=lambda each: term_of(each) or b"")
@@ -92,6 +175,33 @@ def _number(value: float) -> bytes:
         digits = whole.to_bytes((whole.bit_length() + 7) // 8, "big")
         encoded = _length(len(digits)) + digits + _pack_fraction(float(size - whole))
     return b"\x80" + encoded if value >= 0 else b"\x7f" + encoded.translate(_INVERTED)
+
+
+def _decimal(value: Decimal) -> bytes:
+    """Encode a decimal so that it sorts among the results of `_number`.
+
+    A float stands for the decimal that it prints as, so ``Decimal("9.99")`` equals ``9.99``. Any
+    other decimal is encoded as the nearest integer or float below it, followed by its own digits.
+    """
+    below: float
+    if value.is_infinite():
+        return _number(float(value))
+    if value.copy_abs() > _INTEGER_MAX:
+        below = int(_INTEGER_MAX) if value > 0 else -math.inf
+    elif value.copy_abs() >= _EXACT_FLOAT_MAX:
+        below = int(value.to_integral_value(ROUND_FLOOR))
+        if below == value:
+            return _number(below)
+    else:
+        below = float(value)
+        printed = Decimal(repr(below))
+        if printed == value:
+            return _number(below)
+        if printed > value:
+            below = math.nextafter(below, -math.inf)
+    digits = bytes(value.as_tuple().digits).rstrip(b"\0").hex()[1::2]
+    size = (value.adjusted() + 2**63).to_bytes(8, "big") + digits.encode() + b"."
+    return _number(below) + (size if value > 0 else size.translate(_INVERTED))
 
 
 def _length(count: int) -> bytes:

@@ -215,8 +215,8 @@ async def test_a_range_of_numbers_may_lack_an_end(cluster):
         await index(store)
         for name, age in {"ann": -1, "bo": 10**30, "cy": "old"}.items():
             await store.bucket(BUCKET).overwrite(name, {"age": age})
-        with pytest.raises(InvalidRequest, match=r"or to math\.inf"):
-            await find(store, "age", 0, None)
+        assert await find(store, "age", 0, None) == ["bo"]
+        assert await find(store, "age", None, 0) == ["ann"]
         assert await find(store, "age", 0, math.inf) == ["bo"]
         assert await find(store, "age", -math.inf, 0) == ["ann"]
         with pytest.raises(InvalidRequest, match='such as "city,age"'):

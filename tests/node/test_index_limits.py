@@ -13,14 +13,16 @@ from msgspec.structs import replace
 from backups import back_up, restore
 from dynamo_py.backup.places import Folder
 from dynamo_py.causality import Dot, Sibling
-from dynamo_py.client.scans.finding import find_message
-from dynamo_py.replica.index import index
-from dynamo_py.replica.index.index import ENTRIES, ENTRIES_MAX, marker_of, split_entry
+from dynamo_py.client.scans.conditions import find_message
+from dynamo_py.replica.index import index, search
+from dynamo_py.replica.index.entries import entry_of, split_entry
+from dynamo_py.replica.index.fields import IndexedFields
+from dynamo_py.replica.index.index import ENTRIES, ENTRIES_MAX, marker_of
 from dynamo_py.storage.engine import Space
 from dynamo_py.wire.client.finding import Find
 from dynamo_py.wire.client.values import Put, Quorum
 from dynamo_py.wire.keys import bucket_prefix, routing_key
-from dynamo_py.wire.terms import sorted_by_term, term_of, terms_of
+from dynamo_py.wire.terms import sorted_by_term, term_of
 
 MANY = list(range(ENTRIES_MAX + 1))
 
@@ -193,23 +195,23 @@ async def test_index_headers_count_towards_the_limits(make_cluster):
 
 @pytest.mark.parametrize("seed", range(4))
 def test_a_search_in_steps_finds_the_same_entries_as_a_search_of_every_term(monkeypatch, seed):
-    monkeypatch.setattr(index, "STEP_ELEMENTS", 5)
+    monkeypatch.setattr(search, "STEP_ELEMENTS", 5)
     choice = random.Random(seed)
     pool = [*range(-3, 4), 2**70, -0.0, 1.0, 1.5, -1.5, math.inf, math.nan, True, False, None, {}]
     pool += ["", "a", "a\0", "é", "\uffff", "😀", "x" * 300 + "1", "x" * 300 + "2", b"", b"\0", [1]]
     pool += [date(2020, 1, 1), datetime(2020, 1, 1, 1, tzinfo=UTC), date(1960, 1, 1)]
     for _ in range(200):
         values = choice.choices(pool, k=choice.randrange(30))
-        fields = index.IndexedFields("", ("a",), lambda _, values=values: (values,))
+        fields = IndexedFields("", ("a",), lambda _, values=values: {"a": values})
         low, high = sorted(term_of(each) or b"" for each in choice.choices(pool, k=2))
-        start = choice.choice([b"", index.entry_of(low, b"k"), index.entry_of(high, b"j")])
+        start = choice.choice([b"", entry_of(low, b"k"), entry_of(high, b"j")])
         reverse, each_term = choice.random() < 0.5, choice.random() < 0.5
         asked = Find(b"b\0", "a", low, high, start, reverse=reverse, each_term=each_term)
-        search = index.EntrySearch(fields, asked)
-        terms = [term for term in terms_of(values) if low <= term <= (high or term)]
-        every = sorted({index.entry_of(term, b"k") for term in terms}, reverse=reverse)
-        wanted = [each for each in (every if each_term else every[:1]) if each in search.left]
-        *pauses, found = search.steps(b"k", [Sibling(Dot(1, 1, 1), b"v", 0, b"id")], limit=3)
+        finder = search.EntrySearch(fields, asked)
+        terms = [term for term in map(term_of, values) if term and low <= term <= (high or term)]
+        every = sorted({entry_of(term, b"k") for term in terms}, reverse=reverse)
+        wanted = [each for each in (every if each_term else every[:1]) if each in finder.left]
+        *pauses, found = finder.steps(b"k", [Sibling(Dot(1, 1, 1), b"v", 0, b"id")], limit=3)
         assert (found, len(pauses)) == (wanted[:3], len(values) // 5)
 
 
@@ -222,12 +224,12 @@ async def test_other_tasks_run_while_a_long_list_is_searched(make_cluster, monke
         return sorted_by_term(values)
 
     monkeypatch.setattr(index, "OVERSIZED_BYTES_MAX", 1000)
-    monkeypatch.setattr(index, "sorted_by_term", note_step)
+    monkeypatch.setattr(search, "sorted_by_term", note_step)
     cluster = make_cluster(partitions=2)
     await cluster.start("n1")
     async with cluster.store_at("n1") as store:
         items = await set_index(cluster, store, "items", "a")
-        await items.put("k", {"a": list(range(10 * index.STEP_ELEMENTS))})
+        await items.put("k", {"a": list(range(10 * search.STEP_ELEMENTS))})
         assert await find(items, "a", 30_000) == ["k"]
     assert "step" in events
     assert "step " * 5 not in " ".join(events)

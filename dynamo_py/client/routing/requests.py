@@ -48,6 +48,7 @@ from dynamo_py.wire.client.backups import RestoreUsers
 from dynamo_py.wire.client.buckets import BucketEntry, BucketProperties
 from dynamo_py.wire.client.cluster import Explain, GetRing, Ring
 from dynamo_py.wire.client.fencing import GetTokenBound, RaiseTokens
+from dynamo_py.wire.client.finding import Find
 from dynamo_py.wire.client.values import (
     AskRoom,
     Fetched,
@@ -708,7 +709,7 @@ class RemoteRequests:
 
 def _is_too_old(error: DynamoError, message: Message) -> bool:
     """Return whether ``error`` means that the node's release is too old to know ``message``."""
-    is_new = isinstance(message, GetTokenBound | RaiseTokens | RestoreUsers)
+    is_new = isinstance(message, Find | GetTokenBound | RaiseTokens | RestoreUsers)
     return is_new and isinstance(error, ProtocolError)
 
 

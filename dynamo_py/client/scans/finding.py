@@ -5,64 +5,29 @@ from __future__ import annotations
 import base64
 from binascii import crc32
 from collections.abc import Callable
-from datetime import datetime
-from enum import Enum
-from typing import Any, Final
+from typing import Any
 
 import msgspec
 
 from dynamo_py.client.routing.requests import Countdown, RequestSender, ask_for
 from dynamo_py.client.scans.scanned import Found, Scanned
-from dynamo_py.errors import InvalidRequest
-from dynamo_py.wire.client.finding import Find
-from dynamo_py.wire.terms import term_of
+from dynamo_py.errors import DeadlineExceeded, InvalidRequest, ProtocolError
+from dynamo_py.observability.log import get_logger
+from dynamo_py.wire.client.finding import Find, FoundPage
+from dynamo_py.wire.terms import is_top_level
 
 PAGE_KEYS_FIRST = 32
 PAGE_KEYS = 128
 """Number of matches in a page. Pages start small and double, so the first matches arrive
 quickly."""
+LARGE_PAGE_BYTES = 1024 * 1024
+"""Size from which a page is followed by a page of about as many matches. The node would otherwise
+read many large values that do not fit into its reply."""
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(tuple[int, bytes]).decode
 
-
-class Anything(Enum):
-    """The type of `ANY`, which lets type checkers distinguish it from real values."""
-
-    ANY = "ANY"
-
-
-ANY: Final = Anything.ANY
-"""The default argument of `Bucket.find`, which matches any value of the field."""
-
-
-def find_message(bucket: bytes, field: object, value: object, to: object, *, reverse: bool) -> Find:
-    """Build the request for the arguments of `Bucket.find`, or raise `InvalidRequest`.
-
-    ``bucket`` is the prefix of the bucket's routing keys.
-    """
-    if not isinstance(field, str) or not field:
-        raise InvalidRequest(f'field: the name of an indexed field, such as "city", not {field!r}')
-    if value is ANY and to is not ANY:
-        raise InvalidRequest(f"say where to begin as well: find({field!r}, FROM, {to!r})")
-    low = b"" if value is ANY else _term(value)
-    high = low if to is ANY else _term(to)
-    if high < low:
-        call = f"find({field!r}, {to!r}, {value!r})"
-        raise InvalidRequest(f"the lesser value comes first, also in reverse: {call}")
-    return Find(bucket, field, low, high, reverse=reverse)
-
-
-def _term(value: object) -> bytes:
-    if isinstance(value, datetime) and value.tzinfo is None:
-        raise InvalidRequest(f"{value!r} has no time zone: datetime.now(timezone.utc) has one")
-    term = term_of(value)
-    if term is None:
-        more = ": numbers without an end go from -math.inf, or to math.inf" if value is None else ""
-        raise InvalidRequest(
-            f"find: a number, a text, a time, a boolean or bytes, not {value!r}{more}"
-        )
-    return term
+log = get_logger(__name__)
 
 
 class Finding(Scanned):
@@ -73,18 +38,25 @@ class Finding(Scanned):
         requests: RequestSender,
         asked: Find,
         *,
-        show: Callable[[Found], Any],
+        codec: str,
+        show: Callable[[Found], Any] | None,
         limit: int | None,
         cursor: str | None,
         timeout_s: float | None,
     ) -> None:
+        """``codec`` is the codec in the bucket's properties. See `Scanned` for the rest."""
         super().__init__(requests, show=show, limit=limit, timeout_s=timeout_s)
         self._asked = asked
+        self._codec = codec
+        self._is_building = False
+        self.warning = ""
+        """The reason why the query cannot match any value, once a node has reported it."""
         self._page_keys = PAGE_KEYS_FIRST if limit is None else min(limit + 1, PAGE_KEYS)
         self._start: bytes | None = b""
         """The position at which the next page starts, or None after the last page."""
         if cursor is not None:
-            self._start = self._last = _read_cursor(asked, cursor)
+            self._asked, self._last = _read_cursor(asked, codec, cursor)
+            self._start = self._last
 
     @property
     def _is_exhausted(self) -> bool:
@@ -96,36 +68,91 @@ class Finding(Scanned):
 
     async def _fetch_next(self) -> None:
         left = Countdown(self._requests, self._left_s)
-        asked = msgspec.structs.replace(
-            self._asked, start=self._start or b"", limit=self._page_keys
-        )
         try:
-            page = await ask_for(self._requests, asked, timeout_s=left())
+            page = await self._page(left)
+        except DeadlineExceeded as error:
+            if self._is_building:
+                raise self._still_building() from error
+            raise
         finally:
             if self._left_s is not None:
                 self._left_s = left()
-        prefix_length = len(asked.bucket)
+        self._is_building = page.is_building
+        if page.is_building:
+            if not left():
+                raise self._still_building()
+            return
+        if page.warning:
+            self.warning = page.warning
+            log.warning("find cannot match any value", bucket=self._bucket, reason=page.warning)
+        prefix_length = len(self._asked.bucket)
         self._found += (
             Found(key[prefix_length:], record, page.now_ms, position, page.degraded)
             for key, record, position in zip(page.keys, page.records, page.positions, strict=True)
         )
         self._start = page.next_start
         self._is_degraded |= page.degraded
-        self._page_keys = min(PAGE_KEYS, self._page_keys * 2)
+        is_large = sum(map(len, page.records)) >= LARGE_PAGE_BYTES
+        self._page_keys = min(PAGE_KEYS, len(page.keys) + 1 if is_large else self._page_keys * 2)
+
+    async def _page(self, left: Countdown) -> FoundPage:
+        """Fetch the next page. If only release 0.3 answers, ask again in the way that it knows."""
+        asked = msgspec.structs.replace(
+            self._asked, start=self._start or b"", limit=self._page_keys
+        )
+        try:
+            return await ask_for(self._requests, asked, timeout_s=left())
+        except ProtocolError:
+            if asked.start or not _is_known_to_0_3(asked, self._codec):
+                raise
+        self._asked = _without_conditions(self._asked)
+        page = await self._page(left)
+        if self._codec == "cbor":
+            log.warning("nodes of release 0.3 do not find decimals and UUIDs", bucket=self._bucket)
+        return page
+
+    @property
+    def _bucket(self) -> str:
+        return self._asked.bucket[:-1].decode(errors="replace")
+
+    def _still_building(self) -> DeadlineExceeded:
+        return DeadlineExceeded(
+            f"the index {self._asked.field} of {self._bucket} is still being built; try again"
+            " later, or use a longer timeout",
+            outcome="not_applied",
+        )
+
+
+def _is_known_to_0_3(asked: Find, codec: str) -> bool:
+    """Return whether the query has conditions, but release 0.3 can answer it without them."""
+    if not asked.conditions or not is_top_level(asked.field):
+        return False
+    return codec == "cbor" or asked.conditions[0].reading not in ("time", "decimal", "parsed")
+
+
+def _without_conditions(asked: Find) -> Find:
+    return msgspec.structs.replace(asked, conditions=[])
 
 
 def _digest(asked: Find) -> int:
-    return crc32(_encode((asked.bucket, asked.field, asked.low, asked.high, asked.reverse)))
+    query = (asked.bucket, asked.field, asked.low, asked.high, asked.reverse)
+    # A model can change how a field without bounds is sorted, so the readings count too.
+    return crc32(_encode((*query, *asked.conditions)))
 
 
-def _read_cursor(asked: Find, cursor: str) -> bytes:
-    """Return the index position in a cursor. Raises `InvalidRequest` if it is not for this
-    query."""
+def _read_cursor(asked: Find, codec: str, cursor: str) -> tuple[Find, bytes]:
+    """Return the request to resume with, and the index position in a cursor.
+
+    A query that release 0.3 has started is resumed without conditions, which keeps its order.
+    Raises `InvalidRequest` if the cursor is not for this query.
+    """
     try:
         packed = base64.b64decode(f"{cursor}{'=' * (-len(cursor) % 4)}", b"-_", validate=True)
         digest, last = _decode(packed)
     except (TypeError, ValueError, msgspec.MsgspecError):
         raise InvalidRequest("not a cursor: pass the cursor of an earlier find") from None
-    if digest != _digest(asked):
-        raise InvalidRequest("a cursor of another find: pass it with the same field and values")
-    return last
+    if digest == _digest(asked):
+        return asked, last
+    if digest == _digest(_without_conditions(asked)) and _is_known_to_0_3(asked, codec):
+        return _without_conditions(asked), last
+    raise InvalidRequest("a cursor of another find: pass it with the same field and values")

@@ -40,6 +40,8 @@ class Codec(msgspec.Struct, frozen=True):
     keep_unknown: Callable[[bytes, Sequence[bytes]], bytes] | None = None
     """Adds the fields that ``decode`` ignores in the values that an update replaces to the update's
     encoded result. None if ``decode`` ignores nothing."""
+    model: object = None
+    """The type of the values, if this is the codec of a typed bucket."""
 
 
 _BYTES = (bytes, bytearray, memoryview)

@@ -32,7 +32,7 @@ def model_codec(model: object) -> Codec:
 
 def _new_codec(model: object) -> Codec:
     typed = _Model(model)
-    return Codec("json", typed.encode, typed.decode, typed.keep_unknown)
+    return Codec("json", typed.encode, typed.decode, typed.keep_unknown, model)
 
 
 _cached_codec = lru_cache(MODELS_CACHED_MAX)(_new_codec)

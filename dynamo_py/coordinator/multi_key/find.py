@@ -4,9 +4,12 @@ Each node is asked once, for a page of its index entries from all its partitions
 then knows all entries up to the end of the shortest page. It checks each entry against the merged
 record of its key, because a replica may have missed the latest write.
 
-If a partition's index is not built yet, or a node runs an older release, all records of that
-partition are read instead. That is slow, but gives the same results. The same happens for a
-partition that has more oversized records than its replicas will search
+While the index is being built, the coordinator waits, because reading the records instead would
+slow down the build. After `BUILD_WAIT_S` it replies with an empty page, and the client asks again.
+
+If a partition has no usable index for another reason, all of its records are read. That is slow,
+but gives the same results. It happens if the build is stuck, if replicas are down or run an older
+release, or if there are more oversized records than the replicas will search
 (`dynamo_py.replica.index.index`).
 """
 
@@ -27,26 +30,37 @@ from dynamo_py.coordinator.replicas.peers import Peers
 from dynamo_py.coordinator.replicas.quorum import needs_of_get
 from dynamo_py.errors import DeadlineExceeded, DynamoError, InvalidRequest
 from dynamo_py.replica.conflicts import shown_key
-from dynamo_py.replica.index.index import EntrySearch, indexed_fields, split_entry
+from dynamo_py.replica.index.entries import has_long_term, split_entry
+from dynamo_py.replica.index.fields import indexed_fields
+from dynamo_py.replica.index.search import EntrySearch
 from dynamo_py.storage.engine import KeyRange
 from dynamo_py.wire.client.buckets import BucketProperties
 from dynamo_py.wire.client.finding import Find, FoundPage
 from dynamo_py.wire.client.values import Get, Scan, ScanPage
 from dynamo_py.wire.keys import SEPARATOR, split_routing_key
-from dynamo_py.wire.levels import LEVEL_WITH_INDEX
+from dynamo_py.wire.levels import LEVEL_WITH_CONDITIONS, LEVEL_WITH_INDEX
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.index import Entries, GetEntries
-from dynamo_py.wire.terms import HEADER_INDEX
+from dynamo_py.wire.terms import HEADER_INDEX, is_top_level
 
 LIMIT_MAX = 128
 """Maximum number of records in one page."""
 SCANNED_KEYS = 200
 """Number of keys read at a time from a partition that has no index yet."""
 READ_TOGETHER = 32
-"""Number of records read in one batch, before their sizes are known."""
+"""Maximum number of records read in one batch."""
+READ_FIRST = 8
+"""Number of records in the first batch of a page, which is read before any size is known."""
 PAGE_BYTES_MAX = 4 * 1024 * 1024
+"""Maximum size of a page, unless it has only one record."""
+BUILD_WAIT_S = 1.0
+"""Maximum time for which one request waits for an index to be built."""
+POLL_S = 0.01
+"""The first pause between two checks of the build. Each further pause is twice as long."""
 EMPTY_PAGES_MAX = 16
 """Maximum number of additional pages read for one reply, as long as no record matches."""
+
+_READINGS_OF_0_3 = ("literal", "text", "number", "boolean", "bytes")
 
 
 class _Source(NamedTuple):
@@ -61,39 +75,56 @@ class _Source(NamedTuple):
     """Whether the page may be missing acknowledged writes."""
 
 
+class _Result(NamedTuple):
+    """A record that matches, at the index entry ``position``."""
+
+    position: bytes
+    key: bytes
+    record: bytes
+
+
 class _Answers:
     """Collects the nodes' index entries until a quorum of every partition has answered."""
 
-    def __init__(self, view: ClusterView, bucket: bytes, required: int) -> None:
+    def __init__(self, view: ClusterView, message: GetEntries, required: int) -> None:
         """``required`` is the number of replicas of each partition that have to answer."""
         self._view = view
-        self._hinted = view.nodes_with_pending_hints(bucket)
+        self._message = message
+        self._hinted = view.nodes_with_pending_hints(message.bucket)
         self._required = required
         self._waiting = 0
         self._votes = [0] * view.ring.partitions
         """Number of replies that count towards the quorum, by partition."""
         self.sources: list[_Source] = []
+        self.shapes: set[str] = set()
         self.without_quorum = set(range(view.ring.partitions))
         """The partitions that do not have a quorum of replies yet."""
+        self.building: dict[bytes, tuple[int, int]] = {}
+        """The progress of each node that is still building the index."""
         self.decided = trio.Event()
 
-    def ask(self, peers: Peers, message: GetEntries, *, wait_s: float) -> None:
-        """Ask every node that is up and whose release supports indexes."""
-        nodes = [
-            each.node
-            for each in self._view.nodes.values()
-            if self._view.is_up(each.node) and each.level >= LEVEL_WITH_INDEX
-        ]
+    def ask(self, peers: Peers, *, level: int, wait_s: float) -> None:
+        """Ask every node that is up and has at least the protocol level ``level``."""
+        view = self._view
+        nodes = [each for each in view.nodes.values() if view.is_up(each.node)]
+        nodes = [each for each in nodes if each.level >= level]
         self._waiting = len(nodes)
-        for node in nodes:
-            on_reply = partial(self._on_reply, node)
-            peers.ask(self._view, node, message, wait_s=wait_s, on_reply=on_reply)
+        if not nodes:
+            self.decided.set()
+        for each in nodes:
+            on_reply = partial(self._on_reply, each.node, each.level < LEVEL_WITH_CONDITIONS)
+            peers.ask(view, each.node, self._message, wait_s=wait_s, on_reply=on_reply)
 
-    def _on_reply(self, node: bytes, reply: Message | DynamoError) -> None:
+    def _on_reply(self, node: bytes, truncates: bool, reply: Message | DynamoError) -> None:
         self._waiting -= 1
-        if isinstance(reply, Entries):
+        if isinstance(reply, Entries) and not (
+            truncates and has_long_term((self._message.start, *reply.entries, reply.next_start))
+        ):
             is_hinted = node in self._hinted
             self.sources.append(_Source(reply.entries, reply.next_start, is_hinted))
+            self.shapes.update(reply.shapes)
+            if reply.built < self._view.ring.partitions:
+                self.building[node] = reply.built, reply.progress
             for partition in self._counted(node, reply):
                 self._votes[partition] += 1
                 if self._votes[partition] == self._required:
@@ -128,37 +159,60 @@ class FindCoordinator:
         properties = view.buckets.properties_of_key(asked.bucket)
         _check(view, asked, properties)
         asked = msgspec.structs.replace(asked, limit=max(1, min(asked.limit, LIMIT_MAX)))
-        left_s = partial(self._coordinator.left_s, deadline)
+        left_s, start = partial(self._coordinator.left_s, deadline), asked.start
         page = await self._page(view, asked, _Match(asked, properties, left_s), deadline)
         for _ in range(EMPTY_PAGES_MAX):
-            if page.keys or page.next_start is None:
+            if page.keys or page.next_start is None or page.is_building:
                 break
             asked = msgspec.structs.replace(asked, start=page.next_start, limit=LIMIT_MAX)
             was_degraded = page.degraded
             page = await self._page(view, asked, _Match(asked, properties, left_s), deadline)
             page = msgspec.structs.replace(page, degraded=was_degraded or page.degraded)
+        if not asked.conditions and has_long_term((start, *page.positions, page.next_start)):
+            # Such a client may ask release 0.3 for another page, which orders long terms by key.
+            view.check_level(LEVEL_WITH_CONDITIONS, "index terms of 256 bytes or more")
         return page
 
     async def _page(
         self, view: ClusterView, asked: Find, match: _Match, deadline: float
     ) -> FoundPage:
-        sources = await self._sources(view, asked, match, deadline)
+        answers = await self._answers_after_build(view, asked, match, deadline)
+        if answers is None:
+            return FoundPage([], [], [], asked.start, self._wall_ms(), is_building=True)
+        sources, is_scanned = answers.sources, bool(answers.without_quorum)
+        for partition in sorted(answers.without_quorum):
+            sources.append(await self._read_all(partition, asked, match, deadline))
         ends = [source.end for source in sources if source.end is not None]
         end = (max if asked.reverse else min)(ends, default=None)
         seen = KeyRange(is_reversed=asked.reverse).until(end)
         entries = {entry for source in sources for entry in source.entries if entry in seen}
+        is_degraded = any(source.degraded for source in sources)
+        page = await self._checked(
+            asked, sorted(entries, reverse=asked.reverse), end, match, deadline
+        )
+        warning = "" if entries or is_scanned else match.selection.mismatch(answers.shapes)
+        return msgspec.structs.replace(page, degraded=is_degraded or page.degraded, warning=warning)
+
+    async def _checked(
+        self, asked: Find, entries: list[bytes], end: bytes | None, match: _Match, deadline: float
+    ) -> FoundPage:
+        """Read the records of the sorted ``entries``, and return a page of those that match."""
         first: dict[bytes, bytes] = {}
-        for entry in sorted(entries, reverse=asked.reverse):
+        for entry in entries:
             first.setdefault(split_entry(entry)[1], entry)
-        waiting = list(first)
-        found: list[tuple[bytes, bytes, bytes]] = []
-        now_ms, is_degraded = self._wall_ms(), any(source.degraded for source in sources)
-        for begin in range(0, len(waiting), READ_TOGETHER):
-            if len(found) >= asked.limit or sum(len(each[2]) for each in found) >= PAGE_BYTES_MAX:
-                end = first[waiting[begin - 1]]
+        waiting, found = list(first), list[_Result]()
+        now_ms, is_degraded = self._wall_ms(), False
+        done, largest_bytes, batch = 0, 1, min(READ_FIRST, READ_TOGETHER)
+        while done < len(waiting):
+            if (
+                len(found) >= asked.limit
+                or sum(len(each.record) for each in found) >= PAGE_BYTES_MAX
+            ):
+                end = first[waiting[done - 1]]
                 break
-            some = waiting[begin : begin + READ_TOGETHER]
-            gets = [Get(asked.bucket + key, asked.quorum, 0) for key in some]
+            gets = [
+                Get(asked.bucket + key, asked.quorum, 0) for key in waiting[done : done + batch]
+            ]
             outcomes = await self._coordinator.get_all(gets, deadline=deadline)
             for get, fetched in zip(gets, outcomes, strict=True):
                 if isinstance(fetched, DynamoError):
@@ -166,46 +220,66 @@ class FindCoordinator:
                 is_degraded |= fetched.degraded
                 if fetched.record:
                     positions = await match.positions(get.key, fetched.record, now_ms)
-                    found += ((position, get.key, fetched.record) for position in positions)
+                    found += (_Result(each, get.key, fetched.record) for each in positions)
+                    largest_bytes = max(largest_bytes, len(fetched.record))
+            done += len(gets)
+            batch = max(1, min(READ_TOGETHER, PAGE_BYTES_MAX // largest_bytes))
         page = match.left.until(end)
-        shown = sorted((each for each in found if each[0] in page), reverse=asked.reverse)
-        if asked.each_term and (count := _fitting(shown)) < len(shown):
+        shown = sorted((each for each in found if each.position in page), reverse=asked.reverse)
+        if (count := _fitting(shown)) < len(shown):
             del shown[count:]
-            end = shown[-1][0]
+            end = shown[-1].position
         return FoundPage(
-            [key for _, key, _ in shown],
-            [record for _, _, record in shown],
-            [position for position, _, _ in shown],
+            [each.key for each in shown],
+            [each.record for each in shown],
+            [each.position for each in shown],
             end,
             now_ms,
             is_degraded,
         )
 
-    async def _sources(
+    async def _answers_after_build(
         self, view: ClusterView, asked: Find, match: _Match, deadline: float
-    ) -> list[_Source]:
-        """Fetch entries from the nodes' indexes, and scan the partitions that have no quorum."""
-        required = needs_of_get(match.quorum, view.ring.replicas_in_force).answers
-        answers = _Answers(view, asked.bucket, required)
+    ) -> _Answers | None:
+        """Fetch entries from the nodes' indexes, and wait while the nodes build them.
+
+        Return None if the build has advanced but is not finished in time.
+        """
+        answers = await self._answers(view, asked, match, deadline)
+        before, pause_s = dict(answers.building), POLL_S
+        spare_s = max(match.left_s() / 2, match.left_s() - BUILD_WAIT_S)
+        while answers.without_quorum and answers.building:
+            if (wait_s := match.left_s() - spare_s) < POLL_S:
+                return answers if answers.building == before else None
+            await trio.sleep(min(pause_s, wait_s))
+            pause_s *= 2
+            answers = await self._answers(view, asked, match, deadline)
+        return answers
+
+    async def _answers(
+        self, view: ClusterView, asked: Find, match: _Match, deadline: float
+    ) -> _Answers:
+        """Ask each node for a page of entries, and wait for a quorum of every partition."""
+        conditions = match.selection.conditions
         message = GetEntries(
             asked.bucket,
             asked.field,
-            asked.low,
-            asked.high,
+            conditions[0].low,
+            conditions[0].high,
             asked.start,
             asked.limit,
             asked.reverse,
             view.placement.whole_digest,
             asked.each_term,
+            conditions,
         )
-        wait_s = self._coordinator.left_s(deadline)
-        answers.ask(self._peers, message, wait_s=wait_s / 2)
-        with trio.move_on_after(wait_s / 2):
+        required = needs_of_get(match.quorum, view.ring.replicas_in_force).answers
+        answers = _Answers(view, message, required)
+        wait_s = self._coordinator.left_s(deadline) / 2
+        answers.ask(self._peers, level=match.level, wait_s=wait_s)
+        with trio.move_on_after(wait_s):
             await answers.decided.wait()
-        sources = answers.sources
-        for partition in sorted(answers.without_quorum):
-            sources.append(await self._read_all(partition, asked, match, deadline))
-        return sources
+        return answers
 
     async def _read_all(
         self, partition: int, asked: Find, match: _Match, deadline: float
@@ -237,9 +311,18 @@ class _Match:
         self, asked: Find, properties: BucketProperties, left_s: Callable[[], float]
     ) -> None:
         """``left_s`` returns the seconds until the request's deadline."""
-        self._left_s = left_s
+        self.left_s = left_s
         self._search = EntrySearch(indexed_fields(properties), asked)
         self.left = self._search.left
+        self.selection = self._search.selection
+        # Release 0.3 indexes neither nested fields nor parsed texts, nor CBOR's decimals and UUIDs.
+        is_complete_in_0_3 = (
+            is_top_level(asked.field)
+            and self.selection.conditions[0].reading in _READINGS_OF_0_3
+            and (self.selection.is_json or asked.field.startswith(HEADER_INDEX))
+        )
+        self.level = LEVEL_WITH_INDEX if is_complete_in_0_3 else LEVEL_WITH_CONDITIONS
+        """The lowest protocol level of a node whose index has all entries for this query."""
         self._has_one_winner = is_last_write_wins(properties)
         self.quorum = apply_read_defaults(properties, asked.quorum)
 
@@ -258,7 +341,7 @@ class _Match:
         steps = self._search.steps(split_routing_key(key)[1], seen, limit=LIMIT_MAX + 1)
         found = next(steps)
         for step in steps:  # Only a very long list takes more than one step.
-            if not self._left_s():  # Otherwise the client's retries would pile up.
+            if not self.left_s():  # Otherwise the client's retries would pile up.
                 raise DeadlineExceeded(
                     f"searching the long list in {shown_key(key)} takes longer than the timeout"
                 )
@@ -267,12 +350,12 @@ class _Match:
         return found
 
 
-def _fitting(found: Sequence[tuple[bytes, bytes, bytes]]) -> int:
-    """Return how many results fit on one page if a record is repeated for each matching term."""
+def _fitting(found: Sequence[_Result]) -> int:
+    """Return how many results fit on one page. The first result always fits."""
     size_bytes = 0
-    for count, result in enumerate(found, 1):
+    for count, result in enumerate(found):
         size_bytes += sum(map(len, result))
-        if count >= LIMIT_MAX or size_bytes >= PAGE_BYTES_MAX:
+        if count and (count >= LIMIT_MAX or size_bytes > PAGE_BYTES_MAX):
             return count
     return len(found)
 

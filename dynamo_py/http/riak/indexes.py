@@ -5,8 +5,8 @@ A query on a field sends `Find` requests, which use the index that each node bui
 or ``$bucket`` needs no index. It scans the keys in order, and stops soon after it has enough
 results.
 
-While the index is being built, a query on a field scans the bucket too. `Find` would also do that,
-but again for each page of results, and within a single timeout, which a large bucket exceeds.
+While the index is being built, a query on a field scans the bucket too, instead of waiting for the
+build.
 """
 
 from __future__ import annotations
@@ -33,15 +33,17 @@ from dynamo_py.http.protocol.exchange import (
 )
 from dynamo_py.http.riak import fields
 from dynamo_py.http.riak.lists import LIST_S, Lists
-from dynamo_py.http.riak.names import key_of, requested_bucket, text_of
+from dynamo_py.http.riak.names import key_of, requested_bucket, text_of, view_of
 from dynamo_py.http.riak.term_regex import TermRegex
 from dynamo_py.http.serving.descriptions import FOUND
 from dynamo_py.http.serving.parameters import check_choices, is_chosen, timeout_s_of, whole_number
 from dynamo_py.http.serving.resource import route
 from dynamo_py.http.serving.rights import check_as
 from dynamo_py.net.links.awaited_reply import AwaitedReply
-from dynamo_py.replica.index.index import entry_of, header_texts
-from dynamo_py.wire.client.finding import Find, FoundPage
+from dynamo_py.observability.log import get_logger
+from dynamo_py.replica.index.entries import entry_of
+from dynamo_py.replica.index.fields import header_texts, indexed_fields
+from dynamo_py.wire.client.finding import Condition, Find, FoundPage
 from dynamo_py.wire.client.values import Quorum, Scan, ScanPage
 from dynamo_py.wire.keys import bucket_prefix, split_routing_key
 from dynamo_py.wire.messages import Message
@@ -76,6 +78,8 @@ order and is fast for any length, whereas Python refuses to parse more than 4,30
 Entry = tuple[Term, bytes]
 """An index entry: a term, and the key of a value that has this term."""
 
+log = get_logger(__name__)
+
 
 class Indexes(Lists):
     """The routes that query secondary indexes across all partitions."""
@@ -108,7 +112,20 @@ class Indexes(Lists):
             kind = f"multipart/mixed; boundary={_BOUNDARY}"
             return HttpResponse(200, _streamed(search, pages), {"Content-Type": kind})
         results = await _all_results(search, pages)
+        if not results:
+            self._warn_of_field_index(bucket_prefix(bucket), query.field)
         return json_response(_results(query, results) | _continuation(query, results))
+
+    def _warn_of_field_index(self, prefix: bytes, header: str) -> None:
+        """Log a warning if the client probably meant an index on a field of the values."""
+        names = indexed_fields(view_of(self.node).buckets.properties_of_key(prefix)).names
+        for name in names:
+            if name.lower() in (header, header.rpartition("_")[0]):
+                log.warning(
+                    "this route searches only index headers; to search a field, use keys?field=",
+                    bucket=text_of(prefix[:-1]),
+                    field=name,
+                )
 
     async def _found(self, request: HttpRequest, search: _Search) -> AsyncIterator[list[Entry]]:
         """Query the nodes' secondary indexes, and yield the results page by page."""
@@ -288,7 +305,8 @@ class _Search:
         low, high = term_of(query.first) or b"", b"" if query.last is None else term_of(query.last)
         limit = query.results_max or FOUND_PAGE
         name = fields.INDEX + query.field
-        return Find(self._prefix, name, low, high or b"", start, limit, each_term=True)
+        bounds = [Condition("literal", low, high or b"")]
+        return Find(self._prefix, name, b"", b"", start, limit, each_term=True, conditions=bounds)
 
     def entries_in(self, page: FoundPage) -> list[Entry]:
         """Return the results in one reply from the index. See `_collect`."""

@@ -5,10 +5,11 @@ changes a record therefore updates its entries, and a crash cannot leave the two
 entry reflects only this node's replica, so a reader must check it against the record merged from
 several replicas.
 
-An entry is a row without a value. All of a node's entries are in one sorted sequence, regardless of
-their partition. The key of an entry has this layout:
+An entry is a row without a value. A node's entries are sorted regardless of their partition. The
+key of a row has one of two layouts (`dynamo_py.replica.index.entries` explains the terms):
 
-    bucket, NUL, field, NUL, term, end marker, key
+    bucket, NUL, index name, NUL, entry                  a single literal term, as in release 0.3
+    bucket, NUL, index name, comma, shape, NUL, entry    a parsed term, or several terms
 
 Two kinds of fields are indexed:
 
@@ -27,41 +28,34 @@ Records that were stored before a field was indexed get their entries in the bac
 
 from __future__ import annotations
 
-import io
-import json
-import re
-from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
-from functools import lru_cache, partial
-from itertools import chain, groupby, islice
-from typing import Any, Final, NamedTuple, Protocol
+from collections.abc import Callable, Iterable, Iterator
+from typing import Final, NamedTuple, Protocol
 
-import cbor2
-import msgspec
-
-from dynamo_py.causality import SiblingWithFields, decode_record
+from dynamo_py.causality import decode_record
 from dynamo_py.causality.codec import WITH_FIELDS
-from dynamo_py.causality.siblings import Sibling
-from dynamo_py.config import CBOR_DEPTH_MAX
-from dynamo_py.errors import UNREADABLE, Damaged
+from dynamo_py.errors import Damaged
 from dynamo_py.observability.log import get_logger
 from dynamo_py.replica.conflicts import shown_key
-from dynamo_py.replica.index.index_parts import IndexParts
+from dynamo_py.replica.index.entries import (
+    KINDS,
+    PARSED_KINDS,
+    entry_of,
+    has_long_term,
+    shaped_heads,
+    split_entry,
+)
+from dynamo_py.replica.index.fields import indexed_columns, indexed_fields
+from dynamo_py.replica.index.index_parts import HEADER_PART, IndexParts, PartId
+from dynamo_py.replica.index.search import EntrySearch, Selection
 from dynamo_py.replica.store import RowStore
-from dynamo_py.storage.engine import KeyRange, RowChange, RowPage, Space, with_prefix
+from dynamo_py.storage.engine import KeyRange, RowChange, Space, with_prefix
 from dynamo_py.wire.client.buckets import NO_PROPERTIES, BucketProperties
-from dynamo_py.wire.client.finding import Find
 from dynamo_py.wire.keys import SEPARATOR
 from dynamo_py.wire.peer.index import GetEntries
-from dynamo_py.wire.terms import HEADER_INDEX, elements_of, sorted_by_term, term_of, terms_of
+from dynamo_py.wire.terms import FIELDS_MAX, HEADER_INDEX, TimeText, parse_text
 
 ENTRIES: Final = -2
 """The partition number under which `Space.META` stores the entries. The ring never uses it."""
-
-TERM_BYTES_MAX = 256
-"""Maximum length of a term in an entry. Longer terms are truncated, so entries whose terms share
-this long a prefix are ordered by key."""
 
 ENTRIES_MAX = 1000
 """Maximum number of entries of one record, over all its fields and siblings."""
@@ -72,131 +66,19 @@ OVERSIZED_KEYS_MAX = 256
 OVERSIZED_BYTES_MAX = 1024 * 1024
 """Maximum total size of the oversized records that a node searches for one page of a find. The
 search blocks the event loop, so the coordinator scans the partitions of the remaining records."""
-STEP_ELEMENTS = 4096
-"""Maximum number of list elements that one step of an `EntrySearch` looks at."""
+SEARCH_STEPS_MAX = 160
+"""Maximum number of steps of that search. Only compound indexes can need more steps than this."""
 PAGE_ENTRIES_MAX = 128
 """Maximum number of entries in one page, even if another node asks for more."""
+PAGE_BYTES_MAX = 1024 * 1024
+"""Total size of the entries at which a page ends."""
 EMPTY_SCANS_MAX = 128
-"""Maximum number of extra scans for one page of entries, if the scans keep returning no rows."""
+"""Maximum number of extra scans for one page of entries, if the scans keep returning no entries."""
 
 _HEADER_INDEX = HEADER_INDEX.encode()
 """Bytes that occur in every encoded record with an HTTP index header, for a quick check."""
 
-_END = b"\0\1"
-_AFTER_END = b"\0\2"
-"""A NUL inside a term is escaped as NUL, 255. Both end markers therefore sort before any longer
-term that starts with the same bytes."""
-_NOT_INDEXABLE = (*UNREADABLE, cbor2.CBORDecodeError, ValueError, RecursionError)
-_NUMBER = re.compile(rb"[+-]?\d+")
-_TERM_SEPARATOR = re.compile(rb",\s")
-
 log = get_logger(__name__)
-
-
-class IndexedFields(NamedTuple):
-    """A bucket's indexed fields, and a function that extracts them from a value."""
-
-    codec: str
-    names: tuple[str, ...]
-    read: Callable[[bytes], Iterable[object]]
-    """Returns the fields' values. Raises an error in `UNREADABLE` if the value cannot be parsed."""
-
-
-NO_FIELDS: Final = IndexedFields("", (), lambda value: ())
-
-
-def indexed_fields(properties: BucketProperties) -> IndexedFields:
-    """Return the indexed fields that a bucket's properties specify."""
-    if not properties.indexed:
-        return NO_FIELDS
-    return _fields(properties.codec, tuple(properties.indexed.split(",")))
-
-
-@lru_cache(maxsize=1024)
-def _fields(codec: str, names: tuple[str, ...]) -> IndexedFields:
-    read = partial(_in_object, _load_cbor, names) if codec == "cbor" else _json_reader(names)
-    return IndexedFields(codec, names, read)
-
-
-def _json_reader(names: Sequence[str]) -> Callable[[bytes], Iterable[object]]:
-    """Return a function that extracts the named fields from a JSON value.
-
-    The function decodes only those fields if msgspec can. Otherwise, it decodes the whole value in
-    the same way as clients do.
-    """
-    read_all = partial(_in_object, json.loads, names)
-    attributes = [f"field_{number}" for number in range(len(names))]
-    try:
-        kind = msgspec.defstruct(
-            "Indexed",
-            [(attribute, Any, None) for attribute in attributes],
-            rename=dict(zip(attributes, names, strict=True)),
-            gc=False,
-        )
-    except ValueError:  # msgspec rejects names with a quote or a backslash.
-        return read_all
-    decode = msgspec.json.Decoder(kind).decode
-
-    def read(value: bytes) -> Iterable[object]:
-        try:
-            return msgspec.structs.astuple(decode(value))
-        except UNREADABLE:  # The json module accepts more, such as NaN.
-            return read_all(value)
-
-    return read
-
-
-def _load_cbor(value: bytes) -> object:
-    return cbor2.load(io.BytesIO(value), max_depth=CBOR_DEPTH_MAX)
-
-
-def _in_object(
-    load: Callable[[bytes], object], names: Sequence[str], value: bytes
-) -> Iterable[object]:
-    found = load(value)
-    return map(found.get, names) if isinstance(found, dict) else ()
-
-
-def terms_in(fields: IndexedFields, siblings: Iterable[Sibling]) -> Iterator[tuple[str, bytes]]:
-    """Yield a (field name, term) pair for every indexed term in the siblings' values."""
-    for sibling in siblings:
-        for name, value in _indexed_values(fields, sibling):
-            with suppress(*_NOT_INDEXABLE):
-                for term in terms_of(value):
-                    yield name, term
-
-
-def _indexed_values(fields: IndexedFields, sibling: Sibling) -> Iterator[tuple[str, object]]:
-    """Yield the name and the value of each indexed field of a sibling."""
-    if sibling.value is None:
-        return
-    if fields.names:
-        # A value that is not an object is stored without entries.
-        with suppress(*_NOT_INDEXABLE):
-            yield from zip(fields.names, fields.read(sibling.value), strict=False)
-    if type(sibling) is SiblingWithFields:
-        for name, content in sibling.fields:
-            if name.startswith(HEADER_INDEX):
-                yield name, header_values(name, content)
-
-
-def header_texts(name: str, content: bytes) -> list[bytes]:
-    """Split the content of an HTTP index header into its terms.
-
-    Text terms are separated by a comma followed by white space, so ``52.52,13.40`` is a single
-    term. In an ``_int`` header, every comma is a separator.
-    """
-    parts = content.split(b",") if name.endswith("_int") else _TERM_SEPARATOR.split(content)
-    return [text for part in parts if (text := part.strip())]
-
-
-def header_values(name: str, content: bytes) -> Sequence[int | bytes]:
-    """Return the values in an HTTP index header. For an ``_int`` header, return only numbers."""
-    texts = header_texts(name, content)
-    if not name.endswith("_int"):
-        return texts
-    # Parsing as hexadecimal preserves the order, and avoids Python's limit on decimal digits.
-    return [int(text, 16) for text in texts if _NUMBER.fullmatch(text)]
 
 
 class KnownBuckets(Protocol):
@@ -223,6 +105,14 @@ class Oversized(NamedTuple):
     """The routing keys of the unread records. Their partitions count as not fully indexed."""
     is_complete: bool
     """False if there are too many records to list. Then no partition counts as fully indexed."""
+
+
+class EntryPage(NamedTuple):
+    """Index entries in the order of a query."""
+
+    entries: list[bytes]
+    end: bytes | None
+    """The last entry that was examined, or None if there are no more entries."""
 
 
 class Index:
@@ -277,21 +167,29 @@ class Index:
             return False
 
     def entries(self, key: bytes, record: bytes | None) -> set[bytes]:
-        """Return all entries of a record, or only its marker if it is oversized."""
+        """Return the rows of all entries of a record, or only its marker if it is oversized."""
         if record is None:
             return set()
         bucket, _, own_key = key.partition(SEPARATOR)
         fields = indexed_fields(self.buckets.properties_of_key(key))
-        entries: set[bytes] = set()
-        size_bytes = 0
-        # Repeated terms count too, so that the limits also bound the time spent here.
-        for count, (name, term) in enumerate(terms_in(fields, decode_record(record).siblings), 1):
-            entry = b"".join((bucket, SEPARATOR, name.encode(), SEPARATOR, entry_of(term, own_key)))
-            size_bytes += len(entry)
-            if count > ENTRIES_MAX or size_bytes > ENTRIES_BYTES_MAX:
-                return {marker_of(key)}
-            entries.add(entry)
-        return entries
+        rows: set[bytes] = set()
+        count = elements = size_bytes = 0
+        for sibling in decode_record(record).siblings:
+            for name, columns in indexed_columns(fields, sibling):
+                # Repeated terms and the elements of compound indexes count too, so that the limits
+                # also bound the time spent here.
+                if len(columns) > 1:
+                    elements += sum(map(len, columns)) or 1
+                    if elements > FIELDS_MAX * ENTRIES_MAX:
+                        return {marker_of(key)}
+                for shape, head in shaped_heads(columns, is_json=fields.codec != "cbor"):
+                    row = b"".join((bucket, SEPARATOR, _section(name, shape), head, own_key))
+                    count += 1
+                    size_bytes += len(row)
+                    if count > ENTRIES_MAX or size_bytes > ENTRIES_BYTES_MAX:
+                        return {marker_of(key)}
+                    rows.add(row)
+        return rows
 
     def oversized(self, bucket: bytes, read: Callable[[bytes], bytes | None]) -> Oversized:
         """List a bucket's oversized records, and ``read`` as many as one request may search.
@@ -312,104 +210,128 @@ class Index:
                 found.records.append((key, record))
         return found
 
-    def page(self, asked: GetEntries, unindexed: Iterable[tuple[bytes, bytes]]) -> RowPage:
-        """Return the next page of entries between two terms, as rows without values.
+    def page(self, asked: GetEntries, unindexed: Iterable[tuple[bytes, bytes]]) -> EntryPage | None:
+        """Return the next page of entries, or None if the coordinator must scan the records.
 
-        Each row's key consists of a term and a record's key (see `split_entry`). ``unindexed``
-        yields the keys and records that have no stored entries, namely Paxos proposals and
-        oversized records. Their entries are derived here and merged into the page.
+        ``unindexed`` yields the keys and records that have no stored entries, namely Paxos
+        proposals and oversized records. Their entries are derived here and merged into the page.
         """
-        self.parts.is_waited_for = self.parts.unbuilt() is not None
-        limit = max(1, min(asked.limit, PAGE_ENTRIES_MAX))
-        prefix = b"".join((asked.bucket, asked.field.encode(), SEPARATOR))
-        high = (
-            prefix + _escaped(asked.high) + _AFTER_END if asked.high else with_prefix(prefix).high
-        )
-        within = KeyRange(prefix + _escaped(asked.low), high, asked.reverse)
-        start = prefix + asked.start if asked.start else b""
-        page = self._store.scan(Space.META, ENTRIES, start, limit, within)
-        # Recently deleted rows yield empty pages. Skip those here, because each page that is
-        # returned repeats the search below.
-        for _ in range(EMPTY_SCANS_MAX):
-            if page.rows or page.damaged_keys or page.next_start is None:
-                break
-            page = self._store.scan(Space.META, ENTRIES, page.next_start, limit, within)
-        # A damaged entry is still usable, because all of its information is in its key.
-        stored = (*(key for key, _ in page.rows), *page.damaged_keys)
-        entries = sorted((key[len(prefix) :] for key in stored), reverse=asked.reverse)
-        end = page.next_start and page.next_start[len(prefix) :]
+        self.parts.hurry(part_id_of(asked))
         search = EntrySearch(indexed_fields(self.buckets.properties_of_key(asked.bucket)), asked)
+        page, steps_left = EntryPage([], None), SEARCH_STEPS_MAX
+        shapes = filter(search.selection.has_shape, self._stored_shapes(asked))
+        # The literal terms come last, because the page's end limits how many of them are skipped.
+        for shape in (*shapes, ""):
+            page = _merged(page, self._stored(asked, search.selection, shape, page.end), asked)
         for key, record in unindexed:
-            own_key, found = key[len(asked.bucket) :], set(entries)
             # Search each sibling separately, because the merged record may keep any subset of them.
             for sibling in decode_record(record).siblings:
-                *_, derived = search.steps(own_key, (sibling,), limit=limit + 1)
-                found.update(derived)
-            seen = search.left.until(end)
-            entries = sorted((each for each in found if each in seen), reverse=asked.reverse)
-            if len(entries) > limit:
-                del entries[limit:]
-                end = entries[-1]
-        return RowPage(tuple((entry, b"") for entry in entries), (), end)
+                steps = search.steps(key[len(asked.bucket) :], (sibling,), limit=_limit(asked) + 1)
+                derived = next(steps)
+                for derived in steps:  # noqa: B007
+                    steps_left -= 1
+                    if steps_left < 0:
+                        return None
+                page = _merged(page, EntryPage(list(derived), None), asked)
+        if not asked.conditions and has_long_term((asked.start, *page.entries, page.end)):
+            return None
+        return page
+
+    def shapes(self, asked: GetEntries) -> list[str]:
+        """Return the shapes that occur in an index. Recently deleted entries may count too."""
+        literal = self._distinct(asked.bucket + _section(asked.field, ""), lambda rest: rest[:1])
+        return [*(kind.decode("latin-1") for kind in literal), *self._stored_shapes(asked)]
+
+    def _stored_shapes(self, asked: GetEntries) -> Iterator[str]:
+        """Yield the shapes for which an index has rows of the second layout."""
+        prefix = b"".join((asked.bucket, asked.field.encode(), b","))
+        for name in self._distinct(prefix, lambda rest: rest[: rest.index(SEPARATOR) + 1]):
+            shape = name[:-1].decode("latin-1")
+            if shape and not shape.strip(KINDS):  # The name of an HTTP header may have a comma.
+                yield shape
+
+    def _distinct(self, prefix: bytes, start_of: Callable[[bytes], bytes]) -> Iterator[bytes]:
+        """Yield each distinct start of the rows after ``prefix``, with one seek for each start."""
+        within = with_prefix(prefix)
+        while True:
+            page = self._store.scan(Space.META, ENTRIES, b"", 1, within)
+            rows = [*(row for row, _ in page.rows), *page.damaged_keys]
+            if (first := min(rows, default=page.next_start)) is None:
+                return
+            start = start_of(first[len(prefix) :])
+            yield start
+            within = KeyRange(with_prefix(prefix + start).high, within.high)
+
+    def _stored(
+        self, asked: GetEntries, selection: Selection, shape: str, end: bytes | None
+    ) -> EntryPage:
+        """Read the next entries of one shape, up to ``end``. "" stands for the first layout."""
+        prefix = asked.bucket + _section(asked.field, shape)
+        wanted = selection.range if shape else _literal_range(selection)
+        wanted = wanted.after(asked.start).until(end)
+        if wanted.low >= wanted.high:
+            return EntryPage([], None)
+        within = KeyRange(prefix + wanted.low, prefix + wanted.high, asked.reverse)
+        skips_times = not shape and selection.is_json and "s" not in selection.kinds[0]
+        start: bytes | None = b""
+        # Recently deleted rows yield empty pages. Skip those here, because each page that is
+        # returned repeats the search of oversized records.
+        for _ in range(1 + EMPTY_SCANS_MAX):
+            page = self._store.scan(Space.META, ENTRIES, start or b"", _limit(asked), within)
+            # A damaged entry is still usable, because all of its information is in its key.
+            rows = (*(row for row, _ in page.rows), *page.damaged_keys)
+            entries = [row[len(prefix) :] for row in rows]
+            if skips_times:
+                entries = [entry for entry in entries if not _is_time_text(entry)]
+            start = page.next_start
+            if entries or start is None:
+                break
+        return EntryPage(entries, start and start[len(prefix) :])
 
 
-class EntrySearch:
-    """Derives just the index entries of a record that a request asks for, not all of them."""
-
-    def __init__(self, fields: IndexedFields, asked: Find | GetEntries) -> None:
-        self._fields = fields
-        self._asked = asked
-        self.left = KeyRange(is_reversed=asked.reverse).after(asked.start)
-        """The range of entries that follow the previous page."""
-
-    def steps(
-        self, own_key: bytes, siblings: Iterable[Sibling], *, limit: int
-    ) -> Iterator[Sequence[bytes]]:
-        """Search the siblings incrementally for the next matching entries, at most ``limit``.
-
-        The last item yielded is the sorted list of entries. Before that, an empty item is yielded
-        after every `STEP_ELEMENTS` list elements, so that the caller can let other tasks run.
-
-        Unless the request sets ``each_term``, a key matches only at its first entry in the range.
-        The result is then empty if that entry was on an earlier page.
-        """
-        asked = self._asked
-        count = limit if asked.each_term else 1
-        elements = chain.from_iterable(
-            elements_of(value)
-            for sibling in siblings
-            for name, value in _indexed_values(self._fields, sibling)
-            if name == asked.field
-        )
-        # The key may be long and is the same in all entries, so it is appended last.
-        heads: list[bytes] = []
-        while step := list(islice(elements, STEP_ELEMENTS)):
-            with suppress(*_NOT_INDEXABLE):
-                for values in sorted_by_term(step):
-                    heads += self._next_heads(own_key, values, count)
-            heads = sorted(set(heads), reverse=asked.reverse)[:count]
-            if len(step) == STEP_ELEMENTS:
-                yield ()
-        yield [entry for head in heads if (entry := head + own_key) in self.left]
-
-    def _next_heads(self, own_key: bytes, values: list[object], count: int) -> Iterator[bytes]:
-        """Return the first ``count`` matching entries for sorted ``values``, without the key."""
-        asked = self._asked
-        start = bisect_left(values, asked.low, key=_term) if asked.low else 0
-        end = bisect_right(values, asked.high, key=_term) if asked.high else len(values)
-        wanted = values[start:end][:: -1 if asked.reverse else 1]
-        if asked.each_term:
-            passed = bisect_left(wanted, True, key=lambda each: _head(each) + own_key in self.left)
-            del wanted[:passed]
-        return islice((head for head, _ in groupby(map(_head, wanted))), count)
+def part_id_of(asked: GetEntries) -> PartId:
+    """Return the part of the index that a request reads."""
+    if asked.field.startswith(HEADER_INDEX):
+        return HEADER_PART
+    return asked.bucket.rstrip(SEPARATOR).decode(errors="replace"), asked.field
 
 
-def _term(value: object) -> bytes:
-    return term_of(value) or b""
+def _section(name: str, shape: str) -> bytes:
+    """Return the part of a row's key between the bucket and the entry."""
+    is_literal = len(shape) <= 1 and shape not in PARSED_KINDS
+    return (name if is_literal else f"{name},{shape}").encode() + SEPARATOR
 
 
-def _head(value: object) -> bytes:
-    return _escaped(_term(value)) + _END
+def _literal_range(selection: Selection) -> KeyRange:
+    """Narrow the range of a query to the types that it selects, among single literal terms."""
+    # These terms start with the letter of their kind, except that all texts start with "t".
+    first_bytes = [ord(kind) for kind in selection.kinds[0] if kind in "ntuvx"]
+    low, high = bytes([min(first_bytes)]), bytes([max(first_bytes) + 1])
+    within = selection.range
+    return KeyRange(max(low, within.low), min(high, within.high), within.is_reversed)
+
+
+def _is_time_text(entry: bytes) -> bool:
+    term = split_entry(entry)[0]
+    return term[:1] == b"t" and type(parse_text(term[1:].decode("latin-1"))) is TimeText
+
+
+def _limit(asked: GetEntries) -> int:
+    return max(1, min(asked.limit, PAGE_ENTRIES_MAX))
+
+
+def _merged(one: EntryPage, other: EntryPage, asked: GetEntries) -> EntryPage:
+    """Merge two pages up to the earlier of their ends, and cut the result to the size of a page."""
+    ends = [end for end in (one.end, other.end) if end is not None]
+    end = (max if asked.reverse else min)(ends, default=None)
+    seen = KeyRange(is_reversed=asked.reverse).until(end)
+    found = {entry for entry in (*one.entries, *other.entries) if entry in seen}
+    entries, size_bytes = sorted(found, reverse=asked.reverse), 0
+    for count, entry in enumerate(entries[:-1], 1):
+        size_bytes += len(entry)
+        if count >= _limit(asked) or size_bytes >= PAGE_BYTES_MAX:
+            return EntryPage(entries[:count], entry)
+    return EntryPage(entries, end)
 
 
 def marker_of(key: bytes) -> bytes:
@@ -427,22 +349,7 @@ def _log_oversized(key: bytes) -> None:
     )
 
 
-def entry_of(term: bytes, key: bytes) -> bytes:
-    """Encode a term and a record's key as the suffix of an entry, which sorts by term, then key."""
-    return b"".join((_escaped(term), _END, key))
-
-
-def split_entry(entry: bytes) -> tuple[bytes, bytes]:
-    """Split the suffix of an entry into its term (truncated to `TERM_BYTES_MAX`) and its key."""
-    term, _, key = entry.partition(_END)
-    return term.replace(b"\0\xff", b"\0"), key
-
-
-def split_row(row: bytes) -> tuple[bytes, str, bytes]:
-    """Return the bucket, the field and the record's key of a complete index entry."""
-    bucket, field, entry = row.split(SEPARATOR, 2)
-    return bucket, field.decode(), split_entry(entry)[1]
-
-
-def _escaped(term: bytes) -> bytes:
-    return term[:TERM_BYTES_MAX].replace(b"\0", b"\0\xff")
+def key_of_row(row: bytes) -> bytes:
+    """Return the routing key of the record that a row of the index belongs to."""
+    bucket, _, entry = row.split(SEPARATOR, 2)
+    return bucket + SEPARATOR + split_entry(entry)[1]

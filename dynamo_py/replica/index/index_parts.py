@@ -8,9 +8,9 @@ parts writes each batch's sequence number into a row of that batch. If the row d
 number of the store's last batch, another release has written to the store, and all parts are
 rebuilt.
 
-Release 0.3 keeps that number in a different row, ``index-batch``, and does not support the markers
-of oversized records. The index is therefore also rebuilt after an upgrade from 0.3, and after a
-downgrade to it.
+Release 0.3 keeps that number in a different row, ``index-batch``, and does not support parsed
+terms, compound indexes or markers. The index is therefore also rebuilt after an upgrade from 0.3,
+and after a downgrade to it.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from dynamo_py.replica.store import RowStore
 from dynamo_py.storage.engine import RowChange, Space
 
 _ROW = b"index"
-_BATCH = b"index-batch-2"
+_BATCH = b"index-batch-3"
 
 PartId: TypeAlias = tuple[str, str]
 """A bucket name and a field name, which together identify one part of the index."""
@@ -80,8 +80,9 @@ class IndexParts:
         self._number_batches = number_batches
         self._has_fields = has_fields
         self._wanted: Mapping[PartId, str] = {}
-        self.is_waited_for = False
-        """Whether a query has read the index during a build, which then runs at full speed."""
+        self._waited_for: set[PartId] = set()
+        self.progress = 0
+        """Number of pages of records that the builder has read since the node started."""
         self.load()
 
     def load(self) -> None:
@@ -114,18 +115,36 @@ class IndexParts:
     def unbuilt(self) -> tuple[str, int] | None:
         """Return the bucket name and partition to index next, or None if all parts are built.
 
-        The name is empty for the part that covers HTTP index headers.
+        The name is empty for the part that covers HTTP index headers. Parts that a query waits for
+        come first.
         """
         incomplete = [
-            (part.built, name) for (name, _), part in self.parts.items() if part.built < COMPLETE
+            (part_id not in self._waited_for, part.built, part_id[0])
+            for part_id, part in self.parts.items()
+            if part.built < COMPLETE
         ]
-        return min(incomplete)[::-1] if incomplete else None
+        if not incomplete:
+            return None
+        _, partition, name = min(incomplete)
+        return name, partition
+
+    def hurry(self, part_id: PartId) -> None:
+        """Record that a query needs a part. If it is not complete, it is built at full speed."""
+        if part_id in self.parts and self.built(part_id) < COMPLETE:
+            self._waited_for.add(part_id)
+
+    @property
+    def is_waited_for(self) -> bool:
+        """Whether a query has needed a part that is still not complete."""
+        return bool(self._waited_for)
 
     def mark_built(self, name: str, partition: int, built: int) -> None:
         """Record that bucket ``name`` is indexed in ``partition``, and that ``built`` is next."""
         for part_id, part in self.parts.items():
             if part_id[0] == name and part.built == partition:
                 self.parts[part_id] = Part(part.codec, built)
+                if built == COMPLETE:
+                    self._waited_for.discard(part_id)
         self.save()
 
     def mark_stale(self) -> None:
@@ -151,6 +170,7 @@ class IndexParts:
             for part_id, part in self.parts.items()
             if wanted.get(part_id) == part.codec
         }
+        self._waited_for &= parts.keys()
         if len(parts) < len(self.parts):
             self.is_swept = False
         for part_id, codec in wanted.items():

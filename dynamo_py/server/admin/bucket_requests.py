@@ -8,8 +8,9 @@ from dynamo_py.cluster.membership import Membership
 from dynamo_py.observability.log import get_logger
 from dynamo_py.server.dispatch import ClientHandlers
 from dynamo_py.wire.client.buckets import Buckets, GetBuckets, SetBucket
-from dynamo_py.wire.levels import LEVEL_WITH_FIELDS, LEVEL_WITH_INDEX
+from dynamo_py.wire.levels import LEVEL_WITH_CONDITIONS, LEVEL_WITH_FIELDS, LEVEL_WITH_INDEX
 from dynamo_py.wire.rights import ADMIN_OF_ALL, Scopes
+from dynamo_py.wire.terms import is_top_level
 
 log = get_logger(__name__)
 
@@ -41,6 +42,10 @@ class BucketRequests:
         ):
             if is_asked:
                 self._membership.view.check_level(level, "these properties")
+        existing = self._state.buckets.properties_of(change.bucket).indexed.split(",")
+        if not all(map(is_top_level, set((change.indexed or "").split(",")) - set(existing))):
+            # Release 0.3 would answer queries on such an index with an empty result.
+            self._membership.view.check_level(LEVEL_WITH_CONDITIONS, "nested and compound indexes")
         await self._membership.purge_deleted()  # Purging old entries may free space for this one.
         # Serialize changes, because only one of two changes with the same version would survive.
         async with self._lock:

@@ -29,8 +29,7 @@ from dynamo_py.errors import (
     WrongState,
 )
 from dynamo_py.net.links.link import OnReply
-from dynamo_py.replica.index.index import Index
-from dynamo_py.replica.index.index_parts import HEADER_PART
+from dynamo_py.replica.index.index import Index, part_id_of
 from dynamo_py.replica.paging import count_keys, keys_of, read_page
 from dynamo_py.replica.replica import Replica
 from dynamo_py.replica.voting import InSyncReplicas
@@ -43,7 +42,6 @@ from dynamo_py.storage.engine import KeyRange, with_prefix
 from dynamo_py.strong.ballots import Proposal
 from dynamo_py.strong.requests import AcceptorRequests
 from dynamo_py.wire.client.buckets import CountKeys
-from dynamo_py.wire.keys import SEPARATOR
 from dynamo_py.wire.messages import Done, Message
 from dynamo_py.wire.peer.anti_entropy import GetLeaves, GetRoots
 from dynamo_py.wire.peer.ballots import GetBallots
@@ -63,7 +61,6 @@ from dynamo_py.wire.peer.replicas import (
     ReplicaRecords,
 )
 from dynamo_py.wire.peer.tombstones import AskWatermark
-from dynamo_py.wire.terms import HEADER_INDEX
 
 NAMED_MAX = 5
 """Maximum number of unreachable members that an error message lists."""
@@ -256,6 +253,11 @@ class ReplicaRequests:
         )
         unindexed = [*oversized.records, *((key, each.record) for key, each in proposed)]
         page = self._index.page(asked, unindexed)
+        parts = self._index.parts
+        built = parts.built(part_id_of(asked))
+        if page is None or not oversized.is_complete:
+            reply(Entries([], None, built, voting=[], progress=parts.progress))
+            return
         unsearched = set(map(view.partition_of, oversized.unread))
 
         def is_counted(partition: int) -> bool:
@@ -267,11 +269,8 @@ class ReplicaRequests:
         ):
             held = filter(is_counted, self._in_sync_replicas.held())
             voting = [(partition, view.placement.digest(partition)) for partition in held]
-        bucket = asked.bucket.rstrip(SEPARATOR).decode(errors="replace")
-        is_header = asked.field.startswith(HEADER_INDEX)
-        place = HEADER_PART if is_header else (bucket, asked.field)
-        built = self._index.parts.built(place) if oversized.is_complete else 0
-        reply(Entries([key for key, _ in page.rows], page.next_start, built, voting))
+        shapes = [] if page.entries or asked.start else self._index.shapes(asked)
+        reply(Entries(page.entries, page.end, built, voting, parts.progress, shapes))
 
     def _count(self, asked: CountKeys) -> Message:
         self._is_current(asked.partition, ANY_PLACEMENT)  # Raises if the partition is unknown.

@@ -2,12 +2,35 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from dynamo_py.wire.client.values import Quorum
 from dynamo_py.wire.messages import AboutKeys, Counter, Message, Request, message, request
 from dynamo_py.wire.rights import read_of
 
 
-@message(126, since=2)
+class Condition(NamedTuple):
+    """The bounds of a query for one field of an index.
+
+    A compound index compares its fields like a tuple. The lower bound of a query therefore consists
+    of the ``low`` terms of its conditions up to the first empty term, and the upper bound likewise.
+    Fields after the last condition are read as ``parsed``.
+    """
+
+    reading: str
+    """The values that match, and how JSON texts are read. ``text``, ``number``, ``boolean`` and
+    ``bytes`` match only that type. ``decimal`` matches numbers and texts that hold a number.
+    ``time`` matches times and ISO 8601 texts. The other three match every type: ``literal`` sorts
+    all texts as text, ``times`` sorts ISO 8601 texts by time, and ``parsed`` also sorts texts that
+    hold a number as numbers."""
+    low: bytes
+    """The lowest term to match, or empty for no lower bound. A time is sent as ``w`` and its UTC
+    text, such as ``w2027-01-05T12:00:00.000000``. The term ``0`` stands for a missing field."""
+    high: bytes
+    """The highest term to match, in the same form, or empty for no upper bound."""
+
+
+@message(126, since=2, fields_before=(6, 6, 6))
 class FoundPage(Message, frozen=True):
     """The reply to `Find`. More pages can follow even if this page is short or empty."""
 
@@ -25,9 +48,20 @@ class FoundPage(Message, frozen=True):
     degraded: bool = False
     """Whether too few in-sync replicas took part, as in `Fetched.degraded`. If so, keys from
     acknowledged writes may be missing."""
+    is_building: bool = False
+    """Whether the page is empty because the index is still being built. The node has already waited
+    for a while, so send the next request immediately."""
+    warning: str = ""
+    """The reason why the query cannot match any value of the field, or empty."""
 
 
-@request(125, needs=read_of("bucket"), about_keys=AboutKeys("range", is_routed=False), since=2)
+@request(
+    125,
+    needs=read_of("bucket"),
+    about_keys=AboutKeys("range", is_routed=False),
+    since=2,
+    fields_before=(9, 9, 9),
+)
 class Find(Request[FoundPage], frozen=True):
     """Query a secondary index for the keys whose ``field`` is in an inclusive range.
 
@@ -39,7 +73,7 @@ class Find(Request[FoundPage], frozen=True):
     bucket: bytes
     """The bucket name followed by a NUL byte."""
     field: str
-    """The name of the indexed field."""
+    """The name of the index, such as ``city``, ``address.city`` or ``state+created``."""
     low: bytes
     """The lowest term to match, or empty for no lower bound."""
     high: bytes
@@ -56,3 +90,6 @@ class Find(Request[FoundPage], frozen=True):
     only for the first term."""
     quorum: Quorum = Quorum()
     """The read quorum, as in `Get`."""
+    conditions: list[Condition] = []
+    """The conditions for the leading fields of the index, which replace ``low`` and ``high``. If
+    there are none, ``low`` and ``high`` form a single ``literal`` condition."""

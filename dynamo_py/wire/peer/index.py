@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+from dynamo_py.wire.client.finding import Condition
 from dynamo_py.wire.messages import Counter, Message, Request, message, node_request
 
 
-@message(128, since=2)
+@message(128, since=2, fields_before=(4, 4, 4))
 class Entries(Message, frozen=True):
     """The reply to `GetEntries`."""
 
     entries: list[bytes]
     """The index entries. Each consists of a term (an encoded field value), the bytes 0 and 1, and
-    the key. Within the term, each byte 0 is escaped by a following byte 255."""
+    the key. Within the term, each byte 0 is escaped by a following byte 255. In a compound
+    index, the bytes 0 and 2 separate the terms. Release 0.3 truncates terms to 256 bytes."""
     next_start: bytes | None
     """The last entry that the node examined, to send as ``start`` for the next page. It is None if
     there are no more entries."""
@@ -22,6 +24,11 @@ class Entries(Message, frozen=True):
     """The partitions whose replicas are in sync on this node, each with its placement digest. None
     means all partitions that the node is a primary of, according to the ``placement`` in the
     request."""
+    progress: Counter = 0
+    """A counter that increases while the node builds its indexes."""
+    shapes: list[str] = []
+    """If the first page is empty, the combinations of types that occur in the index, with one
+    letter for each field."""
 
 
 @node_request(127, since=2, fields_before=(8, 8, 8))
@@ -33,8 +40,7 @@ class GetEntries(Request[Entries], frozen=True):
     field: str
     """The name of the indexed field."""
     low: bytes
-    """The lowest term to return. Send the complete term, not the shortened form that entries
-    store."""
+    """The lowest term to return, or empty for no lower bound."""
     high: bytes
     """The highest term to return, or empty for no upper bound."""
     start: bytes
@@ -48,3 +54,6 @@ class GetEntries(Request[Entries], frozen=True):
     each_term: bool = True
     """Whether the sender needs every matching entry. If this is false, it needs only the first
     entry of each value within the range, although the reply may still have more."""
+    conditions: list[Condition] = []
+    """The conditions, as in `Find`. Only release 0.3 sends none. Its entries have truncated terms,
+    so a page that involves a long term counts for no partition."""

@@ -15,29 +15,64 @@ from dyn_cli.framework.key_options import bucket_option
 from dyn_cli.framework.options import Number, Settings
 
 
-def _value(context: click.Context, argument: click.Parameter, typed: str | None) -> Any:
-    """Parse a JSON number, boolean or quoted string. Treat any other argument as a plain string."""
-    if typed is not None:
-        with suppress(ValueError):
-            value = json.loads(typed)
-            return value if isinstance(value, int | float | str) else typed
-        # To allow negative numbers, click passes unknown options on as arguments.
-        if typed.startswith("-"):
-            raise click.UsageError(f"no option {typed}: for a text write '\"{typed}\"'", context)
+def _argument(context: click.Context, argument: click.Parameter, typed: str | None) -> str | None:
+    """Reject an unknown option, which click passes on as an argument to allow negative numbers."""
+    if typed is not None and typed.startswith("-") and isinstance(_value(typed), str):
+        raise click.UsageError(f"no option {typed}: for a text write '\"{typed}\"'", context)
     return typed
+
+
+def _value(typed: str) -> object:
+    """Parse a JSON number, boolean or quoted string. Treat any other argument as a plain string."""
+    with suppress(ValueError, RecursionError):
+        value = json.loads(typed)
+        return value if isinstance(value, int | float | str) else typed
+    return typed
+
+
+def _range(
+    field: str, value: str | None, start: str | None, to: str | None, *, parse: bool
+) -> list[Any]:
+    """Return the positional arguments of `Bucket.find` that follow the field."""
+    from dynamo_py.client.scans.written_queries import written_range
+    from dynamo_py.wire.terms import fields_of
+
+    if value is not None and start is not None:
+        raise click.UsageError("give either VALUE or --from, not both")
+    is_array = any(each and each.startswith("[") for each in (value, start, to))
+    if parse or (is_array and len(fields_of(field)) > 1):
+        return written_range(field, value, start, to)
+    if start is None and to is None:
+        return [] if value is None else [_value(value)]
+    return [
+        None if each is None else _value(each) for each in (start if value is None else value, to)
+    ]
 
 
 @command("find", context_settings={"ignore_unknown_options": True})
 @click.argument("field")
-@click.argument("value", required=False, callback=_value)
-@click.argument("to", required=False, callback=_value)
+@click.argument("value", required=False, callback=_argument)
+@click.argument("to", required=False, callback=_argument)
 @bucket_option
+@click.option("--from", "start", metavar="VALUE", help="List from this value onwards.")
+@click.option("--to", "end", metavar="VALUE", help="List up to this value.")
+@click.option("--prefix", help="List the texts that start with this prefix.")
+@click.option("--parse", is_flag=True, help="Compare times and decimals by value, not as text.")
 @click.option("--reverse", is_flag=True, help="List in descending order.")
 @click.option("--values", is_flag=True, help="Print the values as well.")
 @click.option("--limit", type=Number(min=1), help="Stop after this many keys.")
 @click.option("--cursor", help="Resume from the cursor that an earlier find printed.")
 def find(
-    settings: Settings, field: str, value: Any, to: Any, bucket: str, values: bool, **options: Any
+    settings: Settings,
+    field: str,
+    value: str | None,
+    to: str | None,
+    start: str | None,
+    end: str | None,
+    bucket: str,
+    parse: bool,
+    values: bool,
+    **options: Any,
 ) -> None:
     """Look up keys in the secondary index on FIELD.
 
@@ -45,16 +80,21 @@ def find(
     equals VALUE. With VALUE and TO, list that range, including both ends.
 
     An argument that looks like a number is a number. To search for the string 30, write '"30"'.
-    FIELD must be listed in the bucket's index property.
+    FIELD must be listed in the bucket's index property. For a compound index, VALUE and TO are JSON
+    arrays with the values of the leading fields, and imply --parse.
 
     \b
     Examples:
       dyn-cli bucket set people codec=json index=city,age
       dyn-cli find city Paris --bucket people
       dyn-cli find age 30 39 --bucket people --reverse --limit 10 --values
-      dyn-cli find balance -Infinity -0.01 --bucket people
+      dyn-cli find balance --to -0.01 --bucket people
+      dyn-cli find created --from 2027-01-05T12:00:00Z --parse --bucket orders
+      dyn-cli find state+created '["new"]' --reverse --bucket orders
     """
-    asked = [each for each in (value, to) if each is not None]
+    if to is not None and end is not None:
+        raise click.UsageError("give either TO or --to, not both")
+    asked = _range(field, value, start, end if to is None else to, parse=parse)
     with_store(
         settings,
         lambda store: list_keys(

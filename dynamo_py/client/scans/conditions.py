@@ -1,0 +1,163 @@
+"""Converts the arguments of `Bucket.find` to the request for a node."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import UTC, date, datetime
+from decimal import Decimal
+from enum import Enum
+from itertools import zip_longest
+from typing import Final, NamedTuple
+
+from dynamo_py.errors import InvalidRequest
+from dynamo_py.wire.client.finding import Condition, Find
+from dynamo_py.wire.terms import FIELDS_MAX, MISSING, TIME_BOUND, fields_of, term_of, time_text
+
+_READINGS = {b"n": "number", b"t": "text", b"v": "boolean", b"x": "bytes"}
+"""The reading for each first byte of a term."""
+
+
+class Anything(Enum):
+    """The type of `ANY`, which lets type checkers distinguish it from real values."""
+
+    ANY = "ANY"
+
+
+ANY: Final = Anything.ANY
+"""The default argument of `Bucket.find`, which matches any value of the field."""
+
+
+class _Bound(NamedTuple):
+    """One end of the range of one field."""
+
+    reading: str
+    term: bytes
+    """The term by which bounds are compared. Release 0.3 receives this form."""
+    sent: bytes
+    """The form for a `Condition`."""
+
+
+_NULL = _Bound("literal", MISSING, MISSING)
+
+
+def find_message(
+    bucket: bytes,
+    field: object,
+    value: object,
+    to: object,
+    *,
+    reverse: bool,
+    prefix: object = None,
+    codec: str = "",
+    declared: Sequence[object] = (),
+) -> Find:
+    """Build the request for the arguments of `Bucket.find`, or raise `InvalidRequest`.
+
+    ``bucket`` is the prefix of the bucket's routing keys, and ``codec`` is the codec in its
+    properties. ``declared`` holds the type that a model declares for each field of the index.
+    """
+    if not isinstance(field, str) or not field:
+        raise InvalidRequest(f'field: the name of an indexed field, such as "city", not {field!r}')
+    count = len(fields_of(field))
+    if codec == "cbor":
+        _reject_naive_times((value, to))
+    if to is ANY:
+        lows = highs = _bounds(field, value, is_range=False)
+    else:
+        lows, highs = _bounds(field, value, is_range=True), _bounds(field, to, is_range=True)
+    if prefix is not None:
+        if not isinstance(prefix, str):
+            raise InvalidRequest(f"prefix: must be a str, not {type(prefix).__name__}")
+        if to is not ANY or len(lows) == count:
+            raise InvalidRequest(
+                "prefix: cannot be combined with a range or a value for the same field"
+            )
+        first = _bound(prefix)
+        last = first.term + b"\xff"  # UTF-8 never contains this byte.
+        lows, highs = [*lows, first], [*highs, _Bound("text", last, last)]
+    common = min(len(lows), len(highs))
+    if [each.term for each in highs[:common]] < [each.term for each in lows[:common]]:
+        call = f"find({field!r}, {to!r}, {value!r})"
+        raise InvalidRequest(f"the lesser value comes first, also in reverse: {call}")
+    types = [*declared, *[None] * (count - len(declared))]
+    conditions = _conditions(lows, highs, types)
+    return Find(bucket, field, *_range_of(lows, highs), reverse=reverse, conditions=conditions)
+
+
+def _reject_naive_times(values: Sequence[object]) -> None:
+    """Reject times without a zone, which CBOR cannot store."""
+    for value in values:
+        if isinstance(value, tuple | list):
+            _reject_naive_times(value)
+        elif isinstance(value, datetime) and value.utcoffset() is None:
+            raise InvalidRequest(f"{value!r} has no time zone: datetime.now(timezone.utc) has one")
+
+
+def _bounds(field: str, given: object, *, is_range: bool) -> list[_Bound]:
+    """Return the bounds of the leading fields. In a range, a final None leaves its field open."""
+    count = len(fields_of(field))
+    is_tuple = isinstance(given, tuple) or (count > 1 and isinstance(given, list))
+    values = list(given) if isinstance(given, tuple | list) and is_tuple else [given]
+    if len(values) > count:
+        raise InvalidRequest(
+            f"find: got {len(values)} values, but {field} has {count} field{'s' * (count > 1)};"
+            f" a compound index joins up to {FIELDS_MAX} fields with +"
+        )
+    if values and (values[-1] is ANY or (is_range and values[-1] is None)):
+        del values[-1]
+    if values and values[0] is None:
+        raise InvalidRequest(
+            f"find: null and missing values of {fields_of(field)[0]} are not indexed; for a range"
+            " with an open end, pass both ends, as in (18, None)"
+        )
+    return [_NULL if each is None else _bound(each) for each in values]
+
+
+def _bound(value: object) -> _Bound:
+    while isinstance(value, Enum) and value is not ANY:
+        value = value.value
+    if isinstance(value, datetime) and value.utcoffset() is None:
+        value = value.replace(tzinfo=UTC)
+    term = term_of(value)
+    if term is None:
+        raise InvalidRequest(
+            "find: a number, a text, a time, a Decimal, a UUID, an enum, a boolean or bytes,"
+            f" not {value!r}"
+        )
+    if isinstance(value, date):
+        return _Bound("time", term, TIME_BOUND + time_text(value).encode())
+    return _Bound("decimal" if isinstance(value, Decimal) else _READINGS[term[:1]], term, term)
+
+
+def _conditions(
+    lows: Sequence[_Bound], highs: Sequence[_Bound], types: Sequence[object]
+) -> list[Condition]:
+    """Return a condition for each field of the index."""
+    conditions: list[Condition] = []
+    is_pinned = True  # All earlier fields have a single value, so this field decides alone.
+    for declared, low, high in zip_longest(types, lows, highs):
+        readings = {each.reading for each in (low, high) if each is not None}
+        if "number" in readings and ("decimal" in readings or declared is Decimal):
+            readings = readings - {"number"} | {"decimal"}
+        if not readings:
+            reading = _order_of(declared, is_compound=len(types) > 1)
+        elif is_pinned and len(readings) == 1:
+            (reading,) = readings
+        else:
+            reading = "parsed" if readings & {"time", "decimal"} else "literal"
+        conditions.append(Condition(reading, low.sent if low else b"", high.sent if high else b""))
+        is_pinned = is_pinned and bool(low and high and low.term == high.term)
+    return conditions
+
+
+def _order_of(declared: object, *, is_compound: bool) -> str:
+    """Choose how texts are sorted in a field that has no bounds."""
+    # Without a model, "10" may be a code. Release 0.3 sorts it as text, but has no compounds.
+    is_numeric = declared is Decimal or (is_compound and declared is not str)
+    return "parsed" if is_numeric else "times"
+
+
+def _range_of(lows: Sequence[_Bound], highs: Sequence[_Bound]) -> tuple[bytes, bytes]:
+    """Return the first field's range for release 0.3. An open end stays within the other's type."""
+    low, high = (bounds[0].term if bounds else b"" for bounds in (lows, highs))
+    return low or high[:1], high or (low and bytes([low[0] + 1]))

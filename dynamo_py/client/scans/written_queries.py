@@ -1,0 +1,81 @@
+"""Parses the values of an index query that is written as text, in a URL or on a command line."""
+
+from __future__ import annotations
+
+import json
+from datetime import UTC, datetime
+from decimal import Decimal, InvalidOperation
+from itertools import zip_longest
+from typing import Any
+
+from dynamo_py.client.scans.conditions import ANY
+from dynamo_py.errors import InvalidRequest
+from dynamo_py.wire.terms import TimeText, fields_of, parse_text
+
+
+class _Word(str):
+    """A text that is taken as a time if the other end of its range is a time too."""
+
+    __slots__ = ()
+
+
+def written_range(field: str, value: str | None, start: str | None, to: str | None) -> list[Any]:
+    """Return the arguments ``value`` and ``to`` for `Bucket.find`. None means "not given".
+
+    ``value`` alone is an exact match, and ``start`` or ``to`` alone is a range with an open end.
+
+    A number becomes a `Decimal`, and ISO 8601 text becomes a `datetime`, so that they also match
+    the texts in which JSON stores those types. Quotes force a text. For a compound index, a JSON
+    array lists the values of the leading fields.
+    """
+    if value is not None and start is not None:
+        raise InvalidRequest("find: give either a value or the start of a range, not both")
+    written = (start if value is None else value, to)
+    low, high = (() if text is None else _values(field, text) for text in written)
+    if len(low) == len(high) == 1 and (_is_plain(low[0]) or _is_plain(high[0])):
+        # In a range such as 01000 to 19999, or 2027-01-05 to 2027-02, both ends are texts.
+        low, high = (
+            (text,) if isinstance(each, Decimal) else (each,)
+            for (each,), text in zip((low, high), written, strict=True)
+        )
+    are_times = [not any(map(_is_plain, ends)) for ends in zip_longest(low, high)]
+    low, high = (
+        tuple(
+            _time(each) if is_time else each for each, is_time in zip(end, are_times, strict=False)
+        )
+        for end in (low, high)
+    )
+    return [low, ANY if start is None and to is None else high]
+
+
+def _values(field: str, text: str) -> tuple[object, ...]:
+    try:
+        value = json.loads(text, parse_float=Decimal, parse_int=Decimal, parse_constant=Decimal)
+    except (ValueError, RecursionError, InvalidOperation):
+        if text.startswith("[") and len(fields_of(field)) > 1:
+            raise InvalidRequest(
+                f'find: the values for {field} are not a JSON array such as ["new", 5]'
+            ) from None
+        return (_Word(text),)
+    if isinstance(value, list) and len(fields_of(field)) > 1:
+        return tuple(_Word(each) if isinstance(each, str) else each for each in value)
+    is_number = isinstance(value, Decimal) and not value.is_nan()
+    return (value,) if is_number or isinstance(value, str | bool) else (_Word(text),)
+
+
+def _parsed_time(value: object) -> TimeText | None:
+    if type(value) is not _Word:
+        return None
+    # A URL turns the + of an offset into a space.
+    parsed = parse_text(value[:11] + value[11:].replace(" ", "+"))
+    return parsed if isinstance(parsed, TimeText) else None
+
+
+def _is_plain(value: object) -> bool:
+    """Return whether a value is a text that does not stand for a time."""
+    return type(value) is _Word and _parsed_time(value) is None
+
+
+def _time(value: object) -> object:
+    parsed = _parsed_time(value)
+    return value if parsed is None else datetime.fromisoformat(parsed).replace(tzinfo=UTC)

@@ -1,0 +1,181 @@
+"""Extracts the values of indexed fields from a record's siblings.
+
+The name of an index is a field (``city``), a path to a nested field (``address.city``), or a
+*compound* of several fields or paths (``state+created``). If a value has a top-level field with
+exactly that name, that field is used instead, so field names may contain ``.`` and ``+``.
+
+A field can have several *elements*, because it may be a list or lie inside a list. The elements of
+one field form a *column*. A compound index has an entry for each combination of its columns.
+"""
+
+from __future__ import annotations
+
+import io
+import json
+import re
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from functools import lru_cache, partial
+from itertools import takewhile
+from typing import Any, Final, NamedTuple, TypeAlias
+
+import cbor2
+import msgspec
+
+from dynamo_py.causality import SiblingWithFields
+from dynamo_py.causality.siblings import Sibling
+from dynamo_py.config import CBOR_DEPTH_MAX
+from dynamo_py.errors import UNREADABLE
+from dynamo_py.wire.client.buckets import BucketProperties
+from dynamo_py.wire.terms import HEADER_INDEX, elements_of, fields_of
+
+Columns: TypeAlias = Sequence[Collection[object]]
+"""The elements of each field of an index."""
+Document: TypeAlias = Mapping[str, object]
+"""The top-level fields of a value. Fields that no index needs may be left out."""
+
+_NOT_INDEXABLE = (*UNREADABLE, cbor2.CBORDecodeError, ValueError, RecursionError)
+_NUMBER = re.compile(rb"[+-]?\d+")
+_TERM_SEPARATOR = re.compile(rb",\s")
+
+
+class IndexedFields(NamedTuple):
+    """The names of a bucket's indexes, and a function that decodes the bucket's values."""
+
+    codec: str
+    names: tuple[str, ...]
+    read: Callable[[bytes], Document]
+    """Decodes a value. Raises an error in `_NOT_INDEXABLE` if the value cannot be parsed."""
+
+
+NO_FIELDS: Final = IndexedFields("", (), lambda value: {})
+
+
+def indexed_fields(properties: BucketProperties) -> IndexedFields:
+    """Return the indexed fields that a bucket's properties specify."""
+    if not properties.indexed:
+        return NO_FIELDS
+    return _fields(properties.codec, tuple(properties.indexed.split(",")))
+
+
+@lru_cache(maxsize=1024)
+def _fields(codec: str, names: tuple[str, ...]) -> IndexedFields:
+    if codec == "cbor":
+        return IndexedFields(codec, names, partial(_as_object, _load_cbor))
+    parts = [part for name in names for part in fields_of(name)]
+    top_level = dict.fromkeys((*names, *parts, *(part.partition(".")[0] for part in parts)))
+    return IndexedFields(codec, names, _json_reader(tuple(top_level)))
+
+
+def _json_reader(names: Sequence[str]) -> Callable[[bytes], Document]:
+    """Return a function that extracts the named top-level fields from a JSON value.
+
+    The function decodes only those fields if msgspec can. Otherwise, it decodes the whole value in
+    the same way as clients do.
+    """
+    read_all = partial(_as_object, json.loads)
+    attributes = [f"field_{number}" for number in range(len(names))]
+    try:
+        kind = msgspec.defstruct(
+            "Indexed",
+            [(attribute, Any, msgspec.UNSET) for attribute in attributes],
+            rename=dict(zip(attributes, names, strict=True)),
+            gc=False,
+        )
+    except ValueError:  # msgspec rejects names with a quote or a backslash.
+        return read_all
+    decode = msgspec.json.Decoder(kind).decode
+
+    def read(value: bytes) -> Document:
+        try:
+            found = zip(names, msgspec.structs.astuple(decode(value)), strict=True)
+        except UNREADABLE:  # The json module accepts more, such as NaN.
+            return read_all(value)
+        return {name: each for name, each in found if each is not msgspec.UNSET}
+
+    return read
+
+
+def _load_cbor(value: bytes) -> object:
+    return cbor2.load(io.BytesIO(value), max_depth=CBOR_DEPTH_MAX)
+
+
+def _as_object(load: Callable[[bytes], object], value: bytes) -> Document:
+    found = load(value)
+    return found if isinstance(found, dict) else {}
+
+
+def indexed_columns(fields: IndexedFields, sibling: Sibling) -> Iterator[tuple[str, Columns]]:
+    """Yield the name and the columns of each index of a sibling. A name may occur repeatedly."""
+    if sibling.value is None:
+        return
+    try:
+        document = fields.read(sibling.value)
+    except _NOT_INDEXABLE:
+        document = {}
+    for name in fields.names:
+        if name in document:
+            yield name, (elements_of(document[name]),)
+        else:
+            for columns in _columns(document, fields_of(name)):
+                yield name, columns
+    if type(sibling) is SiblingWithFields:
+        for name, content in sibling.fields:
+            if name.startswith(HEADER_INDEX):
+                yield name, (header_values(name, content),)
+
+
+def _columns(document: Document, parts: Sequence[str]) -> Iterator[Columns]:
+    """Yield the columns of the fields ``parts``.
+
+    Fields that lie in the same list, such as ``items.sku`` and ``items.count``, must come from the
+    same element of that list. Their columns are therefore yielded once for each element.
+    """
+    paths = [(part,) if part in document else tuple(part.split(".")) for part in parts]
+    shared = _shared_prefix(tuple(paths))
+    inside = [bool(shared) and path[: len(shared)] == shared for path in paths]
+    outer = [() if is_in else _at(document, p) for p, is_in in zip(paths, inside, strict=True)]
+    for element in _at(document, shared) or (None,):
+        yield [
+            _at(element, path[len(shared) :]) if is_in else column
+            for path, is_in, column in zip(paths, inside, outer, strict=True)
+        ]
+
+
+@lru_cache(maxsize=1024)
+def _shared_prefix(paths: tuple[tuple[str, ...], ...]) -> tuple[str, ...]:
+    """Return the common prefix of the first paths that start with the same field, if any."""
+    for path in paths:
+        alike = [other for other in paths if other[0] == path[0]]
+        if len(alike) > 1:
+            common = takewhile(lambda steps: len(set(steps)) == 1, zip(*alike, strict=False))
+            return tuple(steps[0] for steps in common)
+    return ()
+
+
+def _at(start: object, path: Sequence[str]) -> Collection[object]:
+    """Return the elements at the end of a path. A list on the way is followed into each element."""
+    elements: Collection[object] = (start,)
+    for step in path:
+        # CBOR can refer to one list many times. Visit it once, so that the work stays linear.
+        found = {id(e[step]): e[step] for e in elements if isinstance(e, dict) and step in e}
+        elements = [each for value in found.values() for each in elements_of(value)]
+    return elements
+
+
+def header_texts(name: str, content: bytes) -> list[bytes]:
+    """Split the content of an HTTP index header into its terms.
+
+    Text terms are separated by a comma followed by white space, so ``52.52,13.40`` is a single
+    term. In an ``_int`` header, every comma is a separator.
+    """
+    parts = content.split(b",") if name.endswith("_int") else _TERM_SEPARATOR.split(content)
+    return [text for part in parts if (text := part.strip())]
+
+
+def header_values(name: str, content: bytes) -> Sequence[int | bytes]:
+    """Return the values in an HTTP index header. For an ``_int`` header, return only numbers."""
+    texts = header_texts(name, content)
+    if not name.endswith("_int"):
+        return texts
+    # Parsing as hexadecimal preserves the order, and avoids Python's limit on decimal digits.
+    return [int(text, 16) for text in texts if _NUMBER.fullmatch(text)]

@@ -1,0 +1,259 @@
+"""Decides which index entries a query selects, and derives those entries from a record.
+
+A replica uses this for records that have no stored entries, and the coordinator uses it to check
+each result. A record may hold very long lists, so the search never computes all of its entries.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Collection, Generator, Iterable, Iterator, Sequence
+from datetime import UTC, datetime
+from itertools import islice, pairwise, product, takewhile
+from typing import Any, TypeAlias
+
+from dynamo_py.causality.siblings import Sibling
+from dynamo_py.errors import InvalidRequest
+from dynamo_py.replica.index.entries import AFTER, END, escaped, joined, kind_of
+from dynamo_py.replica.index.fields import Columns, IndexedFields, indexed_columns
+from dynamo_py.storage.engine import ABOVE_ALL, KeyRange
+from dynamo_py.wire.client.finding import Condition, Find
+from dynamo_py.wire.peer.index import GetEntries
+from dynamo_py.wire.terms import (
+    FIELDS_MAX,
+    MISSING,
+    TIME_BOUND,
+    TimeText,
+    fields_of,
+    indexable,
+    parse_text,
+    sorted_by_term,
+    term_of,
+)
+
+STEP_ELEMENTS = 4096
+"""Maximum number of list elements that one step of an `EntrySearch` looks at."""
+COLUMNS_ELEMENTS = 64
+"""Number of list elements that take about as long to search as one more set of columns."""
+
+_KINDS = {
+    "literal": "0ntuvxds",
+    "times": "0ntuvxdS",
+    "parsed": "0ntuvxDS",
+    "text": "tds",
+    "number": "n",
+    "decimal": "nD",
+    "time": "uS",
+    "boolean": "v",
+    "bytes": "x",
+}
+"""The kinds of terms that each reading selects. See `dynamo_py.replica.index.entries`."""
+_KIND_NAMES = {
+    "n": "numbers",
+    "t": "text",
+    "d": "text",
+    "s": "text",
+    "u": "times",
+    "v": "booleans",
+    "x": "bytes",
+    "0": "missing values",
+}
+_ADVICE = {
+    "D": "; to compare its texts as numbers, pass a Decimal",
+    "S": "; to compare its texts as times, pass a datetime",
+}
+
+_Steps: TypeAlias = Generator[tuple[()], None, list[bytes]]
+"""A search that yields between its steps, and returns its result."""
+
+
+class Selection:
+    """The entries of an index that a query selects: a range, and the kinds of each field."""
+
+    def __init__(self, fields: IndexedFields, asked: Find | GetEntries) -> None:
+        """Raises `InvalidRequest` if a condition is malformed."""
+        self.conditions = asked.conditions or [Condition("literal", asked.low, asked.high)]
+        self._names = fields_of(asked.field)
+        if len(self.conditions) > len(self._names):
+            raise InvalidRequest(f"find: {asked.field} has fewer fields than the query")
+        if any(each.reading not in _KINDS for each in self.conditions):
+            raise InvalidRequest(f"find: a reading must be one of {', '.join(_KINDS)}")
+        self.is_json = fields.codec != "cbor" and asked.field in fields.names
+        self.kinds = [_KINDS[each.reading] for each in self.conditions]
+        self.kinds += [_KINDS["parsed"]] * (FIELDS_MAX - len(self.kinds))
+        self.lows = list(takewhile(bool, (self._term(each.low) for each in self.conditions)))
+        self.highs = list(takewhile(bool, (self._term(each.high) for each in self.conditions)))
+        high = joined(self.highs) + AFTER if self.highs else ABOVE_ALL
+        self.range = KeyRange(joined(self.lows), high, asked.reverse)
+
+    def _term(self, bound: bytes) -> bytes:
+        """Convert a bound that is a time to the term that this bucket stores for it."""
+        if not bound.startswith(TIME_BOUND):
+            return bound
+        if self.is_json:
+            return b"t" + bound[1:]
+        try:
+            return term_of(datetime.fromisoformat(bound[1:].decode()).replace(tzinfo=UTC)) or b""
+        except ValueError:
+            raise InvalidRequest("find: a bound is not a valid time") from None
+
+    def has_shape(self, shape: str) -> bool:
+        """Return whether the query selects entries of this shape."""
+        return all(map(str.__contains__, self.kinds, shape))
+
+    def mismatch(self, shapes: Collection[str]) -> str:
+        """Explain why the query cannot match an index with these shapes, or return ""."""
+        for at, condition in enumerate(self.conditions):
+            held = {shape[at] for shape in shapes if at < len(shape)}
+            if held and held.isdisjoint(self.kinds[at]):
+                names = " and ".join(sorted({_KIND_NAMES.get(kind, "text") for kind in held}))
+                advice = "".join(text for kind, text in _ADVICE.items() if kind in held)
+                return (
+                    f"{self._names[at]} holds only {names}, which no {condition.reading} query"
+                    f" can match{advice}"
+                )
+        return ""
+
+
+class EntrySearch:
+    """Derives just the index entries of a record that a request asks for, not all of them."""
+
+    def __init__(self, fields: IndexedFields, asked: Find | GetEntries) -> None:
+        self._fields = fields
+        self._asked = asked
+        self.selection = Selection(fields, asked)
+        self.left = KeyRange(is_reversed=asked.reverse).after(asked.start)
+        """The range of entries that follow the previous page."""
+        self._work = 0
+        """Number of elements that were searched since the last pause."""
+
+    def steps(
+        self, own_key: bytes, siblings: Iterable[Sibling], *, limit: int
+    ) -> Iterator[Sequence[bytes]]:
+        """Search the siblings incrementally for the next matching entries, at most ``limit``.
+
+        The last item yielded is the sorted list of entries. Before that, an empty item is yielded
+        after every `STEP_ELEMENTS` list elements, so that the caller can let other tasks run.
+
+        Unless the request sets ``each_term``, a key matches only at its first entry in the range.
+        The result is then empty if that entry was on an earlier page. A compound index ignores
+        ``each_term``.
+        """
+        asked, self._work = self._asked, 0
+        each_term = asked.each_term and len(fields_of(asked.field)) == 1
+        count = limit if each_term else 1
+        known: dict[int, tuple[object, list[bytes]]] = {}
+        # The key may be long and is the same in all entries, so it is appended last.
+        heads: list[bytes] = []
+        for sibling in siblings:
+            for name, columns in indexed_columns(self._fields, sibling):
+                if name != asked.field:
+                    continue
+                if len(columns) > 1:
+                    heads += yield from self._compound_heads(columns, known)
+                else:
+                    resumed_key = own_key if each_term else None
+                    heads += yield from self._single_heads(columns[0], resumed_key, count)
+                heads = self._first(heads, count)
+        yield [entry for head in heads if (entry := head + own_key) in self.left]
+
+    def _first(self, heads: Iterable[bytes], count: int) -> list[bytes]:
+        return sorted(set(heads), reverse=self._asked.reverse)[:count]
+
+    def _single_heads(
+        self, column: Collection[object], resumed_key: bytes | None, count: int
+    ) -> _Steps:
+        """Find the first ``count`` heads in the range, for an index of one field.
+
+        With ``resumed_key``, skip the heads whose entry for that key was on an earlier page.
+        """
+        within, heads = self.selection.range, list[bytes]()
+        for values in self._sorted_runs(column, 0):
+            if values is None:
+                yield ()
+                continue
+            start = bisect_left(values, within.low, key=_head)
+            end = bisect_left(values, within.high, start, key=_head)
+            wanted = values[start:end][:: -1 if within.is_reversed else 1]
+            if resumed_key is not None:
+                passed = bisect_left(
+                    wanted, True, key=lambda v: _head(v) + resumed_key in self.left
+                )
+                del wanted[:passed]
+            heads = self._first((*heads, *map(_head, wanted[:count])), count)
+        return heads
+
+    def _compound_heads(
+        self, columns: Columns, known: dict[int, tuple[object, list[bytes]]]
+    ) -> _Steps:
+        """Find some heads in the range, including the first, for a compound index.
+
+        ``known`` caches the candidates of each column, because most columns are repeated.
+        """
+        options = []
+        for at, column in enumerate(columns):
+            if at not in known or known[at][0] is not column:
+                known[at] = column, (yield from self._candidates(column, at))
+            options.append(known[at][1])
+        if self._is_pause_due(COLUMNS_ELEMENTS):
+            yield ()
+        heads = (joined(terms) + END for terms in product(*options))
+        return [head for head in heads if head in self.selection.range]
+
+    def _candidates(self, column: Collection[object], at: int) -> _Steps:
+        """Find the few terms of a column that can be part of the first entry in the range.
+
+        Whether an entry is in the range depends only on how each term compares with its field's two
+        bounds. Of all terms that compare alike, only the first in scan order matters.
+        """
+        selection = self.selection
+        bounds = sorted((*selection.lows[at : at + 1], *selection.highs[at : at + 1]))
+        best: dict[int, bytes] = {}
+        for values in self._sorted_runs(column, at):
+            if values is None:
+                yield ()
+                continue
+            cuts = [f(values, b, key=_term) for b in bounds for f in (bisect_left, bisect_right)]
+            edges = sorted((0, *cuts, len(values)))
+            for start, end in pairwise(edges):
+                if start < end:
+                    term = _term(values[end - 1 if self._asked.reverse else start])
+                    place = sum((term >= bound) + (term > bound) for bound in bounds)
+                    best[place] = self._first((term, best.get(place, term)), 1)[0]
+        is_missing = at and not best and not any(map(term_of, indexable(column)))
+        return [MISSING] if is_missing and "0" in selection.kinds[at] else list(best.values())
+
+    def _sorted_runs(self, column: Collection[object], at: int) -> Iterator[list[Any] | None]:
+        """Yield the selected elements of a column as sorted lists, and None if a pause is due."""
+        kinds, elements = self.selection.kinds[at], iter(column)
+        is_parsing = self.selection.is_json and ("D" in kinds or "S" in kinds)
+        while step := list(islice(elements, STEP_ELEMENTS)):
+            if is_parsing:
+                step = [_parsed(each, kinds) if type(each) is str else each for each in step]
+            for values in sorted_by_term(step):
+                if values and kind_of(values[0], _term(values[0])) in kinds:
+                    yield values
+            if self._is_pause_due(len(step)):
+                yield None
+
+    def _is_pause_due(self, elements: int) -> bool:
+        self._work += elements
+        is_due = self._work >= STEP_ELEMENTS
+        if is_due:
+            self._work = 0
+        return is_due
+
+
+def _parsed(text: str, kinds: str) -> object:
+    """Return the time or number in a text if ``kinds`` selects it, and otherwise the text."""
+    parsed = parse_text(text)
+    is_selected = parsed is not None and ("S" if type(parsed) is TimeText else "D") in kinds
+    return parsed if is_selected else text
+
+
+def _term(value: object) -> bytes:
+    return term_of(value) or b""
+
+
+def _head(value: object) -> bytes:
+    return escaped(_term(value)) + END
