@@ -1,0 +1,307 @@
+"""`Bucket.expire` on a simulated cluster: it never undoes a delete, and is not lost in a race."""
+
+from __future__ import annotations
+
+import random
+from functools import partial
+
+import pytest
+import trio
+
+from dynamo_py.backup.format import row_of
+from dynamo_py.causality import decode_record
+from dynamo_py.client.bucket import Bucket, Store
+from dynamo_py.client.routing.attempts import as_attempt
+from dynamo_py.embedded import EmbeddedRequests
+from dynamo_py.errors import ConditionFailed, ProtocolError, WrongState
+from dynamo_py.runtime.lifetimes import for_each
+from dynamo_py.testing import Simulation
+from dynamo_py.wire.client.backups import saved_value
+from dynamo_py.wire.client.values import Put, ScanPage
+from dynamo_py.wire.codec import decode_body, encode_body
+from dynamo_py.wire.keys import routing_key
+
+HOUR_S = 3600
+both_kinds = pytest.mark.parametrize("name", ["sessions", "strong/sessions"])
+
+
+def simulate(main, **settings) -> None:
+    Simulation(**{"nodes": 3, "partitions": 4, **settings}).run(main)
+
+
+def on_node(sim: Simulation, node: int, name: str = "sessions") -> Bucket:
+    """Return a bucket whose requests all go to one node, and so to one side of a split."""
+    return Store(EmbeddedRequests(sim.nodes[node])).bucket(name)
+
+
+def about(ttl_s: float):
+    return pytest.approx(ttl_s, abs=30)
+
+
+async def together(*calls) -> None:
+    async with trio.open_nursery() as nursery:
+        for call in calls:
+            nursery.start_soon(call)
+
+
+async def split_in_halves(sim: Simulation) -> None:
+    """Split four nodes, and wait until each half has noticed."""
+    sim.split([1, 2], [3, 4])
+    with trio.fail_after(60):
+        while any(len(node.view.up) > 2 for node in sim.nodes.values()):  # noqa: ASYNC110
+            await trio.sleep(0.2)
+
+
+@both_kinds
+def test_expire_extends_shortens_and_removes_a_ttl_but_revives_nothing(name: str) -> None:
+    async def main(sim: Simulation) -> None:
+        await sim.store.admin.set_bucket(name, ttl=500)
+        await sim.wait_converged()
+        sessions = sim.store.bucket(name)
+        assert (await sessions.expire("k", 5), await sessions.ttl("k")) == (False, None)
+        await sessions.overwrite("k", b"ann", ttl=2)
+        before = await sessions.get("k")
+        for ttl_s in (HOUR_S, None, 100):
+            assert await sessions.expire("k", ttl_s)
+            await trio.sleep(2)
+            assert await sessions.ttl("k") == (ttl_s and about(ttl_s))
+        (old,), (new,) = before.siblings, (await sessions.get("k")).siblings
+        assert (new.value, new.dot, new.timestamp) == (b"ann", old.dot, old.timestamp)
+        await sessions.put("k", b"bob", context=before)
+        assert (await sessions.get("k")).values == (b"bob",)
+        assert await sessions.expire("k", 1)
+        await trio.sleep(2)
+        assert not await sessions.expire("k", HOUR_S)
+        assert (await sessions.delete("k")).acked == () or name.startswith("strong/")
+        assert not await sessions.expire("k", None)
+        assert await sessions.count() == 0
+
+    simulate(main)
+
+
+@pytest.mark.parametrize("races", [60, pytest.param(1000, marks=pytest.mark.long)])
+@pytest.mark.parametrize("setup", ["healthy", "strong", "split"])
+def test_no_session_comes_back_after_a_race_with_its_delete(setup: str, races: int) -> None:
+    name = "strong/sessions" if setup == "strong" else "sessions"
+    keys, pauses, extended = [str(n) for n in range(races)], random.Random(1), []
+
+    async def main(sim: Simulation) -> None:
+        left, right = on_node(sim, 1, name), on_node(sim, 3, name)
+
+        async def extend(key: str) -> None:
+            await trio.sleep(pauses.uniform(0, 0.005))
+            extended.append(await left.expire(key, HOUR_S))
+
+        async def log_out(key: str) -> None:
+            await trio.sleep(pauses.uniform(0, 0.005))
+            await right.delete(key)
+
+        async def race(key: str) -> None:
+            await together(partial(extend, key), partial(log_out, key))
+
+        await left.overwrite_many(dict.fromkeys(keys, b"ann"), ttl=600)
+        await sim.wait_converged()
+        if setup == "split":
+            await split_in_halves(sim)
+        await for_each(keys, race, at_once=20)
+        assert all(extended) if setup == "split" else set(extended) == {True, False}
+        sim.heal()
+        await sim.wait_converged()
+        assert await sim.store.bucket(name).count() == 0
+
+    simulate(main, nodes=4)
+
+
+def test_a_delete_covers_a_value_that_has_expired_only_on_its_side_of_a_split() -> None:
+    async def main(sim: Simulation) -> None:
+        left, right = on_node(sim, 1), on_node(sim, 3)
+        await left.overwrite_many({"out": b"ann", "in": b"bob"}, ttl=30)
+        await sim.wait_converged()
+        await split_in_halves(sim)
+        assert await left.expire("out", HOUR_S)
+        assert await left.expire("in", HOUR_S)
+        await trio.sleep(30)
+        assert not await right.get("out")
+        assert (await right.delete("out")).acked == ()
+        sim.heal()
+        await sim.wait_converged()
+        assert [key async for key in right.scan()] == ["in"]
+
+    simulate(main, nodes=4, forget_after_s=2)
+
+
+def test_the_later_change_wins_after_a_split_even_if_it_is_shorter() -> None:
+    async def main(sim: Simulation) -> None:
+        left, right = on_node(sim, 1), on_node(sim, 3)
+        await left.overwrite("k", b"ann", ttl=1000)
+        await left.counter("visits").add(1)
+        await sim.wait_converged()
+        await split_in_halves(sim)
+        assert await left.expire("k", None)
+        assert await left.expire("visits", HOUR_S)
+        await trio.sleep(1)
+        assert await right.expire("k", 300)
+        await right.counter("visits").add(1)
+        sim.heal()
+        await sim.wait_converged()
+        for node in sim.nodes:
+            bucket = on_node(sim, node)
+            assert (await bucket.ttl("k"), await bucket.ttl("visits")) == (about(300), about(HOUR_S))
+            assert await bucket.counter("visits").value() == 2
+        assert not any(node.metrics()["reused_dots_total"] for node in sim.nodes.values())
+
+    simulate(main, nodes=4)
+
+
+@both_kinds
+@pytest.mark.parametrize("kind", ["update", "counter"])
+def test_constant_writes_that_keep_the_expiry_do_not_undo_an_expire(name: str, kind: str) -> None:
+    async def main(sim: Simulation) -> None:
+        async def write(bucket: Bucket) -> None:
+            if kind == "counter":
+                await bucket.counter("k").add(1)
+            else:
+                await bucket.update("k", lambda value: (value or b"") + b".")
+
+        async def keep_writing(node: int) -> None:
+            bucket = on_node(sim, node, name)
+            while not done.is_set():
+                await write(bucket)
+                written.append(node)
+
+        sessions, done, written = sim.store.bucket(name), trio.Event(), []
+        await write(sessions)
+        async with trio.open_nursery() as nursery:
+            for node in (2, 3):
+                nursery.start_soon(keep_writing, node)
+            for ttl_s in (1000, 100, None, 2000, 200, None, 3000, 300):
+                assert await sessions.expire("k", ttl_s)
+                enough = len(written) + 4
+                while len(written) < enough:  # noqa: ASYNC110
+                    await trio.sleep(0.002)
+                assert await sessions.ttl("k") == (ttl_s and about(ttl_s))
+            done.set()
+        value = (await sessions.get("k")).one()
+        assert (value if kind == "counter" else len(value)) == len(written) + 1
+
+    simulate(main)
+
+
+@both_kinds
+def test_an_update_keeps_an_expiry_that_changes_between_its_read_and_its_write(name: str) -> None:
+    async def main(sim: Simulation) -> None:
+        store = Store(EmbeddedRequests(sim.nodes[2]))
+        requests, other = store._requests, sim.store.bucket(name)
+
+        async def expire_first(message, *, timeout_s: float):
+            if isinstance(message, Put):
+                del requests.ask
+                assert await other.expire("k", HOUR_S)
+            return await ask(message, timeout_s=timeout_s)
+
+        await other.overwrite("k", b"a", ttl=100)
+        for own_ttl_s, expected_s in ((None, HOUR_S), (200, 200)):
+            ask, requests.ask = requests.ask, expire_first
+            await store.bucket(name).update("k", lambda value: value + b"b", ttl=own_ttl_s)
+            assert await other.ttl("k") == about(expected_s)
+
+    simulate(main)
+
+
+@both_kinds
+def test_a_late_attempt_changes_neither_a_newer_expiry_nor_a_newer_value(name: str) -> None:
+    async def main(sim: Simulation) -> None:
+        requests, sessions, sent = sim.store._requests, sim.store.bucket(name), []
+
+        async def record(message, *, timeout_s: float):
+            sent.append(message)
+            return await ask(message, timeout_s=timeout_s)
+
+        await sessions.overwrite("k", b"ann")
+        ask, requests.ask = requests.ask, record
+        assert await sessions.expire("k", 100)
+        late = as_attempt(sent[-1], 1, 0.1)
+        other = on_node(sim, 2, name)
+        assert await other.expire("k", HOUR_S)
+        await ask(late, timeout_s=5)
+        assert await sessions.ttl("k") == about(HOUR_S)
+        await other.overwrite("k", b"bob")
+        if name.startswith("strong/"):
+            await ask(late, timeout_s=5)
+        else:
+            with pytest.raises(ConditionFailed):
+                await ask(late, timeout_s=5)
+        assert await sessions.ttl("k") is None
+
+    simulate(main)
+
+
+def test_all_siblings_get_the_expiry_unless_a_newer_delete_hides_them() -> None:
+    async def main(sim: Simulation) -> None:
+        sessions = sim.store.bucket("sessions")
+        await sessions.put("k", b"ann", ttl=100)
+        await sessions.put("k", b"bob", ttl=200)
+        assert await sessions.ttl("k") == about(200)
+        assert await sessions.expire("k", HOUR_S)
+        assert [each.ttl for each in (await sessions.get("k")).siblings] == [about(HOUR_S)] * 2
+        await sessions.delete("k", context=b"")
+        newest = sim.store.bucket("sessions", resolver="last_write_wins")
+        assert (await newest.expire("k", 5), await newest.ttl("k")) == (False, None)
+        assert await sessions.ttl("k") == about(HOUR_S)
+
+    simulate(main)
+
+
+@both_kinds
+def test_collection_follows_the_new_expiry_time(name: str) -> None:
+    async def main(sim: Simulation) -> None:
+        def copies(key: str) -> int:
+            stored = routing_key(name, key)
+            partition = sim.nodes[1].view.partition_of(stored)
+            return sum(bool(node.replica.get(partition, stored)) for node in sim.nodes.values())
+
+        sessions = sim.store.bucket(name)
+        await sessions.overwrite("kept", b"ann", ttl=1)
+        await sessions.overwrite("gone", b"bob")
+        assert await sessions.expire("kept", None)
+        assert await sessions.expire("gone", 5)
+        with trio.fail_after(60):
+            while copies("gone"):  # noqa: ASYNC110
+                await trio.sleep(0.5)
+        assert copies("kept") == 3
+
+    simulate(main, forget_after_s=1)
+
+
+def test_the_stamp_reaches_neither_a_backup_nor_an_older_client_nor_a_copied_value() -> None:
+    async def main(sim: Simulation) -> None:
+        low, key, fields = sim.store.low_level, routing_key("sessions", "k"), {"ct": b"text/plain"}
+        await low.put(key, b"ann", b"", fields=fields)
+        assert await sim.store.bucket("sessions").expire("k", HOUR_S)
+        record = (await low.get(key)).record
+        (sibling,) = decode_record(record).siblings
+        assert sibling.expiry_stamp.is_change
+        assert saved_value(sibling) == (b"ann", sibling.expires_ms, fields)
+        assert list(row_of(key, record).values[0].fields) == ["ct"]
+        old_page = decode_body(*encode_body(ScanPage([key], None, records=[record]), 2))
+        assert dict(decode_record(old_page.records[0]).siblings[0].fields) == fields
+        await low.put(key + b"2", b"ann", b"", fields=dict(sibling.fields))
+        assert dict(decode_record((await low.get(key + b"2")).record).siblings[0].fields) == fields
+
+    simulate(main)
+
+
+def test_expire_is_rejected_while_a_member_runs_an_older_release() -> None:
+    async def main(sim: Simulation) -> None:
+        sim.crash(3)
+        sim.host(3).level = 2
+        sim.restart(3)
+        await sim.wait_converged()
+        sessions = sim.store.bucket("sessions")
+        for key in "abcdef":
+            await sessions.overwrite(key, b"ann", ttl=100)
+            with pytest.raises((WrongState, ProtocolError), match="upgrade"):
+                await sessions.expire(key, HOUR_S)
+            assert await sessions.ttl(key) == about(100)
+
+    simulate(main)
