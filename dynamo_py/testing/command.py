@@ -67,7 +67,8 @@ ONE_RUN = (
         type=click.Choice(["standard", *MIXES]),
         default="standard",
         help="Client operations: standard (a mix), strong (only strong buckets and locks), listed"
-        " (ordered scans and secondary index queries), or bulk (backups, restores, bulk writes).",
+        " (ordered scans and secondary index queries), bulk (backups, restores, bulk writes), or"
+        " sessions (expire against deletes).",
     ),
 )
 MANY_RUNS = (

@@ -19,7 +19,8 @@ class StandardRun:
       or a list of fault kinds such as "split,crash,pause".
     - ``operations_per_s`` is the combined load of all clients, per virtual second.
     - ``workloads`` is "standard" (a mix), "strong" (only strong buckets and locks), "listed"
-      (ordered scans and secondary index queries), or "bulk" (the requests of backups and imports).
+      (ordered scans and secondary index queries), "bulk" (the requests of backups and imports), or
+      "sessions" (`expire` against deletes).
     """
 
     seed: int
@@ -28,7 +29,7 @@ class StandardRun:
     faults: str = "bounded"
     clients: int = 8
     operations_per_s: float = 20.0
-    workloads: Literal["standard", "strong", "listed", "bulk"] = "standard"
+    workloads: Literal["standard", "strong", "listed", "bulk", "sessions"] = "standard"
 
 
 @dataclass(frozen=True, slots=True)
