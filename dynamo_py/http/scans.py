@@ -18,11 +18,17 @@ from dynamo_py.client.scans.conditions import find_message
 from dynamo_py.client.scans.finding import Finding
 from dynamo_py.client.scans.scan_ranges import scan_range
 from dynamo_py.client.scans.scanned import Found, Scanned
-from dynamo_py.client.scans.scanning import BucketScan
+from dynamo_py.client.scans.scanning import BucketScan, count_keys
 from dynamo_py.client.scans.written_queries import written_range
 from dynamo_py.client.values.codecs import codec_named
 from dynamo_py.errors import UNREADABLE, DynamoError, InvalidRequest
-from dynamo_py.http.protocol.exchange import JSON, HttpError, HttpRequest, HttpResponse
+from dynamo_py.http.protocol.exchange import (
+    JSON,
+    HttpError,
+    HttpRequest,
+    HttpResponse,
+    json_response,
+)
 from dynamo_py.http.riak.found import RiakValue, found_in
 from dynamo_py.http.riak.names import key_of, text_of, view_of
 from dynamo_py.http.serving.node_api import NodeApi
@@ -110,6 +116,13 @@ def _find_in(
         field = next((name for name in names if name.replace("+", " ") == field), field)
     ends = written_range(field, query.get("value"), query.get("from"), query.get("to"))
     return find_message(bucket, field, *ends, reverse=reverse, prefix=query.get("prefix"))
+
+
+async def count_response(node: NodeApi, request: HttpRequest, bucket: bytes) -> HttpResponse:
+    """Count the keys that a scan with the same query parameters would return."""
+    bounds = (key_of(request.query.get(name, "")) for name in ("prefix", "start", "stop"))
+    count = await count_keys(_LocalRequester(node, request), scan_range(bucket, *bounds), None)
+    return json_response({"count": count})
 
 
 async def _joined(first: bytes, second: bytes, rest: AsyncIterator[bytes]) -> AsyncIterator[bytes]:

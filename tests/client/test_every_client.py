@@ -77,6 +77,24 @@ def test_a_word_of_redis_is_answered_with_the_call_that_does_the_same(run, addre
     run(main, address)
 
 
+def test_keys_are_counted_and_their_ttl_is_changed(run, address, name):
+    async def main(store) -> None:
+        bucket = store.bucket(name, codec="json")
+        await bucket.overwrite_many({f"ann/{n:03}": n for n in range(250)} | {"bob/1": 1})
+        await store.bucket(name, codec="raw").put("ann/000", b"a sibling that is not JSON")
+        await bucket.delete("ann/001")
+        assert (await bucket.count(), await bucket.count("ann/")) == (250, 249)
+        assert (await bucket.count(start="ann/200", stop="b"), await bucket.count("x")) == (50, 0)
+        assert await bucket.ttl("ann/000") is None
+        assert await bucket.expire("ann/000", timedelta(days=1)) is True
+        assert 80_000 < await bucket.ttl("ann/000") < 90_000
+        assert await bucket.expire("ann/001", ttl=None) is False
+        with pytest.raises(InvalidRequest, match="ttl: a number of seconds above 0"):
+            await bucket.expire("bob/1", 0)
+
+    run(main, address)
+
+
 def test_a_time_to_live_may_be_a_timedelta(run, address, name):
     async def main(store) -> None:
         bucket = store.bucket(name)

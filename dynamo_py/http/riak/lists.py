@@ -26,7 +26,7 @@ from dynamo_py.http.riak.names import (
     types_in,
     view_of,
 )
-from dynamo_py.http.serving.descriptions import BUCKETS, KEYS
+from dynamo_py.http.serving.descriptions import BUCKETS, KEY_COUNT, KEYS
 from dynamo_py.http.serving.parameters import timeout_s_of
 from dynamo_py.http.serving.resource import Resource, route
 from dynamo_py.http.serving.rights import check_as
@@ -99,6 +99,17 @@ class Lists(Resource):
         # inside it. Some clients hang if a stream's status is not 200.
         check_as(scan(0, b""), self.node, request)
         return await _listed("keys", wanted, self.pages(request, scan, keys_in))
+
+    @route(
+        "GET",
+        "/buckets/{bucket}/count /types/{type}/buckets/{bucket}/count",
+        {200: KEY_COUNT},
+        query="prefix start stop timeout",
+    )
+    async def count_keys(self, request: HttpRequest) -> HttpResponse:
+        """Count the keys of a bucket, or the keys in a range."""
+        prefix = requested_bucket(self.node, request).prefix
+        return await scans.count_response(self.node, request, prefix)
 
     async def pages(
         self,

@@ -1,4 +1,4 @@
-"""The commands `get`, `set`, `put`, `delete` and `scan`."""
+"""The commands `get`, `set`, `put`, `delete`, `scan` and `count`."""
 
 from __future__ import annotations
 
@@ -350,6 +350,25 @@ def scan(
         lambda store: list_keys(scanned(store), bucket, is_json=settings.is_json),
         timeout_s=settings.timeout_s,
     )
+
+
+@command("count")
+@click.argument("prefix", default="")
+@bucket_option
+def count_keys(settings: Settings, bucket: str, prefix: str) -> Answer:
+    """Print the number of keys in a bucket that start with PREFIX.
+
+    \b
+    Example:
+      dyn-cli count ann/ --bucket sorted/orders
+    """
+    start, timeout_s = os.fsencode(prefix), settings.timeout_s
+    number = with_store(
+        settings,
+        lambda store: store.bucket(bucket).count(start, timeout=timeout_s),
+        timeout_s=timeout_s,
+    )
+    return Answer({"bucket": bucket, "prefix": shown(start), "count": number}, (str(number),))
 
 
 async def list_keys(scan: Scanned, bucket: str, *, is_json: bool, has_values: bool = True) -> None:

@@ -41,3 +41,22 @@ def test_another_type_is_refused_with_the_reason(capsys):
     assert run(["sadd", "hits", "x"]) == 5
     assert "holds a counter, not a set" in capsys.readouterr().err
     assert run(["incr", "hits", "many"]) == 2
+
+
+def test_a_counter_stays_within_its_bounds(capsys):
+    assert run(["incr", "tea", "3", "--maximum", "3", "--bucket", "strong/stock"]) == 0
+    assert run(["incr", "tea", "-4", "--minimum", "0", "--bucket", "strong/stock"]) != 0
+    assert "would be -1, below the minimum of 0" in capsys.readouterr().err
+
+
+def test_a_ttl_is_shown_and_changed_and_keys_are_counted(capsys):
+    assert (run(["ttl", "hits"]), run(["expire", "hits", "5"])) == (1, 1)
+    assert (run(["expire", "hits"]), run(["expire", "hits", "5", "--never"])) == (2, 2)
+    for line in ("incr hits", "expire hits 5000", "--json ttl hits", "expire hits --never"):
+        assert run(line.split()) == 0
+    for line in ("ttl hits", "count", "count x"):
+        assert run(line.split()) == 0
+    _, changed, document, *rest = capsys.readouterr().out.splitlines()
+    assert changed == "expires in 5000 s"
+    assert 4000 < json.loads(document)["ttl"] < 6000
+    assert rest == ["never expires", "never", "1", "0"]
