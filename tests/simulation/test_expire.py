@@ -146,10 +146,8 @@ def test_the_later_change_wins_after_a_split_even_if_it_is_shorter() -> None:
         await sim.wait_converged()
         for node in sim.nodes:
             bucket = on_node(sim, node)
-            assert (await bucket.ttl("k"), await bucket.ttl("visits")) == (
-                about(300),
-                about(HOUR_S),
-            )
+            assert await bucket.ttl("k") == about(300)
+            assert await bucket.ttl("visits") == about(HOUR_S)
             assert await bucket.counter("visits").value() == 2
         assert not any(node.metrics()["dot_clashes_total"] for node in sim.nodes.values())
 

@@ -18,10 +18,16 @@ if TYPE_CHECKING:
     from dynamo_py.client.bucket import Store
 
 
+def _unless_never(ctx: click.Context, _: click.Parameter, seconds: float | None) -> float | None:
+    if bool(ctx.params.get("never")) == (seconds is not None) and not ctx.resilient_parsing:
+        raise click.UsageError("write either SECONDS or --never", ctx)
+    return seconds
+
+
 @command("expire")
 @one_key
-@click.argument("seconds", type=SECONDS, required=False)
-@click.option("--never", is_flag=True, help="Remove the key's expiry time.")
+@click.argument("seconds", type=SECONDS, required=False, callback=_unless_never)
+@click.option("--never", is_flag=True, is_eager=True, help="Remove the key's expiry time.")
 async def expire(
     store: Store, timeout_s: float, key: bytes, bucket: str, seconds: float | None, never: bool
 ) -> Answer:
@@ -35,10 +41,8 @@ async def expire(
       dyn-cli expire session 1800
       dyn-cli expire session --never
     """
-    if never == (seconds is not None):
-        raise click.UsageError("write either SECONDS or --never")
     exists = await store.bucket(bucket, codec="raw").expire(key, seconds, timeout=timeout_s)
-    text = "never expires" if seconds is None else f"expires in {seconds:.10g} s"
+    text = "never expires" if never else f"expires in {seconds:.10g} s"
     return _answer(bucket, key, seconds, text, exists=exists)
 
 

@@ -24,7 +24,7 @@ _SUGGESTIONS = (
     ("incrby decr decrby", "`dyn-cli incr KEY AMOUNT` counts, also down: -1"),
     ("smembers scard hget hgetall", "`dyn-cli get` prints a set or a map"),
     ("append lpush rpush hset hmset zadd", "`dyn-cli set` stores whole values"),
-    ("expire ttl", "`dyn-cli set KEY VALUE --ttl SECONDS` lets a value expire"),
+    ("touch persist pexpire", "`dyn-cli expire KEY SECONDS` changes when a key expires"),
     ("flock acquire elect", "`dyn-cli lock NAME -- COMMAND` runs a command under a lock"),
     ("watch subscribe changes", f"changes cannot be followed yet; {_SCAN}"),
     ("dump snapshot save bgsave", "`dyn-cli backup DIR` saves all keys"),
