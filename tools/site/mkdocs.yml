@@ -75,6 +75,7 @@ nav:
       - Glossary: docs/GLOSSARY.md
   - Guides:
       - The Python API: docs/PYTHON.md
+      - Typed buckets and models: docs/MODELS.md
       - Compare-and-set and locks: docs/STRONG.md
       - Ordered scans: docs/SORTED.md
       - Secondary indexes: docs/INDEXES.md
