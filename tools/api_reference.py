@@ -87,8 +87,8 @@ types that its calls accept and return."""
 MODULES = ("resolve", "carts", "sync", "aio")
 """Modules that get their own section. It omits members already listed for the `dynamo_py` class of
 the same name."""
-WITHOUT_MEMBERS = {"NodeConfig"}
-"""Classes whose members are documented on another page."""
+WITHOUT_MEMBERS = {"NodeConfig", "Deletion"}
+"""Classes whose members are documented elsewhere."""
 CONSTANTS = {"TIMEOUT_S": TIMEOUT_S, "PLAN_S": PLAN_S}
 """Constants that are replaced by their values in signatures."""
 
