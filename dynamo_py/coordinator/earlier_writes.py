@@ -96,6 +96,9 @@ class EarlierWrites:
             if put.attempt:
                 raise
             found = None
+        if self._replica.records.is_alone:
+            # No other node can have applied it, and the replica itself recognizes a repeated write.
+            return found
         is_known = found is not None and decode_record(found).has_write(put.write_id)
         if put.attempt and not (is_known or self.knows(partition, put)):
             raise NodeUnavailable(

@@ -36,7 +36,13 @@ from dynamo_py.causality.attempts import attempt_of, timestamp_of, with_attempt
 from dynamo_py.causality.data_types import END, EXPIRE, TYPE_FIELD
 from dynamo_py.causality.siblings import EXPIRY_FIELD
 from dynamo_py.config import LARGE_VALUE_BYTES, SIBLINGS_BYTES_MAX, SIBLINGS_MAX, SIBLINGS_WARNING
-from dynamo_py.errors import ConditionFailed, DeadlineExceeded, InvalidRequest, TooManySiblings
+from dynamo_py.errors import (
+    ConditionFailed,
+    DeadlineExceeded,
+    InvalidRequest,
+    TooManySiblings,
+    settled,
+)
 from dynamo_py.replica.conflicts import SiblingWarnings
 from dynamo_py.replica.data_types import (
     amount_of,
@@ -183,7 +189,7 @@ class RecordMaker:
             sibling = held.sibling_of(write.write_id)
         else:
             if write.if_unchanged and held.siblings_surviving(seen):
-                raise ConditionFailed("the key has been written since it was read")
+                raise self._condition_failed(held, write)
             write = with_current_expiry(write, held, seen)
             if write.data_type:
                 write = self._applied(partition, held, write)
@@ -203,6 +209,13 @@ class RecordMaker:
         base = digest_of(key, copy) if copy is not None and hint is None else 0
         amount = amount_of(record) if write.data_type else 0
         return Written(record, encoded, _seen(seen, sibling), base, amount)
+
+    def _condition_failed(self, held: Record, write: Write) -> ConditionFailed:
+        """Return the error for a conditional write that ``held`` rejects, and does not contain."""
+        error = ConditionFailed("the key has been written since it was read")
+        # The only node has seen every attempt that was applied, so the client can safely try again.
+        is_final = write.retried and self.is_alone and not _may_have_forgotten(held, write)
+        return settled(error) if is_final else error
 
     def record_loss(self, partition: int) -> None:
         """Record the loss of a record or hint that may have contained this process's changes."""
@@ -392,10 +405,16 @@ def _size_bytes(siblings: Iterable[Sibling]) -> int:
 
 def _reject_late_retry(held: Record, write: Write) -> None:
     """Reject a retry if its first attempt may have been applied, replaced and then purged."""
-    if write.is_in_lane and not held.may_have_evicted_lanes():
-        return
-    if write.first_attempt_ms and held.may_have_evicted_since(timestamp_at(write.first_attempt_ms)):
+    if _may_have_forgotten(held, write):
         raise cannot_retry()
+
+
+def _may_have_forgotten(held: Record, write: Write) -> bool:
+    """Return whether ``held`` may have evicted an earlier attempt of ``write``."""
+    if write.is_in_lane and not held.may_have_evicted_lanes():
+        return False
+    first_ms = write.first_attempt_ms
+    return bool(first_ms) and held.may_have_evicted_since(timestamp_at(first_ms))
 
 
 def cannot_retry() -> DeadlineExceeded:
