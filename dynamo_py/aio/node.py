@@ -5,17 +5,27 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import Iterable
+from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any, Self
 
 from dynamo_py.aio import Opening, Store, connected
 from dynamo_py.client.arguments import OPEN
+from dynamo_py.client.backends.asyncio_links import Connect
 from dynamo_py.client.backends.on_asyncio import AsyncioRequests
 from dynamo_py.client.foreign_names import NODE_SUGGESTIONS, answers
-from dynamo_py.embedded.thread import NodeThread, of_one_node
+from dynamo_py.client.routing.requests import PAUSE_S
+from dynamo_py.embedded.memory import advance_clock
+from dynamo_py.embedded.requests import RequestsToOneNode
+from dynamo_py.embedded.settings import shared_config
+from dynamo_py.embedded.sharing.directory import SharedDirectory
+from dynamo_py.embedded.sharing.owner import POLL_S
+from dynamo_py.embedded.sharing.requests import RequestsToOwner
+from dynamo_py.embedded.thread import NodeThread
+from dynamo_py.errors import DynamoError
+from dynamo_py.net.tcp.sockets import CONNECT_S
 from dynamo_py.runtime.environment import as_given
-from dynamo_py.runtime.loop.real_clock import clock_and_random
-from dynamo_py.wire.client.cluster import Ring
+from dynamo_py.runtime.loop.real_clock import RealClock, clock_and_random
 
 
 @answers(NODE_SUGGESTIONS)
@@ -24,7 +34,7 @@ class EmbeddedNode:
 
     store: Store
 
-    def __init__(self, node: NodeThread, store: Store) -> None:
+    def __init__(self, node: NodeThread | SharedDirectory, store: Store) -> None:
         self._node = node
         self.store = store
 
@@ -39,7 +49,7 @@ class EmbeddedNode:
 
         Use it in tests instead of sleeping. Raises `WrongState` if the node has a data directory.
         """
-        self._node.advance_clock(seconds)
+        advance_clock(self._node.node if isinstance(self._node, NodeThread) else None, seconds)
 
     async def aclose(self) -> None:
         """Close the store, and stop the node after it has replied to the requests in flight."""
@@ -55,16 +65,38 @@ class EmbeddedNode:
         await self.aclose()
 
 
-class _OneNode(AsyncioRequests):
+class _OneNode(RequestsToOneNode, AsyncioRequests):
     """Sends all requests to the embedded node, even if it is a member of a cluster."""
 
-    def _learn(self, ring: Ring) -> None:
-        super()._learn(of_one_node(ring))
+    def __init__(self, address: str, connect: Connect) -> None:
+        AsyncioRequests.__init__(
+            self,
+            clock_and_random(),
+            (address,),
+            cluster=None,
+            access=OPEN,
+            look_up=as_given,
+            connect=connect,
+        )
+
+
+class _SharedRequests(RequestsToOwner, _OneNode):
+    def __init__(self, directory: SharedDirectory) -> None:
+        self._directory = directory
+        _OneNode.__init__(self, directory.address, self._connect_to_owner)
+
+    async def _connect_to_owner(self, address: str) -> socket.socket:
+        until_s = RealClock.monotonic() + CONNECT_S
+        while True:
+            if (to_node := self._directory.try_connect(until_s)) is not None:
+                return to_node
+            await asyncio.sleep(POLL_S)
 
 
 def open_node(
     data_dir: str | Path | None,
     *,
+    shared: bool = False,
     seeds: Iterable[str] = (),
     codec: str | None = None,
     **fields: Any,
@@ -75,17 +107,22 @@ def open_node(
     ``node.store`` to read and write it.
 
     - ``data_dir``: a directory, or None to keep the data in memory until the node is closed.
+    - ``shared``: lets any number of processes on this machine open the directory. One of them runs
+      the node, and another takes over when it exits. Pass the same settings in all of them.
     - ``seeds``: the peer addresses of nodes in a cluster to join. The node then listens for its
       peers at ``peer_listen``, by default on any free port. Without seeds, the node runs standalone
       and opens no port by default.
     - ``codec``: the default codec for buckets that do not have their own.
     - ``fields``: any other settings of `dynamo_py.NodeConfig`, as keyword arguments.
 
-    Raises `WrongState` if another process is using the directory or the cluster rejects the node,
-    and `InvalidRequest` for an invalid setting.
+    Raises `WrongState` if another process is using the directory without sharing it or the cluster
+    rejects the node, and `InvalidRequest` for an invalid setting.
     """
 
     async def open_it() -> EmbeddedNode:
+        if shared:
+            config = shared_config(data_dir, seeds, fields)
+            return await _open_shared(SharedDirectory(config, is_guest=False), codec)
         node = NodeThread(data_dir=data_dir, seeds=seeds, **fields)
 
         async def connect(address: str) -> socket.socket:
@@ -95,17 +132,29 @@ def open_node(
 
         try:
             await asyncio.to_thread(node.wait_started)
-            requests = _OneNode(
-                clock_and_random(),
-                ("this process",),
-                cluster=None,
-                access=OPEN,
-                look_up=as_given,
-                connect=connect,
-            )
+            requests = _OneNode("this process", connect)
             return EmbeddedNode(node, await connected(requests, codec))
         except BaseException:
             await asyncio.to_thread(node.close)
             raise
 
     return Opening(open_it)
+
+
+async def _open_shared(directory: SharedDirectory, codec: str | None) -> EmbeddedNode:
+    """Connect to the node of ``directory``. Closing the result also closes ``directory``."""
+    async with AsyncExitStack() as on_failure:
+        on_failure.push_async_callback(asyncio.to_thread, directory.close)
+        requests = _SharedRequests(directory)
+        on_failure.push_async_callback(requests.aclose)
+        store = Store(requests, codec=codec)
+        while True:
+            try:
+                await requests.connect()
+                break
+            except DynamoError as error:
+                directory.check_opening(error)
+            await asyncio.sleep(PAUSE_S)
+        directory.check_opened(requests.cluster)
+        on_failure.pop_all()
+    return EmbeddedNode(directory, store)

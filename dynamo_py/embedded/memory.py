@@ -59,10 +59,12 @@ class MovableClock(RealClock):
         return super().wall_ms() + math.ceil(self.ahead_s * 1000)
 
 
-def advance_clock(node: Node, seconds: float) -> None:
-    """Make the values and the locks of an in-memory node older. Any thread may call this."""
-    clock = node.environment.clock
-    if not isinstance(clock, MovableClock):
+def advance_clock(node: Node | None, seconds: float) -> None:
+    """Make the values and the locks of an in-memory node older. Any thread may call this.
+
+    Raises `WrongState` for any other node. None stands for the node of a shared directory.
+    """
+    if node is None or not isinstance(clock := node.environment.clock, MovableClock):
         raise WrongState("only the clock of an in-memory node (data_dir=None) can be advanced")
     if not 0 <= seconds < math.inf:
         raise InvalidRequest(f"seconds: a finite number, 0 or more, not {seconds!r}")

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable
-from contextlib import asynccontextmanager
-from dataclasses import dataclass
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
 
@@ -12,44 +11,62 @@ import msgspec
 
 from dynamo_py.client.bucket import Store
 from dynamo_py.client.foreign_names import NODE_SUGGESTIONS, answers
-from dynamo_py.config import NodeConfig
 from dynamo_py.embedded.memory import MovableClock, advance_clock, memory_storage
 from dynamo_py.embedded.requests import EmbeddedRequests
-from dynamo_py.embedded.settings import embedded_config
+from dynamo_py.embedded.running import open_directory, running_node
+from dynamo_py.embedded.settings import embedded_config, shared_config
+from dynamo_py.embedded.sharing.directory import SharedDirectory
+from dynamo_py.embedded.sharing.on_trio import shared_store
+from dynamo_py.errors import WrongState
 from dynamo_py.net.tcp.real_environment import real_environment
 from dynamo_py.node.node import Node
 from dynamo_py.observability.log import set_logging
 from dynamo_py.runtime.outside_trio import for_trio
 from dynamo_py.storage.directory import IN_MEMORY
-from dynamo_py.storage.node_storage import open_storage
+from dynamo_py.storage.node_storage import NodeStorage
+
+_USE_SHARED = ". To use one directory from several processes, pass shared=True to open_node in each"
 
 
 @answers(NODE_SUGGESTIONS)
-@dataclass(frozen=True, slots=True)
 class EmbeddedNode:
     """A node that runs inside your process. Use its ``store`` to read and write data."""
 
-    node: Node
-    store: Store
+    def __init__(self, node: Node | SharedDirectory, store: Store) -> None:
+        self._node = node
+        self._store = store
+
+    @property
+    def store(self) -> Store:
+        """The store through which you read and write the node's data."""
+        return self._store
+
+    @property
+    def node(self) -> Node:
+        """The node itself. Raises `WrongState` for a shared store, whose node may run elsewhere."""
+        if isinstance(self._node, SharedDirectory):
+            raise WrongState("the node of a shared store may run in another process: use `store`")
+        return self._node
 
     @property
     def addresses(self) -> dict[str, str]:
         """The addresses on which the node listens, by role (``client``, ``peer`` or ``http``).
         Empty for a standalone node that opens no port."""
-        return self.node.addresses
+        return self._node.addresses
 
     def advance_clock(self, seconds: float) -> None:
         """Move the clock of an in-memory node forward, so that values and locks expire sooner.
 
         Use it in tests instead of sleeping. Raises `WrongState` if the node has a data directory.
         """
-        advance_clock(self.node, seconds)
+        advance_clock(self._node if isinstance(self._node, Node) else None, seconds)
 
 
 @for_trio
 async def open_node(
     data_dir: str | Path | None,
     *,
+    shared: bool = False,
     seeds: Iterable[str] = (),
     codec: str | None = None,
     **fields: Any,
@@ -59,34 +76,36 @@ async def open_node(
     The node keeps its data in ``data_dir``. Use ``node.store`` to read and write it.
 
     - ``data_dir``: a directory, or None to keep the data in memory until the node is closed.
+    - ``shared``: lets any number of processes on this machine open the directory. One of them runs
+      the node, and another takes over when it exits. Pass the same settings in all of them.
     - ``seeds``: the peer addresses of nodes in a cluster to join. The node then listens for its
       peers at ``peer_listen``, by default on any free port. Without seeds, the node runs standalone
       and opens no port by default.
     - ``codec``: the default codec for buckets that do not have their own.
     - ``fields``: any other settings of `dynamo_py.NodeConfig`, as keyword arguments.
 
-    Raises `WrongState` if another process is using the directory or the cluster rejects the node,
-    and `InvalidRequest` for an invalid setting. An exception from the block propagates unchanged.
+    Raises `WrongState` if another process is using the directory without sharing it or the cluster
+    rejects the node, and `InvalidRequest` for an invalid setting. An exception from the block
+    propagates unchanged.
     """
-    config = embedded_config(data_dir, seeds, fields)
-    async with running_node(config) as node:
-        requests = EmbeddedRequests(node)
-        try:
-            yield EmbeddedNode(node, Store(requests, codec=codec))  # noqa: ASYNC119 - `for_trio`
-        finally:
-            requests.is_closed = True
-
-
-@asynccontextmanager
-async def running_node(config: NodeConfig) -> AsyncIterator[Node]:
-    """Open the storage that ``config`` names, run a node on it, and wait until it is ready."""
+    if shared:
+        directory = SharedDirectory(shared_config(data_dir, seeds, fields), is_guest=False)
+        async with shared_store(directory, codec) as store:
+            yield EmbeddedNode(directory, store)  # noqa: ASYNC119 - `for_trio`
+        return
+    config, environment = embedded_config(data_dir, seeds, fields), real_environment()
     if "log_level" in config.given:
         set_logging(config.log_level, config.log_format)
-    environment, is_in_memory = real_environment(), config.data_dir == IN_MEMORY
-    if is_in_memory:
+    opened: AbstractContextManager[NodeStorage]
+    if config.data_dir == IN_MEMORY:
         environment = msgspec.structs.replace(environment, clock=MovableClock())
-    opened = memory_storage(environment) if is_in_memory else open_storage(config, environment)
+        opened = memory_storage(environment)
+    else:
+        opened = open_directory(config, environment, in_use_advice=_USE_SHARED)
     with opened as storage:
-        async with Node(config, environment, storage).running() as node:
-            await node.wait_ready()
-            yield node
+        async with running_node(config, environment, storage) as node:
+            requests = EmbeddedRequests(node)
+            try:
+                yield EmbeddedNode(node, Store(requests, codec=codec))  # noqa: ASYNC119 - `for_trio`
+            finally:
+                requests.is_closed = True

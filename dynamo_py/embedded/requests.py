@@ -4,15 +4,23 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+import msgspec
 import trio
 
 from dynamo_py.client.backends.on_trio import repeat_in
 from dynamo_py.client.backends.trio_waits import TrioWakeup, run_to_end
-from dynamo_py.client.routing.requests import Step, Task, opened_before_fork, store_closed
+from dynamo_py.client.routing.requests import (
+    RemoteRequests,
+    Step,
+    Task,
+    opened_before_fork,
+    store_closed,
+)
 from dynamo_py.node.node import Node
 from dynamo_py.runtime.lifetimes import in_parallel
 from dynamo_py.runtime.process_id import process_id
 from dynamo_py.wire.client.buckets import BucketEntry, BucketProperties
+from dynamo_py.wire.client.cluster import Ring
 from dynamo_py.wire.messages import Message
 
 
@@ -104,3 +112,11 @@ class EmbeddedRequests:
         if self.writes.unsettled and self.writes.must_settle_before(message):
             timeout_s = await self.writes.settle(self.ask, in_parallel, message, timeout_s)
         return await self._node.requests.ask(message, timeout_s=timeout_s)
+
+
+class RequestsToOneNode(RemoteRequests):
+    """A mixin for a client that uses only its embedded node, even if the ring has addresses."""
+
+    def _learn(self, ring: Ring) -> None:
+        nodes = [node._replace(client_address="") for node in ring.nodes]
+        super()._learn(msgspec.structs.replace(ring, nodes=nodes))

@@ -7,7 +7,9 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
-from dynamo_py.config import NAME_CHARACTERS_MAX, NodeConfig, config_from_mapping
+import msgspec
+
+from dynamo_py.config import NAME_CHARACTERS_MAX, NodeConfig, config_from_mapping, with_values
 from dynamo_py.errors import InvalidRequest
 from dynamo_py.observability.log import get_logger
 from dynamo_py.storage.directory import IN_MEMORY, data_directory, holds_node
@@ -47,6 +49,29 @@ def embedded_config(
     if config.processes != 1:
         raise InvalidRequest("processes: a program runs one node; `dyn-cli node run` runs several")
     return config
+
+
+def shared_config(
+    data_dir: str | Path | None, seeds: Iterable[str], fields: Mapping[str, Any]
+) -> NodeConfig:
+    """Like `embedded_config`, for ``shared=True``.
+
+    Paths become absolute, because the node may start again after the program has changed its
+    working directory.
+    """
+    config = embedded_config(data_dir, seeds, fields)
+    if config.data_dir == IN_MEMORY:
+        raise InvalidRequest("shared: processes can share only a store that has a data_dir")
+    if config.seeds or config.peer_listen is not None:
+        raise InvalidRequest(
+            "shared: a shared store is a single node, without seeds or peer_listen; to use a"
+            " cluster from several processes, run `dyn-cli node run` and connect to it"
+        )
+    paths = {"data_dir": config.data_dir, "security.directory": config.security.directory}
+    config = with_values(config, {n: os.path.realpath(path) for n, path in paths.items() if path})
+    # The default name depends on the path, which may differ between the processes.
+    given = {n: origin for n, origin in config.given.items() if n != "name" or n in fields}
+    return msgspec.structs.replace(config, given=given)
 
 
 def _directory(data_dir: str | Path | None) -> str:

@@ -10,10 +10,8 @@ from contextlib import suppress
 from queue import SimpleQueue
 from typing import Any
 
-import msgspec
 import trio
 
-from dynamo_py.embedded.memory import advance_clock
 from dynamo_py.embedded.node import open_node
 from dynamo_py.errors import NodeUnavailable, WrongState
 from dynamo_py.net.tcp.real_environment import TcpConnection
@@ -22,7 +20,6 @@ from dynamo_py.runtime.environment import Connection
 from dynamo_py.runtime.lifetimes import background
 from dynamo_py.runtime.loop.event_loop import TRIO_DELAY_S, event_loop
 from dynamo_py.runtime.process_id import process_id
-from dynamo_py.wire.client.cluster import Ring
 
 
 class NodeThread:
@@ -37,7 +34,7 @@ class NodeThread:
         """See `EmbeddedNode.addresses`."""
         self._options = options
         self._process = process_id()
-        self._serving: Node | None = None
+        self.node: Node | None = None
         """The node, once it has started."""
         self._failure: BaseException | None = None
         """The exception that stopped the node, if any."""
@@ -58,11 +55,6 @@ class NodeThread:
         failure = self._started.get()
         if failure is not None:
             raise failure
-
-    def advance_clock(self, seconds: float) -> None:
-        """See `dynamo_py.embedded.memory.advance_clock`."""
-        assert self._serving is not None, "started first"
-        advance_clock(self._serving, seconds)
 
     def connect(self, address: str, timeout_s: float) -> socket.socket:
         """Return a new connection to the node. Raises `NodeUnavailable` if the node has stopped."""
@@ -91,7 +83,7 @@ class NodeThread:
         with suppress(trio.RunFinishedError):
             self._token.run_sync_soon(self._end)
         self._thread.join()
-        if self._serving is not None and self._failure is not None:
+        if self.node is not None and self._failure is not None:
             raise self._failure
 
     def _run(self, tokens: SimpleQueue[trio.lowlevel.TrioToken]) -> None:
@@ -106,7 +98,7 @@ class NodeThread:
         tokens.put(trio.lowlevel.current_trio_token())
         with self._starting:
             async with open_node(**self._options) as node, background() as nursery:
-                self._serving = node.node
+                self.node = node.node
                 self.addresses = node.addresses
                 nursery.start_soon(node.node.serve, _InProcessListener(self._arriving))
                 self._started.put(None)
@@ -114,7 +106,7 @@ class NodeThread:
 
     def _end(self) -> None:
         self._ending.set()
-        if self._serving is None:
+        if self.node is None:
             self._starting.cancel()
 
 
@@ -136,9 +128,3 @@ class _InProcessListener:
             while True:
                 self._arriving.receive_nowait().close()
         self._arriving.close()
-
-
-def of_one_node(ring: Ring) -> Ring:
-    """Return ``ring`` without client addresses, so that a client uses only its embedded node."""
-    nodes = [node._replace(client_address="") for node in ring.nodes]
-    return msgspec.structs.replace(ring, nodes=nodes)

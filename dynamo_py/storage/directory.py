@@ -9,6 +9,8 @@
     admin.token      with security enabled: gives access to this node to anyone who can read it
     audit.log        with security enabled: records who did what
 
+    OWNER, owner.json, node.sock    with ``shared=True``: see `dynamo_py.embedded.sharing`
+
 Invariants:
 
 - ``node.json`` is replaced atomically, so after a crash it has either the old or the new content.
@@ -44,12 +46,13 @@ IN_MEMORY = ":memory:"
 """The ``data_dir`` of an embedded node that has no directory."""
 NODE_FILE = "node.json"
 LOCK_FILE = "LOCK"
+OWNER_LOCK_FILE = "OWNER"
 DATABASE_FILE = "store.sqlite3"
 _OWN_FILES = (LOCK_FILE, NODE_FILE, DATABASE_FILE, "admin.token", "audit.log")
 """The name prefixes of the files that belong to a node."""
 _ASIDE = ".damaged-"
 
-_NOT_FOREIGN = frozenset({LOCK_FILE, NODE_FILE + TEMPORARY_SUFFIX, "lost+found"})
+_NOT_FOREIGN = frozenset({LOCK_FILE, OWNER_LOCK_FILE, NODE_FILE + TEMPORARY_SUFFIX, "lost+found"})
 """Files that a directory may contain before it has a ``node.json``. ``lost+found`` is allowed
 because a new file system contains it."""
 
@@ -131,11 +134,10 @@ class DataDirectory:
         After an error, nothing but the lock file has changed.
         """
         directory = Path(path)
-        _create_directory(directory, files)
-        _refuse_foreign_files(directory, files)
+        prepare_directory(directory, files)
         unlock = _lock(directory, files)
         try:
-            identity = _read(directory / NODE_FILE, files)
+            identity = read_identity(directory, files)
             if identity is None:
                 identity = NodeIdentity(
                     format=FORMAT_VERSION,
@@ -255,6 +257,16 @@ class DataDirectory:
         self.close()
 
 
+def prepare_directory(directory: Path, files: Files = SYSTEM_FILES) -> None:
+    """Create a missing directory, and reject one with unrelated files. See `DataDirectory.open`."""
+    _create_directory(directory, files)
+    try:
+        _refuse_foreign_files(directory, files)
+    except WrongState:
+        # Look again, because another process may have created its store during the first listing.
+        _refuse_foreign_files(directory, files)
+
+
 def _create_directory(directory: Path, files: Files) -> None:
     try:
         missing = [each for each in (directory, *directory.parents) if not files.is_directory(each)]
@@ -294,7 +306,7 @@ def _lock(directory: Path, files: Files) -> Callable[[], None]:
     try:
         return files.lock(file)
     except BlockingIOError as error:
-        holder = _holder(file, files)
+        holder = lock_holder(file, files)
         is_own = holder == str(os.getpid())  # For example, if a notebook cell is run twice.
         advice = ", this one: close the node that has it" if is_own else ": stop that one first"
         raise WrongState(
@@ -304,7 +316,7 @@ def _lock(directory: Path, files: Files) -> Callable[[], None]:
         raise StorageError(f"{file} cannot be locked ({error.strerror})") from error
 
 
-def _holder(file: Path, files: Files) -> str:
+def lock_holder(file: Path, files: Files = SYSTEM_FILES) -> str:
     """Return the process id in the lock file, or "unknown" if it cannot be read."""
     try:
         content = files.read(file)
@@ -313,8 +325,9 @@ def _holder(file: Path, files: Files) -> str:
     return content.decode("ascii", "replace").strip() or "unknown"
 
 
-def _read(file: Path, files: Files) -> NodeIdentity | None:
+def read_identity(directory: Path, files: Files = SYSTEM_FILES) -> NodeIdentity | None:
     """Read ``node.json``, or return None if it is missing. Raises `StorageError` if damaged."""
+    file = directory / NODE_FILE
     try:
         content = files.read(file)
     except FileNotFoundError:

@@ -79,6 +79,25 @@ def lock(path: Path) -> Callable[[], None]:
     return unlock
 
 
+def is_locked(path: Path) -> bool:
+    """Return whether a file is locked, without creating or changing it. Raises `OSError`.
+
+    During this call, `lock` fails in other processes as if the file were locked.
+    """
+    try:
+        descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
+    except FileNotFoundError:
+        return False
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        fcntl.flock(descriptor, fcntl.LOCK_UN)  # A child that was just forked has the file open.
+    except BlockingIOError:
+        return True
+    finally:
+        os.close(descriptor)
+    return False
+
+
 def _close_in_fork() -> None:
     while _descriptors:
         os.close(_descriptors.pop())

@@ -3,20 +3,26 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Self
 
 from dynamo_py.client.arguments import OPEN
-from dynamo_py.client.backends.on_threads import ThreadedRequests
+from dynamo_py.client.backends.blocking_sockets import Connect
+from dynamo_py.client.backends.on_threads import Runner, ThreadedRequests
 from dynamo_py.client.bucket import Store as AsyncStore
 from dynamo_py.client.foreign_names import NODE_SUGGESTIONS, answers
-from dynamo_py.client.routing.requests import ClosedLinks
-from dynamo_py.embedded.thread import NodeThread, of_one_node
-from dynamo_py.errors import WrongState
-from dynamo_py.net.tcp.sockets import Endpoint
+from dynamo_py.client.routing.requests import PAUSE_S, ClosedLinks
+from dynamo_py.embedded.memory import advance_clock
+from dynamo_py.embedded.requests import RequestsToOneNode
+from dynamo_py.embedded.settings import shared_config
+from dynamo_py.embedded.sharing.directory import SharedDirectory
+from dynamo_py.embedded.sharing.requests import RequestsToOwner
+from dynamo_py.embedded.thread import NodeThread
+from dynamo_py.errors import DynamoError, WrongState
+from dynamo_py.net.tcp.sockets import CONNECT_S, Endpoint
 from dynamo_py.runtime.loop.real_clock import clock_and_random
 from dynamo_py.sync import Store, connected
-from dynamo_py.wire.client.cluster import Ring
 
 
 @answers(NODE_SUGGESTIONS)
@@ -25,7 +31,7 @@ class EmbeddedNode:
 
     store: Store
 
-    def __init__(self, node: NodeThread, store: Store) -> None:
+    def __init__(self, node: NodeThread | SharedDirectory, store: Store) -> None:
         self._node = node
         self.store = store
 
@@ -40,7 +46,7 @@ class EmbeddedNode:
 
         Use it in tests instead of sleeping. Raises `WrongState` if the node has a data directory.
         """
-        self._node.advance_clock(seconds)
+        advance_clock(self._node.node if isinstance(self._node, NodeThread) else None, seconds)
 
     def close(self) -> None:
         """Close the store, and stop the node after it has replied to the requests in flight."""
@@ -56,28 +62,47 @@ class EmbeddedNode:
         self.close()
 
 
-class _OneNode(ThreadedRequests):
+class _OneNode(RequestsToOneNode, ThreadedRequests):
     """Sends all requests to the embedded node, even if it is a member of a cluster."""
+
+    def __init__(self, address: str, connect: Connect) -> None:
+        ThreadedRequests.__init__(
+            self,
+            clock_and_random,
+            (address,),
+            cluster=None,
+            access=OPEN,
+            look_up=lambda address, *_: [Endpoint(address, "")],
+            connect=connect,
+        )
+
+
+class _OwnNode(_OneNode):
+    """Sends all requests to a node that is not shared, which a forked process cannot reach."""
 
     def _restart_after_fork(self) -> None:
         super()._restart_after_fork()
         if not self.is_closed:
             self._links = ClosedLinks(_in_another_process)
 
-    def _learn(self, ring: Ring) -> None:
-        super()._learn(of_one_node(ring))
+
+class _SharedRequests(RequestsToOwner, _OneNode):
+    def __init__(self, directory: SharedDirectory) -> None:
+        self._directory = directory
+        _OneNode.__init__(self, directory.address, directory.connect)
 
 
 def _in_another_process() -> WrongState:
     return WrongState(
         "this node runs in the process that this one was forked from: give it a port by `listen`,"
-        " and connect to that"
+        " and connect to that, or open it with shared=True"
     )
 
 
 def open_node(
     data_dir: str | Path | None,
     *,
+    shared: bool = False,
     seeds: Iterable[str] = (),
     codec: str | None = None,
     **fields: Any,
@@ -87,28 +112,55 @@ def open_node(
     The node keeps its data in ``data_dir``. Use ``node.store`` to read and write it.
 
     - ``data_dir``: a directory, or None to keep the data in memory until the node is closed.
+    - ``shared``: lets any number of processes on this machine open the directory. One of them runs
+      the node, and another takes over when it exits. Pass the same settings in all of them.
     - ``seeds``: the peer addresses of nodes in a cluster to join. The node then listens for its
       peers at ``peer_listen``, by default on any free port. Without seeds, the node runs standalone
       and opens no port by default.
     - ``codec``: the default codec for buckets that do not have their own.
     - ``fields``: any other settings of `dynamo_py.NodeConfig`, as keyword arguments.
 
-    Raises `WrongState` if another process is using the directory or the cluster rejects the node,
-    and `InvalidRequest` for an invalid setting.
+    Raises `WrongState` if another process is using the directory without sharing it or the cluster
+    rejects the node, and `InvalidRequest` for an invalid setting.
     """
+    if shared:
+        return open_shared(
+            SharedDirectory(shared_config(data_dir, seeds, fields), is_guest=False), codec
+        )
     node = NodeThread(data_dir=data_dir, seeds=seeds, **fields)
     try:
         node.wait_started()
-        requests = _OneNode(
-            clock_and_random,
-            ("this process",),
-            cluster=None,
-            access=OPEN,
-            look_up=lambda address, *_: [Endpoint(address, "")],
-            connect=node.connect,
-        )
+        requests = _OwnNode("this process", node.connect)
         store = AsyncStore(requests, codec=codec)
         return EmbeddedNode(node, Store(store, connected(requests)))
     except BaseException:
         node.close()
         raise
+
+
+def open_shared(directory: SharedDirectory, codec: str | None) -> EmbeddedNode:
+    """Connect to the node of ``directory``. Closing the result also closes ``directory``."""
+    with ExitStack() as on_failure:
+        on_failure.callback(directory.close)
+        requests = shared_requests(directory)
+        on_failure.callback(requests.close)
+        store = Store(AsyncStore(requests, codec=codec), Runner(requests))
+        on_failure.pop_all()
+    return EmbeddedNode(directory, store)
+
+
+def shared_requests(directory: SharedDirectory) -> ThreadedRequests:
+    """Wait until the node of ``directory`` answers, and return a client that is connected to it."""
+    with ExitStack() as on_failure:
+        requests = _SharedRequests(directory)
+        on_failure.callback(requests.close)
+        while True:
+            try:
+                requests.connect(CONNECT_S)
+                break
+            except DynamoError as error:
+                directory.check_opening(error)
+            requests.run(requests.pause(PAUSE_S))
+        directory.check_opened(requests.cluster)
+        on_failure.pop_all()
+    return requests

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 import pytest
 
 from dynamo_py import aio, sync
-from dynamo_py.embedded import node as embedded
+from dynamo_py.embedded import running as embedded
 from dynamo_py.embedded.thread import NodeThread
 from dynamo_py.errors import InvalidRequest, WrongState
 

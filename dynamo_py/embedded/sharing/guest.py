@@ -1,0 +1,36 @@
+"""Opens an existing store for a tool such as `dyn-cli`, which knows only the directory."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from dynamo_py.config import SETTINGS
+from dynamo_py.embedded.settings import shared_config
+from dynamo_py.embedded.sharing.directory import SharedDirectory
+from dynamo_py.embedded.sharing.owner_file import read_owner
+from dynamo_py.errors import WrongState
+from dynamo_py.storage.directory import read_identity
+
+_OF_PORTS = ("listen", "advertise", "peer_", "http", "security.")
+"""The prefixes of the settings that concern ports. A guest opens no port."""
+
+
+def open_as_guest(directory: Path, open_s: float) -> SharedDirectory:
+    """Open a store, with a timeout of ``open_s`` for the first connection.
+
+    If this process has to run the node, it uses the settings of the most recent owner. Raises
+    `WrongState` if ``directory`` holds no store, and `StorageError` if it cannot be read.
+    """
+    directory = directory.absolute()
+    if not directory.is_dir():
+        raise WrongState(f"there is no directory {directory}")
+    identity = read_identity(directory)
+    if identity is None or identity.cluster_id is None:
+        raise WrongState(f"{directory} holds no store: name the data_dir of open_node")
+    settings = {
+        name: value
+        for name, value in read_owner(directory).settings.items()
+        if name in SETTINGS and not name.startswith(_OF_PORTS)
+    }
+    config = shared_config(directory, (), {**settings, "cluster": identity.cluster_name})
+    return SharedDirectory(config, is_guest=True, open_s=open_s)
