@@ -6,6 +6,7 @@ import json
 import re
 import subprocess
 import sys
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -33,12 +34,14 @@ def output_of(*arguments: object) -> str:
     return done.stdout
 
 
+@pytest.mark.skipif(not find_spec("mypy"), reason="`make test` installs mypy")
 def test_mypy_reports_every_mistake_and_nothing_else():
     output = output_of("mypy", "--strict", *PROGRAMS)
     reported = re.findall(r"(\w+\.py):(\d+): error", output)
     assert {(name, int(line)) for name, line in reported} == marked_lines(), output
 
 
+@pytest.mark.skipif(not find_spec("basedpyright"), reason="`make test-long` installs pyright")
 def test_pyright_reports_every_mistake_and_nothing_else(tmp_path):
     settings = {"typeCheckingMode": "standard", "extraPaths": [str(ROOT)], "pythonVersion": "3.11"}
     (tmp_path / "pyrightconfig.json").write_text(json.dumps(settings))
