@@ -102,7 +102,8 @@ class Socket:
 
     def __init__(self, connected: socket.socket, remote: str, session: TlsSession | None) -> None:
         """``session`` is the TLS session after its handshake, or None without TLS."""
-        self._is_polled = not isinstance(connected, _socket.socket) or sys.platform != "linux"
+        is_green = not isinstance(connected, _socket.socket)
+        self._is_polled = is_green or sys.platform != "linux"
         """Whether the socket is non-blocking, and `receive` polls it first. A gevent socket never
         blocks in the kernel. On macOS, ``MSG_DONTWAIT`` does not keep a blocking socket from
         waiting in ``send``."""

@@ -44,9 +44,7 @@ from dynamo_py.errors import DiskFull, StorageError, SyncFailed
 from dynamo_py.observability.log import get_logger
 from dynamo_py.runtime.large_values import encode_in_segments
 from dynamo_py.runtime.process_limits import explanation, msgpack_encode
-from dynamo_py.storage.durable_files import rewrite, sync_directory
-from dynamo_py.storage.durable_files import sync_data as sync_file
-from dynamo_py.storage.durable_files import sync_file as sync_whole_file
+from dynamo_py.storage.durable_files import rewrite, sync_data, sync_directory, sync_file
 from dynamo_py.storage.engine import DamagedStore, RowChange
 
 AHEAD_BYTES = 256 * 1024
@@ -145,7 +143,7 @@ class _Segment:
         while self.length_bytes < length_bytes:
             end = min(self.length_bytes + AHEAD_BYTES, length_bytes)
             self._write_zeros(self.length_bytes, end)
-            sync_whole_file(self.file)
+            sync_file(self.file)
             self.length_bytes = end
 
     def _write_zeros(self, start: int, end: int) -> None:
@@ -157,7 +155,7 @@ class _Segment:
     def empty(self) -> None:
         """Remove all records, and sync the file."""
         os.ftruncate(self.file, 0)
-        sync_whole_file(self.file)
+        sync_file(self.file)
         self.size_bytes = self.length_bytes = self.batches_count = 0
 
     def batches(self, after: int) -> Iterator[LoggedBatch]:
@@ -428,7 +426,7 @@ class CommitLog:
 
     def _sync(self, segment: _Segment) -> None:
         try:
-            sync_file(segment.file)
+            sync_data(segment.file)
         except OSError as error:
             raise self._not_synced(segment, error) from error
 

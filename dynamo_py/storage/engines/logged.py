@@ -28,6 +28,7 @@ from msgspec.structs import replace
 
 from dynamo_py.errors import StorageError
 from dynamo_py.runtime.environment import SyncFile
+from dynamo_py.storage.durable_files import sync_data
 from dynamo_py.storage.engine import (
     ALL_KEYS,
     STEP_ROWS,
@@ -40,7 +41,7 @@ from dynamo_py.storage.engine import (
     Space,
     last_changes,
 )
-from dynamo_py.storage.engines.commit_log import CommitLog, sync_file
+from dynamo_py.storage.engines.commit_log import CommitLog
 from dynamo_py.storage.engines.memtable import MISSING, Memtable, Missing
 from dynamo_py.storage.engines.sqlite import ROW_BYTES, SqliteTables
 from dynamo_py.storage.overlay import cut, overlaid
@@ -396,7 +397,7 @@ def _sync_blocking(file: int, on_end: Callable[[OSError | None], None], /) -> No
     """Sync a file by blocking the calling thread. This is the `SyncFile` for worker threads."""
     failure = None
     try:
-        sync_file(file)
+        sync_data(file)
     except OSError as error:
         failure = error
     on_end(failure)

@@ -47,7 +47,7 @@ def add(log: CommitLog, number: int, changes: list[RowChange]) -> None:
     unsynced = log.append(number, changes)
     if unsynced is not None:
         try:
-            commit_log_module.sync_file(unsynced)
+            commit_log_module.sync_data(unsynced)
         except OSError as error:
             raise log.take_back(error) from error
 
@@ -236,7 +236,7 @@ def test_a_failed_sync_says_to_restart_the_node(store: Path, monkeypatch: pytest
 
     with closing(opened(store)) as log:
         write(log, range(1, 3))
-        monkeypatch.setattr(commit_log_module, "sync_file", fail)
+        monkeypatch.setattr(commit_log_module, "sync_data", fail)
         with pytest.raises(SyncFailed, match="restart the node"):
             write(log, range(3, 4))
         with pytest.raises(SyncFailed):
