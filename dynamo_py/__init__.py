@@ -7,6 +7,8 @@
 `connect` connects to a cluster, and `open_node` runs a node inside your process. Both provide a
 `Store`. The functions in this module are for trio. Use `dynamo_py.sync` in synchronous programs,
 and `dynamo_py.aio` with asyncio.
+
+PYTEST_DONT_REWRITE: see `pytest_dynamo_py`.
 """
 
 from __future__ import annotations

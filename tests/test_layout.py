@@ -19,7 +19,7 @@ import sync_calls
 
 ROOT = Path(__file__).resolve().parent.parent
 LIBRARY = ("dynamo_py", "ring", "gossip")
-SHIPPED = (*LIBRARY, "tools/dyn_cli", "tools/shopping_cart")
+SHIPPED = (*LIBRARY, "tools/dyn_cli", "tools/pytest_dynamo_py", "tools/shopping_cart")
 
 FUNCTION_LINES_MAX = 60
 

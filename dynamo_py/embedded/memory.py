@@ -6,6 +6,7 @@ import math
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 
+from dynamo_py.client.locks import NODE_DRIFT
 from dynamo_py.errors import InvalidRequest, WrongState
 from dynamo_py.node.node import Node
 from dynamo_py.runtime.environment import Environment
@@ -69,4 +70,6 @@ def advance_clock(node: Node | None, seconds: float) -> None:
     if not 0 <= seconds < math.inf:
         raise InvalidRequest(f"seconds: a finite number, 0 or more, not {seconds!r}")
     clock.ahead_s += seconds
-    node.copies.lease_ages.advance(seconds)
+    # A client allows for a node's clock that runs too fast. Cancel that margin, so that a lock
+    # becomes free exactly when its ttl has passed.
+    node.copies.lease_ages.advance(seconds * (1 + NODE_DRIFT))

@@ -23,7 +23,7 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 ROOT = Path(__file__).resolve().parents[2]
-TOPS = {"dynamo_py", "dyn_cli", "shopping_cart", "dynamo_py.pth"}
+TOPS = {"dynamo_py", "dyn_cli", "pytest_dynamo_py", "shopping_cart", "dynamo_py.pth"}
 """What the wheel puts among the packages of others."""
 PACKAGES = ("dynamo_py", "ring", "gossip", "dyn_cli", "shopping_cart")
 OPTIONAL_DEPENDENCIES = {
@@ -119,7 +119,7 @@ def test_the_wheel_holds_the_five_packages_and_nothing_else(wheel: Path) -> None
     names = zipfile.ZipFile(wheel).namelist()
     assert {name.split("/")[0] for name in names if ".dist-info/" not in name} == TOPS
     typed = [name.split("/")[-2] for name in names if name.endswith("/py.typed")]
-    assert sorted(typed) == sorted(PACKAGES)
+    assert sorted(typed) == sorted([*PACKAGES, "pytest_dynamo_py"])
 
 
 def test_distributions_that_own_the_same_names_come_and_go_beside_the_wheel(
@@ -164,6 +164,23 @@ def test_every_module_of_the_wheel_can_be_imported_or_names_its_dependency(
         encoding="utf-8",
     )
     run(programs / "python", "-W", "error", script, cwd=tmp_path)
+
+
+@pytest.mark.parametrize("imports", ["pytest", "dynamo_py, dyn_cli, pytest"])
+def test_the_fixtures_of_the_wheel_work_and_pytest_does_not_rewrite_the_library(
+    programs: Path, tmp_path: Path, imports: str
+) -> None:
+    for distribution in closure(["pytest"]).values():
+        copy_distribution(distribution, tmp_path / "packages")
+    (tmp_path / "test_it.py").write_text(
+        "import dynamo_py.sync\n"
+        "def test_it(dynamo_store):\n"
+        "    assert dynamo_store.bucket('b').counter('n').add(1) == 1\n"
+        "    assert type(dynamo_py.sync.__loader__).__name__ == 'SourceFileLoader'\n",
+        encoding="utf-8",
+    )
+    start = f"import sys; sys.path.append('packages'); import {imports}; sys.exit(pytest.main())"
+    run(programs / "python", "-c", start, "-Werror", "test_it.py", cwd=tmp_path)
 
 
 def test_dyn_cli_of_the_wheel_tells_its_version(

@@ -1,1 +1,4 @@
-"""The `dyn-cli` command-line tool."""
+"""The `dyn-cli` command-line tool.
+
+PYTEST_DONT_REWRITE: see `pytest_dynamo_py`.
+"""

@@ -1,1 +1,4 @@
-"""A demo application: a shopping cart that never loses an item."""
+"""A demo application: a shopping cart that never loses an item.
+
+PYTEST_DONT_REWRITE: see `pytest_dynamo_py`.
+"""

@@ -63,7 +63,7 @@ class _Answer:
         return self._reply
 
 
-class _Wakeup:
+class AsyncioWakeup:
     """A `Wakeup` for an asyncio task."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -165,10 +165,10 @@ class AsyncioRequests(RemoteRequests):
     async def _sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
 
-    def wakeup(self) -> _Wakeup:
+    def wakeup(self) -> AsyncioWakeup:
         """See `Requests.wakeup`."""
         self._check_loop()
-        return _Wakeup(self._loop)
+        return AsyncioWakeup(self._loop)
 
     async def run_to_end(self, task: Task) -> None:
         """See `Requests.run_to_end`."""
@@ -176,7 +176,7 @@ class AsyncioRequests(RemoteRequests):
         try:
             await asyncio.shield(running)
         except asyncio.CancelledError:
-            timer = self._loop.call_later(GRACE_S, running.cancel)
+            timer = running.get_loop().call_later(GRACE_S, running.cancel)
             while not running.done():
                 # anyio, and therefore Starlette, cancels a task again each time that it waits.
                 with suppress(asyncio.CancelledError):
@@ -207,7 +207,7 @@ class AsyncioRequests(RemoteRequests):
         def stop() -> None:
             task.cancel()
 
-        task = self._loop.create_task(run(delay_s))
+        task = asyncio.get_running_loop().create_task(run(delay_s))
         self._repeating.add(task)
         task.add_done_callback(self._repeating.discard)
         return stop

@@ -8,17 +8,19 @@ from __future__ import annotations
 import os
 import signal
 import socket
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+import subprocess
+import sys
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import ExitStack, asynccontextmanager, contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TypeVar
 
 import trio
 
-from dyn_cli.dev import PARTITIONS, REPLICAS
+from dyn_cli.dev import NODES, PARTITIONS, REPLICAS
 from dyn_cli.dev.cluster import DevCluster
-from dyn_cli.dev.state import PORT_STEP, PORTS_PER_NODE, DevDirectory, new_cluster
+from dyn_cli.dev.state import PORT_STEP, PORTS_PER_NODE, STATE_FILE, DevDirectory, new_cluster
 from dyn_cli.framework.failures import Refused, TimedOut
 from dynamo_py.net.tcp.sockets import split_address
 from dynamo_py.runtime.lifetimes import background
@@ -29,6 +31,9 @@ FIRST_PORT, LAST_PORT = 20_000, 32_000
 """The port range for temporary clusters. It lies above the default ports of `dyn-cli dev`, and
 below the ephemeral ports that the operating system assigns to outgoing connections."""
 TRIES = 5
+MARKER_OFFSET = PORT_STEP - 1
+"""The offset of an unused port among each node's ports. The owner of a temporary cluster keeps that
+port bound, to mark the node's ports as taken."""
 
 
 def free_base_port(
@@ -45,9 +50,10 @@ def free_base_port(
         first = FIRST_PORT + os.getpid() * width
     slots = (LAST_PORT - FIRST_PORT) // width
     start = (first - FIRST_PORT) // width % slots
+    offsets = (*range(ports_per_node), MARKER_OFFSET)
     for slot in range(slots):
         base = FIRST_PORT + (start + slot) % slots * width
-        ports = (base + PORT_STEP * k + i for k in range(nodes) for i in range(ports_per_node))
+        ports = (base + PORT_STEP * k + i for k in range(nodes) for i in offsets)
         if all(_is_free(port) for port in ports):
             return base
     raise Refused(f"no free ports from {FIRST_PORT} to {LAST_PORT}")
@@ -134,23 +140,98 @@ async def temporary_cluster(
 
     Raises the same errors as `DevCluster.up`.
     """
-    with TemporaryDirectory(prefix="dynamo-", dir=parent) as directory:
-        for tries_left in reversed(range(TRIES)):
-            base_port = free_base_port(nodes, first=first_port)
-            wanted = new_cluster(
-                nodes=nodes,
-                base_port=base_port,
-                partitions=partitions,
-                replicas=replicas,
-                is_secure=is_secure,
-            )
-            cluster = DevCluster(DevDirectory(Path(directory)), wanted, source=source)
-            try:
-                await cluster.up()
-                break
-            except Refused as error:  # Another program may have taken a port since the check.
-                if not tries_left or "in use" not in error.message:
-                    raise
-                first_port = base_port + PORT_STEP * nodes
+    with cluster_directory(parent) as directory, ExitStack() as reservation:
+        cluster = await start_on_free_ports(
+            directory,
+            reservation,
+            nodes=nodes,
+            partitions=partitions,
+            replicas=replicas,
+            first_port=first_port,
+            is_secure=is_secure,
+            source=source,
+        )
         async with stopped_afterwards(cluster):
             yield cluster
+
+
+@contextmanager
+def cluster_directory(parent: Path | None = None) -> Iterator[Path]:
+    """Provide a temporary directory for a cluster that must not outlive this process.
+
+    Nodes run in sessions of their own, so they would survive if this process were killed. A shell
+    therefore waits for the end of a pipe from this process, and then runs `dyn-cli dev down`.
+    """
+    with TemporaryDirectory(prefix="dynamo-", dir=parent) as directory:
+        down = [sys.executable, "-P", "-m", "dyn_cli", "dev", "down", "--purge", "--dir", directory]
+        with subprocess.Popen(
+            ["/bin/sh", "-c", 'read -r _; exec "$@"', "sh", *down],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            env={name: value for name, value in os.environ.items() if not name.startswith("DYN_")},
+            start_new_session=True,
+        ) as watchdog:
+            try:
+                yield Path(directory)
+            finally:
+                if (Path(directory) / STATE_FILE).exists() and _has_live_nodes(Path(directory)):
+                    watchdog.communicate()  # An interruption has kept the owner from stopping them.
+                watchdog.kill()
+
+
+def _has_live_nodes(directory: Path) -> bool:
+    cluster = DevCluster.open(directory)
+    return any(cluster.pid(node.number) for node in cluster.nodes)
+
+
+async def start_on_free_ports(
+    directory: Path,
+    reservation: ExitStack,
+    *,
+    nodes: int = NODES,
+    partitions: int = PARTITIONS,
+    replicas: int = REPLICAS,
+    first_port: int | None = None,
+    is_secure: bool = False,
+    source: Path | None = None,
+) -> DevCluster:
+    """Start a new cluster in ``directory``. See `temporary_cluster` for the options and errors.
+
+    Until ``reservation`` is closed, `free_base_port` skips the cluster's ports in all processes,
+    even while its nodes are stopped.
+    """
+    tries_left = TRIES
+    while True:
+        tries_left -= 1
+        base_port = free_base_port(nodes, first=first_port)
+        wanted = new_cluster(
+            nodes=nodes,
+            base_port=base_port,
+            partitions=partitions,
+            replicas=replicas,
+            is_secure=is_secure,
+        )
+        cluster = DevCluster(DevDirectory(directory), wanted, source=source)
+        try:
+            with ExitStack() as attempt:
+                for k in range(nodes):
+                    attempt.enter_context(_marker(base_port + PORT_STEP * k + MARKER_OFFSET))
+                await cluster.up()
+                reservation.push(attempt.pop_all())
+            return cluster
+        except Refused as error:  # Another program may have taken a port since the check.
+            if not tries_left or "in use" not in error.message:
+                raise
+            first_port = base_port + PORT_STEP * nodes
+
+
+def _marker(port: int) -> socket.socket:
+    """Return a socket that occupies ``port``. Raises `Refused` if the port is taken."""
+    marker = socket.socket()
+    try:
+        marker.bind(("127.0.0.1", port))
+    except OSError:
+        marker.close()
+        raise Refused(f"port {port} is in use") from None
+    return marker

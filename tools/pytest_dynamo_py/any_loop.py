@@ -1,0 +1,100 @@
+"""An asyncio client that any event loop can use.
+
+A normal client belongs to the loop that created it. A fixture cannot know that loop: it depends on
+the plugin that runs the test, and FastAPI's ``TestClient`` starts further loops in other threads.
+So this client keeps its connection in a loop of its own, its *home*, and sends each request from
+there. Everything else, such as the function of an ``update``, runs in the caller's loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from threading import Thread
+from typing import Any, TypeVar
+
+from dynamo_py.client.arguments import OPEN
+from dynamo_py.client.backends.on_asyncio import AsyncioRequests, AsyncioWakeup
+from dynamo_py.client.routing.requests import opened_before_fork, store_closed
+from dynamo_py.errors import WrongState
+from dynamo_py.runtime.environment import ClockAndRandom
+from dynamo_py.runtime.process_id import process_id
+from dynamo_py.wire.messages import Message
+
+T = TypeVar("T")
+
+
+class _ThreadSafeWakeup(AsyncioWakeup):
+    """A `Wakeup` that a task of another loop may set."""
+
+    def set(self) -> None:
+        with suppress(RuntimeError):  # The waiter's loop is closed.
+            self._loop.call_soon_threadsafe(super().set)
+
+
+class _AnyLoopRequests(AsyncioRequests):
+    """Forwards requests to the loop in which it was created."""
+
+    async def ask(self, message: Message, *, timeout_s: float) -> Message:
+        self._check_loop()
+        if self.is_closed:
+            raise store_closed()
+        return await self._at_home(super().ask(message, timeout_s=timeout_s))
+
+    async def aclose(self) -> None:
+        if not self.is_closed:
+            # These tasks belong to other loops. They end by themselves once the store is closed.
+            self._repeating.clear()
+            await self._at_home(super().aclose())
+
+    def wakeup(self) -> AsyncioWakeup:
+        self._check_loop()
+        return _ThreadSafeWakeup(asyncio.get_running_loop())
+
+    async def _at_home(self, work: Coroutine[Any, Any, T]) -> T:
+        if asyncio.get_running_loop() is self._loop:
+            return await work
+        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self._loop))
+
+    def _check_loop(self) -> None:
+        if self._process != process_id():
+            raise opened_before_fork()
+        try:
+            asyncio.get_running_loop()
+        except RuntimeError:
+            raise WrongState(
+                "dynamo_aio_store needs asyncio: with anyio's plugin, let the fixture anyio_backend"
+                ' return "asyncio"; in a trio test, use dynamo_py.open_node(None)'
+            ) from None
+
+
+@contextmanager
+def any_loop_requests(
+    address: str, environment: Callable[[], ClockAndRandom]
+) -> Iterator[AsyncioRequests]:
+    """Connect to the node at ``address`` for the duration of the block."""
+
+    async def create() -> AsyncioRequests:
+        return _AnyLoopRequests(environment(), (address,), cluster=None, access=OPEN)
+
+    def run(work: Coroutine[Any, Any, T]) -> T:
+        return asyncio.run_coroutine_threadsafe(work, home).result()
+
+    async def finish() -> None:
+        await requests.aclose()
+        # Closing has failed the requests in flight. Let their callers receive that error.
+        others = asyncio.all_tasks() - {asyncio.current_task()}
+        await asyncio.gather(*others, return_exceptions=True)
+
+    with ExitStack() as cleanup:
+        home = asyncio.SelectorEventLoop()
+        cleanup.callback(home.close)
+        thread = Thread(target=home.run_forever, name="dynamo_aio_store", daemon=True)
+        thread.start()
+        cleanup.callback(thread.join)
+        cleanup.callback(home.call_soon_threadsafe, home.stop)
+        requests = run(create())
+        cleanup.callback(lambda: run(finish()))
+        run(requests.connect())
+        yield requests
