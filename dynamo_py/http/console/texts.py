@@ -177,8 +177,11 @@ def merged(values: Sequence[ValueText], resolver: str) -> str | None:
     length = sum(len(each.text) for each in values)
     if len(values) < 2 or len(kinds) > 1 or length > MERGED_CHARACTERS_MAX:
         return None
-    first, resolve = values[0], resolver_named(resolver or "union")
+    first = values[0]
+    if first.form != "text":
+        return None
     try:
+        resolve = resolver_named(resolver or "union")
         if first.codec == "raw":
             text: str = resolve([each.text.encode() for each in values]).decode()
             return text
