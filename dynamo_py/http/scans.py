@@ -6,7 +6,7 @@ This runs the same code as the Python client, with the rights of the request's u
 from __future__ import annotations
 
 import base64
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -79,28 +79,41 @@ async def scan_response(node: NodeApi, request: HttpRequest, bucket: bytes) -> H
     if "limit" in query and (limit := whole_number(query["limit"])) is None:
         raise HttpError(400, f"limit={query['limit'][:40]}: a whole number")
     properties = view_of(node).buckets.properties_of_key(bucket)
-    requests, cursor = _LocalRequester(node, request), query.get("cursor") or None
     show = partial(_item, properties) if values else None
     scan: Scanned
     if query.keys().isdisjoint(("field", "value", "from", "to")):
         prefix, start, stop = (key_of(query.get(name, "")) for name in ("prefix", "start", "stop"))
         within = scan_range(bucket, prefix, start, stop, reverse=reverse)
+        requests, cursor = _LocalRequester(node, request), query.get("cursor") or None
         scan = BucketScan(requests, within, show=show, limit=limit, cursor=cursor)
     else:
-        scan = Finding(
-            requests,
-            _find_in(query, bucket, properties, reverse=reverse),
-            codec=properties.codec,
-            show=show,
-            limit=limit,
-            cursor=cursor,
-            timeout_s=timeout_s_of(query, PAGE_S),  # This limits only the wait for a new index.
-        )
+        scan = finding_for(node, request, bucket, show=show, limit=limit)
     chunks = _chunks(scan)
     first = await anext(chunks)  # An error in the first chunk can still set the HTTP status.
     second = await anext(chunks, None)
     body = first if second is None else _joined(first, second, chunks)
     return HttpResponse(200, body, {"Content-Type": JSON})
+
+
+def finding_for(
+    node: NodeApi,
+    request: HttpRequest,
+    bucket: bytes,
+    *,
+    show: Callable[[Found], Any] | None,
+    limit: int | None,
+) -> Finding:
+    """Return an iterator over the matches of the index query in the request's parameters."""
+    query, properties = request.query, view_of(node).buckets.properties_of_key(bucket)
+    return Finding(
+        _LocalRequester(node, request),
+        _find_in(query, bucket, properties, reverse=_is_true(request, "reverse")),
+        codec=properties.codec,
+        show=show,
+        limit=limit,
+        cursor=query.get("cursor") or None,
+        timeout_s=timeout_s_of(query, PAGE_S),  # This limits only the wait for a new index.
+    )
 
 
 def _find_in(

@@ -1,4 +1,4 @@
-"""Paginated listings of buckets and keys for the console.
+"""Paginated listings of buckets, keys and index matches for the console.
 
 One page of names is collected from many partitions. The node responds after a short time even if it
 has not read all of them, and the browser then asks for the rest. As a result, the node stops
@@ -13,6 +13,7 @@ import trio
 from msgspec.structs import replace
 
 from dynamo_py.client.scans.scan_ranges import GROUP_END, scan_range
+from dynamo_py.client.scans.scanned import Found
 from dynamo_py.client.scans.whole_buckets import records_in
 from dynamo_py.config import KEY_BYTES_MAX
 from dynamo_py.errors import InvalidRequest
@@ -20,10 +21,12 @@ from dynamo_py.http.console.records import row
 from dynamo_py.http.console.requests import bucket_and_key
 from dynamo_py.http.protocol.exchange import HttpRequest, HttpResponse, json_response
 from dynamo_py.http.riak.names import key_of, view_of
+from dynamo_py.http.scans import finding_for
 from dynamo_py.http.serving.descriptions import DOCUMENT
 from dynamo_py.http.serving.node_api import NodeApi
 from dynamo_py.http.serving.parameters import is_chosen
 from dynamo_py.http.serving.resource import Resource, route
+from dynamo_py.http.serving.rights import check_bucket
 from dynamo_py.http.serving.server import HttpServer
 from dynamo_py.ring import is_sorted
 from dynamo_py.runtime.lifetimes import in_parallel
@@ -37,6 +40,8 @@ NAMES_MAX = 100
 """Maximum number of names on one page."""
 ROWS_MAX = 50
 """Number of keys after which a page with values ends."""
+MATCHES_BYTES_MAX = 4 * 1024 * 1024
+"""Total size of records after which a page of an index query ends."""
 PARTITIONS_IN_FLIGHT_MAX = 8
 """Maximum number of partitions that are queried concurrently."""
 PARTITION_DIGITS_MAX = 9
@@ -168,6 +173,38 @@ class Browser(Resource):
             ]
 
         return json_response({"rows": await self.node.environment.offload(rows), **position})
+
+    @route(
+        "GET",
+        "/console/data/find",
+        {200: DOCUMENT},
+        query="bucket field value from to prefix reverse cursor timeout",
+    )
+    async def console_find(self, request: HttpRequest) -> HttpResponse:
+        """List one page of the keys that match an index query, each with the start of its value."""
+        bucket = bucket_prefix(request.query.get("bucket", ""))
+        check_bucket(request.query["bucket"], self.node, request)
+        properties = view_of(self.node).buckets.properties_of_key(bucket)
+        finding = finding_for(self.node, request, bucket, show=lambda found: found, limit=ROWS_MAX)
+        matches: list[Found] = []
+        async for found in finding:
+            matches.append(found)
+            if sum(len(each.record) for each in matches) >= MATCHES_BYTES_MAX:
+                break
+
+        def rows() -> list[dict[str, Any]]:
+            return [
+                row(bucket + each.key, each.record, properties, each.now_ms) for each in matches
+            ]
+
+        return json_response(
+            {
+                "rows": await self.node.environment.offload(rows),
+                "next": finding.cursor,
+                "degraded": finding.degraded,
+                "warning": finding.warning,
+            }
+        )
 
     async def _walk(
         self, request: HttpRequest, keys_max: int, *, with_records: bool

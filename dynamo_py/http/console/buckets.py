@@ -25,6 +25,7 @@ from dynamo_py.wire.client.buckets import (
     type_of,
 )
 from dynamo_py.wire.keys import bucket_prefix
+from dynamo_py.wire.terms import fields_of
 
 
 class PropertyChanges(msgspec.Struct, forbid_unknown_fields=True):
@@ -55,6 +56,11 @@ class BucketPage(Resource):
             {
                 "own": _texts(own),
                 "inherited": _texts(inherited),
+                "indexes": [
+                    {"name": name, "fields": fields_of(name)}
+                    for name in own.indexed.split(",")
+                    if name
+                ],
                 "type": bucket_type,
                 "is_strong": is_strong(prefix),
                 "choices": {

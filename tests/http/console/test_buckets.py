@@ -1,4 +1,4 @@
-"""Tests of the console's routes for groups, locks and bucket properties."""
+"""Tests of the console's routes for groups, index queries, locks and bucket properties."""
 
 from __future__ import annotations
 
@@ -46,6 +46,40 @@ def test_a_row_summarizes_its_value(console):
     assert 0 < both["expires_s"] < 700
     assert (counter["text"], counter["form"]) == ("5", "counter")
     assert long["text"] == "x" * 240 + "…"
+
+
+@pytest.fixture(scope="module")
+def orders(console):
+    console.store.admin.set_bucket("orders", codec="json", index="total,to.city,state+total")
+    values = {
+        f"o{total}": {"total": total, "state": "new" if total % 2 else "paid", "to": {"city": city}}
+        for total, city in enumerate(["Paris", "Parma", "75001"] + ["Rome"] * 117)
+    }
+    console.store.bucket("orders", codec="json").overwrite_many(values)
+
+
+@pytest.mark.parametrize(
+    ("query", "totals"),
+    [
+        ({"field": "total"}, range(120)),
+        ({"field": "total", "value": "7"}, [7]),
+        ({"field": "total", "from": "10", "to": "80", "reverse": "true"}, range(80, 9, -1)),
+        ({"field": "total", "to": "2"}, range(3)),
+        ({"field": "to.city", "prefix": "Par"}, [0, 1]),
+        ({"field": "to.city", "value": '"75001"'}, [2]),
+        ({"field": "state+total", "value": "new", "reverse": "true"}, range(119, 0, -2)),
+        ({"field": "state+total", "value": '["paid", 4]'}, [4]),
+    ],
+)
+def test_an_index_query_is_answered_in_pages(console, orders, query, totals):
+    rows = console.gather("find", bucket="orders", **query)
+    assert [row["key"] for row in rows] == [f"o{total}" for total in totals]
+
+
+def test_a_query_that_cannot_match_says_why(console, orders):
+    assert console.get("find", bucket="orders", field="total", value="many")["warning"]
+    assert console.ask("GET", "/console/data/find?bucket=orders&field=colour").status == 400
+    assert console.ask("GET", "/console/data/find?bucket=orders").status == 400
 
 
 def test_a_lock_is_listed_with_its_holder_until_it_is_released(console):

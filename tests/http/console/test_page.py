@@ -19,7 +19,7 @@ from tests.http.console.conftest import ODD, Console
 PHONE = {"width": 360, "height": 740}
 VIEWS = [
     *("#/", "#/requests", "#/data", "#/data/odd", "#/locks", "#/members"),
-    *("#/data/carts?tab=properties", "#/data/sorted%2Flog/ann/"),
+    *("#/data/carts?tab=properties", "#/data/sorted%2Flog/ann/", "#/data/carts?tab=find"),
 ]
 INVISIBLE = {"\u202e": "\\u202e", "\n": "\\n", " spaces ": "␣spaces␣"}
 """Maps invisible characters to the text that the page shows for them."""
@@ -152,6 +152,24 @@ def test_a_group_is_paged_in_either_order(page, console):
     page.go_back()
     page.get_by_label("Key", exact=True).fill("1")
     expect(page.locator(".preview")).to_have_text([f"<i>{n}</i>" for n in range(19, 9, -1)])
+
+
+def test_keys_are_found_by_a_range_and_the_query_survives_a_reload(page, console):
+    console.store.admin.set_bucket("aged", codec="json", index="name,age")
+    people = {f"p{age}": {"name": f"<b>{age}", "age": age} for age in range(12)}
+    console.store.bucket("aged", codec="json").overwrite_many(people)
+    open_view(page, "#/data/aged")
+    page.get_by_role("link", name="Find").click()
+    page.get_by_label("Value").fill("<b>3")
+    page.keyboard.press("Enter")
+    expect(page.locator("tbody th")).to_have_text(["p3"])
+    page.get_by_label("Index").select_option("age")
+    page.get_by_label("Condition").select_option("range")
+    page.get_by_label("From").fill("9")
+    page.get_by_label("Order").select_option("Descending")
+    expect(page.locator("tbody th")).to_have_text(["p11", "p10", "p9"])
+    page.reload()
+    expect(page.locator("tbody th")).to_have_text(["p11", "p10", "p9"])
 
 
 def test_properties_are_changed_after_a_confirmation(page, console):

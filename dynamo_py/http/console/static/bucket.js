@@ -1,11 +1,12 @@
-// The pages of one bucket: its keys, a group of its keys, and its properties.
+// The pages of one bucket: its keys, a group of its keys, its indexes and its properties.
 
 import { bucketPath, groupPath, h, isSorted, keyLink, keyText, name, trail, typed } from "./dom.js";
-import { browse, filterField, paged, valueTable } from "./lists.js";
+import { find } from "./find.js";
+import { browse, filterField, orderField, paged, remember, valueTable } from "./lists.js";
 import { get } from "./node.js";
 import { properties } from "./properties.js";
 
-const TABS = { "": ["Keys", keys], properties: ["Properties", properties] };
+const TABS = { "": ["Keys", keys], find: ["Find", find], properties: ["Properties", properties] };
 
 export function bucketPage(main, bucket, query, signal) {
   const current = Object.hasOwn(TABS, query.get("tab")) ? query.get("tab") : "";
@@ -68,15 +69,4 @@ export function groupPage(main, bucket, group, query, signal) {
       h("small", null, "Type the text after the group's name to filter the list. Press Open to view or create that key.")),
     list.element);
   list.restart();
-}
-
-function orderField(query, onchange) {
-  const option = (value, label) => h("option", { value, selected: query.get("reverse") === value }, label);
-  return h("select", { id: "order", "aria-label": "Order", onchange }, option("false", "Ascending"), option("true", "Descending"));
-}
-
-// Saves a form's fields in the address, so that they survive a reload and the Back button.
-function remember(path, fields) {
-  const query = new URLSearchParams(Object.entries(fields).filter(([, value]) => value));
-  history.replaceState(null, "", `${path}?${query}`);
 }

@@ -81,7 +81,7 @@ export function paged({ load, render, none, noun, signal }) {
         ? h("p", { class: "quiet" }, rows.length ? `${count(rows.length, ...noun)} in total` : none())
         : more("Show more", rows, cursor));
     } catch (error) {
-      if (mine === turn && !signal.aborted) draw(rows, degraded, [problem(error), rows.length > 0 && more("Retry", rows, cursor)]);
+      if (mine === turn && !signal.aborted) draw(rows, degraded, [problem(error), error.status !== 400 && error.status !== 403 && more("Retry", rows, cursor)]);
     }
   }
 
@@ -104,6 +104,17 @@ export function filterField(value, onChange) {
     clearTimeout(timer);
     timer = setTimeout(onChange, 200);
   } });
+}
+
+export function orderField(query, onchange) {
+  const option = (value, label) => h("option", { value, selected: query.get("reverse") === value }, label);
+  return h("select", { id: "order", "aria-label": "Order", onchange }, option("false", "Ascending"), option("true", "Descending"));
+}
+
+// Saves a form's fields in the address, so that they survive a reload and the Back button.
+export function remember(path, fields) {
+  const query = new URLSearchParams(Object.entries(fields).filter(([, value]) => value));
+  history.replaceState(null, "", `${path}?${query}`);
 }
 
 const NOTES = { bytes: "bytes", cbor: "CBOR", counter: "counter", set: "set", map: "map", deleted: "deleted" };
