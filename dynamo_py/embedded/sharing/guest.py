@@ -9,7 +9,7 @@ from dynamo_py.embedded.settings import shared_config
 from dynamo_py.embedded.sharing.directory import SharedDirectory
 from dynamo_py.embedded.sharing.owner_file import read_owner
 from dynamo_py.errors import WrongState
-from dynamo_py.storage.directory import read_identity
+from dynamo_py.storage.directory import data_directory, read_identity
 
 _OF_PORTS = ("listen", "advertise", "peer_", "http", "security.")
 """The prefixes of the settings that concern ports. A guest opens no port."""
@@ -21,7 +21,7 @@ def open_as_guest(directory: Path, open_s: float) -> SharedDirectory:
     If this process has to run the node, it uses the settings of the most recent owner. Raises
     `WrongState` if ``directory`` holds no store, and `StorageError` if it cannot be read.
     """
-    directory = directory.absolute()
+    directory = Path(data_directory(str(directory))).absolute()
     if not directory.is_dir():
         raise WrongState(f"there is no directory {directory}")
     identity = read_identity(directory)

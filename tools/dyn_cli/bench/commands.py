@@ -202,6 +202,8 @@ def _run(
     *,
     prepares: bool,
 ) -> ExitStatus:
+    if settings.data is not None:
+        raise usage_error("benchmarks measure a cluster: give --node instead of --data")
     import msgspec
 
     from dyn_cli.bench.measuring import measure

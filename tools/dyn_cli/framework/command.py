@@ -8,9 +8,9 @@ An async command is called with a connected store and the timeout for its reques
 command is called with `Settings`. Both return either an exit status or an `Answer`, which is
 printed as text or, with ``--json``, as JSON.
 
-``--node``, ``--json`` and ``--timeout`` may appear before or after a command's name. Every group
-and command accepts them and saves them in `click.Context.meta`, which all levels share. If an
-option is repeated, the last value wins, except that the values of ``--node`` accumulate.
+``--node``, ``--data``, ``--json`` and ``--timeout`` may appear before or after a command's name.
+Every group and command accepts them and saves them in `click.Context.meta`, which all levels share.
+If an option is repeated, the last value wins, except that the values of ``--node`` accumulate.
 """
 
 from __future__ import annotations
@@ -50,10 +50,16 @@ _PATH_PARAMETER = re.compile(r"FILE|DIR|PARENT")
 def settings_of(ctx: click.Context) -> Settings:
     """Return the values of the common options, wherever they appeared on the command line."""
     collected = ctx.meta.get(_META_KEY, {})
+    nodes, data = collected.get("asked_nodes"), collected.get("data_directory")
+    if data is not None:
+        if nodes:
+            raise click.UsageError("give either --data or --node, not both", ctx)
+        nodes = (str(data),)
     return Settings(
-        tuple(dict.fromkeys(collected.get("asked_nodes") or _nodes_of_environment(ctx))),
+        tuple(dict.fromkeys(nodes or _nodes_of_environment(ctx))),
         bool(collected.get("is_json", False)),
         collected.get("timeout_s"),
+        data,
     )
 
 
@@ -94,6 +100,12 @@ def _common_options() -> list[click.Parameter]:
             f" addresses in DYN_NODES, otherwise {DEFAULT_NODE}]",
         ),
         option(
+            ["--data", "data_directory"],
+            type=click.Path(readable=False, path_type=Path),
+            metavar="DIR",
+            help="Use the embedded store in this directory instead of a cluster.",
+        ),
+        option(
             ["--json", "is_json"],
             is_flag=True,
             help="Print one JSON document, or one per line for lists and --follow.",
@@ -124,7 +136,8 @@ class _WithCommonOptions(click.Command):
         for each in self.params:
             if isinstance(each, click.Option) and isinstance(each.default, _SHOWN_DEFAULT_TYPES):
                 each.show_default = each.default not in ("", False)
-        self._common = _common_options()
+        own = {name for each in self.params for name in each.opts}  # `node run` has its own --data.
+        self._common = [each for each in _common_options() if own.isdisjoint(each.opts)]
         for each in (*self.params, *self._common):
             placeholder = (each.metavar or each.name or "").upper()
             if each.type is click.STRING and _PATH_PARAMETER.search(placeholder):

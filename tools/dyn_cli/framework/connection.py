@@ -1,16 +1,20 @@
-"""Runs a command's requests against a cluster, within the command's timeout."""
+"""Runs a command's requests against a cluster or an embedded store, within its timeout."""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from math import inf
+from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
 from dyn_cli.framework.options import REQUEST_TIMEOUT_S, Settings
 
 if TYPE_CHECKING:
     from dynamo_py.client.bucket import Store
+    from dynamo_py.embedded.sharing.directory import SharedDirectory
+    from dynamo_py.sync import Store as BlockingStore
 
 T = TypeVar("T")
 
@@ -52,22 +56,53 @@ def with_store(
     from dynamo_py.errors import DeadlineExceeded
     from dynamo_py.runtime.loop.real_clock import clock_and_random
 
-    access = access_of(**options_from(os.environ))
-    requests = ThreadedRequests(clock_and_random, settings.nodes, cluster=None, access=access)
-
     async def run_work() -> T:
         return await work(Store(requests))
 
-    deadline_s = requests.monotonic() + (inf if timeout_s is None else timeout_s + GRACE_S)
-    try:
-        requests.connect(timeout_s or CONNECTING_S)
-        return requests.run_within(deadline_s - requests.monotonic(), run_work())
-    except DeadlineExceeded:
-        raise  # A single request timed out. Its error is more specific than the one below.
-    except TimeoutError:
-        raise DeadlineExceeded(f"not done within {timeout_s:g} s") from None
-    finally:
-        requests.close()
+    with ExitStack() as cleanup:
+        if settings.data is None:
+            access = access_of(**options_from(os.environ))
+            nodes = settings.nodes
+            requests = ThreadedRequests(clock_and_random, nodes, cluster=None, access=access)
+        else:
+            from dynamo_py.sync.node import shared_requests
+
+            directory = _embedded_store(settings.data, timeout_s)
+            cleanup.callback(directory.close)
+            requests = shared_requests(directory)
+        cleanup.callback(requests.close)
+        deadline_s = requests.monotonic() + (inf if timeout_s is None else timeout_s + GRACE_S)
+        try:
+            if settings.data is None:
+                requests.connect(timeout_s or CONNECTING_S)
+            return requests.run_within(deadline_s - requests.monotonic(), run_work())
+        except DeadlineExceeded:
+            raise  # A single request timed out. Its error is more specific than the one below.
+        except TimeoutError:
+            raise DeadlineExceeded(f"not done within {timeout_s:g} s") from None
+
+
+@contextmanager
+def blocking_store(settings: Settings) -> Iterator[BlockingStore]:
+    """Connect, and provide a store of `dynamo_py.sync` for the duration of a ``with`` block."""
+    from dynamo_py.sync import connect
+
+    if settings.data is None:
+        with connect(*settings.nodes) as store:
+            yield store
+    else:
+        from dynamo_py.sync.node import open_shared
+
+        with open_shared(_embedded_store(settings.data, settings.timeout_s), None) as node:
+            yield node.store
+
+
+def _embedded_store(data: Path, timeout_s: float | None) -> SharedDirectory:
+    """Open the directory from ``--data``. The timeout limits the wait for its owner's answer."""
+    from dynamo_py.embedded.sharing.directory import OPEN_S
+    from dynamo_py.embedded.sharing.guest import open_as_guest
+
+    return open_as_guest(data, timeout_s or OPEN_S)
 
 
 def with_store_in_trio(
@@ -86,6 +121,9 @@ def with_store_in_trio(
 
     from dynamo_py.client.connecting import connect
     from dynamo_py.errors import DeadlineExceeded, NodeUnavailable
+
+    if settings.data is not None:
+        return trio.run(_with_embedded_store, settings.data, work, timeout_s)
 
     async def connected() -> T:
         is_connected, refused = False, None
@@ -115,3 +153,17 @@ def with_store_in_trio(
         )
 
     return trio.run(connected)
+
+
+async def _with_embedded_store(
+    data: Path, work: Callable[[Store], Awaitable[T]], timeout_s: float | None
+) -> T:
+    import trio
+
+    from dynamo_py.embedded.sharing.on_trio import shared_store
+    from dynamo_py.errors import DeadlineExceeded
+
+    async with shared_store(_embedded_store(data, timeout_s), None) as store:
+        with trio.move_on_after(inf if timeout_s is None else timeout_s + GRACE_S):
+            return await work(store)
+    raise DeadlineExceeded(f"not done within {timeout_s:g} s")

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import click
@@ -22,10 +23,13 @@ class Settings(NamedTuple):
     """The values of the options that all commands share."""
 
     nodes: tuple[str, ...]
-    """The addresses from ``--node``. The fallbacks are ``DYN_NODES`` and then `DEFAULT_NODE`."""
+    """The addresses from ``--node``. The fallbacks are ``DYN_NODES`` and then `DEFAULT_NODE`.
+    With ``--data``, it holds only the directory's path, so that no command reaches a cluster."""
     is_json: bool
     timeout_s: float | None
     """The value of ``--timeout``. If it is None, each command uses its own default."""
+    data: Path | None = None
+    """The directory of the embedded store from ``--data``, which replaces `nodes`."""
 
 
 class Type(click.ParamType):  # type: ignore[type-arg]  # Takes none before click 8.4.

@@ -79,16 +79,16 @@ def lock(
             "lock needs Linux with /proc, to find and end all of the command's processes if the"
             " lock is lost: on other systems, call store.lock() from Python"
         )
+    from dyn_cli.framework.connection import blocking_store
     from dyn_cli.lock.job import KILLED, LockedJob
     from dyn_cli.lock.signals import Interrupted, die_of, held_signals, interruptible
     from dynamo_py.client.locks import DRIFT, POLL_S_MAX
-    from dynamo_py.sync import connect
 
     if wait is None:  # Long enough to take over from a holder that has just died.
         wait = ttl * (1 + DRIFT) + 4 * POLL_S_MAX
     wait = min(wait, settings.timeout_s or math.inf)
     try:
-        with interruptible(), connect(*settings.nodes) as store:
+        with interruptible(), blocking_store(settings) as store:
             # Avoid `with`, because an error while releasing must not replace the job's exit status.
             lease = store.lock(name, ttl=ttl, wait=wait, renew=True).__enter__()
             with held_signals() as signals:
