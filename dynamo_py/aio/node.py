@@ -15,6 +15,7 @@ from dynamo_py.client.backends.asyncio_links import Connect
 from dynamo_py.client.backends.on_asyncio import AsyncioRequests
 from dynamo_py.client.foreign_names import NODE_SUGGESTIONS, answers
 from dynamo_py.client.routing.requests import PAUSE_S
+from dynamo_py.client.values.codecs import ValueCodec
 from dynamo_py.embedded.memory import advance_clock
 from dynamo_py.embedded.requests import RequestsToOneNode
 from dynamo_py.embedded.settings import shared_config
@@ -98,7 +99,7 @@ def open_node(
     *,
     shared: bool = False,
     seeds: Iterable[str] = (),
-    codec: str | None = None,
+    codec: str | ValueCodec | None = None,
     **fields: Any,
 ) -> Opening[EmbeddedNode]:
     """Run a node inside this process until you close it.
@@ -141,7 +142,7 @@ def open_node(
     return Opening(open_it)
 
 
-async def _open_shared(directory: SharedDirectory, codec: str | None) -> EmbeddedNode:
+async def _open_shared(directory: SharedDirectory, codec: str | ValueCodec | None) -> EmbeddedNode:
     """Connect to the node of ``directory``. Closing the result also closes ``directory``."""
     async with AsyncExitStack() as on_failure:
         on_failure.push_async_callback(asyncio.to_thread, directory.close)

@@ -527,7 +527,7 @@ class Bucket(Generic[V]):
         *,
         ttl: TtlLike = None,
         timeout: float = TIMEOUT_S,
-    ) -> Updated: ...
+    ) -> Updated | Any: ...  # With `Any`, the caller's variable can later hold a `Stored`.
     @overload
     async def update(
         self,

@@ -11,6 +11,7 @@ import msgspec
 
 from dynamo_py.client.bucket import Store
 from dynamo_py.client.foreign_names import NODE_SUGGESTIONS, answers
+from dynamo_py.client.values.codecs import ValueCodec
 from dynamo_py.embedded.memory import MovableClock, advance_clock, memory_storage
 from dynamo_py.embedded.requests import EmbeddedRequests
 from dynamo_py.embedded.running import open_directory, running_node
@@ -68,7 +69,7 @@ async def open_node(
     *,
     shared: bool = False,
     seeds: Iterable[str] = (),
-    codec: str | None = None,
+    codec: str | ValueCodec | None = None,
     **fields: Any,
 ) -> AsyncIterator[EmbeddedNode]:
     """Run a node inside this process for the duration of an ``async with`` block.

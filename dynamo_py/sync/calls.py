@@ -938,7 +938,7 @@ class Bucket(Generic[V]):
         *,
         ttl: TtlLike = None,
         timeout: float = TIMEOUT_S,
-    ) -> Updated: ...
+    ) -> Updated | Any: ...
     @overload
     def update(
         self,

@@ -13,6 +13,7 @@ from dynamo_py.client.backends.on_threads import Runner, ThreadedRequests
 from dynamo_py.client.bucket import Store as AsyncStore
 from dynamo_py.client.foreign_names import NODE_SUGGESTIONS, answers
 from dynamo_py.client.routing.requests import PAUSE_S, ClosedLinks
+from dynamo_py.client.values.codecs import ValueCodec
 from dynamo_py.embedded.memory import advance_clock
 from dynamo_py.embedded.requests import RequestsToOneNode
 from dynamo_py.embedded.settings import shared_config
@@ -104,7 +105,7 @@ def open_node(
     *,
     shared: bool = False,
     seeds: Iterable[str] = (),
-    codec: str | None = None,
+    codec: str | ValueCodec | None = None,
     **fields: Any,
 ) -> EmbeddedNode:
     """Run a node inside this process until you close it.
@@ -138,7 +139,7 @@ def open_node(
         raise
 
 
-def open_shared(directory: SharedDirectory, codec: str | None) -> EmbeddedNode:
+def open_shared(directory: SharedDirectory, codec: str | ValueCodec | None) -> EmbeddedNode:
     """Connect to the node of ``directory``. Closing the result also closes ``directory``."""
     with ExitStack() as on_failure:
         on_failure.callback(directory.close)

@@ -85,7 +85,9 @@ def untyped(store: Store, merge: resolve.Resolver, with_values: bool) -> Stored:
     print([key.decode() for key in bucket.scan()])
     print([each.key.split("/") for each in bucket.scan(values=True)])
     print([each.key.split("/") for each in bucket.find("city", "Oslo")])
-    bucket.update("visits", lambda count: count + 1, max)
+    done = bucket.update("visits", lambda count: count + 1, max)
+    print(done.value + 1)
+    done = bucket.put("visits", 0, context=done)
     try:
         return bucket.update("ann", append)
     except ConditionFailed as error:

@@ -67,6 +67,7 @@ def updates(store: Store) -> None:
     users.update("ann", lambda user: None)  # mistake
     users.update("ann", forget, largest)  # mistake
     print(users.update("ann", forget).value.name)  # mistake
+    print(users.overwrite("ann", User("Ann", 1)).value)  # mistake
     print(users.update("ann", lambda user: User("Ann", 1)).value.total)  # mistake
     store.bucket("users", model=User, resolver=largest)  # mistake
 
