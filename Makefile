@@ -21,6 +21,7 @@ RUN_READY := $(VENV)/ready-to-run
 TEST_READY := $(VENV)/ready-to-test
 PEERS_READY := $(VENV)/ready-for-peers
 DOCS_READY := $(VENV)/ready-for-docs
+PYRIGHT_READY := $(VENV)/ready-for-pyright
 
 # A separate environment with the lowest dependency versions that pyproject.toml allows.
 LOWEST := $(VENV)/lowest
@@ -58,7 +59,7 @@ test: ## run `make check` and all tests except the long ones
 	@$(MAKE) --jobs=2 --output-sync check compiled
 	@$(MAKE) tests
 
-test-long: $(TEST_READY) $(DOCS_READY) ## run the long tests: the manual, upgrades, more simulations
+test-long: $(TEST_READY) $(DOCS_READY) $(PYRIGHT_READY) ## run the long tests: the manual, upgrades, more simulations
 	@$(PYTEST) -m long
 
 # Skipped from Python 3.13 on, because the lowest versions have no wheels for it.
@@ -170,6 +171,10 @@ $(PEERS_READY): requirements-peers.txt $(TEST_READY)
 
 $(DOCS_READY): requirements-docs.txt $(RUN_READY)
 	@$(INSTALL) --require-hashes -r requirements-docs.txt
+	@touch $@
+
+$(PYRIGHT_READY): requirements-pyright.txt $(RUN_READY)
+	@$(INSTALL) --require-hashes -r requirements-pyright.txt
 	@touch $@
 
 $(LOWEST_READY): $(BIN)/python pyproject.toml requirements-dev.txt
