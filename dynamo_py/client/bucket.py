@@ -409,16 +409,15 @@ class Bucket(Generic[V]):
         seen = context_bytes(context)
         if self._is_strong and if_absent:  # An empty context matches only a key without a value.
             seen, if_absent = b"", False
+        codec = self._codec(self._properties())
         try:
-            data: bytes | None = self._within_limit(self._codec(self._properties()).encode(value))
-        except InvalidRequest:
-            data = None
-        if data is None:
+            data = codec.encode(value)
+        except InvalidRequest as error:
             left = Countdown(self._requests, timeout)
-            data, timeout = await self._encoded_by_latest_codec(value, left), left()
+            data, timeout = await self._encoded_by_new_codec(value, codec, error, left), left()
         return await self._write(
             key,
-            data,
+            self._within_limit(data),
             seen,
             self._write_quorum(w, dw, pw),
             timeout,
@@ -434,16 +433,13 @@ class Bucket(Generic[V]):
             data = codec.keep_unknown(data, replaced)
         return self._within_limit(data)
 
-    async def _encoded_by_latest_codec(self, value: Any, left: Countdown) -> bytes:
-        """Encode ``value``. If the codec rejects it, check whether the bucket has a new codec."""
-        codec = self._current_codec()
-        try:
-            data = codec.encode(value)
-        except InvalidRequest:
-            if not await self._has_new_codec(codec, left):
-                raise
-            return self._encoded(value)
-        return self._within_limit(data)
+    async def _encoded_by_new_codec(
+        self, value: Any, used: Codec, rejection: InvalidRequest, left: Countdown
+    ) -> bytes:
+        """Encode ``value`` if the codec is no longer ``used``. Otherwise, raise ``rejection``."""
+        if not await self._has_new_codec(used, left):
+            raise rejection
+        return self._current_codec().encode(value)
 
     def _within_limit(self, data: bytes) -> bytes:
         if len(data) > self._value_bytes_max:
@@ -498,9 +494,12 @@ class Bucket(Generic[V]):
         split, however, the values from both sides are kept as siblings. If the call fails with the
         outcome ``"unknown"``, the write may still be applied.
         """
-        left = Countdown(self._requests, timeout)
-        data = await self._encoded_by_latest_codec(value, left)
-        return await self._overwrite(key, data, ttl, left)
+        codec, left = self._current_codec(), Countdown(self._requests, timeout)
+        try:
+            data = codec.encode(value)
+        except InvalidRequest as error:
+            data = await self._encoded_by_new_codec(value, codec, error, left)
+        return await self._overwrite(key, self._within_limit(data), ttl, left)
 
     async def _overwrite(
         self, key: Key, data: bytes, ttl: TtlLike, left: Countdown, earlier: Attempted | None = None

@@ -205,6 +205,15 @@ async def test_a_custom_codec_converts_values_and_its_errors_name_the_key(store,
         await notes.put("c", 5)
 
 
+async def test_a_rejected_iterator_is_not_stored_empty_by_a_second_attempt(store):
+    numbers = Compressed()
+    numbers.encode = bytes
+    bucket = store.bucket("numbers", codec=numbers)
+    for write in (bucket.put, bucket.overwrite):
+        with pytest.raises(InvalidRequest, match="cannot encode"):
+            await write("a", iter([1, 256]))
+
+
 async def test_a_wrong_custom_codec_is_explained(store):
     with pytest.raises(InvalidRequest, match="pass model=User"):
         store.bucket("users", codec=User)
