@@ -128,7 +128,7 @@ def _find_in(
     if field not in names:  # A URL turns the + of a compound index into a space.
         field = next((name for name in names if name.replace("+", " ") == field), field)
     ends = written_range(field, query.get("value"), query.get("from"), query.get("to"))
-    return find_message(bucket, field, *ends, reverse=reverse, prefix=query.get("prefix"))
+    return find_message(bucket, field, *ends, reverse=reverse, prefix=query.get("prefix") or None)
 
 
 async def count_response(node: NodeApi, request: HttpRequest, bucket: bytes) -> HttpResponse:

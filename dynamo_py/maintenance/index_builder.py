@@ -85,10 +85,10 @@ class IndexBuilder:
             return
         read = partial(copies.replica.scan, partition, limit=PAGE_ROWS, within=_key_range_of(name))
         async for page in Pages(self._permit_to_build, read):
-            self._parts.progress += 1
             lacking = [each for row in page.rows for each in index.lacking(*row)]
             if lacking:
                 await commit(copies.store, lacking)
+            self._parts.progress += 1
         # If a field was added meanwhile, the pages that were already read lack its entries.
         if not self._changed.is_set():
             self._parts.mark_built(name, partition, partition + 1)

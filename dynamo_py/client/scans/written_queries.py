@@ -23,6 +23,7 @@ def written_range(field: str, value: str | None, start: str | None, to: str | No
     """Return the arguments ``value`` and ``to`` for `Bucket.find`. None means "not given".
 
     ``value`` alone is an exact match, and ``start`` or ``to`` alone is a range with an open end.
+    An empty ``start`` or ``to`` is open too.
 
     A number becomes a `Decimal`, and ISO 8601 text becomes a `datetime`, so that they also match
     the texts in which JSON stores those types. Quotes force a text. For a compound index, a JSON
@@ -30,37 +31,34 @@ def written_range(field: str, value: str | None, start: str | None, to: str | No
     """
     if value is not None and start is not None:
         raise InvalidRequest("find: give either a value or the start of a range, not both")
-    written = (start if value is None else value, to)
-    low, high = (() if text is None else _values(field, text) for text in written)
+    written = (start or None if value is None else value, to or None)
+    low, high = ([] if text is None else _values(field, text) for text in written)
     if len(low) == len(high) == 1 and (_is_plain(low[0]) or _is_plain(high[0])):
-        # In a range such as 01000 to 19999, or 2027-01-05 to 2027-02, both ends are texts.
-        low, high = (
-            (text,) if isinstance(each, Decimal) else (each,)
-            for (each,), text in zip((low, high), written, strict=True)
-        )
-    are_times = [not any(map(_is_plain, ends)) for ends in zip_longest(low, high)]
-    low, high = (
-        tuple(
-            _time(each) if is_time else each for each, is_time in zip(end, are_times, strict=False)
-        )
-        for end in (low, high)
-    )
-    return [low, ANY if start is None and to is None else high]
+        # In a range such as 01000 to 19999, both ends are texts.
+        for end, text in zip((low, high), written, strict=True):
+            if isinstance(end[0], Decimal):
+                end[0] = text
+    for at, pair in enumerate(list(zip_longest(low, high))):
+        if not any(map(_is_plain, pair)):  # From 2027-01-05 to 2027-02 is a range of texts too.
+            low[at : at + 1] = map(_time, low[at : at + 1])
+            high[at : at + 1] = map(_time, high[at : at + 1])
+    return [tuple(low), ANY if start is None and to is None else tuple(high)]
 
 
-def _values(field: str, text: str) -> tuple[object, ...]:
+def _values(field: str, text: str) -> list[object]:
+    is_compound = len(fields_of(field)) > 1
     try:
         value = json.loads(text, parse_float=Decimal, parse_int=Decimal, parse_constant=Decimal)
     except (ValueError, RecursionError, InvalidOperation):
-        if text.startswith("[") and len(fields_of(field)) > 1:
+        if is_compound and text.startswith("["):
             raise InvalidRequest(
                 f'find: the values for {field} are not a JSON array such as ["new", 5]'
             ) from None
-        return (_Word(text),)
-    if isinstance(value, list) and len(fields_of(field)) > 1:
-        return tuple(_Word(each) if isinstance(each, str) else each for each in value)
+        return [_Word(text)]
+    if is_compound and isinstance(value, list):
+        return [_Word(each) if isinstance(each, str) else each for each in value]
     is_number = isinstance(value, Decimal) and not value.is_nan()
-    return (value,) if is_number or isinstance(value, str | bool) else (_Word(text),)
+    return [value if is_number or isinstance(value, str | bool) else _Word(text)]
 
 
 def _parsed_time(value: object) -> TimeText | None:

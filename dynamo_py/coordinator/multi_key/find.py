@@ -247,9 +247,9 @@ class FindCoordinator:
         """
         answers = await self._answers(view, asked, match, deadline)
         before, pause_s = dict(answers.building), POLL_S
-        spare_s = max(match.left_s() / 2, match.left_s() - BUILD_WAIT_S)
+        until_s = trio.current_time() + min(BUILD_WAIT_S, match.left_s() / 2)
         while answers.without_quorum and answers.building:
-            if (wait_s := match.left_s() - spare_s) < POLL_S:
+            if (wait_s := until_s - trio.current_time()) < POLL_S:
                 return answers if answers.building == before else None
             await trio.sleep(min(pause_s, wait_s))
             pause_s *= 2

@@ -26,7 +26,7 @@ from dynamo_py.causality.siblings import Sibling
 from dynamo_py.config import CBOR_DEPTH_MAX
 from dynamo_py.errors import UNREADABLE
 from dynamo_py.wire.client.buckets import BucketProperties
-from dynamo_py.wire.terms import HEADER_INDEX, elements_of, fields_of
+from dynamo_py.wire.terms import HEADER_INDEX, elements_of, fields_of, is_top_level
 
 Columns: TypeAlias = Sequence[Collection[object]]
 """The elements of each field of an index."""
@@ -115,7 +115,7 @@ def indexed_columns(fields: IndexedFields, sibling: Sibling) -> Iterator[tuple[s
     for name in fields.names:
         if name in document:
             yield name, (elements_of(document[name]),)
-        else:
+        elif not is_top_level(name):
             for columns in _columns(document, fields_of(name)):
                 yield name, columns
     if type(sibling) is SiblingWithFields:

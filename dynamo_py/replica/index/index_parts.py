@@ -82,7 +82,7 @@ class IndexParts:
         self._wanted: Mapping[PartId, str] = {}
         self._waited_for: set[PartId] = set()
         self.progress = 0
-        """Number of pages of records that the builder has read since the node started."""
+        """Number of pages of records that the builder has indexed since the node started."""
         self.load()
 
     def load(self) -> None:

@@ -11,6 +11,8 @@ from __future__ import annotations
 import json
 from collections import Counter
 from collections.abc import Iterable
+from contextlib import suppress
+from datetime import datetime
 
 from dynamo_py.client.results import Fetched
 from dynamo_py.errors import DynamoError
@@ -25,6 +27,11 @@ from dynamo_py.wire.client.buckets import STRONG
 PAGES_SHARE = 0.6
 LIMIT_MAX = 5
 KINDS = 3
+COMPOUND = "kind+meta.at"
+ADD_COMPOUND_SHARE = 0.05
+"""Probability that a step adds the compound index. Adding it late makes queries race its build."""
+TIMES = ("2027-01-05T13:00:00+02:00", "2027-01-05T12:00:00Z", "2027-01-05T12:00:00.5Z")
+"""Times in chronological order, which is the reverse of their order as texts."""
 
 
 class Listed(Registers):
@@ -108,6 +115,7 @@ class IndexedRegisters(Listed):
     def __init__(self, name: str = "indexed", *, keys_count: int = 6) -> None:
         super().__init__(name, keys_count=keys_count)
         self._is_indexed = False
+        self._has_compound = False
         self._putting: Counter[str] = Counter()
         self._put_until_s: dict[str, float] = {}
 
@@ -121,7 +129,7 @@ class IndexedRegisters(Listed):
             self._put_until_s[key] = client.now()
 
     async def step(self, client: Client) -> None:
-        """Perform one action. The first step also creates the secondary index."""
+        """Perform one action. The first step also creates an index, and a later step a compound."""
         if not self._is_indexed:
             try:
                 await client.store.admin.set_bucket(
@@ -130,11 +138,16 @@ class IndexedRegisters(Listed):
             except DynamoError:
                 return
             self._is_indexed = True
+        elif not self._has_compound and client.random.random() < ADD_COMPOUND_SHARE:
+            with suppress(DynamoError):  # A node may run an older release.
+                index = f"kind,{COMPOUND}"
+                await client.store.admin.set_bucket(self.name, index=index, timeout=TIMEOUT_S)
+                self._has_compound = True
         await super().step(client)
 
     def _new_value(self, client: Client) -> bytes:
         value = {"write": self._new_id(client), "kind": client.random.randrange(KINDS)}
-        return json.dumps(value).encode()
+        return json.dumps(value | {"meta": {"at": client.random.choice(TIMES)}}).encode()
 
     async def _read(self, client: Client, key: str) -> None:
         if client.random.random() > PAGES_SHARE:
@@ -144,12 +157,19 @@ class IndexedRegisters(Listed):
         asked = () if kind is None else (kind,)
         bucket, reverse = client.store.bucket(self.name, codec="raw"), client.random.random() < 0.5
         began_s = client.now()
-        page = bucket.find("kind", *asked, reverse=reverse, timeout=TIMEOUT_S)
+        is_compound = self._has_compound and client.random.random() < 0.5
+        field = COMPOUND if is_compound else "kind"
+        page = bucket.find(field, *asked, reverse=reverse, timeout=TIMEOUT_S)
         try:
-            found = {each.key: each async for each in page}
+            results = [each async for each in page]
         except DynamoError:
             self.statistics.count(Outcome.NOT_APPLIED)
             return
+        found = {each.key: each for each in results}
+        if is_compound:
+            ranks = [_rank(each.values[0]) for each in results if len(each.values) == 1]
+            if ranks != sorted(ranks, reverse=reverse):
+                self._wrong.append(f"{client.name} found {list(found)} in the wrong order")
         for name, each in found.items():
             if asked and kind not in [json.loads(value)["kind"] for value in each.values]:
                 self._wrong.append(f"{client.name} found {name} by {kind}, which it does not have")
@@ -162,3 +182,9 @@ class IndexedRegisters(Listed):
         }
         absent = () if asked else at_rest - found.keys()
         self._record_page(client, found, absent, began_s, degraded=page.degraded)
+
+
+def _rank(value: bytes) -> tuple[int, datetime]:
+    """Return the position of a value in the compound index."""
+    fields = json.loads(value)
+    return fields["kind"], datetime.fromisoformat(fields["meta"]["at"])

@@ -143,3 +143,18 @@ def test_a_query_finds_the_same_while_the_index_is_not_built(query, monkeypatch)
     monkeypatch.setattr(Node, "has_built_index", False)
     assert [query(path) for path in paths] == built
     assert all(any(found.values()) for found in built)
+
+
+@pytest.mark.parametrize("is_oversized", [False, True])
+def test_pages_lose_no_key_whose_long_terms_start_alike(ask, monkeypatch, is_oversized):
+    if is_oversized:
+        monkeypatch.setattr("dynamo_py.replica.index.index.ENTRIES_MAX", 0)
+    bucket, keys = f"/buckets/urls{is_oversized}", list("gfedcba")
+    for number, key in enumerate(keys):
+        headers = {"Content-Type": "text/plain", "X-Riak-Index-url_bin": f"{'u' * 300}{number}"}
+        ask("PUT", f"{bucket}/keys/{key}", b"x", **headers)
+    path = f"{bucket}/index/url_bin/a/z?max_results=2"
+    pages = [json.loads(ask("GET", path)[1])]
+    while "continuation" in pages[-1]:
+        pages.append(json.loads(ask("GET", f"{path}&continuation={pages[-1]['continuation']}")[1]))
+    assert [key for page in pages for key in page["keys"]] == keys

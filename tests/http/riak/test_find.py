@@ -1,0 +1,87 @@
+"""Queries by a field over HTTP: ``/buckets/B/keys?field=F``."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+PATH = "/buckets/found/keys"
+ORDERS = {
+    "a": {"state": "new", "at": "2027-01-05T12:00:00.5Z", "sum": "9.50", "to": {"zip": "01067"}},
+    "b": {"state": "new", "at": "2027-01-05T12:00:00Z", "sum": "10.00", "to": {"zip": "10115"}},
+    "c": {"state": "paid", "at": "2027-01-06T00:00:00Z", "sum": 12, "to": {"zip": "75001"}},
+}
+
+
+@pytest.fixture(scope="module", autouse=True)
+def orders(node):
+    node.store.admin.set_bucket("found", codec="json", index="state,at,sum,to.zip,state+at")
+    node.store.bucket("found").overwrite_many(ORDERS)
+
+
+def page_of(ask, query: str) -> dict:
+    response, body = ask("GET", f"{PATH}?{query}")
+    assert response.status == 200, body
+    return json.loads(body)
+
+
+@pytest.mark.parametrize(
+    ("query", "keys"),
+    [
+        ("field=state&value=new", "ab"),
+        ("field=state&prefix=p", "c"),
+        ("field=state&value=o&to=", "c"),
+        ("field=sum&value=9.5", "a"),
+        ("field=sum&value=%229.5%22", ""),
+        ("field=sum&value=5&to=20", "abc"),
+        ("field=sum&from=10", "bc"),
+        ("field=sum&to=10&reverse=true", "ba"),
+        ("field=to.zip&value=75001", "c"),
+        ("field=to.zip&value=01000&to=19999", "ab"),
+        ("field=at", "bac"),
+        ("field=at&value=2027-01-05T14:00:00+02:00", "b"),
+        ("field=at&value=2027-01-06&to=2027-02", "c"),
+        ("field=state+at&value=new&reverse=true", "ab"),
+        ("field=state%2Bat&value=[%22new%22,%222027-01-05T12:00:00.1Z%22]&to=[%22new%22]", "a"),
+    ],
+)
+def test_keys_are_found_page_by_page(ask, query, keys):
+    found, cursor = "", ""
+    while cursor is not None:
+        page = page_of(ask, f"{query}&limit=1&cursor={cursor}")
+        found += "".join(item["key"] for item in page["items"])
+        cursor = page["cursor"]
+    assert found == keys
+
+
+def test_values_are_included_on_request(ask):
+    page = page_of(ask, "field=state&value=paid&values=true")
+    assert page == {"items": [{"key": "c", "value": ORDERS["c"]}], "cursor": None}
+
+
+def test_a_query_that_can_never_match_has_a_warning(ask):
+    assert page_of(ask, "field=state&value=true")["warning"].startswith("state holds only text")
+
+
+def test_a_riak_query_for_an_indexed_field_logs_the_right_route(ask, caplog):
+    assert json.loads(ask("GET", "/buckets/found/index/state_bin/new")[1]) == {"keys": []}
+    assert "keys?field=" in caplog.text
+
+
+@pytest.mark.parametrize(
+    "query",
+    [
+        "value=new",
+        "field=city&value=Paris",
+        "field=sum&value=2&to=1",
+        "field=sum&value=1&from=1",
+        "field=sum&start=a",
+        "field=state+at&value=[new]",
+        "field=state+at&value=[1,2,3]",
+        "field=state+at&value=[[]]",
+        "field=state&cursor=x",
+    ],
+)
+def test_an_invalid_query_is_rejected(ask, query):
+    assert ask("GET", f"{PATH}?{query}")[0].status == 400

@@ -1,0 +1,68 @@
+"""Secondary indexes on a simulated cluster in which some nodes run release 0.3."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+
+import pytest
+
+from dynamo_py.errors import ProtocolError, WrongState
+from dynamo_py.testing import Simulation
+
+NOON = datetime(2027, 1, 5, 12, tzinfo=UTC)
+VALUES = {
+    "a": {"n": 3, "at": "2027-01-05T12:00:00.5Z", "url": "u" * 300 + "3", "in": {"n": 1}},
+    "b": {"n": 2, "at": "2027-01-05T12:00:00Z", "url": "u" * 300 + "2"},
+    "c": {"n": "1", "at": "2027-01-04", "url": "u" * 300 + "1"},
+}
+
+
+async def keys(bucket, *asked, **options) -> str:
+    found, cursor = "", None
+    while True:
+        page = bucket.find(*asked, limit=1, cursor=cursor, **options)
+        found += "".join([each.key async for each in page])
+        if (cursor := page.cursor) is None:
+            return found
+
+
+async def downgraded(sim: Simulation, *numbers: int):
+    """Fill an indexed bucket, restart some nodes with release 0.3, and return the bucket."""
+    await sim.store.admin.set_bucket("b", codec="json", index="n,at,url,in.n,n+at")
+    bucket = sim.store.bucket("b", codec="json")
+    await bucket.overwrite_many(VALUES)
+    await sim.wait_converged()
+    for number in numbers:
+        sim.crash(number)
+        sim.host(number).level = 2
+        sim.restart(number)
+        await sim.wait_converged()
+    return bucket
+
+
+@pytest.mark.parametrize("older", [(1,), (1, 2)])
+def test_one_upgraded_node_answers_every_query(older) -> None:
+    async def main(sim: Simulation) -> None:
+        bucket = await downgraded(sim, *older)
+        assert await keys(bucket, "n", 2, None) == "ba"
+        assert await keys(bucket, "at", NOON, None) == "ba"
+        assert await keys(bucket, "url") == await keys(bucket, "url", prefix="u") == "cba"
+        assert await keys(bucket, "in.n", 1) == await keys(bucket, "n+at", (3,)) == "a"
+        with pytest.raises(WrongState, match=r"compound indexes need release 0\.4"):
+            await sim.store.admin.set_bucket("b", index="n,other.n")
+        await sim.store.admin.set_bucket("b", index="in.n,other")
+
+    Simulation(nodes=3, partitions=4).run(main)
+
+
+def test_release_0_3_answers_the_queries_that_it_knows_and_rejects_the_others() -> None:
+    async def main(sim: Simulation) -> None:
+        bucket = await downgraded(sim, 1, 2, 3)
+        assert await keys(bucket, "n") == "bac"
+        assert await keys(bucket, "n", 2, None) == "ba"
+        assert await keys(bucket, "at", prefix="2027-01-05") == "ab"
+        for asked in (("at", NOON), ("in.n", 1), ("n+at", (3,))):
+            with pytest.raises(ProtocolError, match="upgrade it first"):
+                await keys(bucket, *asked)
+
+    Simulation(nodes=3, partitions=4).run(main)
