@@ -104,6 +104,7 @@ class IndexBuilder:
         copies = self._copies
         read = partial(copies.store.scan, Space.META, ENTRIES, limit=PAGE_ROWS)
         known: dict[bytes, _ExpectedEntries] = {}
+        has_removed = False
         async for page in Pages(self._permit, read):
             if self._changed.is_set():
                 return  # Builds come first, and `known` may be out of date. `run` starts again.
@@ -121,6 +122,10 @@ class IndexBuilder:
                         changes += (RowChange(Space.META, ENTRIES, each, b"") for each in entries)
             if changes:
                 await commit(copies.store, changes)
+                has_removed = True
+        if has_removed:
+            # After a downgrade, release 0.3 does not rebuild an entry whose removal is in the log.
+            copies.store.start_checkpoint()
         if not self._changed.is_set():
             self._parts.mark_swept()
 

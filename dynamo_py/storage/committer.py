@@ -383,6 +383,10 @@ class Committer(VisibleRows):
             self._cache = RowCache()
             self._checkpoints.start_now()
 
+    def start_checkpoint(self) -> None:
+        """Start moving the committed rows from the log into the tables now, instead of later."""
+        self._checkpoints.start_now()
+
     def number_batches(self, row_of: Callable[[int], RowChange]) -> None:
         """Add a row to every later batch, which ``row_of`` creates from the batch's number."""
         self._number_row = row_of

@@ -8,6 +8,8 @@ import signal
 import subprocess
 import sys
 from contextlib import ExitStack
+from datetime import UTC, datetime
+from decimal import Decimal
 from itertools import pairwise
 from pathlib import Path
 
@@ -78,6 +80,16 @@ async def main():
     print(json.dumps(dict(numbers=numbers, updates=updates, leases=leases, failed=failed)))
 
 trio.run(main)
+"""
+
+FINDING_CLIENT = """
+import json, sys
+from dynamo_py.sync import connect
+
+with connect(*sys.argv[1:]) as store:
+    people = store.bucket("people")
+    queries = (("n", 0, 99), ("price", "0", "9"), ("at",))
+    print(json.dumps([[each.key for each in people.find(*q, timeout=60)] for q in queries]))
 """
 
 
@@ -226,3 +238,66 @@ async def test_a_cluster_is_upgraded_node_by_node_and_back(commit, released, tmp
             assert failed == []
         if has_strong:
             await check_strong_reports(cluster, reports[2:])
+
+
+async def write_indexed(store: dynamo_py.Store, keys: str) -> None:
+    """Give the keys values that ascend in this order, but whose texts do not."""
+    for number, key in enumerate(keys):
+        value = {
+            "n": number,
+            "price": f"{8 + number}.50",
+            "at": f"2027-01-05T{12 - number:02}:00:00-{2 * number:02}:00",
+            "url": "u" * 300 + str(number),
+        }
+        await store.bucket("people", codec="json").overwrite(key, value, timeout=30)
+        await store.bucket("prices", codec="cbor").overwrite(
+            key, {"n": Decimal(number)}, timeout=30
+        )
+
+
+async def check_indexes(cluster: Cluster, released: Path, keys: str, *, is_upgraded: bool) -> None:
+    """Query with both releases' clients. ``is_upgraded`` is true if any node is upgraded."""
+    with client_of(released, FINDING_CLIENT, cluster.addresses) as client:
+        found = json.loads(client.communicate(timeout=120)[0])
+    assert ["".join(each) for each in found] == [keys, keys[2:] + keys[0], keys[::-1]]
+    async with dynamo_py.connect(*cluster.addresses) as store:
+
+        async def find(bucket: str, *asked: object) -> str:
+            results = store.bucket(bucket).find(*asked, timeout=60)
+            return "".join([each.key async for each in results])
+
+        await store.admin.status()
+        assert await find("people", "n", 1, None) == keys[1:]
+        assert await find("people", "url", "u" * 300 + "2") == keys[2]
+        since = ("at", datetime(2027, 1, 5, 13, tzinfo=UTC), None)
+        if is_upgraded:
+            assert await find("people", *since) == keys[1:]
+            assert await find("people", "price", Decimal(0), None) == keys
+            assert await find("people", "url") == await find("prices", "n", 0, 99) == keys
+        else:
+            with pytest.raises(dynamo_py.ProtocolError, match="upgrade"):
+                await find("people", *since)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("commit", ["cfbaeca"], indirect=True)
+async def test_indexes_stay_complete_in_an_upgrade_a_downgrade_and_an_upgrade(released, tmp_path):
+    cluster = Cluster(tmp_path, free_ports(nodes=NODES))
+    with ExitStack() as stack:
+        stack.callback(cluster.kill_all)
+        for number in range(NODES):
+            cluster.start(number, released)
+        await cluster.wait_ready()
+        async with dynamo_py.connect(*cluster.addresses) as store:
+            await store.admin.set_bucket("people", codec="json", index="n,price,at,url")
+            await store.admin.set_bucket("prices", codec="cbor", index="n")
+        steps = [((0,), ROOT), ((1, 2), ROOT), ((0, 1, 2), released), ((0, 1, 2), ROOT)]
+        for (numbers, source), keys in zip(steps, ("dcba", "bdac", "cabd", "dacb"), strict=True):
+            async with dynamo_py.connect(*cluster.addresses) as store:
+                await write_indexed(store, keys)
+            for number in numbers:
+                cluster.stop(number)
+            for number in numbers:
+                cluster.start(number, source)
+            await cluster.wait_ready()
+            await check_indexes(cluster, released, keys, is_upgraded=source == ROOT)
