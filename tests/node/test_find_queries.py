@@ -20,6 +20,7 @@ import dynamo_py
 from dynamo_py.coordinator.multi_key import find as coordinator
 from dynamo_py.errors import DeadlineExceeded, InvalidRequest
 from dynamo_py.replica.index import index, search
+from dynamo_py.replica.index.entries import TERM_BYTES_MAX
 
 NOON = datetime(2027, 1, 5, 12, tzinfo=UTC)
 HALF = NOON + timedelta(seconds=0.5)
@@ -328,6 +329,17 @@ async def test_a_query_that_can_never_match_logs_a_warning(node, caplog, asked, 
     assert await keys(bucket, *asked) == []
     assert ("find cannot match" in caplog.text) == bool(warning)
     assert warning in caplog.text
+
+
+async def test_texts_that_are_longer_than_an_entry_are_matched_exactly(node):
+    bucket, start = await indexed(node, "a,a+b"), "x" * TERM_BYTES_MAX
+    values = {key: {"a": f"{start}{n}", "b": -n} for n, key in enumerate("dcba")}
+    await bucket.overwrite_many(values | {"e": {"a": start * 20}})
+    assert await keys(bucket, "a", limit=1) == list("abcde")
+    assert await keys(bucket, "a", start + "1") == await keys(bucket, "a+b", start + "1") == ["c"]
+    assert await keys(bucket, "a", start + "1", start + "2", limit=1) == ["b", "c"]
+    assert await keys(bucket, "a", prefix=start + "x") == ["e"]
+    assert await keys(bucket, "a+b", (start + "0", 5), (start + "3", -9), limit=1) == ["b", "c"]
 
 
 async def test_pages_are_cut_by_their_size(node, monkeypatch):

@@ -100,6 +100,8 @@ class Finding(Scanned):
         asked = msgspec.structs.replace(
             self._asked, start=self._start or b"", limit=self._page_keys
         )
+        if asked.conditions:  # The size of a request is limited, so do not send the bounds twice.
+            asked = msgspec.structs.replace(asked, low=b"", high=b"")
         try:
             return await ask_for(self._requests, asked, timeout_s=left())
         except ProtocolError:

@@ -168,7 +168,8 @@ class FindCoordinator:
             was_degraded = page.degraded
             page = await self._page(view, asked, _Match(asked, properties, left_s), deadline)
             page = msgspec.structs.replace(page, degraded=was_degraded or page.degraded)
-        if not asked.conditions and has_long_term((start, *page.positions, page.next_start)):
+        is_mixed = not asked.conditions and view.level < LEVEL_WITH_CONDITIONS
+        if is_mixed and has_long_term((start, *page.positions, page.next_start)):
             # Such a client may ask release 0.3 for another page, which orders long terms by key.
             view.check_level(LEVEL_WITH_CONDITIONS, "index terms of 256 bytes or more")
         return page
@@ -190,7 +191,8 @@ class FindCoordinator:
         page = await self._checked(
             asked, sorted(entries, reverse=asked.reverse), end, match, deadline
         )
-        warning = "" if entries or is_scanned else match.selection.mismatch(answers.shapes)
+        is_empty = not entries and end is None and not is_scanned
+        warning = match.selection.mismatch(answers.shapes) if is_empty else ""
         return msgspec.structs.replace(page, degraded=is_degraded or page.degraded, warning=warning)
 
     async def _checked(
@@ -223,7 +225,8 @@ class FindCoordinator:
                     found += (_Result(each, get.key, fetched.record) for each in positions)
                     largest_bytes = max(largest_bytes, len(fetched.record))
             done += len(gets)
-            batch = max(1, min(READ_TOGETHER, PAGE_BYTES_MAX // largest_bytes))
+            wanted = min(READ_TOGETHER, max(READ_FIRST, asked.limit - len(found)))
+            batch = max(1, min(wanted, PAGE_BYTES_MAX // largest_bytes))
         page = match.left.until(end)
         shown = sorted((each for each in found if each.position in page), reverse=asked.reverse)
         if (count := _fitting(shown)) < len(shown):

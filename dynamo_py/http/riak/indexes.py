@@ -41,7 +41,7 @@ from dynamo_py.http.serving.resource import route
 from dynamo_py.http.serving.rights import check_as
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.observability.log import get_logger
-from dynamo_py.replica.index.entries import entry_of
+from dynamo_py.replica.index.entries import entry_of, is_truncated
 from dynamo_py.replica.index.fields import header_texts, indexed_fields
 from dynamo_py.wire.client.finding import Condition, Find, FoundPage
 from dynamo_py.wire.client.values import Quorum, Scan, ScanPage
@@ -135,7 +135,10 @@ class Indexes(Lists):
             self.node.take_request(asked, timeout_s=wait_s, user=request.user, on_reply=reply)
             page = expected(FoundPage, await reply.wait(), asked)
             yield search.entries_in(page)
-            start = None if search.is_full else page.next_start
+            start = page.next_start
+            # Entries with the same truncated term are ordered by key, so all of them are needed.
+            if start and search.is_full and not is_truncated(start):
+                break
 
 
 # --- parsing the query ----------------------------------------------------------------------------
@@ -297,7 +300,8 @@ class _Search:
         if self.query.after is None:
             return b""
         term, key = self.query.after
-        return entry_of(term_of(term) or b"", key)
+        head = entry_of(term_of(term) or b"", b"")
+        return head if is_truncated(head) else head + key
 
     def find_request(self, start: bytes) -> Find:
         """Return the request for the index entries after ``start``."""

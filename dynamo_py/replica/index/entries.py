@@ -31,7 +31,10 @@ AFTER = b"\0\3"
 """A suffix that makes a bound sort after all entries that start with the same terms."""
 KINDS = "0ntuvxdDsS"
 PARSED_KINDS = ("D", "S")
-TRUNCATED_BYTES = 256
+TERM_BYTES_MAX = 32 * 1024
+"""Maximum length of a term in an entry, which keeps a cursor small enough for a request. Longer
+terms are truncated, so entries whose terms share this long a prefix are ordered by key."""
+TERM_BYTES_OF_0_3 = 256
 """The length to which release 0.3 truncates terms."""
 
 
@@ -50,12 +53,12 @@ def shaped_heads(columns: Columns, *, is_json: bool) -> Iterator[tuple[str, byte
     first, *others = columns
     if not others:
         for kind, term in _terms(first, is_json):
-            yield kind, escaped(term) + END
+            yield kind, entry_of(term, b"")
         return
     later = [list(_terms(column, is_json)) or [("0", MISSING)] for column in others]
     for combination in product(_terms(first, is_json), *later):
         kinds, terms = zip(*combination, strict=True)
-        yield "".join(kinds), joined(terms) + END
+        yield "".join(kinds), head_of(terms)
 
 
 def _terms(column: Collection[object], is_json: bool) -> Iterator[tuple[str, bytes]]:
@@ -72,19 +75,33 @@ def _terms(column: Collection[object], is_json: bool) -> Iterator[tuple[str, byt
             yield kind, term_of(parsed) or b""
 
 
-def escaped(term: bytes) -> bytes:
-    """Escape the NUL bytes in a term."""
+def _escaped(term: bytes) -> bytes:
     return term.replace(b"\0", b"\0\xff")
 
 
 def joined(terms: Iterable[bytes]) -> bytes:
-    """Encode the terms of a head, without its end marker."""
-    return BETWEEN.join(map(escaped, terms))
+    """Encode whole terms as bytes that sort like the tuple of the terms."""
+    return BETWEEN.join(map(_escaped, terms))
+
+
+def head_of(terms: Iterable[bytes]) -> bytes:
+    """Encode the head of an entry."""
+    return joined(term[:TERM_BYTES_MAX] for term in terms) + END
 
 
 def entry_of(term: bytes, key: bytes) -> bytes:
     """Encode the entry of a single term and a record's key."""
-    return b"".join((escaped(term), END, key))
+    return b"".join((_escaped(term[:TERM_BYTES_MAX]), END, key))
+
+
+def stored_bound(terms: Iterable[bytes]) -> list[bytes]:
+    """Shorten a query's bound so that it includes all entries whose truncated terms may match."""
+    kept = []
+    for term in terms:
+        kept.append(term[:TERM_BYTES_MAX])
+        if len(term) >= TERM_BYTES_MAX:
+            break
+    return kept
 
 
 def split_entry(entry: bytes) -> tuple[bytes, bytes]:
@@ -95,4 +112,9 @@ def split_entry(entry: bytes) -> tuple[bytes, bytes]:
 
 def has_long_term(entries: Iterable[bytes | None]) -> bool:
     """Return whether release 0.3 may order any of the entries differently, by a truncated term."""
-    return any(len(split_entry(each)[0]) >= TRUNCATED_BYTES for each in entries if each)
+    return any(len(split_entry(each)[0]) >= TERM_BYTES_OF_0_3 for each in entries if each)
+
+
+def is_truncated(entry: bytes) -> bool:
+    """Return whether the single term of an entry may be truncated."""
+    return len(split_entry(entry)[0]) >= TERM_BYTES_MAX

@@ -9,12 +9,20 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Generator, Iterable, Iterator, Sequence
 from datetime import UTC, datetime
-from itertools import islice, pairwise, product, takewhile
+from itertools import groupby, islice, pairwise, product, takewhile
 from typing import Any, TypeAlias
 
 from dynamo_py.causality.siblings import Sibling
 from dynamo_py.errors import InvalidRequest
-from dynamo_py.replica.index.entries import AFTER, END, escaped, joined, kind_of
+from dynamo_py.replica.index.entries import (
+    AFTER,
+    END,
+    entry_of,
+    head_of,
+    joined,
+    kind_of,
+    stored_bound,
+)
 from dynamo_py.replica.index.fields import Columns, IndexedFields, indexed_columns
 from dynamo_py.storage.engine import ABOVE_ALL, KeyRange
 from dynamo_py.wire.client.finding import Condition, Find
@@ -83,8 +91,10 @@ class Selection:
         self.kinds += [_KINDS["parsed"]] * (FIELDS_MAX - len(self.kinds))
         self.lows = list(takewhile(bool, (self._term(each.low) for each in self.conditions)))
         self.highs = list(takewhile(bool, (self._term(each.high) for each in self.conditions)))
-        high = joined(self.highs) + AFTER if self.highs else ABOVE_ALL
-        self.range = KeyRange(joined(self.lows), high, asked.reverse)
+        self.exact = _range(self.lows, self.highs, asked.reverse)
+        """The range of the matching heads, before their terms are truncated."""
+        self.range = _range(stored_bound(self.lows), stored_bound(self.highs), asked.reverse)
+        """The range of the stored entries that may match."""
 
     def _term(self, bound: bytes) -> bytes:
         """Convert a bound that is a time to the term that this bucket stores for it."""
@@ -167,20 +177,21 @@ class EntrySearch:
 
         With ``resumed_key``, skip the heads whose entry for that key was on an earlier page.
         """
-        within, heads = self.selection.range, list[bytes]()
+        within, heads = self.selection.exact, list[bytes]()
         for values in self._sorted_runs(column, 0):
             if values is None:
                 yield ()
                 continue
-            start = bisect_left(values, within.low, key=_head)
-            end = bisect_left(values, within.high, start, key=_head)
+            start = bisect_left(values, within.low, key=_exact_head)
+            end = bisect_left(values, within.high, start, key=_exact_head)
             wanted = values[start:end][:: -1 if within.is_reversed else 1]
             if resumed_key is not None:
                 passed = bisect_left(
                     wanted, True, key=lambda v: _head(v) + resumed_key in self.left
                 )
                 del wanted[:passed]
-            heads = self._first((*heads, *map(_head, wanted[:count])), count)
+            distinct = (head for head, _ in groupby(map(_head, wanted)))
+            heads = self._first((*heads, *islice(distinct, count)), count)
         return heads
 
     def _compound_heads(
@@ -197,8 +208,8 @@ class EntrySearch:
             options.append(known[at][1])
         if self._is_pause_due(COLUMNS_ELEMENTS):
             yield ()
-        heads = (joined(terms) + END for terms in product(*options))
-        return [head for head in heads if head in self.selection.range]
+        within = self.selection.exact
+        return [head_of(terms) for terms in product(*options) if joined(terms) + END in within]
 
     def _candidates(self, column: Collection[object], at: int) -> _Steps:
         """Find the few terms of a column that can be part of the first entry in the range.
@@ -256,4 +267,12 @@ def _term(value: object) -> bytes:
 
 
 def _head(value: object) -> bytes:
-    return escaped(_term(value)) + END
+    return entry_of(_term(value), b"")
+
+
+def _exact_head(value: object) -> bytes:
+    return joined((_term(value),)) + END
+
+
+def _range(lows: Sequence[bytes], highs: Sequence[bytes], is_reversed: bool) -> KeyRange:
+    return KeyRange(joined(lows), joined(highs) + AFTER if highs else ABOVE_ALL, is_reversed)

@@ -13,7 +13,8 @@ class Entries(Message, frozen=True):
     entries: list[bytes]
     """The index entries. Each consists of a term (an encoded field value), the bytes 0 and 1, and
     the key. Within the term, each byte 0 is escaped by a following byte 255. In a compound
-    index, the bytes 0 and 2 separate the terms. Release 0.3 truncates terms to 256 bytes."""
+    index, the bytes 0 and 2 separate the terms. Terms are truncated to 32 KiB, or to 256 bytes in
+    release 0.3."""
     next_start: bytes | None
     """The last entry that the node examined, to send as ``start`` for the next page. It is None if
     there are no more entries."""
@@ -55,5 +56,5 @@ class GetEntries(Request[Entries], frozen=True):
     """Whether the sender needs every matching entry. If this is false, it needs only the first
     entry of each value within the range, although the reply may still have more."""
     conditions: list[Condition] = []
-    """The conditions, as in `Find`. Only release 0.3 sends none. Its entries have truncated terms,
+    """The conditions, as in `Find`. Only release 0.3 sends none. Its entries have shorter terms,
     so a page that involves a long term counts for no partition."""

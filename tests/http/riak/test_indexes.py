@@ -9,6 +9,7 @@ from email import message_from_bytes
 import pytest
 
 from dynamo_py.node.node import Node
+from dynamo_py.replica.index.entries import TERM_BYTES_MAX
 from dynamo_py.replica.index.index import ENTRIES_MAX
 
 PATH = "/buckets/people/index"
@@ -145,13 +146,11 @@ def test_a_query_finds_the_same_while_the_index_is_not_built(query, monkeypatch)
     assert all(any(found.values()) for found in built)
 
 
-@pytest.mark.parametrize("is_oversized", [False, True])
-def test_pages_lose_no_key_whose_long_terms_start_alike(ask, monkeypatch, is_oversized):
-    if is_oversized:
-        monkeypatch.setattr("dynamo_py.replica.index.index.ENTRIES_MAX", 0)
-    bucket, keys = f"/buckets/urls{is_oversized}", list("gfedcba")
+@pytest.mark.parametrize("length", [300, TERM_BYTES_MAX])
+def test_pages_lose_no_key_whose_long_terms_start_alike(ask, length):
+    bucket, keys = f"/buckets/urls{length}", list("gfedcba")
     for number, key in enumerate(keys):
-        headers = {"Content-Type": "text/plain", "X-Riak-Index-url_bin": f"{'u' * 300}{number}"}
+        headers = {"Content-Type": "text/plain", "X-Riak-Index-url_bin": f"{'u' * length}{number}"}
         ask("PUT", f"{bucket}/keys/{key}", b"x", **headers)
     path = f"{bucket}/index/url_bin/a/z?max_results=2"
     pages = [json.loads(ask("GET", path)[1])]
